@@ -20,7 +20,7 @@ pub struct Violation {
     /// Path of the invalid field, such as `spec.rules[0].source`; empty if the error concerns the
     /// whole object.
     pub field: String,
-    /// Description of the error, phrased to follow the field path.
+    /// Error text, such as `is required`. Displayed after the field path.
     pub message: String,
 }
 
@@ -43,7 +43,8 @@ pub fn with_defaults(kind: Kind, object: &Value) -> Value {
 /// Validates a new object.
 ///
 /// # Errors
-/// All structural violations or, if there are none, all CEL rule violations.
+/// Returns all schema violations. If the object matches the schema, returns all CEL rule
+/// violations.
 pub fn create(kind: Kind, object: &Value) -> Result<(), Vec<Violation>> {
     check(kind, object, None)
 }
@@ -56,8 +57,8 @@ pub fn update(kind: Kind, object: &Value, old: &Value) -> Result<(), Vec<Violati
     check(kind, object, Some(old))
 }
 
-/// Iterates over the strings of a schema list such as `required`. Yields nothing if the list is
-/// absent.
+/// Iterates over the strings in a JSON array, such as a schema's `required` list. Yields nothing if
+/// the array is absent.
 pub(crate) fn string_items(list: &Value) -> impl Iterator<Item = &str> {
     let items = list.as_array().into_iter().flatten();
     items.filter_map(Value::as_str)

@@ -16,16 +16,16 @@ pub const ENROL: &str = "/v1/enrol";
 /// fresh report from the member.
 pub const WATCH: &str = "/v1/watch";
 
-/// Request header with the comma-separated next hops of the pod's routes. On many networks, kubelet
-/// probes come from these addresses.
+/// Request header that lists the pod's gateway (next-hop) addresses, separated by commas. On many
+/// networks, kubelet probes come from these addresses.
 ///
-/// Sent with enrol and watch requests. It is a header because some operator versions reject unknown
-/// body fields.
+/// Members send it with enrol and watch requests. A header is used because some operator versions
+/// reject unknown body fields.
 pub const NEXT_HOPS: &str = "getvpn-next-hops";
 
-/// Header sent with enrol and watch requests by members that enforce
-/// [`crate::member_config::network_policies`]. Members without that support reject a configuration
-/// that contains the field.
+/// Request header that advertises support for [`crate::member_config::network_policies`]. Members
+/// send it with enrol and watch requests. A member without this support rejects any configuration
+/// that contains network policies.
 pub const ENFORCES_NETWORK_POLICIES: &str = "getvpn-enforces-network-policies";
 
 /// Maximum duration of a watch request, in seconds.
@@ -41,8 +41,8 @@ pub const MOST_WAIT_SECONDS: u32 = MAX_WAIT_SECONDS;
 pub struct EnrolRequest {
     /// Version of the member binary.
     pub version: String,
-    /// PKCS#10 request in PEM for a key that never leaves the pod. Its one subject alternative name
-    /// is the DNS name [`crate::pod::identity`].
+    /// PKCS#10 certificate request, in PEM. Its only subject alternative name is the DNS name from
+    /// [`crate::pod::identity`]. The private key never leaves the pod.
     pub certificate_request: String,
     /// IDs of the groups that the member already belongs to.
     #[serde(default, rename = "groupIDs", skip_serializing_if = "Vec::is_empty")]
@@ -60,7 +60,7 @@ pub struct EnrolResponse {
     pub certificates: Vec<GroupCertificate>,
     /// Seconds after which the member should enrol again to renew its certificates.
     pub renew_after_seconds: u64,
-    /// CAs to trust for the enrolment endpoint from now on, in the format of
+    /// Updated list of trusted CAs for the enrolment endpoint. Uses the format of
     /// [`crate::pod::OPERATOR_CA_FINGERPRINTS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
@@ -104,10 +104,12 @@ pub struct WatchResponse {
     /// directory: `GROUP/chain.pem`, `GROUP/trust.pem` and `member.key`. Pre-shared keys are
     /// mounted.
     pub configuration: serde_json::Value,
-    /// The current incarnation of each group, used to detect a recreated group.
+    /// Instance identifier of each group. Lets the member detect that a group was deleted and
+    /// recreated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<GroupOrigin>,
-    /// Set for members that support the feed. Their configuration has no Services.
+    /// Settings for the operator's stream of member addresses and Services. Present only if the
+    /// member supports that stream; `configuration` then omits Services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feed: Option<crate::feed::Settings>,
 }
@@ -119,8 +121,8 @@ pub type WatchAnswer = WatchResponse;
 impl WatchResponse {
     /// Returns whether this configuration has the given revision.
     ///
-    /// A revision has the form `DOCUMENT.ORIGINS`. Older operators issued only the `DOCUMENT` part,
-    /// which also matches.
+    /// A revision has two parts, separated by a dot: one for `configuration` and one for `origins`.
+    /// The first part alone also matches, because older operators sent only that part.
     #[must_use]
     pub fn matches_revision(&self, revision: &str) -> bool {
         let document = self.revision.split_once('.').map(|(document, _)| document);
@@ -134,8 +136,8 @@ impl WatchResponse {
     }
 }
 
-/// The incarnation of a group. A group that is deleted and recreated keeps its ID, but has new keys
-/// and possibly new CAs.
+/// An identifier that distinguishes a recreated group from its predecessor. A recreated group has
+/// the same group ID, but new keys and possibly new CAs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupOrigin {
@@ -176,8 +178,8 @@ impl MemberReport {
 
     /// Truncates oversized strings and lists.
     ///
-    /// The report is untrusted because the pod's owner controls the sidecar, and the operator
-    /// copies it into size-limited status fields.
+    /// The operator copies the report into size-limited status fields. The report is untrusted,
+    /// because the pod's owner controls the sidecar.
     #[must_use]
     pub fn within_limits(mut self) -> Self {
         let shorten = |text: &mut String| {
@@ -206,8 +208,8 @@ pub struct GroupReport {
     pub registered: bool,
     /// CamelCase reason why the member is not registered; empty if it is registered.
     pub reason: String,
-    /// Whether the group's traffic is sent in plaintext, because the member has never registered
-    /// and does not fail closed.
+    /// Whether the member sends the group's traffic in plaintext. This happens when a fail-open
+    /// member has never registered.
     pub exposed: bool,
 }
 

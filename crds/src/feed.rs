@@ -1,9 +1,13 @@
-//! The feed: a stream that keeps members informed about the roster and the Services of a group.
+//! The feed: a stream of cluster state from the operator to a group's members. It carries the
+//! addresses of all member pods (the roster) and the Services.
 //!
-//! A subscriber upgrades a `POST` to [`PATH`], with the token of [`crate::enrolment`]. Both sides
-//! then send one JSON value per line: the operator sends [`Response`]s, and the subscriber sends
-//! [`Request`]s. Only the operator's leader serves the feed, so all subscribers see the changes of
-//! a group in the same order. A node agent subscribes once and relays the stream to its members.
+//! A subscriber sends an HTTP upgrade request (`POST`) to [`ENDPOINT_PATH`], using the same token
+//! as for [`crate::enrolment`]. The connection then carries newline-delimited JSON: [`Response`]s
+//! from the operator and [`Request`]s from the subscriber.
+//!
+//! Only the leader replica of the operator serves the feed, so all subscribers see a group's
+//! changes in the same order. A node agent subscribes once and relays the stream to the members on
+//! its node.
 
 mod items;
 mod publisher;
@@ -19,24 +23,24 @@ pub use items::{Endpoint, Frontend, Hints, Items, Port, Ports, Update};
 pub use publisher::Publisher;
 pub use report::{Flow, Problem, Report};
 
-/// The route of the feed.
+/// URL path of the endpoint that streams member addresses and Services.
 pub const PATH: &str = "/v1/feed";
 
-/// The value of the `Upgrade` header. Members that support the feed also send a header of this name
-/// with every other request.
+/// Protocol name in the HTTP `Upgrade` header. Also used as a header name: members add that header
+/// to their other requests to advertise support for the protocol.
 pub const PROTOCOL: &str = "getvpn-feed";
 
 /// The header that names the group, as `NAMESPACE/NAME`.
 pub const GROUP_HEADER: &str = "getvpn-group";
 
-/// The rejection reason returned when a subscription reaches an operator replica that is not the
-/// leader.
+/// Rejection reason that a non-leader operator replica returns to subscribers.
 pub const NOT_LEADER: &str = "NotLeader";
 
-/// A stream without changes carries an empty update at this interval.
+/// Interval between heartbeats (empty updates) on an idle stream.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Either side closes a stream on which it has received nothing for this long.
+/// Read timeout of a stream. Both the publisher and the subscriber close the stream when this
+/// timeout expires.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum length of a [`Response`], in bytes.
@@ -45,7 +49,7 @@ pub const MAX_RESPONSE_BYTES: u64 = 32 << 20;
 /// The maximum length of a [`Request`], in bytes.
 pub const MAX_REQUEST_BYTES: u64 = 32 << 10;
 
-/// An encoded message with its line break. All subscribers share one copy.
+/// A message encoded as newline-terminated JSON. All subscribers share one copy.
 pub type Line = Arc<[u8]>;
 
 /// Encodes a message.
@@ -55,7 +59,7 @@ pub fn encode(message: &impl Serialize) -> Line {
     line.into()
 }
 
-/// The feeds that a member subscribes to, and the location of its pod.
+/// A member's subscription settings: which groups to subscribe to, and where the pod runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Settings {
@@ -69,13 +73,13 @@ pub struct Settings {
     pub node: String,
     /// The topology zone of the pod's node.
     pub zone: Option<String>,
-    /// The member does not translate an [optional](Frontend::optional) Service that has one of
-    /// these addresses.
+    /// Service addresses whose DNAT is left to the node instead of the member. Applies only to
+    /// Services without member endpoints (see [`Frontend::optional`]).
     pub left_to_node: Vec<IpAddr>,
-    /// Whether a migration of the pod is in progress. The member then probes its peers, and reports
-    /// every second.
+    /// Whether the pod is migrating between plaintext and encryption. During a migration, the
+    /// member probes its peers and sends a report every second.
     pub is_migrating: bool,
-    /// Whether the pod rejects connections from outsiders.
+    /// Whether the pod rejects connections from non-members.
     pub denies_outsiders: bool,
 }
 
@@ -93,15 +97,17 @@ pub struct Group {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Response {
-    /// The whole state. Every stream starts with a snapshot.
+    /// A full copy of the group's member addresses and Services. Every stream starts with a
+    /// snapshot.
     Snapshot(Items),
-    /// An incremental change to the state.
+    /// An incremental change to the member addresses and Services.
     Update(Update),
-    /// The pod is on the roster and may start. The message is sent again whenever `behind` shrinks.
+    /// The pod has been added to the group's member list and is allowed to start. Resent whenever
+    /// the `behind` list shrinks.
     Admitted {
         /// The pod's UID.
         pod: String,
-        /// Addresses of the members that have not yet acknowledged the pod's roster entry.
+        /// Addresses of the members that have not yet acknowledged the new pod.
         behind: Vec<IpAddr>,
     },
 }
@@ -110,28 +116,29 @@ pub enum Response {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    /// Acknowledges the oldest outstanding snapshot or update, after every pod on this stream has
-    /// applied it to the kernel.
+    /// Acknowledges the oldest unacknowledged snapshot or update. Sent once all pods on this stream
+    /// have applied the change to the kernel.
     Ack,
-    /// Subscribes a pod's member to this stream.
+    /// Subscribes a pod to this stream.
     Join(Join),
-    /// Unsubscribes the pod with this UID from this stream. The pod stays on the roster.
+    /// Unsubscribes the pod with the given UID. The pod remains in the group's member list.
     Leave(String),
-    /// A status report from a subscribed pod. A report caused by an update is sent before that
-    /// update's acknowledgement.
+    /// A status report from a subscribed pod. If an update triggers a report, the subscriber sends
+    /// the report first and then acknowledges the update.
     Report(Report),
 }
 
-/// A request to subscribe a pod to a stream.
+/// A request to subscribe a pod to its group's updates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Join {
-    /// The pod's UID. Ignored for sidecars, because their token identifies the pod.
+    /// The pod's UID. Ignored if a sidecar sends it, because the sidecar's service account token
+    /// already identifies the pod.
     pub pod: String,
-    /// The pod's addresses, which the node agent learns before the API server does. Ignored for
-    /// sidecars.
+    /// The pod's IP addresses. The node agent sends them because the API server may not know them
+    /// yet. Ignored if a sidecar sends them.
     pub addresses: Vec<IpAddr>,
-    /// Whether all members have already acknowledged the pod's roster entry. If not, the operator
+    /// Whether all members have already acknowledged this pod as a member. If false, the operator
     /// sends [`Response::Admitted`].
     pub confirmed: bool,
 }

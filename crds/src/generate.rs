@@ -63,17 +63,19 @@ fn schema_mut(manifest: &mut Value) -> &mut Value {
         .expect("a derived CRD has one version with a schema")
 }
 
-/// Adds schemas and descriptions for the standard top-level fields, and defaults `status` to "not
-/// observed yet".
+/// Adds schemas and descriptions for the standard top-level fields. Also makes
+/// `status.observedGeneration` default to `NEVER_OBSERVED`.
 fn add_standard_fields(properties: &mut Value, kind: Kind) {
     let string_schema =
         |description| json!({ "type": "string", "description": description, "maxLength": 256 });
     let version = format!("API version of this object: `{GROUP}/{VERSION}`.");
     properties["apiVersion"] = string_schema(version);
     properties["kind"] = string_schema(format!("`{kind}`."));
-    // A CEL rule's `fieldPath` can refer to `metadata.name` only if the schema declares it. The CEL
-    // rules impose stricter limits than this length. The API server rejects rules on unbounded
-    // names, and honours `maxLength` only if both `name` and `generateName` are declared.
+    // Declare `metadata.name` in the schema, so that a CEL rule's `fieldPath` can refer to it.
+    //
+    // Set `maxLength`, because the API server rejects CEL rules on unbounded names. The rules
+    // themselves enforce stricter limits. Declare `generateName` too, or the API server ignores
+    // `maxLength`.
     let name = json!({ "type": "string", "maxLength": 253 });
     properties["metadata"] =
         json!({ "type": "object", "properties": { "generateName": name, "name": name } });

@@ -19,9 +19,9 @@ pub enum IdentityKind {
     /// ID_IPV4_ADDR or ID_IPV6_ADDR.
     Address,
     /// ID_FQDN of a member that authenticated with a pre-shared key. Used only in a group policy's
-    /// list of admitted members.
+    /// member allowlist.
     ///
-    /// Stored policies encode variants by index, so new variants must be appended.
+    /// Add new variants at the end of this enum, because stored policies encode variants by index.
     #[serde(rename = "FQDNByPreSharedKey")]
     FqdnByPreSharedKey,
 }

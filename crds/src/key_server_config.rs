@@ -74,15 +74,15 @@ pub struct Authentication {
     pub expired_members: ExpiredMembers,
 }
 
-/// Handling of members whose certificates have expired and that have not re-registered with a new
-/// certificate.
+/// Action to take when a member's certificate expires before the member re-registers with a new
+/// one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum ExpiredMembers {
-    /// The members are removed from their groups, and all keys are replaced.
+    /// Members with expired certificates are removed from their groups, and all keys are replaced.
     #[default]
     Exclude,
-    /// The members remain in their groups as long as they acknowledge rekeys.
+    /// Members with expired certificates stay in their groups as long as they acknowledge rekeys.
     Keep,
 }
 
@@ -137,7 +137,7 @@ pub struct AdminConfig {
     /// Advertised address of the admin API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Certificate subjects of read-only clients, in RFC 4514 format.
+    /// Certificate subjects (RFC 4514) of the clients that have read-only access.
     #[serde(
         default = "default_readers",
         skip_serializing_if = "are_default_readers"
@@ -169,14 +169,14 @@ pub struct AdminTls {
 pub struct MetricsConfig {
     /// Listen address (plain HTTP).
     pub listen: SocketAddr,
-    /// Time before expiry at which the issuer renews certificates, capped at half their lifetime.
-    /// The value is only exported for monitoring and does not affect the key server.
+    /// How long before expiry the issuer renews a certificate. Capped at half of the certificate's
+    /// lifetime. The key server only exports this value for monitoring.
     #[serde(default = "default_certificate_renew_before")]
     pub certificate_renew_before_seconds: u64,
 }
 
-/// Maximum lifetime of a connection between key servers, in seconds. Matches the IKE SA lifetime of
-/// cooperative key servers.
+/// Maximum lifetime of a connection between key servers, in seconds. Equals the IKE SA lifetime
+/// between GET VPN cooperative (COOP) key servers.
 pub const MAX_CONNECTION_LIFETIME_SECONDS: u64 = 86_400;
 
 #[doc(hidden)]
@@ -193,7 +193,7 @@ pub struct TimingConfig {
     pub election_minimum_milliseconds: u64,
     /// Upper bound of the Raft election timeout.
     pub election_maximum_milliseconds: u64,
-    /// Time after which an unreachable key server is replaced as a Raft voter.
+    /// How long a Raft voter can be unreachable before another key server replaces it.
     pub voter_replacement_seconds: u64,
     /// Lifetime of a connection between key servers.
     pub connection_lifetime_seconds: u64,

@@ -1,24 +1,29 @@
-//! The language of getvpn: everything that one program says to another, and that users write for
-//! them. Types, defaults and checks; each exists once, here.
+//! Shared types of getvpn: custom resources, configuration files and API messages, with their
+//! defaults and validation.
 //!
-//! | who says it | to whom | where |
+//! | producer | consumer | module |
 //! |---|---|---|
-//! | users | the operator | [`v1alpha1`], the custom resources of `getvpn.dev` |
+//! | users | the operator | [`v1alpha1`] (the `getvpn.dev` custom resources) |
 //! | operator, administrators | key servers | [`policy`], [`admin`], [`key_server_config`] |
 //! | operator, administrators | members | [`member_config`], [`services`] |
-//! | members in pods | the operator | [`enrolment`] and [`feed`], at the places of [`pod`] |
-//! | webhook, agents of nodes | one another | [`node_member`] |
+//! | members in pods | the operator | [`enrolment`], [`feed`], [`pod`] (file paths) |
+//! | webhook, node agents | webhook, node agents | [`node_member`] |
 //! | members | `kubectl getvpn`, administrators | [`member_report`] |
-//! | members elsewhere | the operator | [`signer`] |
+//! | other members | the operator | [`signer`] |
 //!
-//! The types do no input or output, so pure crates use them. The resources are behind the feature
-//! `resources`, and the client of the admin API behind `client`. Resource types decide everything
-//! that is said of resources: [`generate()`] turns them into manifests for the API server,
-//! [`check`] applies the same schema and the same CEL rules without one, [`load()`] reads files
-//! through these checks, and [`reference_markdown()`] turns the field documentation into a page.
+//! The types perform no I/O, so sans-I/O crates can use them. The `resources` feature enables the
+//! custom resources. The `client` feature enables the admin API client.
+//!
+//! The resource types are the single source of truth:
+//!
+//! * [`generate()`] generates the CRD manifests.
+//! * [`check`] applies the schema and CEL rules offline.
+//! * [`load()`] reads and validates manifest files.
+//! * [`reference_markdown()`] generates the API reference.
 
 #![warn(missing_docs)]
-// The schema derive macro copies each type, including its `pub`, into a function body.
+// Allow this lint because the schema derive macro triggers it: the macro copies each `pub` type
+// into a function body.
 #![allow(unreachable_pub)]
 
 pub mod admin;
@@ -58,7 +63,8 @@ pub use load::{LoadErrors, Manifests, load};
 #[cfg(feature = "resources")]
 pub use reference::reference_markdown;
 
-/// API group of all kinds; also the prefix of our labels, annotations and finalizers.
+/// API group of the custom resources. Also used as the prefix of getvpn's labels, annotations and
+/// finalizers.
 pub const GROUP: &str = "getvpn.dev";
 
 /// API version of all custom resources.

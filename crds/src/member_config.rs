@@ -29,8 +29,8 @@ pub struct MemberConfig {
     pub name: String,
     /// Protected network interfaces, 1–8.
     pub interfaces: Vec<String>,
-    /// The entry of `interfaces` that provides the source address for registration. If absent,
-    /// routing selects the address.
+    /// Interface whose address is used as the source address for registration. Must be listed in
+    /// `interfaces`. If absent, the routing table decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_interface: Option<String>,
     /// Name of the TUN device to create.
@@ -55,12 +55,12 @@ pub struct MemberConfig {
     /// Handling of traffic before the first registration.
     #[serde(default)]
     pub failure_mode: FailureMode,
-    /// Flows that are allowed in plaintext before the first registration, specified in the outbound
-    /// direction.
+    /// Flows that are allowed in plaintext before the first registration. Each flow is written with
+    /// the member as the source.
     #[serde(default)]
     pub allow_clear: Vec<FlowEntry>,
-    /// Whether the groups' `bypass` flows are also allowed in plaintext before the first
-    /// registration.
+    /// Whether each group's `bypass` list (flows exempt from encryption) already applies before the
+    /// first registration.
     #[serde(default)]
     pub local_bypass: LocalBypass,
     /// The member's UDP ports.
@@ -69,11 +69,11 @@ pub struct MemberConfig {
     /// The fwmark, routing table and rule preference that this member uses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub network: NetworkConfig,
-    /// Services that are translated before encryption.
+    /// Kubernetes Services that the member DNATs before encryption.
     #[serde(default, skip_serializing_if = "Services::is_empty")]
     pub services: Services,
-    /// NetworkPolicies to enforce on the inner packets of encrypted traffic; absent if the member
-    /// does not enforce them.
+    /// NetworkPolicy rules that the member enforces on traffic inside ESP. Absent if enforcement is
+    /// disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_policies: Option<NetworkPolicies>,
     /// The groups to join, in order of precedence.
@@ -139,14 +139,15 @@ impl FailureMode {
     }
 }
 
-/// Whether bypass flows are allowed before the first registration.
+/// Whether flows that are exempt from encryption (`bypass`) are allowed before the first
+/// registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum LocalBypass {
-    /// Bypass flows are allowed.
+    /// Flows listed in `bypass` are allowed before the first registration.
     #[default]
     Include,
-    /// Bypass flows are dropped like all other traffic.
+    /// Flows listed in `bypass` are dropped until the first registration, like all other traffic.
     Exclude,
 }
 
@@ -169,20 +170,20 @@ impl Default for IkeConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NetworkConfig {
-    /// Socket mark that exempts our own packets from firewall rules and from the group's routes.
+    /// The fwmark on the member's own sockets. Marked packets skip the firewall rules and the
+    /// group's routes.
     pub mark: u32,
-    /// ID of the routing table that routes into the TUN device. The next ID is used for encrypted
-    /// transit packets, and the following IDs for network lists.
+    /// First routing table ID that the member uses. This table routes into the TUN device. The next
+    /// table routes forwarded packets after encryption. Higher IDs hold lists of networks.
     pub routing_table: u32,
-    /// Preference of the member's first policy routing rule. Further rules use the following
-    /// values.
+    /// Priority of the member's first `ip rule`. Additional rules count up from this value.
     pub rule_preference: u32,
 }
 
 impl Default for NetworkConfig {
     fn default() -> Self {
-        // The mark avoids the bits used by Kubernetes (0x4000, 0x8000), Cilium (0x0f00) and Calico
-        // (upper 16 bits).
+        // Use a fwmark that avoids the bits taken by Kubernetes (0x4000, 0x8000), Cilium (0x0f00)
+        // and Calico (upper 16 bits).
         Self {
             mark: 0x47,
             routing_table: 7848,
@@ -202,45 +203,47 @@ pub struct GroupConfig {
     /// protocol.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: KeyProtocol,
-    /// GDOI only: the IPv4 address that identifies the group, if its key servers do not use a
-    /// numeric ID. `groupID` is then only a local identifier.
+    /// IPv4 address that identifies the group (GDOI only). Set it if the key servers identify
+    /// groups by address instead of by number. `groupID` is then used only locally.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_address: Option<Ipv4Addr>,
     /// 1–8 key servers as `address:port`, in order of preference.
     ///
-    /// Use port 4500 for an address that several key servers share, such as a Service IP, so that
-    /// the whole registration reaches the same server.
+    /// Use port 4500 if several key servers share an address, such as a Service IP. All messages of
+    /// a registration then reach the same server.
     pub key_servers: Vec<SocketAddr>,
-    /// IKE identity for this group. Defaults to the member's top-level `identity`, or to its
-    /// address for GDOI with a pre-shared key.
+    /// IKE identity for this group. Defaults to the top-level `identity`. With GDOI and a
+    /// pre-shared key, defaults to the member's IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<IdentityConfig>,
-    /// Accepted key server identities. A leading `*.` in an FQDN matches any subdomain. With GDOI,
-    /// names must match exactly and a key server may always use its address as its identity.
+    /// Accepted key server identities. A leading `*.` in an FQDN matches any subdomain.
+    ///
+    /// GDOI does not support wildcards. A GDOI key server's own IP address is always accepted as
+    /// its identity.
     #[serde(default)]
     pub key_server_identities: Vec<IdentityConfig>,
     /// Credentials for mutual authentication with the key servers.
     pub authentication: AuthenticationConfig,
-    /// 1–8 IKE proposals in order of preference, each with a cipher, PRF and key exchange, such as
-    /// `AES256GCM-SHA384-X25519MLKEM768`.
+    /// 1–8 IKE proposals, in order of preference. Each names a cipher, PRF and key exchange, for
+    /// example `AES256GCM-SHA384-X25519MLKEM768`.
     ///
-    /// This is the list that the group's key servers enforce. If absent, the default proposals are
-    /// used.
+    /// The group's key servers enforce the same list. If absent, the default proposals are used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proposals: Option<Vec<String>>,
     /// NAT traversal mode, which controls when registration switches to UDP port 4500.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nat_traversal: NatTraversal,
-    /// Flows that always bypass encryption, specified in the outbound direction. They take
-    /// precedence over the group's rules.
+    /// Flows that are never encrypted, regardless of the group's rules. Each flow is written with
+    /// the member as the source.
     #[serde(default)]
     pub bypass: Vec<FlowEntry>,
-    /// Overrides the group's direction.
+    /// Per-member override of the group's SA direction, which controls whether plaintext is sent or
+    /// accepted.
     #[serde(default)]
     pub direction: MemberDirection,
-    /// Addresses of the group's other members, for networks without multicast. Each multicast
-    /// packet is replicated to these addresses by unicast, and their replicated packets are
-    /// accepted. If absent, native multicast is used.
+    /// Addresses of the other members, for emulating multicast over unicast. The member sends a
+    /// copy of each multicast packet to every address, and accepts such copies from them. If
+    /// absent, native multicast is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast_receivers: Option<Vec<IpAddr>>,
     /// Addresses of all key servers of the group. The member subscribes to and accepts multicast
@@ -291,18 +294,19 @@ pub enum NatTraversal {
     Disabled,
 }
 
-/// The directions in which this member applies a group's SAs.
+/// SA direction of a member: whether it encrypts outbound packets, and whether it accepts inbound
+/// plaintext.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum MemberDirection {
-    /// Uses the group's direction.
+    /// Uses the SA direction from the group's policy.
     #[default]
     Inherit,
-    /// Encrypts, and accepts only encrypted packets.
+    /// Encrypts outbound packets. Accepts only encrypted inbound packets.
     Bidirectional,
-    /// Sends unencrypted, accepts encrypted and unencrypted packets.
+    /// Does not encrypt outbound packets. Accepts both encrypted and unencrypted inbound packets.
     InboundOnly,
-    /// Encrypts, accepts encrypted and unencrypted packets.
+    /// Encrypts outbound packets. Accepts both encrypted and unencrypted inbound packets.
     InboundOptional,
 }
 

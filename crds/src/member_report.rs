@@ -18,7 +18,8 @@ pub struct Report {
     pub version: String,
     /// Seconds since the process started.
     pub uptime_seconds: u64,
-    /// Whether keys, receive path and firewall rules are in place.
+    /// Whether the member is ready: it has keys, can receive packets and has installed its firewall
+    /// rules.
     pub ready: bool,
     /// Reason the member is not ready.
     pub not_ready: Option<String>,
@@ -26,7 +27,7 @@ pub struct Report {
     pub guard: FirewallReport,
     /// The TUN device.
     pub device: DeviceReport,
-    /// Protected interfaces that carry no multicast.
+    /// Protected interfaces that do not support multicast.
     #[serde(default)]
     pub without_multicast: Vec<String>,
     /// Packet totals of all queues.
@@ -39,7 +40,8 @@ pub struct Report {
     /// Usage of the per-sender anti-replay windows.
     #[serde(default)]
     pub replay_windows: ReplayWindowReport,
-    /// The merged access list, in evaluation order.
+    /// The effective ACL, in evaluation order. Combines the member's local rules with the rules of
+    /// all groups.
     #[serde(default)]
     pub access_list: Vec<AccessEntryReport>,
     /// The groups, in order of precedence.
@@ -52,23 +54,24 @@ pub struct Report {
 pub struct FirewallReport {
     /// Whether the firewall rules are installed.
     pub installed: bool,
-    /// Whether the firewall drops all traffic that is not explicitly allowed, because a group has
-    /// never been joined.
+    /// Whether the firewall is failing closed, that is, dropping all traffic that is not explicitly
+    /// allowed. This lasts until the member has registered with every group.
     pub closed: bool,
-    /// Whether protected traffic may pass unencrypted because a group has never been joined. This
-    /// happens if the member fails open or the group was added at run time.
+    /// Whether the firewall lets a group's traffic through unencrypted while the first registration
+    /// is pending. This happens in fail-open mode, and for groups added at run time.
     #[serde(default)]
     pub exposed: bool,
-    /// Packets that passed unencrypted because a group had never been joined, by direction.
+    /// Number of packets let through unencrypted before the first registration with a group, by
+    /// direction.
     #[serde(default)]
     pub exposures: BTreeMap<String, u64>,
     /// Packets dropped, by rule.
     pub drops: BTreeMap<String, u64>,
-    /// Packets that an access list entry allowed to pass unencrypted, by direction.
+    /// Number of packets that the ACL exempted from encryption, by direction.
     #[serde(default)]
     pub bypassed: BTreeMap<String, u64>,
-    /// Unencrypted packets that match a permit rule's destination but no permit rule's source, by
-    /// direction.
+    /// Number of packets left unencrypted because of their source address, by direction. The
+    /// destination matched a permit rule, but the source matched none.
     #[serde(default)]
     pub unmatched: BTreeMap<String, u64>,
     /// Sample source and destination addresses of the packets counted in `unmatched`.
@@ -110,13 +113,14 @@ pub struct ReplayWindowReport {
     pub evicted: u64,
 }
 
-/// Entry of the merged access list. The first entry that matches a packet applies.
+/// An entry in the member's effective ACL. The first matching entry wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AccessEntryReport {
     /// Position in the access list, starting at 1.
     pub number: usize,
-    /// Source of the entry: `local` for the member's own configuration, otherwise the group.
+    /// The group that the entry came from, or `local` if it came from the member's own
+    /// configuration.
     pub origin: String,
     /// Action applied to matching packets.
     pub action: String,

@@ -1,12 +1,12 @@
-//! Definitions shared by the webhook, CNI plugin, node agent and operator for members that run
-//! outside their pods (`placement: Node`).
+//! Shared definitions for node mode (`placement: Node`), in which the node agent runs a pod's
+//! member process. Used by the webhook, CNI plugin, node agent and operator.
 //!
-//! The webhook annotates the pod. The container runtime passes the annotation to the CNI plugin,
-//! which delays container startup until the agent runs a member in the pod's network namespace. The
-//! member enrols with the agent's token on behalf of its pod.
+//! The webhook annotates each new pod, and the container runtime passes the annotation to the CNI
+//! plugin. The plugin blocks container startup until the node agent has started a member in the
+//! pod's network namespace. The member enrols using the node agent's token.
 //!
-//! The operator annotates pods that are already running, and the agent discovers them by polling
-//! [`CHANGES`].
+//! If a pod is already running, the operator adds the annotation. The node agent discovers such
+//! pods by polling [`CHANGES`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,62 +16,63 @@ use serde::{Deserialize, Serialize};
 
 use crate::member_config::FailureMode;
 
-/// Annotation on a pod whose member runs on the node, containing [`NodeMember`] as JSON. Set by the
-/// webhook, or by the operator if the pod is already running.
+/// Pod annotation that asks the node agent to run a member for the pod. The value is a
+/// [`NodeMember`] in JSON. The webhook sets it on new pods, and the operator sets it on running
+/// pods.
 pub const ANNOTATION: &str = "getvpn.dev/node-member";
 
-/// Label, with the value [`READY`], on nodes that run the agent. Pods with `placement: Node` are
-/// scheduled only on these nodes.
+/// Node label that is set to [`READY`] where the node agent runs. Pods with `placement: Node` are
+/// scheduled only on labelled nodes.
 pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 
 /// Value of [`NODE_LABEL`].
 pub const READY: &str = "ready";
 
-/// Name of the init container that waits until the pod's member is ready, in case the runtime did
-/// not invoke the CNI plugin.
+/// Name of the init container that blocks pod startup until the member is ready. It is a safeguard
+/// in case the container runtime skips the CNI plugin.
 pub const WAIT_CONTAINER: &str = "getvpn-wait";
 
-/// Environment variable that exposes [`ANNOTATION`] to [`WAIT_CONTAINER`]. It is empty once the pod
-/// has left its groups.
+/// Environment variable of the [`WAIT_CONTAINER`] init container. Holds the value of the pod's
+/// [`ANNOTATION`], or is empty if the pod has left its groups.
 pub const WAIT_VARIABLE: &str = "GETVPN_NODE_MEMBER";
 
-/// Readiness gate of pods with `placement: Node`. The operator sets the condition to whether the
-/// agent on the pod's node is running.
+/// Readiness gate of pods with `placement: Node`. The operator sets this condition to true while
+/// the pod's node agent is running.
 pub const READINESS_GATE: &str = "getvpn.dev/node-agent-running";
 
-/// Value of the label `getvpn.dev/role` of the agents' pods.
+/// Value of the `getvpn.dev/role` label on node agent pods.
 pub const ROLE: &str = "node-agent";
 
-/// Service account of the agents, in the operator's namespace.
+/// Service account of the node agents, in the operator's namespace.
 pub const SERVICE_ACCOUNT: &str = "getvpn-node-agent";
 
-/// Header that identifies the pod on whose behalf an agent sends a request, formatted as a
-/// [`PodName`].
+/// Request header that names the pod that a node agent is acting for. The value is a [`PodName`].
 pub const FOR_POD: &str = "getvpn-for-pod";
 
-/// Header with the comma-separated addresses of the pod in [`FOR_POD`]. The API server learns them
-/// only when the pod's containers start.
+/// Request header that lists a pod's IP addresses, separated by commas. Accompanies [`FOR_POD`],
+/// because the API server does not know the addresses until the pod's containers start.
 pub const POD_ADDRESSES: &str = "getvpn-pod-addresses";
 
-/// Subcommand, run in an agent's container, that executes the remaining arguments as if in a pod's
-/// sidecar. The next argument is the pod's `metadata.uid`.
+/// Subcommand that runs a sidecar command for one pod from the node agent's container. Takes the
+/// pod's `metadata.uid`, followed by the command to run.
 pub const INSIDE_SUBCOMMAND: &str = "inside";
 
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `INSIDE_SUBCOMMAND`")]
 pub const INSIDE: &str = INSIDE_SUBCOMMAND;
 
-/// Long-poll route for node agents on the enrolment endpoint. `POST` [`RunningPods`] returns
-/// [`Changes`] as soon as there are any, or status 204 after [`CHANGES_WAIT_SECONDS`].
+/// URL path on the enrolment endpoint that node agents long-poll. The agent POSTs [`RunningPods`].
+/// The operator responds with [`Changes`] as soon as a member must start or stop, or with status
+/// 204 after [`CHANGES_WAIT_SECONDS`].
 pub const CHANGES: &str = "/v1/node";
 
-/// Timeout of an agent's long poll at [`CHANGES`], in seconds.
+/// Timeout of a node agent's long-poll request to the [`CHANGES`] path, in seconds.
 pub const CHANGES_WAIT_SECONDS: u64 = 30;
 
-/// The pods whose members an agent runs.
+/// The pods that a node agent currently manages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningPods {
-    /// The pods, in no particular order.
+    /// Pods that have a running member process, in no particular order.
     pub pods: Vec<PodName>,
 }
 
@@ -79,14 +80,15 @@ pub struct RunningPods {
 #[deprecated(since = "0.2.0", note = "renamed to `RunningPods`")]
 pub type Running = RunningPods;
 
-/// Members that a node agent must start or stop. Pods in neither list are left unchanged, so an
-/// omission never disables encryption.
+/// The member processes that a node agent must start or stop. Unlisted pods are left alone, so
+/// omitting a pod never disables its encryption.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Changes {
-    /// Running pods on the agent's node that need a member.
+    /// Running pods that need the node agent to start a member process.
     pub join: Vec<JoiningPod>,
-    /// Pods whose member must be stopped. They keep running unencrypted.
+    /// Pods that must leave their groups. The node agent stops the member process, and the pod
+    /// keeps running without encryption.
     pub leave: Vec<PodName>,
 }
 
@@ -105,13 +107,13 @@ pub struct JoiningPod {
 #[deprecated(since = "0.2.0", note = "renamed to `JoiningPod`")]
 pub type Joining = JoiningPod;
 
-/// Settings that a member on the node needs before enrolment.
+/// Bootstrap settings for a member that the node agent runs. They apply before enrolment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeMember {
     /// Protected interfaces.
     pub interfaces: Vec<String>,
-    /// Handling of traffic until the member has a policy.
+    /// Whether traffic is dropped or sent in plaintext until the member receives a group policy.
     pub failure_mode: FailureMode,
     /// The member's log filter.
     pub log: String,

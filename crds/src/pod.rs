@@ -13,7 +13,7 @@ pub const PROGRAM: &str = "/gm-sidecar";
 /// from enrolment.
 pub const ARGUMENTS: [&str; 1] = ["pod"];
 
-/// Subcommand for kubelet probes, followed by `startup`, `ready` or `live`.
+/// Subcommand that kubelet probes run. Takes one argument: `startup`, `ready` or `live`.
 pub const PROBE: &str = "probe";
 
 /// Port at which the member serves its metrics.
@@ -25,8 +25,8 @@ pub const METRICS_PORT_NAME: &str = "getvpn-metrics";
 /// Path of the TUN clone device.
 pub const TUN_DEVICE: &str = "/dev/net/tun";
 
-/// Error message with which the sidecar exits if [`TUN_DEVICE`] is missing. The operator looks for
-/// it in the container's termination message to diagnose the failure.
+/// The sidecar's exit message when [`TUN_DEVICE`] is missing. The operator diagnoses the failure by
+/// searching the container's termination message for this text.
 pub const NO_TUN_DEVICE: &str = "there is no /dev/net/tun";
 
 /// Directory with the files needed for enrolment: [`TOKEN_FILE`], [`TRUST_FILE`], [`ENDPOINT_FILE`]
@@ -43,28 +43,28 @@ pub const TRUST_FILE: &str = "ca.crt";
 /// does not depend on DNS.
 pub const ENDPOINT_FILE: &str = "endpoint";
 
-/// File with the DNS name in the enrolment endpoint's certificate.
+/// File that holds the expected TLS server name of the enrolment endpoint.
 pub const SERVER_NAME_FILE: &str = "serverName";
 
-/// Name of the ConfigMap that holds the enrolment files except the token. It exists in every
-/// namespace with injection enabled.
+/// Name of the ConfigMap that provides the enrolment endpoint's address, server name and CA bundle.
+/// Every namespace with injection enabled has one.
 pub const ENROLMENT_CONFIG_MAP: &str = "getvpn-enrolment";
 
 /// In-memory directory for the member's key, certificates, configuration and control socket.
 pub const STATE_DIRECTORY: &str = "/run/getvpn/state";
 
-/// Directory below which the Secret with a group's pre-shared key is mounted: `GROUP/key`.
+/// Mount directory for pre-shared key Secrets. Each group's key is at `<group>/key`.
 pub const PRE_SHARED_KEY_DIRECTORY: &str = "/run/getvpn/pre-shared-keys";
 
-/// Secret entry and file name of a group's hex-encoded pre-shared key. No other entry of the Secret
-/// is mounted.
+/// Name of the Secret entry that holds a group's hex-encoded pre-shared key. Only this entry is
+/// mounted, as a file of the same name.
 pub const PRE_SHARED_KEY_ENTRY: &str = "key";
 
-/// File in a group's directory below [`STATE_DIRECTORY`] with the member's certificate and
-/// intermediates, in PEM.
+/// Name of the PEM file that holds the member's certificate chain. Stored in a per-group
+/// subdirectory of [`STATE_DIRECTORY`].
 pub const CHAIN_FILE: &str = "chain.pem";
 
-/// File in a group's directory with the PEM CA bundle for verifying its key servers.
+/// Name of the PEM CA bundle for verifying key servers. Stored in each group's directory.
 pub const GROUP_TRUST_FILE: &str = "trust.pem";
 
 /// File in [`STATE_DIRECTORY`] with the member's PEM private key, which is used for all groups.
@@ -73,15 +73,15 @@ pub const KEY_FILE: &str = "member.key";
 /// File name of the member's control socket in [`STATE_DIRECTORY`].
 pub const CONTROL_SOCKET_FILE: &str = "control.sock";
 
-/// Name of a pod's member, from which the names of its kernel objects are derived. It can be
-/// constant because a pod has only one member.
+/// Member name used in every pod. Kernel objects are named after it. A fixed name is enough because
+/// each pod has only one member.
 pub const MEMBER_NAME: &str = "pod";
 
 /// Unprivileged local UDP port that the member uses for registration and rekeys.
 pub const IKE_PORT: u16 = 10_848;
 
-/// Standard UDP port for registration (RFC 6407 §2.2). Third-party key servers may send rekeys only
-/// to this port.
+/// Standard UDP port for registration (RFC 6407 §2.2). Some third-party key servers might not send
+/// rekeys to any other port.
 pub const STANDARD_IKE_PORT: u16 = 848;
 
 /// Name of the TUN device.
@@ -93,15 +93,16 @@ pub const POD_NAME: &str = "GETVPN_POD_NAME";
 /// Environment variable with the pod's namespace.
 pub const POD_NAMESPACE: &str = "GETVPN_POD_NAMESPACE";
 
-/// Environment variable with the pod's `metadata.uid`, for a member that runs on the node
-/// ([`crate::node_member`]).
+/// Environment variable with the pod's `metadata.uid`. Set when the node agent runs the member (see
+/// [`crate::node_member`]).
 pub const POD_UID: &str = "GETVPN_POD_UID";
 
-/// Environment variable with the pod's comma-separated addresses, for a member that runs on the
-/// node.
+/// Environment variable with the pod's IP addresses, separated by commas. Set when the node agent
+/// runs the member.
 pub const POD_ADDRESSES: &str = "GETVPN_POD_ADDRESSES";
 
-/// Environment variable that overrides [`STATE_DIRECTORY`] for a member that runs on the node.
+/// Environment variable that overrides [`STATE_DIRECTORY`]. Set when the node agent runs the
+/// member.
 pub const STATE: &str = "GETVPN_STATE";
 
 /// Environment variable with the protected interfaces, separated by commas.
@@ -111,19 +112,19 @@ pub const INTERFACES: &str = "GETVPN_INTERFACES";
 /// configuration arrives.
 pub const FAILURE_MODE: &str = "GETVPN_FAILURE_MODE";
 
-/// Environment variable that pins the enrolment endpoint's CAs, as comma-separated hexadecimal
-/// SHA-256 fingerprints.
+/// Environment variable that pins the enrolment endpoint's CAs. The value is a comma-separated list
+/// of SHA-256 fingerprints in hex.
 ///
-/// If it is unset, the member trusts all CAs in [`TRUST_FILE`], which any user with write access to
-/// ConfigMaps can change.
+/// Without it, the member trusts all CAs in [`TRUST_FILE`]. Anyone who can write ConfigMaps can
+/// change those CAs.
 pub const OPERATOR_CA_FINGERPRINTS: &str = "GETVPN_OPERATOR_AUTHORITIES";
 
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `OPERATOR_CA_FINGERPRINTS`")]
 pub const OPERATOR_AUTHORITIES: &str = OPERATOR_CA_FINGERPRINTS;
 
-/// Environment variable with the DNS name in the enrolment endpoint's certificate. Takes precedence
-/// over [`SERVER_NAME_FILE`].
+/// Environment variable that sets the expected TLS server name of the enrolment endpoint. Overrides
+/// [`SERVER_NAME_FILE`].
 pub const OPERATOR_NAME: &str = "GETVPN_OPERATOR_NAME";
 
 /// Returns the IKE identity (RFC 7296 §3.5, ID_FQDN) of a pod's member.
@@ -132,7 +133,7 @@ pub fn identity(pod: &str, namespace: &str) -> String {
     format!("{pod}.{namespace}.member.getvpn")
 }
 
-/// Returns the IKE identity (ID_FQDN) shared by the key servers of a group's StatefulSet.
+/// Returns the IKE identity (ID_FQDN) that all key servers in a StatefulSet share.
 #[must_use]
 pub fn key_server_identity(stateful_set: &str, namespace: &str) -> String {
     format!("{stateful_set}.{namespace}.keyserver.getvpn")

@@ -23,29 +23,28 @@ pub const MAX_RULES: usize = 64;
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `MAX_RULES`")]
 pub const MOST_RULES: usize = MAX_RULES;
-/// Maximum number of ACL entries that a group's rules may expand to. Each pair of port ranges is
-/// one entry on the wire.
+/// Maximum number of ACL entries per group. On the wire, a rule expands to one entry for each
+/// combination of source and destination port range.
 pub const MAX_ENTRIES: usize = 512;
 
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `MAX_ENTRIES`")]
 pub const MOST_ENTRIES: usize = MAX_ENTRIES;
 
-/// Sentinel networks (IPv4 and IPv6) for the source and destination of a rule that matches traffic
-/// between the group's pods.
+/// Placeholder networks (IPv4 and IPv6) that mean "any pod in the group". A member-to-member rule
+/// uses one as both source and destination.
 ///
-/// No packet is sent to the unspecified address, so the rule matches nothing on a member without a
-/// roster.
+/// If a member has no list of the group's pods, such a rule matches nothing, because no packet is
+/// sent to the unspecified address.
 pub const MEMBERS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 32),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 128),
 ];
 
-/// Sentinel source and destination of a `Deny` rule that makes members accept unencrypted packets
-/// during a migration.
+/// Placeholder address that tells members to accept unencrypted packets during a migration.
 ///
-/// No real packet has this address. Key servers distribute it as an ordinary rule, and members that
-/// do not recognize it keep dropping unencrypted packets.
+/// Key servers distribute it as the source and destination of an ordinary `Deny` rule. No real
+/// packet has this address. Members that do not recognize it keep dropping unencrypted packets.
 pub const ACCEPT_UNENCRYPTED: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(0, 0, 0, 1)), 32);
 
 /// The policy of a group: the traffic to protect, and the settings for key generation and
@@ -55,7 +54,8 @@ pub const ACCEPT_UNENCRYPTED: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new
 pub struct GroupPolicy {
     /// Name of the group: a DNS-1035 label of at most 49 characters.
     pub name: String,
-    /// Group ID, sent as the 4-byte ID_KEY_ID of IDg; 0 to 2147483647.
+    /// Group ID, from 0 to 2147483647. Sent in the group identification payload (IDg) as a 4-byte
+    /// ID_KEY_ID.
     pub group_id: u32,
     /// Whether members encrypt or only receive.
     #[serde(default)]
@@ -66,10 +66,12 @@ pub struct GroupPolicy {
     /// Number of future TEKs that each member holds in addition to the current TEK: 0 to 3.
     #[serde(default = "default_prestaged_keys")]
     pub prestaged_keys: u8,
-    /// Time from receipt of a rekey until senders use its keys (GWP_ATD), in milliseconds.
+    /// Activation time delay (GWP_ATD), in milliseconds. After receiving a rekey, senders wait this
+    /// long before using the new keys.
     #[serde(default = "default_activation_delay")]
     pub activation_delay_ms: u32,
-    /// Time from receipt of a rekey until old keys are removed (GWP_DTD), in milliseconds.
+    /// Deactivation time delay (GWP_DTD), in milliseconds. After receiving a rekey, members keep
+    /// the old keys for this long.
     #[serde(default = "default_deactivation_delay")]
     pub deactivation_delay_ms: u32,
     /// Identities and addresses that are allowed to register.
@@ -89,10 +91,10 @@ pub struct GroupPolicy {
 /// Whether members of a group send protected traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Direction {
-    /// Members send and receive.
+    /// Members send and receive encrypted traffic.
     #[default]
     Both,
-    /// Members only receive (used while a group is brought up).
+    /// Members accept encrypted traffic but send plaintext. Used while rolling out a group.
     ReceiveOnly,
 }
 
@@ -114,8 +116,8 @@ pub struct RekeyPolicy {
     pub transport: RekeyTransport,
     /// Lifetime of the KEK (Rekey SA), in seconds.
     pub kek_lifetime_seconds: u32,
-    /// Seconds before a key expires at which its replacement is sent. Applies to the KEK and to
-    /// TEKs without a staged successor.
+    /// Rekey margin: a replacement key is sent this many seconds before the old key expires.
+    /// Applies to the KEK. Also applies to a TEK if members do not already hold the next one.
     pub lead_time_seconds: u32,
     /// Number of retransmissions of a rekey: 0 to 10.
     pub retransmit_attempts: u8,
@@ -163,7 +165,8 @@ pub enum RekeyTransport {
         port: u16,
         /// IP time to live or hop limit.
         hop_limit: u8,
-        /// Egress interface. Defaults to the interface that has the sender's address.
+        /// Egress interface for multicast rekeys. Defaults to the interface that owns the key
+        /// server's source address.
         #[serde(default)]
         interface: Option<String>,
     },
@@ -234,10 +237,11 @@ pub enum EspEncryption {
 pub enum AntiReplay {
     /// No replay protection.
     Disabled,
-    /// Each packet carries a pseudotime stamp. A per-sender sliding bitmap detects duplicates
-    /// within the time window.
+    /// Time-based anti-replay. Each packet carries a timestamp from the group clock (pseudotime). A
+    /// per-sender sliding bitmap detects duplicates within the time window.
     TimeBased {
-        /// Maximum accepted pseudotime difference, in milliseconds.
+        /// Maximum difference between a packet's timestamp and the receiver's group clock, in
+        /// milliseconds.
         window_ms: u32,
     },
     /// A sliding sequence number window per sender.
@@ -301,8 +305,8 @@ impl Rule {
         self.source == self.destination && MEMBERS.contains(&self.source)
     }
 
-    /// Returns whether the rule matches these addresses, provided that both belong to pods of the
-    /// group.
+    /// Returns whether the rule matches traffic from `source` to `destination`. Assumes that both
+    /// addresses are pods in the group.
     pub fn matches_pods(&self, source: IpAddr, destination: IpAddr) -> bool {
         match self.is_between_members() {
             true => self.source.addr().is_ipv4() == source.is_ipv4() && !destination.is_multicast(),
@@ -310,8 +314,8 @@ impl Rule {
         }
     }
 
-    /// Returns the number of ACL entries that this rule expands to: one per pair of source and
-    /// destination port ranges.
+    /// Returns the number of ACL entries for this rule. Each combination of source and destination
+    /// port range is one entry.
     pub fn entries(&self) -> usize {
         self.source_ports.len().max(1) * self.destination_ports.len().max(1)
     }

@@ -90,8 +90,8 @@ fn describe_type(node: &Value) -> String {
     }
 }
 
-/// Returns whether an enum value is in the schema only so that a CEL rule can reject it with a
-/// clear message.
+/// Returns whether an enum value is unsupported. The schema lists such values only so that a CEL
+/// rule can reject them with a helpful message.
 fn is_unsupported_value(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }

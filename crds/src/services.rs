@@ -1,18 +1,18 @@
 //! The `services` field of a member's configuration: Services that the member DNATs itself.
 //!
-//! Normally the node translates a Service address after the packet has left the pod. The node
-//! cannot translate an encrypted packet, and an unencrypted packet would reach the backend member
-//! in plaintext. A member therefore translates, before encryption, every Service in its namespace
-//! that members may back or that a rule matches.
+//! Normally the node DNATs a Service address after the packet leaves the pod. This cannot work for
+//! encrypted packets, and skipping encryption would send plaintext to the backend. The member
+//! therefore applies DNAT before encryption. It does so for a Service in its own namespace if the
+//! Service might have member endpoints or matches a rule.
 //!
 //! The operator has already applied `internalTrafficPolicy`, `trafficDistribution` and readiness
-//! for this pod. For a packet to one of [`Service::addresses`] and a listed port, the member
+//! for this pod. When a packet matches one of [`Service::addresses`] and a listed port, the member
 //! selects an endpoint of the same address family:
 //!
-//! 1. any [`EndpointState::Ready`] endpoint, with equal probability;
-//! 2. otherwise any [`EndpointState::Terminating`] endpoint;
-//! 3. otherwise the connection is rejected in the pod. It is never passed to the node, which may
-//!    already have an endpoint for it.
+//! 1. It picks a [`EndpointState::Ready`] endpoint uniformly at random.
+//! 2. If there is none, it picks a [`EndpointState::Terminating`] endpoint.
+//! 3. If there is none, it rejects the connection. It never falls back to the node, which might
+//!    already know a new endpoint.
 //!
 //! An established connection keeps its endpoint while that endpoint is listed in any state.
 //! Datagram flows to a removed endpoint must be reassigned.
@@ -21,12 +21,13 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// All Services that a member translates. Lists are sorted and deduplicated, so the same cluster
-/// state always serializes identically.
+/// All Services that a member DNATs. Lists are sorted and deduplicated to make serialization
+/// deterministic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Services {
-    /// Addresses of the pod's own node, at which [`ServicePort::node_port`] is translated too.
+    /// IP addresses of the pod's node. The member also DNATs NodePort traffic to these addresses
+    /// (see [`ServicePort::node_port`]).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_addresses: Vec<IpAddr>,
     /// The Services, sorted by name.
@@ -35,14 +36,14 @@ pub struct Services {
 }
 
 impl Services {
-    /// Returns whether there are no Services to translate.
+    /// Returns whether the list of Services is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.services.is_empty()
     }
 }
 
-/// A Kubernetes Service that a member translates.
+/// A Kubernetes Service that a member DNATs before encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Service {
@@ -50,8 +51,8 @@ pub struct Service {
     pub name: String,
     /// Addresses to translate: the cluster IPs of each family, external IPs and load balancer IPs.
     pub addresses: Vec<IpAddr>,
-    /// Timeout for `sessionAffinity: ClientIP`: the pod keeps its endpoint for this many seconds
-    /// after its last connection.
+    /// Session affinity timeout (`sessionAffinity: ClientIP`), in seconds. Measured from the client
+    /// pod's last connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_seconds: Option<u32>,
     /// The Service's ports, sorted by protocol and number.
@@ -64,9 +65,9 @@ pub struct Service {
 pub struct ServicePort {
     /// Transport protocol.
     pub protocol: ServiceProtocol,
-    /// Port number on [`Service::addresses`].
+    /// The Service port number. Applies to every address in [`Service::addresses`].
     pub port: u16,
-    /// Node port number on [`Services::node_addresses`].
+    /// The NodePort number, if any. Applies to every address in [`Services::node_addresses`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_port: Option<u16>,
     /// Backend endpoints, sorted by address and port. If the list is empty, connections are

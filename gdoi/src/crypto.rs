@@ -1,7 +1,7 @@
 //! Cryptographic primitives for IKEv1 and GDOI.
 //!
-//! The legacy algorithms that routers require and G-IKEv2 does not use are confined to this module:
-//! SHA-1 (in HMAC and signatures), AES-CBC, MODP-2048 and RSA PKCS #1 v1.5. No weaker algorithm is
+//! This module isolates the legacy algorithms that routers require: SHA-1 (in HMAC and signatures),
+//! AES-CBC, MODP-2048 and RSA PKCS #1 v1.5. G-IKEv2 does not use them. No weaker algorithm is
 //! offered or accepted.
 
 mod cbc;

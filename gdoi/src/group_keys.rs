@@ -8,14 +8,14 @@ use crate::wire::{Direction, GroupPolicy, KeyDownload, TekPolicy};
 /// Kind of key download, which determines the keys that must be present.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DownloadKind {
-    /// A registration, which must carry all keys.
+    /// Keys from a registration. All keys must be present.
     Full,
-    /// A PUSH, which may omit unchanged keys.
+    /// Keys from a rekey (GROUPKEY-PUSH). Unchanged keys can be omitted.
     Incremental,
 }
 
-/// Checks that every key has a matching policy and the length that the policy requires. The error
-/// describes the violated rule.
+/// Validates downloaded keys against the group policy. Each key must have a matching policy entry
+/// and the correct length. On failure, returns a description of the problem.
 pub(crate) fn validate(
     policy: &GroupPolicy,
     keys: &KeyDownload,
@@ -24,11 +24,11 @@ pub(crate) fn validate(
     match (&policy.kek, &keys.kek) {
         (Some(kek), Some(key)) => {
             if kek.spi != key.spi {
-                return Err("the KEK key packet must have the same SPI as the KEK policy");
+                return Err("SPI mismatch between the KEK key packet and the KEK policy");
             }
             if key.iv_and_key.len() != BLOCK_LEN + kek.key_length.byte_len() {
                 return Err(
-                    "a KEK must consist of a 16-byte IV and a key of the length specified in its policy",
+                    "wrong KEK length: expected a 16-byte IV plus the key length from the KEK policy",
                 );
             }
             if kind == DownloadKind::Full && key.signature_key.is_none() {
@@ -52,7 +52,7 @@ pub(crate) fn validate(
         if lengths != first.transform.key_lengths()
             || policies.any(|other| other.transform != first.transform)
         {
-            return Err("TEK key lengths must match the TEK policy");
+            return Err("TEK key lengths do not match the TEK policy");
         }
         if !seen.insert(key.spi) {
             return Err("duplicate key packet for a TEK");
@@ -60,14 +60,14 @@ pub(crate) fn validate(
         let mut previous = keys.teks.iter().take(index);
         if previous.any(|other| other.encryption == key.encryption) {
             return Err(
-                "two TEKs must not have the same key: IV counters are per TEK, so IVs would be reused",
+                "two TEKs have the same key, which would cause IV reuse (IV counters are per TEK)",
             );
         }
     }
     if kind == DownloadKind::Incremental {
         return match keys.sender_ids {
             Some(_) => {
-                Err("a rekey must not carry Sender-IDs: all members would use the same values")
+                Err("unexpected Sender-IDs in a rekey: all members would share the same IDs")
             }
             None => Ok(()),
         };
@@ -80,7 +80,7 @@ pub(crate) fn validate(
     let sender_ids = keys.sender_ids.as_ref();
     if policy.teks.iter().any(needs_sender_id) && sender_ids.is_none_or(|ids| ids.values.is_empty())
     {
-        return Err("a member that sends with AES-GCM needs a Sender-ID");
+        return Err("the key server assigned no Sender-ID, but sending with AES-GCM requires one");
     }
     Ok(())
 }

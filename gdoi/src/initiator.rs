@@ -40,30 +40,31 @@ pub struct Initiator {
     cookies: Cookies,
     state: State,
     outstanding: Option<PendingRequest>,
-    /// Error type from an unauthenticated notification. Used only in error messages.
+    /// Notify type of the last unauthenticated error notification received. Used only for
+    /// diagnostics.
     unauthenticated_error: Option<NotifyType>,
     nat: nat::NatDetection,
-    /// Reason why the most recent message 6 failed authentication. That message may have been
-    /// forged, so the initiator keeps waiting for a valid one.
+    /// The last error from authenticating the key server (main mode message 6). The initiator keeps
+    /// waiting after such an error, because the failed message might be forged.
     auth_error: Option<CertificateAuthError>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
 
-/// State of a registration attempt.
+/// Lifecycle state of the initiator's phase 1 SA.
 enum State {
     /// Main mode is in progress.
     MainMode(MainModeState),
     /// The phase 1 SA is established.
     Established(Box<EstablishedSa>),
-    /// The attempt has ended. This state is final.
+    /// The initiator has shut down. This state is final.
     Closed,
 }
 
 /// State of the initiator after main mode has completed.
 struct EstablishedSa {
     phase1: Phase1Sa,
-    /// Proposal selected by the key server.
+    /// Phase 1 algorithms that the key server selected.
     proposal: Proposal,
     /// Expiry time of the phase 1 SA.
     expires_at: Instant,
@@ -90,7 +91,7 @@ impl Initiator {
     ) -> Self {
         let mut cookie = [0; 8];
         entropy.fill(&mut cookie);
-        // Make the cookie non-zero, because zero means "not yet known".
+        // Make the ISAKMP cookie non-zero, because an all-zero cookie means "unset".
         cookie[0] |= 1;
         let mut initiator = Self {
             config,
@@ -202,8 +203,10 @@ impl Initiator {
         self.auth_error.as_ref()
     }
 
-    /// Returns whether this member is behind a NAT. If so, unicast rekeys arrive only while the
-    /// caller sends NAT keepalives between [`Self::addresses`] (RFC 3948 §2.3).
+    /// Returns whether this member is behind a NAT.
+    ///
+    /// Behind a NAT, the caller must send NAT keepalives (RFC 3948 §2.3) to keep receiving unicast
+    /// rekeys. [`Self::local_and_remote_addresses`] returns the addresses to use.
     pub fn is_behind_nat(&self) -> bool {
         self.nat.local_behind_nat
     }
@@ -257,15 +260,15 @@ impl Initiator {
         }
     }
 
-    /// Aborts the attempt with `error`. If phase 1 is established, sends a Delete so that the key
-    /// server stops waiting.
+    /// Aborts the registration with `error`. If phase 1 is established, sends a Delete so that the
+    /// key server stops waiting.
     fn fail(&mut self, cx: &mut ExchangeContext<'_>, error: InitiatorError) {
         self.close(cx.entropy);
         self.events.push_back(Event::Failed(error));
     }
 
-    /// Sends a request and starts its retransmission timer. Fails the attempt if `message` is an
-    /// encoding error.
+    /// Sends a request and starts its retransmission timer. If `message` is `Err`, aborts the
+    /// registration instead.
     fn send_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -274,7 +277,8 @@ impl Initiator {
         message: Result<Vec<u8>, WriteError>,
     ) {
         let Ok(message) = message else {
-            let error = InitiatorError::Configuration("a message cannot be encoded");
+            let error =
+                InitiatorError::Configuration("failed to encode a request to the key server");
             return self.fail(cx, error);
         };
         self.transmit(message.clone());

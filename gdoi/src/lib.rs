@@ -17,7 +17,7 @@
 //! A message is acted on only after its hash or signature has been verified. Invalid messages are
 //! dropped without a response.
 
-// No I/O and no clocks: see `clippy.toml`.
+// Forbid I/O and clock access in this crate. `clippy.toml` lists the banned APIs.
 #![cfg_attr(
     not(test),
     forbid(

@@ -32,8 +32,8 @@ const NONCE_LEN_RANGE: RangeInclusive<usize> = 8..=256;
 /// Length in bytes of locally generated nonces.
 pub(crate) const NONCE_LENGTH: usize = 32;
 
-/// Appends the Vendor ID payloads that announce DPD and, optionally, NAT traversal in main mode
-/// message 1 or 2.
+/// Appends the Vendor ID payloads for main mode message 1 or 2. Always announces DPD. Also
+/// announces NAT traversal if `nat_traversal` is true.
 pub(crate) fn push_vendor_ids(
     chain: &mut PayloadChain,
     nat_traversal: bool,
@@ -55,8 +55,8 @@ pub(crate) fn parse_nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireE
     Err(field.wrong_length("8 to 256", nonce.len()).into())
 }
 
-/// Returns whether `identity` is the IP address identity for `address`. A peer may use that
-/// identity without further configuration.
+/// Returns whether `identity` is an IP address equal to `address`. A peer's own address is always
+/// accepted as its identity.
 pub fn identity_matches_address(identity: &Identification, address: IpAddr) -> bool {
     *identity == Identification::address(address.to_canonical())
 }

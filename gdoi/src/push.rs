@@ -13,5 +13,5 @@ pub mod sender;
 pub use error::PushError;
 pub use kek::Kek;
 
-/// Prefix of the signed data in a PUSH. It has no NUL terminator.
+/// String that is prepended to a GROUPKEY-PUSH message for signing. It has no NUL terminator.
 const SIGNATURE_PREFIX: &[u8] = b"rekey";

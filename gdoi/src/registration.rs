@@ -10,13 +10,15 @@ use crate::wire::{GroupPolicy, KeyDownload};
 /// Policy, keys and session details that a member obtains by registering.
 #[derive(Debug)]
 pub struct Registration {
-    /// ID of the requested group.
+    /// ID of the group that the member registered with.
     pub group: Identification,
     /// Policy of the group.
     pub policy: GroupPolicy,
-    /// Keys for every SA in `policy`, with validated lengths, and this member's Sender-IDs.
+    /// The keys for all SAs in `policy`, and this member's Sender-IDs. Key lengths are already
+    /// validated.
     pub keys: KeyDownload,
-    /// Sequence number of the last PUSH, or 0 if none was sent yet. `None` if the group has no KEK.
+    /// Sequence number of the group's latest rekey, or 0 if there has been none. `None` if the
+    /// group has no KEK.
     pub sequence: Option<u32>,
     /// Authenticated identity of the key server.
     pub peer: Identification,

@@ -120,7 +120,8 @@ impl Responder {
             }
             return;
         }
-        // Require the same source address, because pre-shared keys are bound to addresses.
+        // Ignore the message unless it comes from the IP address that created the SA. Pre-shared
+        // keys are tied to addresses.
         let cookie = header.cookies.responder;
         let matches_sa = self.associations.get(&cookie).is_some_and(|association| {
             association.cookies == header.cookies && association.source.ip() == remote.ip()
@@ -249,16 +250,16 @@ impl Responder {
         });
     }
 
-    /// Removes an SA from the table for processing. Pass it to [`Self::apply_disposition`]
-    /// afterwards.
+    /// Takes an SA out of the SA table for processing. The caller must then pass it to
+    /// [`Self::store_or_drop_sa`].
     fn take_sa(&mut self, cookie: IkeSpi) -> Option<Association> {
         let association = self.associations.remove(&cookie)?;
         self.timers.remove(&(association.deadline, cookie));
         Some(association)
     }
 
-    /// Inserts the SA into the table or drops it, depending on `disposition`. Dropping zeroizes its
-    /// keys.
+    /// Stores `association` in the SA table or drops it, according to `disposition`. Dropping an SA
+    /// zeroizes its keys.
     fn apply_disposition(&mut self, association: Association, disposition: SaDisposition) {
         let cookie = association.cookies.responder;
         if disposition == SaDisposition::Keep {

@@ -1,9 +1,8 @@
-//! Parsing and serialization of the ISAKMP header and payloads (RFC 2408 §3) and the GDOI payloads
-//! (RFC 6407 §5).
+//! Wire formats of ISAKMP (RFC 2408 §3) and GDOI (RFC 6407 §5).
 //!
-//! Parsing is strict about structure, and memory use is bounded by a small multiple of the datagram
-//! size. An unsupported value causes an error that names it, so any successfully parsed policy can
-//! be applied.
+//! The parser is strict about structure. Its memory use is at most a small multiple of the datagram
+//! size. It rejects unsupported values and reports them in the error. Any policy that parses can
+//! therefore be applied.
 
 pub(crate) mod attribute;
 mod delete;

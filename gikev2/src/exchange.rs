@@ -1,7 +1,7 @@
-//! Logic shared by both sides of an IKE SA: Message IDs, retransmission, fragmentation, cookies,
-//! NAT detection, algorithm negotiation, the key schedule and authentication.
+//! IKE SA logic shared by the initiator (member) and the responder (key server).
 //!
-//! Nothing in this module is specific to members or key servers.
+//! Covers Message IDs, retransmission, fragmentation, cookies, NAT detection, algorithm
+//! negotiation, key derivation and authentication.
 
 pub mod authentication;
 pub(crate) mod cookie;
@@ -33,7 +33,7 @@ pub enum Role {
     Responder,
 }
 
-/// The current time and entropy source, supplied by the caller for each call.
+/// The current time and a random source. The caller passes both into the IKE state machines.
 pub struct ExchangeContext<'a> {
     /// The current time.
     pub now: Instant,

@@ -57,8 +57,8 @@ pub struct Initiator {
     cached_response: Option<CachedResponse>,
     /// SHA-256 of the key server's last request datagram, used to recognize retransmissions.
     last_request_hash: [u8; 32],
-    /// Reassembly buffer for responses. Requests from the key server use a separate buffer, because
-    /// both can be in flight at once.
+    /// Reassembly buffer for responses. Incoming requests have their own buffer, because a request
+    /// and a response can arrive at the same time.
     reassembly: Reassembly,
     request_reassembly: Reassembly,
     transmits: VecDeque<Transmit>,
@@ -81,9 +81,8 @@ impl Initiator {
         now: Instant,
         entropy: &mut dyn Entropy,
     ) -> Self {
-        // A load balancer in front of several key servers selects the backend by port. Using the
-        // same ports from the first message on keeps the whole exchange on one key server
-        // (RFC 7296 §2.23).
+        // Use local port 4500 from the start (RFC 7296 §2.23). If the port changed later, a load
+        // balancer could route the rest of the exchange to a different key server.
         if remote.port() == NAT_TRAVERSAL_PORT && config.nat_traversal != NatTraversal::Disabled {
             local.set_port(NAT_TRAVERSAL_PORT);
         }
@@ -115,8 +114,8 @@ impl Initiator {
     /// Takes the policy that caused the last [`Event::RegistrationUnusable`] or
     /// [`Event::RekeyUnusable`], if any.
     ///
-    /// The key server is authenticated, so traffic covered by this policy must not be sent
-    /// unencrypted, even though there is no key for it.
+    /// The policy has no usable keys, but it came from an authenticated key server. The caller must
+    /// therefore not send matching traffic unencrypted.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
@@ -180,9 +179,9 @@ impl Initiator {
         {
             RetransmitAction::Wait => {}
             RetransmitAction::Resend => {
-                // Act on an unauthenticated error at the first retransmission timeout, so that a
-                // rejected member fails over quickly. An attacker who can forge the error could
-                // also forge a valid response.
+                // Fail instead of retransmitting if IKE_SA_INIT received an error, so that the
+                // member fails over quickly. The error is unauthenticated, but an attacker could
+                // just as well forge a success response.
                 let unauthenticated_error = match &mut self.state {
                     State::SaInit(sa_init) => sa_init.unauthenticated_error.take(),
                     _ => None,
@@ -210,7 +209,8 @@ impl Initiator {
         self.events.pop_front()
     }
 
-    /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
+    /// Returns when to call [`Self::handle_timeout`] next, and the name of the timer that expires
+    /// then.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let retransmission = self
             .outstanding
@@ -223,8 +223,8 @@ impl Initiator {
         retransmission.into_iter().chain(reassembly).min()
     }
 
-    /// Returns whether the IKE SA is closed. The initiator can then be dropped once its events and
-    /// datagrams are drained.
+    /// Returns whether the IKE SA is closed. Drain the remaining events and datagrams before
+    /// dropping a closed initiator.
     pub fn is_closed(&self) -> bool {
         matches!(self.state, State::Closed)
     }
@@ -316,8 +316,9 @@ impl Initiator {
         let datagrams = schedule
             .seal(&header, &chain, fragment_size)
             .map_err(encode_error)?;
-        // Prepare small fragments even for a short request, because its response may be large.
-        // INFORMATIONAL exchanges are short in both directions and do not need them.
+        // Prepare a fallback in small fragments even for a short request, so that the peer also
+        // uses small fragments for a large response. Skip INFORMATIONAL exchanges, whose requests
+        // and responses are both short.
         let small_fragments = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
             schedule.seal_small_fragments(&header, &chain, &datagrams)
         } else {

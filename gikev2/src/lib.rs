@@ -16,7 +16,7 @@
 //! cryptographic library generates them, because a signature scheme must never depend on the
 //! quality of a caller's random source.
 
-// No I/O and no clocks: see `clippy.toml`.
+// Forbid I/O and clock access in this crate. `clippy.toml` lists the banned APIs.
 #![cfg_attr(
     not(test),
     forbid(
@@ -39,11 +39,11 @@ use std::net::SocketAddr;
 
 pub use crypto::secret::Secret;
 
-/// Generates a method that maps each enum variant to a metric label value, and a `LABELS` list of
-/// all values.
+/// Defines metric label values for an enum. Generates a method that returns a variant's label, and
+/// a `LABELS` constant that lists all labels.
 ///
-/// The list lets a counter be exported as zero from startup, so that monitoring does not miss its
-/// first increment.
+/// Use `LABELS` to initialize each counter to zero at startup. Otherwise, monitoring misses the
+/// counter's first increment.
 #[macro_export]
 macro_rules! labels {
     ($(#[$about:meta])* $name:ident { $($variant:pat => $label:literal,)* }) => {
@@ -61,7 +61,7 @@ macro_rules! labels {
 ///
 /// Production code uses the operating system's RNG. Simulations use a seeded generator.
 pub trait Entropy {
-    /// Fills `out` completely.
+    /// Fills all of `out` with random bytes.
     fn fill(&mut self, out: &mut [u8]);
 }
 

@@ -1,9 +1,12 @@
 //! GSA_REKEY (RFC 9838 §2.4.1): one-way messages that deliver new policy and keys to a whole group.
 //!
-//! * [`sender`] builds the final datagrams, which the key server commits before sending,
-//! * [`receiver`] is the member's side, which authenticates a message before changing any state,
-//! * [`acknowledgement`] is the member's rekey acknowledgement (private exchange 240),
-//! * [`time`] is the pseudotime query and the registration check (private exchange 241),
+//! * [`sender`] builds rekey datagrams. The key server commits them to its replicated state before
+//!   it sends them.
+//! * [`receiver`] processes rekeys on the member. It authenticates a rekey before changing any
+//!   state.
+//! * [`acknowledgement`] lets a member confirm a rekey (private exchange type 240).
+//! * [`time`] lets a member query the group clock and ask whether it is still registered (private
+//!   exchange type 241).
 //! * [`key_tree`] is the key server's logical key hierarchy (RFC 9838 §3.2, Appendix A).
 
 pub mod acknowledgement;
@@ -20,16 +23,18 @@ pub mod time;
 pub use error::RekeyError;
 pub use mac_message::MacMessageError;
 
-/// Message ID (and GDOI sequence number) of the message that deletes a Rekey SA after a cold start
-/// of the key servers.
+/// The Message ID (and GDOI sequence number) reserved for the reset rekey. The key servers send
+/// this rekey after a cold start. It deletes the Rekey SA and tells members to register again.
 ///
-/// The stored counter may come from an old snapshot, so any ordinary Message ID may already have
-/// been used. This ID is reserved for a message that always instructs members to register again.
+/// An ordinary Message ID could be a duplicate, because the restored counter may come from an old
+/// snapshot.
 pub const RESET_MESSAGE_ID: u32 = u32::MAX;
 
-/// Maximum interval between a member's registration checks.
+/// How often, at a minimum, a member asks a key server whether its registration is still valid.
 pub const REGISTRATION_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Time from a cold start of the key servers until senders switch to the new traffic keys. A member
-/// that misses the reset message needs one registration check and one registration before then.
+/// Delay before senders switch to new traffic keys after the key servers cold-start.
+///
+/// A member may miss the rekey that announces the restart. The delay gives that member time to poll
+/// a key server and register again.
 pub const RESET_ACTIVATION_DELAY: std::time::Duration = std::time::Duration::from_secs(20);

@@ -1,9 +1,10 @@
-//! The key server's side of registrations (RFC 9838 §2.3), which manages all of its IKE SAs.
+//! The key server's side of member registration (RFC 9838 §2.3). One responder manages all IKE SAs
+//! of a key server.
 //!
-//! The responder performs key exchanges and authenticates members. The caller decides whether a
-//! member may join and which keys it gets, by handling [`Event::Registration`] with
-//! [`Responder::accept`] or [`Responder::report_sa_rejection`]. No response is sent before that
-//! call, so the caller can commit its state first.
+//! The responder performs key exchanges and authenticates members. It then emits
+//! [`Event::Registration`]. The caller authorizes the member, chooses the keys, and calls
+//! [`Responder::accept`] or [`Responder::reject`]. The response is sent only then, so the caller
+//! can commit its state first.
 
 mod authentication;
 mod config;
@@ -148,7 +149,8 @@ impl Responder {
             Ok(header) => header,
             Err(_) => return self.handle_unsupported_version(now, reply_path, message),
         };
-        // The peer is always the original initiator.
+        // Ignore messages without the Initiator flag, because a key server never initiates an IKE
+        // SA.
         if !header.flags.is_initiator() {
             return;
         }
@@ -217,7 +219,8 @@ impl Responder {
         self.events.pop_front()
     }
 
-    /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
+    /// Returns when to call [`Self::handle_timeout`] next, and the name of the timer that expires
+    /// then.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.timers.first().map(|(due, _)| (*due, "IKE SA"))
     }

@@ -1,8 +1,11 @@
-//! The node agent's socket protocol. Its clients are the CNI plugin, members and the next agent.
+//! The node agent's Unix socket protocol. The clients are the CNI plugin, the member processes and,
+//! during an upgrade, the new agent.
 //!
-//! A connection carries one request and one response, each a line of JSON. Different releases run
-//! side by side during an upgrade, so the encoding is fixed. Extend it only with optional request
-//! fields, which older agents ignore, or with new requests, which they reject.
+//! A connection carries one request and one response, each a line of JSON.
+//!
+//! The encoding must stay compatible, because different releases run side by side during an
+//! upgrade. Only add optional request fields or new request types. Older agents ignore unknown
+//! fields and reject unknown request types.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -19,7 +22,7 @@ use serde::{Deserialize, Serialize};
 /// A pod's network namespace and the configuration of its member. The agent also stores it on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sandbox {
-    /// Name of the network namespace. A pod gets a new one when its node reboots.
+    /// Name of the pod's network namespace. The name changes when the node reboots.
     pub(crate) id: String,
     pub(crate) pod: PodName,
     /// Path of the network namespace.
@@ -39,18 +42,20 @@ pub(crate) enum Request {
     Add(Sandbox),
     /// Checks that the member of a sandbox has keys.
     Check { id: String },
-    /// Stops the member of a sandbox and deletes its state.
+    /// Stops the member process of a pod sandbox and deletes the stored state.
     Remove { id: String },
-    /// Disables member starts. Sent by the next agent, whose members replace the running ones.
+    /// Tells the old node agent to stop starting member processes. The new agent sends this request
+    /// before it replaces those processes.
     HandOver,
-    /// Runs [`crate::open_connections::adopt`] for the pod with this UID and returns its result.
+    /// Moves the NAT entries for a pod's Service connections from the node into the pod. `pod` is
+    /// the pod's UID. The response is the result of [`crate::open_connections::adopt`].
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,
     },
 }
 
-/// The agent's response. An error is only a message, because released clients accept nothing else.
+/// The node agent's response. Errors are plain strings, for compatibility with older clients.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response<T> {
     Ok(T),

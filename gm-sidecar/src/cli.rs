@@ -33,7 +33,8 @@ pub struct Cli {
 /// Subcommands of `gm-sidecar`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Protect the interfaces, register and encrypt until stopped
+    /// Run the member: install firewall rules, register with the key servers and encrypt traffic
+    /// until stopped
     Run(RunArguments),
     /// Validate the configuration, the files it references and this host's interfaces, without
     /// changing anything
@@ -48,23 +49,25 @@ pub enum Command {
     Pod,
     /// Run a kubelet probe against this pod's member
     Probe(ProbeArguments),
-    /// Run as the Kubernetes node agent, which hosts the members of pods with `placement: Node`
+    /// Run as the Kubernetes node agent, which starts a member process for each pod with
+    /// `placement: Node`
     NodeAgent(NodeAgentArguments),
-    /// Wait until the node agent's member for this pod is ready; runs as an init container
+    /// Run as an init container that waits until this pod's member process on the node is ready
     Wait,
-    /// From a node agent's container, run a subcommand as if in the sidecar of a pod on that node
+    /// Run a subcommand for one pod, as if inside its sidecar; use this from the node agent on the
+    /// pod's node
     Inside(InsideArguments),
     /// Test whether a host is reachable, using the same data path as application traffic
     Reach(ReachArguments),
 }
 
-/// Arguments of `reach`.
+/// Arguments of the `reach` subcommand.
 #[derive(Args, Clone, Debug)]
 pub struct ReachArguments {
     /// Address of the host
     pub address: IpAddr,
-    /// Protocol to test. With TCP a refused connection counts as a response; with UDP the host must
-    /// run the same test at the same time
+    /// Protocol to test. With TCP, a refused connection counts as a response. With UDP, the target
+    /// host must run this test at the same time
     #[arg(long, value_enum, default_value_t = ProbeKind::Tcp)]
     pub protocol: ProbeKind,
     /// Port of the host
@@ -73,11 +76,12 @@ pub struct ReachArguments {
     /// Source port; 0 for any
     #[arg(long, default_value_t = 0)]
     pub source_port: u16,
-    /// Count only responses that arrive on this device; packets that arrive on the TUN device were
-    /// encrypted
+    /// Count only responses that arrive on this device; specify the TUN device to count only
+    /// encrypted responses
     #[arg(long, value_name = "DEVICE")]
     pub through: Option<String>,
-    /// Also count test packets that cross other devices unencrypted, and print the result as JSON
+    /// Also count test packets that bypass the `--through` device as plaintext, and print the
+    /// result as JSON
     #[arg(long, requires = "through")]
     pub watch: bool,
     /// Seconds to wait
@@ -94,12 +98,12 @@ pub struct NodeAgentArguments {
     /// CNI plugin binary directory of the node
     #[arg(long, value_name = "DIRECTORY", default_value = "/opt/cni/bin")]
     pub network_plugins: PathBuf,
-    /// Check with the running agent whether pods can start, then exit
+    /// Ask the running node agent whether pods can start, then exit
     #[arg(long)]
     pub check: bool,
 }
 
-/// Arguments of `inside`.
+/// Arguments of the `inside` subcommand.
 #[derive(Args, Clone, Debug)]
 pub struct InsideArguments {
     /// `metadata.uid` of the pod
@@ -179,8 +183,8 @@ pub struct ReregisterArguments {
     /// Member to re-register
     #[command(flatten)]
     pub which: MemberArgs,
-    /// Discard keys and policy first; until a key server admits it, the member behaves as it did
-    /// before its first registration
+    /// Discard keys and policy first; the member then behaves as it does at startup until it has
+    /// registered
     #[arg(long)]
     pub fresh: bool,
 }

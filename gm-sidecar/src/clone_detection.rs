@@ -1,9 +1,9 @@
-//! Detects that this VM was cloned or restored from a memory snapshot. The keys and counters in
-//! memory may then already have been used to send packets.
+//! Detects that this VM was cloned or restored from a memory snapshot. In that case, the restored
+//! keys and IV counters might already have been used.
 //!
-//! Some kernels report this immediately, with a uevent from the VM generation ID (vmgenid) device.
-//! On other kernels the only evidence is a jump when the wall clock is corrected, which is
-//! indistinguishable from an ordinary suspension.
+//! Some kernels report a restore immediately, with a uevent from the VM generation ID (vmgenid)
+//! device. On other kernels, the only sign is a jump of the wall clock. Resuming from suspend
+//! causes the same jump.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 /// Interval between checks for a clock jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum divergence of the clocks between two checks that counts as a suspension.
+/// Minimum clock jump that is treated as a system suspend.
 const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum CloneEvent {
 }
 
 impl CloneEvent {
-    /// Logs the event and passes it to `member`.
+    /// Logs this clone or suspend event and makes `member` re-register.
     pub fn notify(self, member: &mut GroupMember) {
         match self {
             Self::Cloned => {

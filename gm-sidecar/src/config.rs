@@ -123,7 +123,7 @@ impl Config {
     }
 
     pub fn queues(&self) -> Queues {
-        // `packet_queues` was validated on load, so the fallback is never used.
+        // The `unwrap_or` default is unreachable, because `packet_queues` was validated on load.
         Queues::new(self.packet_queues).unwrap_or(Queues::ONE)
     }
 
@@ -140,7 +140,7 @@ impl Config {
         self.groups.iter().find(|group| group.group_id == group_id)
     }
 
-    /// Returns each group's receivers for unicast copies of multicast packets.
+    /// Returns the unicast destinations for each group that replicates multicast as unicast.
     pub fn multicast_copies(&self) -> MulticastCopies {
         let copies = self.groups.iter().filter_map(|group| {
             let receivers = group.multicast_receivers.clone()?;
@@ -149,8 +149,9 @@ impl Config {
         MulticastCopies(copies.collect())
     }
 
-    /// Returns the flows allowed in plaintext before registration: every group's bypass flows (with
-    /// `localBypass: Include`), followed by `allowClear`.
+    /// Returns the flows that are allowed as plaintext before registration. If `localBypass` is
+    /// `Include`, the list starts with every group's bypass flows. The flows from the `allowClear`
+    /// setting follow.
     pub fn plaintext_before_registration(&self) -> Vec<Selector> {
         let bypass = match self.local_bypass {
             LocalBypass::Include => self.groups.as_slice(),

@@ -69,7 +69,9 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
     }
     if let Ok(metadata) = std::fs::symlink_metadata(path) {
         if !metadata.file_type().is_socket() {
-            return Err(with_path(io::Error::other("exists but is not a socket")));
+            return Err(with_path(io::Error::other(
+                "the path exists but is not a socket",
+            )));
         }
         if std::os::unix::net::UnixStream::connect(path).is_ok() {
             return Err(with_path(io::Error::other(

@@ -33,9 +33,10 @@ pub fn group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError
         .collect()
 }
 
-/// Validates the member's certificates against its own trust anchors at `unix_time` (seconds) and
-/// returns the errors by group ID. A key server that trusts more CAs may still accept the
-/// certificates.
+/// Validates the member's certificates against the member's trust anchors. Returns
+/// `(group ID, error)` pairs. `unix_time` is in seconds.
+///
+/// The errors are only warnings, because a key server might trust additional CAs.
 pub fn certificate_warnings(
     groups: &[GroupSettings],
     unix_time: u64,
@@ -78,7 +79,8 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
         }
         (Some(file), None) => load_pre_shared_key(&config.resolve(file))?,
         (None, None) => {
-            // Unreachable: configuration validation requires credentials.
+            // This branch is unreachable, because validation rejects a configuration without
+            // credentials.
             let problem = "no pre-shared key or certificate is configured";
             return Err(ConfigError::new(&config.base, problem));
         }

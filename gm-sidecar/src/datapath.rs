@@ -49,8 +49,8 @@ pub fn start(config: Config) -> Result<Handle, StartError> {
     Ok(handle)
 }
 
-/// Starts a data path in standby on the TUN device and sockets of a running data path. The new data
-/// path does not reconfigure them and reads no packets until [`Handle::activate`].
+/// Starts a standby data path that shares the TUN device and sockets of a running one. The standby
+/// leaves their configuration unchanged. It reads no packets until [`Handle::activate`] is called.
 pub fn start_standby(config: Config, fds: DatapathFds) -> Result<Handle, StartError> {
     Handle::start(config, fds)
 }

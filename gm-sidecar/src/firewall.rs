@@ -41,15 +41,16 @@ pub(crate) use ruleset::ND_AND_MLD_TYPES;
 
 /// Name prefix of the counters for packets that the access list allows in plaintext.
 const BYPASS_PREFIX: &str = "bypass_";
-/// Name prefix of the counters for packets that pass in plaintext because the member has no policy
-/// yet and does not fail closed.
+/// Name prefix of the fail-open counters. They count plaintext packets that pass before the member
+/// has a policy.
 const EXPOSED_PREFIX: &str = "exposed_";
 
-/// Name prefix of the nftables sets and counters for packets that match a permit rule's destination
-/// but no permit rule's source.
+/// Name prefix of the nftables sets and counters for unmatched packets. An unmatched packet has a
+/// protected destination, but no permit rule covers its source address.
 const UNMATCHED_PREFIX: &str = "unmatched_";
 
-/// A member's firewall settings, which together with the policy determine its nftables rules.
+/// A member's firewall settings. The nftables rules are generated from these settings and the
+/// traffic policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Firewall {
     /// Member name, used in the table name `inet getvpn_<member>`.
@@ -65,11 +66,13 @@ pub struct Firewall {
     pub ike_ports: Vec<u16>,
     /// Multicast addresses on which rekeys arrive.
     pub rekey_groups: Vec<SocketAddr>,
-    /// Address of the operator, which supplies certificates and configuration. The firewall accepts
-    /// its responses.
+    /// Address of the Kubernetes operator, which supplies certificates and configuration. The
+    /// firewall accepts replies from this address.
     pub operator: Option<SocketAddr>,
-    /// Key server ports, set if other processes could forge our mark with `NET_RAW`. The mark then
-    /// exempts only ESP and packets to these ports or to the operator.
+    /// Key server ports that marked packets are allowed to reach. Set this if another process has
+    /// `NET_RAW` and could forge our socket mark.
+    ///
+    /// If set, the mark exempts only ESP, traffic to these ports, and traffic to the operator.
     pub restrict_mark_to_ports: Option<BTreeSet<u16>>,
     /// Whether the host has third-party NAT rules. Packets are then checked both before and after
     /// NAT.
@@ -83,10 +86,7 @@ pub enum FirewallError {
     NftNotFound,
     #[error("firewall rules: cannot run `nft`")]
     Run(#[source] std::io::Error),
-    #[error(
-        "firewall rules: the kernel refused the change for lack of privileges; run as root or with \
-         the capability CAP_NET_ADMIN"
-    )]
+    #[error("firewall rules: permission denied; run as root or with the capability CAP_NET_ADMIN")]
     Forbidden,
     /// The kernel or `nft` rejected the rules.
     #[error("firewall rules: `nft` failed: {0}")]
@@ -94,19 +94,20 @@ pub enum FirewallError {
 }
 
 impl Firewall {
-    /// Atomically installs the rules for `plan`, replacing those of a previous plan or process.
-    /// Errors: On a [`FirewallError`], the previous rules stay active.
+    /// Atomically replaces the installed nftables rules with rules that enforce `plan`. This
+    /// includes rules left by an earlier process. On a [`FirewallError`], the old rules stay
+    /// active.
     pub fn install(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
         commit(&self.ruleset(plan))
     }
 
-    /// Returns the number of verdict statements in the rules for `plan`. Used to verify a kernel
-    /// listing when there is no earlier listing to compare with.
+    /// Returns how many verdict statements the nftables rules for `plan` contain. This count is
+    /// used to verify the installed rules when no earlier `nft list` output is available.
     pub fn verdict_count(&self, plan: &TrafficPlan) -> usize {
         count_verdicts(&self.ruleset(plan))
     }
 
-    /// Checks that the kernel would accept the rules for `plan`, without installing them.
+    /// Validates the nftables rules for `plan` with a dry run (`nft -c`).
     pub fn check(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
         nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
     }
@@ -144,14 +145,16 @@ impl Firewall {
 /// Parsed `nft list` output for the member's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableSnapshot {
-    /// The listing without counter values, so that equal strings mean equal rules.
+    /// The `nft list` output with counter values removed. Comparing this text detects rule changes.
     pub rules: String,
-    /// Number of verdict statements, comparable with [`Firewall::verdict_count`].
+    /// Number of verdict statements in the installed rules. [`Firewall::verdict_count`] returns the
+    /// expected number.
     pub verdict_count: usize,
-    /// Packet count per counter since the rules were last replaced. [`is_drop`] identifies the drop
-    /// counters.
+    /// Packet count per counter since the rules were last replaced. [`is_drop_counter`] identifies
+    /// the drop counters.
     pub counters: BTreeMap<String, u64>,
-    /// Sample source and destination addresses of unmatched packets. See [`is_unmatched`].
+    /// Sampled `(source, destination)` pairs. The destination is protected, but no permit rule
+    /// covers the source. See [`is_unmatched_source_counter`].
     pub unmatched: Vec<(IpAddr, IpAddr)>,
     /// Hosts that recently sent protected traffic in plaintext.
     pub plaintext_sources: Vec<PlaintextSource>,
@@ -217,8 +220,8 @@ fn parse_address_pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '
     })
 }
 
-/// Counts the verdict statements in a generated ruleset or a kernel listing. Each of our rules has
-/// one verdict, except rules that only count or record packets.
+/// Counts the verdict statements in an `nft` script or in `nft list` output. Each generated rule
+/// has one verdict, unless it only counts or records packets.
 fn count_verdicts(rules: &str) -> usize {
     rules
         .split_whitespace()
@@ -226,31 +229,30 @@ fn count_verdicts(rules: &str) -> usize {
         .count()
 }
 
-/// Returns whether the named counter counts dropped packets.
+/// Returns whether `counter` tracks dropped packets.
 pub fn is_drop(counter: &str) -> bool {
     !is_bypass(counter) && !is_exposure(counter) && !is_unmatched(counter)
 }
 
-/// Returns whether the named counter counts packets that the access list allowed in plaintext.
+/// Returns whether `counter` tracks plaintext packets allowed by the access list.
 pub fn is_bypass(counter: &str) -> bool {
     counter.starts_with(BYPASS_PREFIX)
 }
 
-/// Returns whether the named counter counts unencrypted packets that match a permit rule's
-/// destination but no permit rule's source. A common cause is source NAT before the packets reach
-/// this member.
+/// Returns whether `counter` tracks unmatched plaintext packets. Such a packet has a protected
+/// destination, but no permit rule covers its source address. A common cause is source NAT upstream
+/// of this member.
 pub fn is_unmatched(counter: &str) -> bool {
     counter.starts_with(UNMATCHED_PREFIX)
 }
 
-/// Returns whether the rules also record the source addresses of the packets that the named counter
-/// counts.
+/// Returns whether the firewall also records source addresses for this counter.
 pub fn records_sources(counter: &str) -> bool {
     is_unmatched(counter) || counter == "clear_inbound"
 }
 
-/// Returns whether the named counter counts packets that passed in plaintext because the member had
-/// no policy.
+/// Returns whether `counter` tracks fail-open traffic: plaintext packets that passed before the
+/// member had a policy.
 pub fn is_exposure(counter: &str) -> bool {
     counter.starts_with(EXPOSED_PREFIX)
 }
@@ -278,8 +280,8 @@ pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), Firewa
     commit(&delete_table_commands(family_name, name))
 }
 
-/// Returns whether the table exists. If the query fails for another reason, assumes that the table
-/// exists.
+/// Returns whether the nftables table exists. Also returns `true` if the query fails with an
+/// unexpected error.
 pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
     let family = match family {
         TableFamily::Inet => NetfilterProtoFamily::Inet,
@@ -288,8 +290,8 @@ pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
     !is_table_missing(family, name)
 }
 
-/// Returns `nft` commands that delete a table, for use before recreating it or on their own. The
-/// commands declare the table first, so the deletion succeeds even if it did not exist.
+/// Returns `nft` commands that delete a table. The commands declare the table first, so they
+/// succeed even if it does not exist. They can run alone or precede a new definition of the table.
 pub(crate) fn delete_table_commands(family: &str, table: &str) -> String {
     format!("table {family} {table}\ndelete table {family} {table}\n")
 }

@@ -52,8 +52,8 @@ pub enum IkeError {
     )]
     PortInUse(u16),
     #[error(
-        "ike: the kernel refused to {action} for lack of privileges; run as root or with the \
-         capabilities CAP_NET_ADMIN and CAP_NET_BIND_SERVICE"
+        "ike: cannot {action}: permission denied; run as root or with the capabilities \
+         CAP_NET_ADMIN and CAP_NET_BIND_SERVICE"
     )]
     Forbidden { action: &'static str },
     #[error("ike: cannot {action}")]
@@ -80,7 +80,8 @@ pub struct IkeSockets {
 }
 
 impl IkeSockets {
-    /// Binds `port` (0 for any) for every family that `key_servers` need. Needs a tokio runtime.
+    /// Binds one socket for each address family in `key_servers`. If `port` is 0, the kernel picks
+    /// a port. Requires a tokio runtime.
     pub fn bind(port: u16, mark: u32, key_servers: &[SocketAddr]) -> Result<Self, IkeError> {
         let (sender, receiver) = mpsc::channel(RECEIVE_QUEUE_LEN);
         let mut sockets = Self {
@@ -156,13 +157,13 @@ impl IkeSockets {
     pub async fn receive(&mut self) -> ReceivedDatagram {
         match self.receiver.recv().await {
             Some(received) => received,
-            // We hold a sender ourselves, so the queue never closes.
+            // This arm is unreachable. `self` holds a sender, so the channel never closes.
             None => std::future::pending().await,
         }
     }
 
-    /// Shares the data path's port 4500: receives IKE messages from `datagrams` and sends with
-    /// `esp_sender`.
+    /// Enables IKE on UDP port 4500, which the data path owns. Incoming messages are read from
+    /// `datagrams`. Outgoing messages are sent through `esp_sender`.
     pub fn share_esp_port(
         &mut self,
         mut datagrams: mpsc::Receiver<IkeDatagram>,
@@ -268,8 +269,8 @@ impl IkeSockets {
                             return;
                         }
                     }
-                    // This is an ICMP error for an earlier datagram. Leave failure detection to the
-                    // protocol's timeouts.
+                    // Only log the error, which comes from an ICMP response to an earlier datagram.
+                    // The IKE timeouts detect real failures.
                     Err(error) => tracing::debug!(%local, %error, "socket error"),
                 }
             }

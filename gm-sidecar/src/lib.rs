@@ -4,7 +4,8 @@
 //! traffic into the [`datapath`]. [`ike`] sends and receives registrations and rekeys. [`runner`]
 //! is the event loop. [`control`] and [`metrics`] expose the member's state.
 
-// `println!` panics if stdout is a closed pipe. See `runtime::standard_output`.
+// Deny `println!`, because it panics if stdout is a closed pipe. Use `runtime::standard_output`
+// instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod agent_api;

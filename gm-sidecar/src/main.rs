@@ -1,7 +1,7 @@
 //! Group member: encrypts the traffic of a pod, gateway or VM.
 
-/// Allocator that zeroizes freed memory, where cipher libraries and reallocated buffers would
-/// otherwise leave copies of keys.
+/// Allocator that zeroizes memory when it is freed. This erases copies of keys left behind by
+/// cipher libraries and buffer reallocation.
 #[global_allocator]
 static ALLOCATOR: runtime::memory::ZeroizingAllocator = runtime::memory::ZeroizingAllocator;
 

@@ -1,7 +1,9 @@
-//! Prometheus metrics, derived from the same status report that the control socket serves.
+//! Prometheus metrics, derived from the member's status report. The control socket serves the same
+//! report.
 //!
-//! The runner publishes a new report every second, so a scrape never waits for the runner. Label
-//! values are bounded: configured groups, drop reasons and phases.
+//! The event loop publishes a new report every second, so a scrape never waits for the event loop.
+//! Label cardinality is bounded, because values come from fixed sets such as configured groups and
+//! drop reasons.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -20,7 +22,7 @@ use runtime::message::EventCountCollector;
 use crate::control::report::{GroupReport, PacketReport, Report};
 use crate::messages;
 
-/// The most recent status report, shared between the runner and the metrics endpoint.
+/// The most recent status report, shared between the member's event loop and the metrics endpoint.
 #[derive(Clone, Debug, Default)]
 pub struct LatestReport(Arc<Mutex<Report>>);
 
@@ -99,8 +101,8 @@ fn encode_packets(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt::Resul
         "Bytes of the inner packets encrypted and sent, or received and decrypted",
         per_queue(|packets| [packets.sent_octets, packets.received_octets]),
     )?;
-    // Export the zero counts that the report omits. `rate()` would miss the first drop if the
-    // series only appeared with it.
+    // Export every drop reason, even if its count is zero. Otherwise the series would start at the
+    // first drop, and `rate()` would miss that drop.
     let drops = DropReason::ALL.iter().map(|reason| {
         let count = report.drops.get(reason.label()).copied().unwrap_or(0);
         (vec![("reason", reason.label().to_owned())], as_value(count))

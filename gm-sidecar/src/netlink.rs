@@ -62,7 +62,7 @@ pub(crate) fn receive<T: NetlinkDeserializable>(
                 NetlinkPayload::InnerMessage(message) => on_message(message),
                 _ => {}
             }
-            // Netlink messages are aligned to four bytes.
+            // Advance to the next netlink message, which starts at a four-byte boundary.
             let length = usize::try_from(packet.header.length).unwrap_or(usize::MAX);
             let next = length.checked_next_multiple_of(4).unwrap_or(usize::MAX);
             rest = rest.get(next.max(4)..).unwrap_or_default();

@@ -46,17 +46,20 @@ pub fn is_forwarding() -> bool {
         .any(sysctl::is_forwarding)
 }
 
-/// Number of `ip rule` preferences in each of the two ranges (banks) that updates alternate
-/// between.
+/// Maximum number of routing rules. Updates alternate between two `ip rule` preference ranges of
+/// this size.
 const RULES_PER_BANK: u32 = 2000;
 /// Interface index that means no device. Kernel indices start at 1.
 const NO_DEVICE: u32 = 0;
-/// GSO size limit of the TUN device, in bytes. After segmentation and encryption, one read fits in
-/// a 65,507-byte UDP GSO batch for any link MTU of at least 800.
+/// Maximum GSO size of the TUN device, in bytes.
+///
+/// A packet of this size still fits in one UDP GSO batch (65,507 bytes) after segmentation and
+/// encryption. This holds for link MTUs of 800 and above.
 const GSO_MAX_SIZE: u32 = 61_000;
-/// GSO size limit when the policy has a member-to-member rule. Sockets then size their packets for
-/// the protected interface, and the kernel would segment in software any packet above the TUN
-/// device's limit.
+/// Maximum GSO size of the TUN device when the policy has a member-to-member rule, in bytes.
+///
+/// With such a rule, sockets use the GSO limit of the protected interface. A lower limit on the TUN
+/// device would force software segmentation.
 const ROSTER_GSO_MAX_SIZE: u32 = 65_536;
 
 /// Inputs from which the routes and rules are computed.
@@ -64,8 +67,8 @@ const ROSTER_GSO_MAX_SIZE: u32 = 65_536;
 struct RoutingInputs {
     plan: TrafficPlan,
     host: HostNetwork,
-    /// Whether IPv6 is disabled on the TUN device, and therefore in the pod. The firewall rules
-    /// still cover IPv6.
+    /// Whether IPv6 is disabled in the pod, according to the TUN device's sysctl. The firewall
+    /// filters IPv6 regardless.
     ipv6_disabled: bool,
 }
 
@@ -90,7 +93,7 @@ pub struct Network {
     /// Inputs of the last successful update. `None` if no update has completed or the last one
     /// failed.
     applied_inputs: Option<RoutingInputs>,
-    /// The active routing plan. `table_parity` selects the routing tables that it uses.
+    /// The rules and routes in effect, before they were compacted into routing tables.
     plan: RoutingPlan,
     table_parity: TableParity,
     /// Installed routing rules, in order, with preferences starting at `first_preference`.
@@ -108,17 +111,22 @@ pub struct Network {
     needs_reinstall: bool,
     /// Whether rules and routes from a previous process of this member may still exist.
     may_have_stale_routing: bool,
-    /// Whether a handover is in progress. The previous process's routes then stay until ours are
-    /// installed.
+    /// Whether this process is taking over from a previous member process. If so, the old routes
+    /// stay until the new routes are installed.
     taking_over: bool,
     /// Interface index and original value of each `rp_filter` setting that was relaxed.
     saved_rp_filters: Vec<(u32, i32)>,
 }
 
 impl Network {
-    /// Opens the rtnetlink socket. Keeps a previous process's routes until the first update,
-    /// because they block plaintext traffic. Requires a tokio runtime. Errors: Returns a
-    /// [`NetworkError`], for example if an interface does not exist.
+    /// Opens the rtnetlink socket. Requires a tokio runtime.
+    ///
+    /// Routes left by a previous process block plaintext traffic, so they are kept until the first
+    /// routing update.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`NetworkError`], for example if an interface does not exist.
     pub async fn open(
         config: &NetworkConfig,
         interfaces: &[String],
@@ -151,12 +159,15 @@ impl Network {
         })
     }
 
-    /// Installs the routing for `plan` through the TUN device with index `tun_index`.
+    /// Installs the rules and routes that send protected traffic into the TUN device.
     ///
-    /// New rules are added before the old rules are removed, so every packet is routed by either
-    /// the old or the new list. If nothing changed, only verifies that the rules and routes still
-    /// exist. Errors: Returns a [`NetworkError`]. A failure cannot leak plaintext, because the
-    /// firewall does not depend on routes.
+    /// Adds the new rules before removing the old rules, so routing has no gap. If nothing changed,
+    /// only verifies that the rules and routes still exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`NetworkError`]. A failure cannot leak plaintext, because the firewall does not
+    /// depend on routes.
     pub async fn apply(&mut self, plan: &TrafficPlan, tun_index: u32) -> Result<(), NetworkError> {
         let (mut host, installed_count) = self.read_host().await?;
         if plan.roster_groups().next().is_some() {
@@ -170,7 +181,8 @@ impl Network {
             .installed_count
             .is_some_and(|known| known != installed_count)
         {
-            // For example, systemd-networkd removes rules that it did not create when it starts.
+            // Reinstall the rules and routes, because another process removed some. For example,
+            // systemd-networkd removes third-party rules at startup.
             tracing::warn!("routing rules or routes of this member were removed; restoring them");
             self.needs_reinstall = true;
             self.installed_count = None;
@@ -193,8 +205,8 @@ impl Network {
         Ok(())
     }
 
-    /// Enforces the fail-close state of `plan` with routes alone, for when the firewall cannot be
-    /// installed. Needs no TUN device.
+    /// Blocks protected traffic (fail-close) using only routes. This is the fallback if the
+    /// firewall cannot be installed. Needs no TUN device.
     pub async fn block_with_routes(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
         let (host, _) = self.read_host().await?;
         let inputs = RoutingInputs {
@@ -223,8 +235,8 @@ impl Network {
         };
         let mut desired = compact(plan.clone());
         if desired.rules.len() > RULES_PER_BANK as usize {
-            // There are too many rules, so omit the per-source list. Dropping packets from sources
-            // that no rule matches is better than having no routes.
+            // Omit the source-specific rules to get under the rule limit. Packets from sources
+            // outside the policy are then dropped, which is better than installing no routes.
             desired = compact(RoutingPlan {
                 by_source: Vec::new(),
                 ..plan.clone()
@@ -265,11 +277,12 @@ impl Network {
         } else {
             (Vec::new(), 0)
         };
-        // The new plan is now active, even if removing the old plan fails.
+        // Record the new routes as active now, because removing the old rules and routes may fail.
         let old_routes = std::mem::replace(&mut self.routes, desired.routes);
         (self.plan, self.table_parity) = (plan, parity);
-        // Delete in reverse order. If the old rules have priority, those remaining are always a
-        // prefix of the old list, followed by the complete new list.
+        // Delete the old rules last to first, because the kernel may evaluate them before the new
+        // rules. A packet then either matches the same old rule as before or falls through to the
+        // complete new list.
         for index in known_sources::install_order(&old_rules).into_iter().rev() {
             if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
                 let preference = old_first.saturating_add(offset);
@@ -291,17 +304,19 @@ impl Network {
             let installed_count = self.read_host().await?.1;
             let complete = self.expected_counts().contains(&installed_count);
             self.count_verified |= complete;
-            // A mismatch means that another process removed rules or routes during the update. The
-            // resulting netlink event triggers a check that reinstalls them.
+            // Schedule a reinstall if another process removed rules or routes during this update.
+            // The removal raises a netlink event, which triggers the reinstall.
             self.needs_reinstall = self.count_verified && !complete;
             self.installed_count = (!self.needs_reinstall).then_some(installed_count);
         }
         Ok(())
     }
 
-    /// Limits the TUN device's GSO size so that each read fits in one GSO batch after encryption. A
-    /// larger read would need a second, short batch that costs as much as a full one. A failure
-    /// only reduces throughput.
+    /// Limits the TUN device's GSO size, so that each packet fits in one GSO batch after
+    /// encryption.
+    ///
+    /// A larger packet would need a second batch, and a short batch costs as much as a full one. If
+    /// the limit cannot be set, only throughput suffers.
     pub async fn limit_gso_size(&self, tun_index: u32) {
         self.set_gso_max_size(tun_index, GSO_MAX_SIZE).await;
     }
@@ -318,11 +333,11 @@ impl Network {
         self.kernel.remove_owned(self.params.table).await
     }
 
-    /// Restores the `rp_filter` settings but keeps the routing rules, which reject protected
+    /// Restores the `rp_filter` settings. The routing rules stay installed and reject protected
     /// traffic once the TUN device is gone.
     pub async fn restore_rp_filters(&mut self) {
         for (device, previous) in self.saved_rp_filters.drain(..) {
-            // A failure is harmless if the device has been deleted.
+            // Only log a failure, because the device may have been deleted.
             if let Err(error) = self.kernel.set_rp_filter(device, previous).await {
                 tracing::debug!(device, %error, "cannot restore the reverse-path filter");
             }
@@ -348,8 +363,8 @@ impl Network {
         Ok((host, rules + routes))
     }
 
-    /// Returns the two valid counts of installed rules and routes: the total, and the IPv4-only
-    /// count for kernels without IPv6.
+    /// Returns how many of our rules and routes the kernel should report, as
+    /// `[with IPv6, without IPv6]`.
     fn expected_counts(&self) -> [usize; 2] {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
@@ -360,8 +375,7 @@ impl Network {
         ]
     }
 
-    /// Removes our rules and routes that are not in the active plan, such as those left by a failed
-    /// update.
+    /// Removes our obsolete rules and routes, such as those left by a failed update.
     async fn remove_leftovers(&self) -> Result<(), NetworkError> {
         let count = u32::try_from(self.rules.len()).unwrap_or(u32::MAX);
         let preferences = self.first_preference..self.first_preference.saturating_add(count);
@@ -370,11 +384,12 @@ impl Network {
             .await
     }
 
-    /// Installs `desired` in the unused preference range. Returns the replaced rules and their
-    /// first preference.
+    /// Installs the new rules in the unused `ip rule` preference range. Returns the old rules and
+    /// the preference at which they start.
     ///
-    /// Rules are added in order. If the new rules have priority, those added so far are always a
-    /// prefix of the new list, followed by the complete old list.
+    /// Adds the new rules first to last, because the kernel may evaluate them before the old rules.
+    /// During the update, a packet either matches the correct new rule or falls through to the
+    /// complete old list.
     async fn add_rules(&mut self, desired: Vec<Rule>) -> Result<(Vec<Rule>, u32), NetworkError> {
         let first = if self.first_preference == self.preference {
             self.preference.saturating_add(RULES_PER_BANK)
@@ -392,9 +407,10 @@ impl Network {
         Ok((old, old_first))
     }
 
-    /// Switches strict `rp_filter` to loose on the protected interfaces and the TUN device. Strict
-    /// mode would drop ESP packets, whose source is routed through the TUN device, and flows that
-    /// are encrypted in only one direction.
+    /// Changes `rp_filter` from strict to loose on the protected interfaces and the TUN device.
+    ///
+    /// Strict mode would drop inbound ESP packets, because the route back to the sender points to
+    /// the TUN device. It would also drop flows that are encrypted in only one direction.
     async fn relax_rp_filters(&mut self) -> Result<(), NetworkError> {
         for device in self.params.interfaces.iter().chain([&self.params.tun]) {
             if let Some(previous) = sysctl::rp_filter_if_strict(device) {

@@ -66,8 +66,8 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
              \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
         );
         if let Some(allowed) = allowed {
-            // Always allow hellos and probes between members. The receiving member consumes them,
-            // so they reach no application.
+            // Always accept the members' own control packets (hellos and probes). These packets
+            // never reach an application.
             let _ = writeln!(
                 text,
                 "\t\tudp dport {HELLO_PORT} meta mark {ROSTER_MARK:#x} accept"
@@ -90,8 +90,8 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
     text
 }
 
-/// Returns a match expression per IP family for the allowed peers, or one empty expression if any
-/// peer is allowed.
+/// Renders nftables expressions that match the allowed peers, one per IP family. Returns one empty
+/// expression if all peers are allowed.
 fn peer_matches(allowed: &Allowed, address: &str) -> Vec<String> {
     if allowed.networks.is_empty() {
         return vec![String::new()];

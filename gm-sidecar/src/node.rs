@@ -4,10 +4,10 @@
 //! kubelet ─▶ container runtime ─▶ CNI plugins ─▶ getvpn plugin ─ socket ─▶ agent ─▶ member
 //! ```
 //!
-//! No container of a member pod starts before the member has keys: the CNI plugin waits for the
-//! agent's response, and fails if no agent is running. The agent's state is in a directory that
-//! survives a restart of the agent but not a reboot. The operator decides which running pods join
-//! and leave.
+//! A pod's containers start only after the member has keys. To ensure this, the CNI plugin waits
+//! for the agent's response, and fails if no agent is running. The agent's state directory survives
+//! an agent restart but not a reboot. The operator decides which running pods join or leave a
+//! group.
 
 pub(crate) mod agent;
 mod cni;

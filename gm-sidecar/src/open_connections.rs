@@ -1,8 +1,9 @@
-//! Keeps the TCP connections of a running pod open while it joins or leaves a group (ADR 19).
+//! Keeps a running pod's TCP connections open while the pod joins or leaves a group (ADR 19).
 //!
-//! The node DNATs the pod's existing connections to Services, but cannot DNAT encrypted packets.
-//! [`track`] stops the member from choosing new endpoints for those connections. [`adopt`] moves
-//! their NAT entries into the pod, and [`release`] leaves the entries there.
+//! The node applies DNAT to existing Service connections, but cannot do so once the packets are
+//! encrypted. [`start_tracking`] stops the member from choosing new endpoints for those
+//! connections. [`take_over_node_nat`] moves the NAT entries into the pod. [`stop_tracking`] leaves
+//! the entries in the pod.
 
 mod sockets;
 #[cfg(test)]
@@ -35,9 +36,10 @@ fn table_name(member: &str) -> String {
     format!("getvpn_{member}_connections")
 }
 
-/// Enables conntrack in the pod, after seeding it with the open connections. Otherwise the kernel
-/// would treat each connection's next packet as a new connection and apply Services and
-/// NetworkPolicies to it.
+/// Adds the pod's open connections to its conntrack table, then enables conntrack.
+///
+/// Without these entries, the kernel would treat the connections as new and apply Service DNAT and
+/// NetworkPolicies to them.
 pub(crate) fn track(member: &str) -> io::Result<()> {
     let name = table_name(member);
     if has_table(TableFamily::Inet, &name) {
@@ -64,12 +66,12 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
         io::Result::Ok(())
     };
     add_missing()?;
-    // The kernel keeps conntrack and NAT enabled as long as any table has a NAT chain like this
-    // one.
+    // Add a no-op NAT chain, which makes the kernel keep conntrack and NAT enabled.
     let chain = "chain keep { type nat hook output priority -99; ct state new accept; }";
     commit(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
     add_missing()?;
-    // Remove seeded entries whose sockets have closed, because conntrack may have missed the close.
+    // Remove the entries that we added for sockets that have since closed. Conntrack may not have
+    // seen those connections end.
     for closed in added.difference(&TcpSockets::list()?.open) {
         if conntrack.get(*closed)?.is_some_and(|it| it.is_open()) {
             conntrack.remove(*closed)?;
@@ -78,10 +80,11 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Undoes [`track`], unless an open connection still depends on NAT in the pod.
+/// Undoes [`start_tracking`], unless an open connection still depends on NAT in the pod.
 pub(crate) fn release(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
-        // Delete DNATed UDP flows, because the member will no longer move them to another endpoint.
+        // Delete the conntrack entries of DNATed UDP flows. Without a member, these flows would
+        // stay pinned to their current Service endpoint.
         conntrack::delete_matching(|outgoing, reply| {
             outgoing.protocol == Some(Protocol::Udp) && outgoing.destination != reply.source
         })?;
@@ -108,13 +111,13 @@ pub(crate) fn filter_without_nat(
     Ok(found)
 }
 
-/// Moves the NAT entries of the pod's connections to `services` from the node's conntrack table
-/// into the pod's. Must run in the pod's network namespace. Returns the connections whose endpoint
-/// is not in the node's table.
+/// Moves the NAT entries of Service connections from the node's conntrack table to the pod's table.
+/// Must run in the pod's network namespace. Returns the Service connections for which the node has
+/// no NAT entry.
 ///
 /// Also disables the node's TCP window checks for all of the pod's connections. The node cannot
-/// follow sequence numbers while a connection is encrypted, and would later treat its packets as
-/// invalid.
+/// track sequence numbers while a connection is encrypted. It would treat later plaintext packets
+/// as invalid.
 pub(crate) fn adopt(
     node: &ConntrackTable,
     addresses: &[IpAddr],
@@ -134,14 +137,14 @@ pub(crate) fn adopt(
         let is_service = services.contains(&after_pod_nat.destination);
         let on_node = node.get(after_pod_nat)?;
         match on_node {
-            // The node saw only part of the handshake because the rest was encrypted, so remove its
-            // half-open entry.
+            // Remove the node's half-open conntrack entry. The node missed the end of the TCP
+            // handshake, which was encrypted.
             Some(entry) if !entry.is_open() && !entry.has_nat() => node.remove(after_pod_nat)?,
             _ => node.disable_window_check(after_pod_nat)?,
         }
         match on_node.filter(|it| it.original == after_pod_nat && it.has_nat()) {
-            // Leave masqueraded connections on the node, because the server treats such a client as
-            // an outsider.
+            // Leave masqueraded connections on the node. The server sees a different source
+            // address, so it treats the client as a non-member.
             Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {}
             // Also move direct pod-to-pod connections, whose source port the node may have
             // rewritten to avoid a collision.
@@ -168,8 +171,10 @@ pub(crate) fn adopt(
     Ok(unknown)
 }
 
-/// Moves NAT entries from `node` to `pod`, pausing each connection meanwhile. Each pair holds a
-/// connection's addresses at the socket and after the pod's NAT.
+/// Moves NAT entries from the node's conntrack table to the pod's table. Pauses each connection
+/// during the move.
+///
+/// `connections` gives each connection's addresses before and after NAT in the pod.
 fn move_connections(
     node: &ConntrackTable,
     pod: &ConntrackTable,
@@ -206,7 +211,8 @@ fn move_connections(
                 pod.remove(outgoing)?;
                 pod.insert(outgoing, translated)?;
                 node.remove(after_pod_nat)?;
-                // The insert can fail if a packet from the server creates the entry concurrently.
+                // Recreate the node's entry without NAT. If a packet from the server has already
+                // created that entry, disable its TCP window check instead.
                 node.insert(translated, translated)
                     .or_else(|_| node.disable_window_check(translated))?;
             }
@@ -216,8 +222,10 @@ fn move_connections(
     Ok(())
 }
 
-/// Returns rules that drop a paused connection's outbound packets and let its inbound packets,
-/// already NATed by the node, skip conntrack. The set timeout resumes the connection if the agent
+/// Renders the nftables rules that pause connections.
+///
+/// Outbound packets of a paused connection are dropped. Inbound packets bypass conntrack, because
+/// the node has already applied NAT. Set elements expire, so connections resume even if the agent
 /// dies.
 fn pause_rules() -> String {
     let mut text = format!(

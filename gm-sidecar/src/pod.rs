@@ -44,8 +44,8 @@ pub(crate) const WAS_RUNNING_ENV: &str = "GETVPN_POD_WAS_RUNNING";
 /// joining a group drops no requests.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replacement for `JOIN_TIMEOUT` in the first step of a migration, in which the pod sends
-/// plaintext even with keys.
+/// Maximum time that a joining pod may use plaintext without keys during the first migration step.
+/// It is longer than `JOIN_TIMEOUT`, because in that step the pod sends plaintext anyway.
 const MIGRATION_JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Settings that a pod's member reads from its environment.
@@ -79,7 +79,7 @@ pub struct NodePlacement {
 /// Error running a member for a pod.
 #[derive(Debug, thiserror::Error)]
 pub enum PodError {
-    #[error("the environment variable {0}: {1}; the getvpn injector sets it")]
+    #[error("environment variable {0}: {1}; this variable is normally set by the getvpn injector")]
     Environment(&'static str, String),
     /// A file in the enrolment or state directory is inaccessible or invalid.
     #[error("{}: {cause}", path.display())]
@@ -165,7 +165,7 @@ impl PodEnvironment {
         self.state_dir.join(pod_layout::CONTROL_SOCKET_FILE)
     }
 
-    /// Returns whether the previous node agent's member for this pod is still running.
+    /// Returns whether this pod still has a member process that the previous node agent started.
     fn has_predecessor(&self) -> bool {
         self.on_node.is_some() && client::describe_listener(&self.control_socket()).is_some()
     }
@@ -189,13 +189,13 @@ pub async fn install_initial_firewall(
         restrict_mark_to_ports: pod_env.on_node.as_ref().map(|_| BTreeSet::new()),
         host_has_nat: false,
     };
-    // Allow plaintext only on the first start. A restarted member finds its rules installed and
-    // must stay closed.
+    // Allow plaintext only the first time that a running pod's member starts. Existing firewall
+    // rules indicate a restart, so keep blocking plaintext in that case.
     let is_joining = pod_env.was_running && matches!(firewall.is_active(), Ok(false));
     let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::before_registration(closed, Vec::new());
-    // During a handover, keep the previous process's rules, because it handles packets until this
-    // process takes over.
+    // Leave the firewall unchanged during a handover, because the previous member process is still
+    // handling packets.
     if !pod_env.has_predecessor() {
         runner::install_firewall_checked(&firewall, &plan).await?;
         // Remove stale routes, which would make reverse-path filtering drop the operator's

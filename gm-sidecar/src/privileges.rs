@@ -1,8 +1,8 @@
-//! Drops the capabilities that the member no longer needs after startup.
+//! Drops unneeded Linux capabilities after startup.
 //!
-//! The member keeps `CAP_NET_ADMIN` to change routes and firewall rules, and `CAP_NET_RAW` for raw
-//! ESP and for IKE behind NAT. All other capabilities are dropped for this process and its
-//! children, even when running as root.
+//! The member keeps `CAP_NET_ADMIN` to change routes and firewall rules. It keeps `CAP_NET_RAW` for
+//! raw ESP and for IKE behind NAT. This process and its children lose all other capabilities, even
+//! when running as root.
 
 use rustix::io::Errno;
 use rustix::thread::{
@@ -21,8 +21,8 @@ pub struct PrivilegeError {
     source: Errno,
 }
 
-/// Returns whether the process has `CAP_NET_ADMIN`, which changing routes and firewall rules
-/// requires.
+/// Returns whether the process has `CAP_NET_ADMIN`, which is required to change routes and firewall
+/// rules.
 pub fn has_net_admin() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
 }
@@ -37,8 +37,8 @@ pub fn drop_unneeded() -> Result<(), PrivilegeError> {
     for capability in CapabilitySet::all().difference(kept).iter() {
         match remove_capability_from_bounding_set(capability) {
             // Ignore `EPERM` (no `CAP_SETPCAP`) and `EINVAL` (capability unknown to this kernel).
-            // The bounding set matters only for executables that grant capabilities, which
-            // `no_new_privs` already prevents.
+            // This is safe, because `no_new_privs` already prevents `execve` from granting
+            // capabilities.
             Ok(()) | Err(Errno::PERM | Errno::INVAL) => {}
             Err(source) => return Err(failed_to("reduce the capability bounding set")(source)),
         }
@@ -50,7 +50,8 @@ pub fn drop_unneeded() -> Result<(), PrivilegeError> {
     };
     set_capabilities(None, sets).map_err(failed_to("drop capabilities"))?;
     for capability in kept.iter() {
-        // Ambient capabilities let the `nft` child process work when the member is not root.
+        // Make the capability ambient, so that the `nft` child process inherits it even if the
+        // member is not root.
         configure_capability_in_ambient_set(capability, true)
             .map_err(failed_to("set ambient capabilities"))?;
     }

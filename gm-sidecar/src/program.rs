@@ -149,7 +149,8 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
     })
 }
 
-/// Returns a usage error that also states that the host was not changed.
+/// Converts a failed preflight check into a usage error. The message tells the user that the host
+/// is unchanged.
 fn preflight_failure(error: impl Display) -> Failure {
     Failure::usage(format!("{error}\nNothing was changed on this host."))
 }
@@ -181,8 +182,7 @@ fn classify_error(error: RunError) -> Failure {
 
 /// Runs the member for a pod.
 fn run_pod() -> Result<(), Failure> {
-    // Unblock all signals. The node agent blocks signals in order to wait for them, and its
-    // children inherit the mask.
+    // Unblock all signals, because this process may have inherited the node agent's signal mask.
     SigSet::empty()
         .thread_set_mask()
         .map_err(Failure::runtime)?;
@@ -207,7 +207,8 @@ fn run_pod() -> Result<(), Failure> {
                 other => Failure::runtime(other),
             })
     })?;
-    // Dropping the tokio runtime has closed the sockets that the successor needs to bind.
+    // Finish the handover only now that the tokio runtime is dropped. Our sockets are closed, so
+    // the next process can bind the same ports.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over
         .map_err(|error| Failure::runtime(format!("cannot hand over to the next process: {error}")))

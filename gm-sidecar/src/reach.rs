@@ -1,9 +1,9 @@
 //! Tests whether a host is reachable from the member's network namespace.
 //!
-//! A pod's member may not capture packets, so the test uses its own socket, which also rules out
-//! unrelated traffic. A socket filter accepts only packets from one device, and packets from the
-//! TUN device are known to have been encrypted. Temporary nftables counters detect any probe
-//! packets that passed in plaintext.
+//! A member in a pod lacks permission to capture packets. The test therefore uses its own socket,
+//! which also excludes unrelated traffic. A socket filter accepts packets from only one device. A
+//! response that arrives on the TUN device must have been encrypted. Temporary nftables counters
+//! detect plaintext probe packets.
 
 mod plaintext_counter;
 
@@ -33,7 +33,7 @@ pub enum ProbeKind {
     /// Open a TCP connection; a refused connection also counts as a response
     #[default]
     Tcp,
-    /// Send UDP datagrams; the host must run the same test at the same time
+    /// Send UDP datagrams; the target host must run this test at the same time
     Udp,
     /// Send ICMP echo requests
     Icmp,
@@ -58,12 +58,13 @@ pub struct ReachProbe {
 pub struct ProbeOutcome {
     /// Reason for the failure, or `None` if the host responded.
     pub error: Option<String>,
-    /// Number of probe and response packets that bypassed the device and so were unencrypted.
+    /// Number of probe and response packets that were plaintext, meaning that they bypassed the TUN
+    /// device.
     pub clear: u64,
 }
 
-/// Runs the probe and counts its packets that bypass `device`. Fails if the counters cannot be
-/// installed or read. A missing response is reported in the outcome.
+/// Probes the host and counts the probe packets that bypass the TUN device. Fails if the nftables
+/// counters cannot be installed or read. An unreachable host is reported in `ProbeOutcome::error`.
 pub fn probe_counting_plaintext(
     probe: &ReachProbe,
     device: &str,
@@ -138,7 +139,8 @@ fn open_socket(probe: &ReachProbe) -> io::Result<Socket> {
 fn filter_by_interface(socket: &Socket, device: u32) -> io::Result<()> {
     // BPF ancillary data offset of the packet's interface index.
     let ifindex_offset = libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX;
-    // The cast is lossless because opcodes have at most nine bits.
+    // Build a classic BPF instruction. Opcodes have at most nine bits, so the cast to `u16` is
+    // lossless.
     let instruction = |code: u32, jump_if_false: u8, operand: u32| {
         SockFilter::new(code as u16, 0, jump_if_false, operand)
     };

@@ -43,12 +43,12 @@ pub use handover::{Handover, HandoverState};
 pub(crate) use start::install_firewall_checked;
 pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
 
-/// Number of ticks for which the data path keeps encrypting queued packets after their flows switch
-/// to plaintext. Two ticks guarantee one full tick interval.
+/// Time to drain the TUN queue after flows switch to plaintext, in timer ticks. Queued packets are
+/// still encrypted during this time. Two ticks guarantee one full tick interval.
 const DRAIN_TICKS: u8 = 2;
 
-/// How long kernel updates are batched while the firewall blocks all traffic, such as when a member
-/// of many groups starts. Each update rewrites the rules of all groups.
+/// Delay for batching firewall and route updates while the firewall blocks all traffic. Each update
+/// rewrites the rules of all groups, so batching helps a member with many groups at startup.
 const ENFORCE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeout for leaving the groups at shutdown.
@@ -62,7 +62,8 @@ pub struct RunOptions {
     pub open_until: Option<Instant>,
     /// State received from the previous process, which is still handling packets.
     pub inherited: Option<HandoverState>,
-    /// Channel that yields the successor's connection if the shutdown is for a handover.
+    /// Channel that delivers the connection from a replacement process when that process requests a
+    /// handover.
     pub successor: Option<oneshot::Receiver<UnixStream>>,
 }
 
@@ -81,9 +82,11 @@ pub struct RunnerInputs {
     pub updates: mpsc::Receiver<ConfigUpdate>,
     /// Shared slot in which the runner publishes its status report.
     pub latest: LatestReport,
-    /// The operator's address, from which the firewall must accept responses. `None` outside pods.
+    /// The operator's current address, which the firewall must allow. `None` if the member does not
+    /// run for a pod.
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
-    /// The roster and Service tables, which the operator's feed updates.
+    /// The nftables tables for member addresses and Services. The operator streams updates for
+    /// them.
     pub tables: Tables,
 }
 
@@ -103,8 +106,8 @@ struct Runner {
     event_log: EventLog,
     /// Protected interfaces that do not support multicast.
     without_multicast: Vec<String>,
-    /// Remaining ticks for which queued packets are still encrypted after their flows switched to
-    /// plaintext.
+    /// Timer ticks left to drain the TUN queue after flows switched to plaintext. Queued packets
+    /// are encrypted until this reaches zero.
     drain_ticks: u8,
     /// Time at which pending state machine changes are applied to the kernel. `None` if nothing is
     /// pending.
@@ -287,8 +290,8 @@ impl Runner {
         let mut control_ports = self.ike.ports();
         control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
         if !self.tables.install_rosters(&plan, control_ports) {
-            // Fail closed and retry: without its roster, a member-to-member rule would match
-            // nothing.
+            // Fail closed and retry later. Without the set of member addresses, a member-to-member
+            // rule would match no traffic.
             plan.closed = true;
             self.enforce_at = Some(clock::now() + ENFORCE_BATCH_DELAY);
         }
@@ -323,13 +326,13 @@ impl Runner {
         self.block_readiness_if("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
         self.block_readiness_if("activation", waiting, Membership::awaits_activation);
-        // An excluded member is not ready. Its keys stay valid for receiving until they expire, but
-        // no member sends with them.
+        // Report not ready if the member was excluded from a group. Its keys remain valid until
+        // they expire, but other members no longer encrypt with them.
         self.block_readiness_if("membership", "excluded from group", Membership::is_excluded);
     }
 
-    /// Sets the readiness blocker `blocker` if any group matches the predicate, and clears it
-    /// otherwise.
+    /// Reports the member as not ready if any group matches the predicate. Otherwise, clears the
+    /// readiness failure named by `blocker`.
     fn block_readiness_if(
         &self,
         blocker: &'static str,

@@ -1,5 +1,6 @@
-//! The nftables tables for the roster and for Services, kept in sync with the operator's feed or
-//! with the Services in the configuration.
+//! Maintains two nftables tables: the roster (the addresses of the group's members) and the Service
+//! DNAT rules. The contents come from the operator's update stream, or from the Services in the
+//! configuration.
 
 mod connections;
 mod flows;
@@ -31,19 +32,20 @@ use monitor::Monitor;
 use roster::RosterTable;
 use services::ServiceTable;
 
-/// The readiness blocker for tables that could not be written.
+/// Name of the readiness check that fails if the nftables tables cannot be updated.
 const TABLES_BLOCKER: &str = "services";
-/// The readiness blocker for a pod that may not be on the other members' rosters yet.
+/// Name of the readiness check that fails until the other members know this pod's address.
 const ROSTER_BLOCKER: &str = "roster";
 
-/// Removes the roster and Service tables of `member`, if there are any.
+/// Removes the nftables tables for member addresses and Services, if they exist.
 pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Inet, &services::table_name(member))?;
     remove_table(TableFamily::Inet, &roster::table_name(member))?;
     open_connections::release(member)
 }
 
-/// A member's roster and Service tables, shared by the runner and the feed subscriptions.
+/// Shared handle to the nftables tables for member addresses and Services. The event loop and the
+/// tasks that receive operator updates both use it.
 #[derive(Clone, Default)]
 pub struct Tables {
     state: Arc<Mutex<State>>,
@@ -66,14 +68,16 @@ pub(crate) struct PodInfo {
 struct State {
     pod: PodInfo,
     monitor: Monitor,
-    /// Feed settings, or `None` if the member has no feed.
+    /// Settings for the operator's update stream, or `None` if the member does not subscribe to it.
     settings: Option<Settings>,
     replicas: BTreeMap<u32, Replica>,
     /// Services listed in the configuration.
     configured_services: Items,
-    /// IDs of the groups that have a member-to-member rule and therefore need a roster.
+    /// IDs of the groups that have a member-to-member rule. Such a rule needs the addresses of all
+    /// members (the roster).
     roster_groups: BTreeSet<u32>,
-    /// Whether hellos and probes may be sent, which requires that they would be encrypted.
+    /// Whether control datagrams (hellos and probes) would be encrypted. They are sent only if this
+    /// is set.
     can_send: bool,
     /// Size of a probe packet in bytes, including the IP header.
     mtu: usize,
@@ -90,7 +94,7 @@ struct KernelTables {
     writer: Writer,
     services: ServiceTable,
     roster: RosterTable,
-    /// Whether [`open_connections::track`] has run.
+    /// Whether [`open_connections::start_tracking`] has run.
     is_tracking: bool,
 }
 
@@ -123,12 +127,12 @@ impl Tables {
         }
     }
 
-    /// Sets the groups whose feeds the member follows.
+    /// Sets the groups for which the member receives updates from the operator.
     pub(crate) fn set_feed_settings(&self, settings: Option<Settings>) {
         if self.state().settings == settings {
             return;
         }
-        // `verify` retries after an error.
+        // Ignore the error, because `restore_if_needed` retries the update.
         let _ = self.modify(|state| {
             if let Some(settings) = &settings {
                 let step = match std::mem::take(&mut state.pod.is_joining) {
@@ -153,18 +157,20 @@ impl Tables {
         });
     }
 
-    /// Waits until every group has sent a snapshot.
+    /// Waits until the operator has sent the initial state of every group.
     pub(crate) async fn wait_for_sync(&self) {
         self.wait(|state| state.first_unsynced_group().is_none())
             .await;
     }
 
-    /// Waits until the member has started and feed updates are being written to the kernel.
+    /// Waits until the member has started. From then on, the operator's updates are written to
+    /// nftables.
     pub(crate) async fn wait_until_started(&self) {
         self.wait(|state| state.kernel.is_some()).await;
     }
 
-    /// Applies a message from a group's feed. Returns whether the message must be acknowledged.
+    /// Applies an update from the operator to a group's state. Returns whether the update must be
+    /// acknowledged.
     pub(crate) fn handle(&self, group_id: u32, response: Response) -> Result<bool, FirewallError> {
         let mut needs_ack = false;
         self.modify(|state| {
@@ -179,7 +185,7 @@ impl Tables {
         Ok(needs_ack)
     }
 
-    /// Returns whether all members of a group have confirmed that this pod is on their roster.
+    /// Returns whether all members of the group have acknowledged this pod's addresses.
     pub(crate) fn is_confirmed(&self, group_id: u32) -> bool {
         let state = self.state();
         state
@@ -192,8 +198,8 @@ impl Tables {
     pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), FirewallError> {
         let (roster, mark) = (RosterTable::new(&config.name), config.network.mark);
         self.modify(|state| {
-            // Keep an existing roster table up to date, because the previous process's rules depend
-            // on it until a new plan is installed.
+            // If the table of member addresses already exists, keep updating it. The previous
+            // process's firewall rules use the table until we replace them.
             if roster.exists() {
                 state.roster_groups = state.replicas.keys().copied().collect();
             }
@@ -215,10 +221,11 @@ impl Tables {
         })
     }
 
-    /// Applies the Services in a new configuration, unless Services come from the feed.
+    /// Loads the Services from a new configuration. Does nothing if the operator streams the
+    /// Services instead.
     pub(crate) fn configure(&self, config: &Config) {
         if self.state().settings.is_none() {
-            // `verify` retries after an error.
+            // Ignore the error, because `restore_if_needed` retries the update.
             let _ = self.modify(|state| {
                 state.configured_services = Items::from(&config.services);
                 Changes::everything()
@@ -226,8 +233,8 @@ impl Tables {
         }
     }
 
-    /// Installs the rosters that `plan` needs. Returns `false` on failure, in which case the member
-    /// must fail closed.
+    /// Installs the member address sets that the policy's member-to-member rules need. Returns
+    /// `false` on failure. The caller must then fail closed.
     pub(crate) fn install_rosters(&self, plan: &TrafficPlan, control_ports: Vec<u16>) -> bool {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
         if groups.is_empty() {
@@ -236,7 +243,8 @@ impl Tables {
         let _ = self.modify(|state| {
             let is_new = !groups.is_subset(&state.roster_groups);
             state.roster_groups.extend(&groups);
-            // Pause hellos and probes until the routes for the new roster are installed.
+            // If a group was added, pause control datagrams (hellos and probes) until its routes
+            // are installed.
             state.can_send &= !is_new;
             if let Some(kernel) = &mut state.kernel {
                 let rules = Some(RuleInputs {
@@ -265,11 +273,11 @@ impl Tables {
             && state.kernel.as_ref().is_some_and(|it| it.roster.is_current)
     }
 
-    /// Removes the rosters that `plan` does not need. Call this after `plan` has taken effect.
-    /// `mtu` is the TUN device's MTU.
+    /// Removes the member addresses that the new policy no longer needs. Call this after the policy
+    /// has taken effect. `mtu` is the TUN device's MTU.
     pub(crate) fn finish_plan_update(&self, plan: &TrafficPlan, mtu: usize) {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
-        // `verify` retries after an error.
+        // Ignore the error, because `restore_if_needed` retries the update.
         let _ = self.modify(|state| {
             (state.can_send, state.mtu) = (!plan.closed, mtu);
             if state.roster_groups == groups {
@@ -293,7 +301,7 @@ impl Tables {
         });
     }
 
-    /// Sends hellos and expires addresses when they are due.
+    /// Runs the timers that expire old member addresses and announce this pod to other members.
     pub(crate) async fn run_timers(self) {
         loop {
             let changed = self.changed.notified();
@@ -314,14 +322,15 @@ impl State {
         groups.any(|it| it.group_id == group_id)
     }
 
-    /// Removes the replicas of groups that the pod has left, unless a rule still uses their roster.
+    /// Discards the state of groups that the pod has left. Keeps a group while a policy rule still
+    /// needs its member addresses.
     fn remove_unused(&mut self) {
         let mut replicas = std::mem::take(&mut self.replicas);
         replicas.retain(|id, _| self.is_subscribed(*id) || self.roster_groups.contains(id));
         self.replicas = replicas;
     }
 
-    /// Returns a group that has not sent a snapshot yet.
+    /// Returns the ID of a group whose initial state has not yet arrived from the operator.
     fn first_unsynced_group(&self) -> Option<u32> {
         let mut replicas = self.replicas.iter();
         replicas.find_map(|(id, it)| it.items().is_none().then_some(*id))
@@ -388,8 +397,8 @@ impl State {
         if !active.is_empty() || sources.iter().any(|it| !it.ports.is_empty()) {
             kernel.track_connections();
         }
-        // Update the roster first, so that no Service is translated to a member that is not on the
-        // roster yet.
+        // Update the member addresses before the Services. Otherwise, Service DNAT could select an
+        // endpoint that is not yet known as a member.
         let roster = kernel.roster.update(&mut kernel.writer, &active, changes);
         let services = kernel
             .services

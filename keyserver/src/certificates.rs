@@ -14,11 +14,11 @@ pub struct CertificateDates {
     pub expiry: i64,
 }
 
-/// Reads the renewal and expiry times of the first certificate in `path`, or returns `None` if it
-/// is unreadable.
+/// Reads the renewal and expiry times of the first certificate in a PEM file. Returns `None` if the
+/// certificate cannot be read.
 ///
-/// Renewal is due `renew_before` seconds before expiry, but not before half of the lifetime has
-/// passed.
+/// Renewal is due `renew_before` seconds before expiry. It is never due in the first half of the
+/// certificate's lifetime.
 pub fn read_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
     let chain = runtime::pem::read_certificates(path).ok()?;
     let (_, certificate) = X509Certificate::from_der(chain.first()?).ok()?;
@@ -32,10 +32,10 @@ pub fn read_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
     })
 }
 
-/// Returns when the peer's leaf certificate (the first in `chain`) expires.
+/// Returns the expiry time of the peer's leaf certificate (the first in `chain`).
 ///
-/// A missing certificate counts as expired, and an unparsable one as valid for
-/// `MAX_REMAINING_VALIDITY`. The rest of the chain is ignored because a peer may send unneeded
+/// A missing certificate is treated as expired. An unparsable certificate is treated as valid for
+/// `MAX_REMAINING_VALIDITY`. The rest of the chain is ignored, because a peer may send unneeded
 /// certificates.
 pub fn peer_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     let now = runtime::clock::now();
@@ -66,7 +66,8 @@ pub fn allows_server_auth(chain: Option<&[CertificateDer<'_>]>) -> bool {
     };
     match certificate.extended_key_usage() {
         Ok(Some(usage)) => usage.value.server_auth,
-        // A certificate without the extended key usage extension is valid for any purpose.
+        // Accept a certificate without the extended key usage extension, because it is valid for
+        // any purpose.
         Ok(None) => true,
         Err(_) => false,
     }

@@ -129,7 +129,7 @@ pub enum ConfigError {
         path: PathBuf,
         /// Full path of the field, such as `ike.port`.
         field: String,
-        /// Description of the problem and its remedy.
+        /// Explanation of why the value is invalid and how to fix it.
         message: String,
     },
 }
@@ -211,8 +211,9 @@ impl Config {
         })
     }
 
-    /// Returns whether the two configurations are equal apart from the settings that are reloaded
-    /// at runtime: [`Self::roster`] and [`Self::certificate_renew_before_seconds`].
+    /// Compares two configurations, ignoring the settings that can be reloaded at runtime. Those
+    /// settings are [`Self::configured_key_servers`] and
+    /// [`Self::certificate_renew_before_seconds`].
     pub fn eq_ignoring_reloadable(&self, other: &Self) -> bool {
         let mut same = self.clone();
         if let Some(metrics) = &mut same.metrics {
@@ -242,8 +243,8 @@ impl Config {
         names.join(", ")
     }
 
-    /// Returns this key server's advertised node information and the list of configured key
-    /// servers.
+    /// Returns the configured key servers, together with this key server's own name, addresses and
+    /// priority.
     pub fn roster(&self) -> Roster {
         Roster {
             local_node: KeyServerNode {
@@ -259,8 +260,8 @@ impl Config {
     }
 }
 
-/// Returns the address to advertise for `listen`. A wildcard IP address is replaced by the host of
-/// the advertised Raft address.
+/// Returns the default advertised address of the admin API, which is its listen address. If the
+/// listen address is a wildcard, uses the host of the advertised Raft address instead.
 fn default_admin_address(listen: SocketAddr, raft_address: &str) -> String {
     match raft_address.rsplit_once(':') {
         Some((host, _)) if listen.ip().is_unspecified() => format!("{host}:{}", listen.port()),

@@ -24,13 +24,13 @@ use crate::config::{self, CertificateFiles, Config, ConfigError};
 pub enum IkeError {
     #[error("authentication.preSharedKeysFile: {0}")]
     PreSharedKeys(#[from] ConfigError),
-    #[error("authentication.preSharedKeysFile: {}: {identity} has two keys; keep one", path.display())]
+    #[error("authentication.preSharedKeysFile: {}: {identity} has two keys; remove one of the entries", path.display())]
     Duplicate { path: PathBuf, identity: String },
     #[error("{field}: {identity} cannot be used: {reason}")]
     Identity {
         field: &'static str,
         identity: String,
-        /// Description of the problem and its remedy.
+        /// Explanation of why the identity is unusable and how to fix it.
         reason: &'static str,
     },
     #[error("authentication.certificate.{field}: {}: {cause}", path.display())]
@@ -54,12 +54,13 @@ pub struct Credentials {
 pub struct GdoiCredentials {
     /// Pre-shared keys, looked up by the member's IP address.
     keys: Arc<PskTable>,
-    /// The certificate, if it has an RSA key.
+    /// The key server's certificate. Set only if the certificate has an RSA key, because GDOI
+    /// supports no other type.
     certificate: Option<gdoi::phase1::Credentials>,
 }
 
 impl GdoiCredentials {
-    /// Enables GDOI on `core` with these credentials.
+    /// Enables GDOI on the given key server, using these credentials.
     pub fn install(self, core: &mut KeyServer) {
         core.serve_gdoi(Box::new(SharedPskTable(self.keys)));
         core.set_gdoi_certificate(self.certificate);
@@ -100,9 +101,10 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
 
 /// Checks whether members would accept this key server's certificate at `unix_time` (seconds).
 ///
-/// Returns one warning for each problem that is uncertain or affects only some members. Fails with
-/// [`IkeError`] if the certificate is outside its validity period, or if it cannot authenticate the
-/// configured identity and there are no pre-shared keys.
+/// Returns warnings for possible problems and for problems that affect only some members.
+///
+/// Fails with [`IkeError`] if the certificate has expired or is not valid yet. Without pre-shared
+/// keys, also fails if the certificate cannot authenticate the configured identity.
 pub fn check_certificate(
     config: &Config,
     credentials: &responder::Credentials,
@@ -181,7 +183,7 @@ fn identification(identity: &IdentityPattern) -> Result<Identification, &'static
             .value
             .parse()
             .map(Identification::address)
-            .map_err(|_| "the value is not an IP address"),
+            .map_err(|_| "the identity's value is not an IP address"),
         IdentityKind::DistinguishedName => Err(
             "a DistinguishedName identity requires a certificate and cannot use a pre-shared key",
         ),
@@ -233,7 +235,7 @@ fn certificate_error(field: &'static str, path: &Path, cause: impl Display) -> I
 #[derive(Default)]
 struct PskTable {
     keys: BTreeMap<Identification, Secret>,
-    /// Keys shared by several hosts, indexed by FQDN pattern. A key for the exact host name takes
+    /// Wildcard pre-shared keys, indexed by FQDN pattern. A key for an exact host name takes
     /// precedence.
     shared: BTreeMap<IdentityPattern, Secret>,
 }

@@ -3,7 +3,7 @@
 //! This crate performs the I/O. The decision logic is in `keyserver-core`, which has no I/O, clock
 //! or source of randomness.
 
-// `println!` panics on a broken pipe. Use `runtime::standard_output` instead.
+// Forbid `println!`, which panics on a broken pipe. Use `runtime::standard_output` instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod admin;

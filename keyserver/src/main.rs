@@ -1,7 +1,7 @@
 //! Entry point of the key server binary.
 
-/// Allocator that zeroizes freed memory, because the keys in the replicated state pass through many
-/// buffers.
+/// Allocator that zeroizes freed memory. Secret keys are copied through many buffers as part of the
+/// replicated state.
 #[global_allocator]
 static ALLOCATOR: runtime::memory::ZeroizingAllocator = runtime::memory::ZeroizingAllocator;
 

@@ -26,8 +26,9 @@ pub use labels::{
 use crate::messages;
 use crate::raft::transport::TrafficStats;
 
-/// The metrics of one key server. Clones share the same values. See [`Self::new`] for the help text
-/// of each metric. Timestamps are in seconds since the Unix epoch.
+/// The Prometheus metrics of one key server. Cloning returns a handle to the same metrics.
+///
+/// [`Self::new`] contains each metric's help text. Timestamps are in seconds since the Unix epoch.
 #[derive(Clone, Debug)]
 pub struct Metrics {
     pub primary: Gauge,
@@ -122,8 +123,8 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         (metrics, Arc::new(registry))
     }
 
-    /// Initializes every labelled series to zero. Prometheus cannot detect the first increment of a
-    /// series that did not exist before.
+    /// Initializes every labelled series to zero. Otherwise Prometheus would miss the first
+    /// increment of each series.
     fn init_series(&self) {
         for result in RekeyResult::LABELS {
             drop(self.rekeys.get_or_create(&ResultLabel { result }));
@@ -144,8 +145,8 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         self.rekeys.get_or_create(&ResultLabel { result }).inc();
     }
 
-    /// Records the numbers of voters that are reachable and unreachable from the primary. `None`
-    /// means unknown and clears the metric.
+    /// Records how many Raft voters the primary can and cannot reach. Passing `None` (unknown)
+    /// clears the metric.
     pub fn observe_voters(&self, voters: Option<(usize, usize)>) {
         self.voters.clear();
         let Some((reachable, unreachable)) = voters else {
@@ -157,8 +158,8 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         }
     }
 
-    /// Updates the per-peer message and byte counters. The series are never cleared, because a
-    /// concurrent scrape would see a counter reset.
+    /// Updates the per-peer message and byte counters in place. Clearing and refilling them would
+    /// look like a counter reset to a concurrent scrape.
     pub fn observe_peers(&self, peers: &[(String, TrafficStats)]) {
         for (peer, stats) in peers {
             for (family, direction, count) in [

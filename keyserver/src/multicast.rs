@@ -16,8 +16,10 @@ pub struct MulticastOptions<'a> {
     pub interface: Option<&'a str>,
 }
 
-/// Sets the multicast interface and TTL on `socket`, which is bound to `local`. Fails if the kernel
-/// rejects a socket option, or if no matching interface has an address of the same IP version.
+/// Sets a socket's multicast interface and TTL. `local` is the socket's bound address.
+///
+/// Fails if the kernel rejects a socket option. Also fails if the interface does not exist or has
+/// no address in the socket's address family.
 pub(crate) fn configure_socket(
     socket: &UdpSocket,
     local: IpAddr,
@@ -52,7 +54,7 @@ pub(crate) fn configure_socket(
     }
 }
 
-/// Returns the first value that `choose` yields for this host's interface addresses.
+/// Calls `choose` on each of this host's interface addresses, and returns the first `Some` result.
 /// `name_or_address` is used only in the error message.
 fn find_interface<T>(
     name_or_address: &str,

@@ -173,7 +173,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         connections_renewed: metrics.connections_renewed.clone(),
     };
     let consensus = Consensus::start(settings, store, application).await?;
-    // The send cannot fail, because the event loop outlives Raft.
+    // Ignore the result. Sending cannot fail, because the event loop outlives Raft.
     let _ = raft_handle_tx.send(consensus.handle.clone());
     tasks.spawn(runtime::https::serve(
         admin::ENDPOINT,
@@ -189,7 +189,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     } = &consensus.handle;
     let (role, waiting) = (role.clone(), waiting.subscribe());
     tasks.spawn(readiness::watch(health.clone(), role, waiting));
-    // The two file watchers never finish, so shutdown does not wait for them.
+    // Keep the two file watchers in a separate task set. They never finish, so shutdown must not
+    // wait for them.
     let mut watchers = JoinSet::new();
     watchers.spawn(reload::watch_config(
         path.to_owned(),
@@ -214,8 +215,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let outcome = tokio::select! {
         biased;
         () = generation.changed() => {
-            // Nothing more may be sent, and leadership must not be transferred as if the state were
-            // current.
+            // Abort the event loop immediately, because the restored state may be stale. This key
+            // server must not send anything or transfer leadership.
             runner_task.abort();
             log_event!(&messages::MACHINE_RESTORED);
             return Ok(StopReason::MachineRestored);
@@ -289,7 +290,7 @@ async fn stop(consensus: Consensus<RunnerApplication>, trigger: Trigger, mut tas
     consensus.shutdown().await;
     trigger.fire();
     let finished = async { while tasks.join_next().await.is_some() {} };
-    // Tasks still running after the timeout are aborted.
+    // Give the tasks two seconds to finish, then abort them.
     let _ = tokio::time::timeout(Duration::from_secs(2), finished).await;
     tasks.shutdown().await;
 }

@@ -18,8 +18,8 @@ const AUDIT_LOG_TARGET: &str = "keyserver::admin::trail";
 /// only once.
 pub fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
-    // openraft logs every failed heartbeat, whereas this crate reports an outage once. Limit
-    // openraft to errors unless the log filter configures it explicitly.
+    // Log only errors from openraft, unless the log filter mentions openraft. The library logs
+    // every failed heartbeat, and this crate already reports each outage once.
     if !arguments.log.log.contains("openraft") {
         arguments.log.log.push_str(",openraft=error");
     }

@@ -25,7 +25,8 @@ use crate::raft_types::{
 #[error("malformed Raft record: {0}")]
 pub(crate) struct LayoutError(String);
 
-/// Conversion between an openraft type and its stable, serializable record.
+/// Conversion between an openraft type and a serializable form that stays stable across openraft
+/// versions.
 pub(crate) trait Layout: Sized {
     type Record: Serialize + DeserializeOwned;
 
@@ -45,8 +46,8 @@ pub(crate) fn decode<T: Layout>(bytes: &[u8]) -> Result<T, LayoutError> {
     }
 }
 
-/// Serializes an openraft type as its record. Used with [`deserialize`] in
-/// `#[serde(with = "raft_layout")]`.
+/// Serializes an openraft type in this module's stable format. This function and [`deserialize`]
+/// implement `#[serde(with = "raft_layout")]`.
 pub(crate) fn serialize<S: Serializer>(
     value: &impl Layout,
     serializer: S,

@@ -46,8 +46,8 @@ pub type Snapshot = SnapshotOf<Types, SnapshotBytes>;
 /// openraft's report of a node's current state.
 pub type Metrics = openraft::RaftMetrics<Types>;
 
-/// Returns whether node `id` acknowledged a heartbeat within the last `window`. Always false if
-/// this node is not the leader.
+/// Returns whether the given node acknowledged a heartbeat at most `window` ago. Always false
+/// unless called on the leader.
 pub(crate) fn responded_within(metrics: &Metrics, id: NodeId, window: Duration) -> bool {
     let last_ack = metrics
         .heartbeat
@@ -56,7 +56,7 @@ pub(crate) fn responded_within(metrics: &Metrics, id: NodeId, window: Duration) 
     last_ack.is_some_and(|at| at.elapsed() < window)
 }
 
-/// Returns the number of entries in the leader's log that node `id` has not acknowledged.
+/// Returns how many of the leader's log entries the given node has not acknowledged.
 pub(crate) fn replication_lag(metrics: &Metrics, id: NodeId) -> u64 {
     let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
     let last = metrics.last_log_index.unwrap_or(0);
@@ -79,14 +79,14 @@ pub struct KeyServerNode {
     pub admin_address: String,
     /// Priority from 1 to 100. The key server with the highest priority is preferred as primary.
     pub priority: u8,
-    /// Nodes that an administrator removed from the cluster, as recorded while this node was the
-    /// leader.
+    /// Nodes that an administrator removed from the cluster. The leader stores this list in its own
+    /// node metadata.
     #[serde(default)]
     pub retired: Vec<RetiredNode>,
 }
 
 impl KeyServerNode {
-    /// Returns whether the two nodes are equal apart from the `retired` list.
+    /// Compares the metadata of two nodes, ignoring their lists of removed nodes.
     pub fn eq_ignoring_retired(&self, other: &Self) -> bool {
         let mut same = self.clone();
         same.retired.clone_from(&other.retired);

@@ -31,8 +31,8 @@ const PBKDF2_ITERATIONS: u32 = 600_000;
 
 const RSA_ENCRYPTION: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
-/// DER prefix of an Ed25519 SubjectPublicKeyInfo, which the 32-byte public key follows
-/// (RFC 8410 §4).
+/// DER prefix of an Ed25519 SubjectPublicKeyInfo (RFC 8410 §4). The 32-byte public key comes after
+/// this prefix.
 const ED25519_SPKI_PREFIX: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
@@ -50,7 +50,9 @@ pub struct SigningKeyMaterial {
 #[derive(Debug, thiserror::Error)]
 pub enum SigningKeyError {
     /// The passphrase is too short to protect a key.
-    #[error("passphrase: {0} characters is too short; at least {MIN_PASSPHRASE_CHARS} are needed")]
+    #[error(
+        "passphrase: too short ({0} characters); use at least {MIN_PASSPHRASE_CHARS} characters"
+    )]
     Passphrase(usize),
     /// The input is not an encrypted PKCS#8 PEM file.
     #[error(
@@ -125,7 +127,9 @@ pub fn import(
     let (label, document) = SecretDocument::from_pem(encrypted_pem)
         .map_err(|error| SigningKeyError::Format(error.to_string()))?;
     if label != "ENCRYPTED PRIVATE KEY" {
-        return Err(SigningKeyError::Format(format!("found PEM label {label}")));
+        return Err(SigningKeyError::Format(format!(
+            "unexpected PEM label {label}"
+        )));
     }
     let encrypted = EncryptedPrivateKeyInfoRef::from_der(document.as_bytes())
         .map_err(|error| SigningKeyError::Format(error.to_string()))?;

@@ -1,8 +1,8 @@
 //! Persistent storage of a key server: one crash-safe file in which every record is encrypted.
 //!
-//! A disk error, a record that fails authentication, an unrecognized file or a wrong sealing key
-//! stops the process with a specific message and exit code. The key server never falls back to an
-//! empty state.
+//! The process exits on a disk error, a record authentication failure, an unrecognized file or a
+//! wrong encryption key. The message and the exit code indicate the cause. The key server never
+//! falls back to an empty state.
 
 mod database;
 mod db_error;

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::messages;
 use crate::multicast::{self, MulticastOptions};
 
-/// The standard IKEv2 port, which is also served if it can be bound.
+/// The standard IKEv2 port. The key server also listens on this port if possible.
 const IKE_PORT: u16 = 500;
 /// Maximum size of a received datagram, in bytes.
 const MAX_DATAGRAM_LEN: usize = 65_535;
@@ -38,14 +38,14 @@ pub struct Datagram {
 pub enum UdpError {
     /// A socket cannot be bound.
     #[error(
-        "ike: UDP {address}: {cause}; another process uses the port, the address does not belong to this host, or the permission to bind ports below 1024 is missing"
+        "ike: cannot bind UDP {address}: {cause}; another process uses the port, the address does not belong to this host, or the permission to bind ports below 1024 is missing"
     )]
     Bind {
         address: SocketAddr,
         /// The I/O error message.
         cause: String,
     },
-    #[error("ike.addresses: the addresses of this host cannot be listed: {0}")]
+    #[error("ike.addresses: cannot list the addresses of this host: {0}")]
     Addresses(String),
 }
 
@@ -60,9 +60,9 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// Binds `port` and `nat_traversal_port` on every address, and port 500 where possible.
+    /// Binds `port` and `nat_traversal_port` on every address. Also binds port 500 where possible.
     ///
-    /// A wildcard address expands to all of the host's current addresses of that family.
+    /// `0.0.0.0` expands to all current IPv4 addresses of the host, and `::` to its IPv6 addresses.
     pub fn bind(
         addresses: &[IpAddr],
         port: u16,
@@ -106,8 +106,8 @@ impl Sockets {
         })
     }
 
-    /// Returns the usable source addresses. Wildcard addresses come first and make [`Self::send`]
-    /// select the source by a route lookup.
+    /// Returns the usable source addresses, with wildcard addresses first. If the source is a
+    /// wildcard, [`Self::send`] selects the real address by a route lookup.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.wildcards.clone();
         addresses.extend(self.sockets.iter().map(|(own, _)| own.ip()));
@@ -119,7 +119,8 @@ impl Sockets {
     pub async fn receive(&mut self) -> Datagram {
         match self.received.recv().await {
             Some(datagram) => datagram,
-            // The reader tasks run until the process exits, so the channel does not normally close.
+            // Wait forever if the channel closes. This should not happen, because the socket reader
+            // tasks run until the process exits.
             None => std::future::pending().await,
         }
     }
@@ -161,7 +162,8 @@ impl Sockets {
         if let Some(route) = multicast {
             multicast::configure_socket(socket, local.ip(), route)?;
         }
-        // Send on the underlying socket, because tokio may not have observed write readiness yet.
+        // Bypass tokio and send directly on the OS socket. tokio may not know yet that the socket
+        // is writable.
         let socket = SockRef::from(socket.as_ref());
         socket.send_to(&transmit.payload, &transmit.remote.into())?;
         Ok(())
@@ -242,8 +244,8 @@ async fn receive_loop(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc:
                     Err(mpsc::error::TrySendError::Closed(_)) => return,
                 }
             }
-            // The error comes from an ICMP response to an earlier datagram. The socket remains
-            // usable.
+            // Log the error and keep receiving. It is an ICMP error for an earlier datagram, so the
+            // socket is still usable.
             Err(error) => tracing::debug!(%local, %error, "UDP receive failed"),
         }
     }

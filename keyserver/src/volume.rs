@@ -6,10 +6,10 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
-/// Free space counts as low below the volume size divided by this number.
+/// Divisor for the low disk space threshold: 10 means one tenth of the volume size.
 const LOW_SPACE_DIVISOR: u64 = 10;
-/// Free space in bytes that never counts as low, whatever the volume size. The state of the largest
-/// group needs far less.
+/// Upper bound of the low disk space threshold, in bytes. Even the largest group needs far less
+/// storage.
 const SUFFICIENT_FREE_BYTES: u64 = 1 << 30;
 
 /// Free and total space of a volume, in bytes.

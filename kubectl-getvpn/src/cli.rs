@@ -50,7 +50,7 @@ pub struct PacketArgs {
     /// IP protocol, such as TCP, UDP or ICMP, or its number; all by default
     #[arg(long, value_parser = crate::explain::protocol)]
     pub protocol: Option<u8>,
-    /// Source and destination port; all by default
+    /// Source port and destination port; all ports by default
     #[arg(long, num_args = 2, value_names = ["SOURCE", "DESTINATION"])]
     pub ports: Vec<u16>,
 }
@@ -74,7 +74,7 @@ pub enum Command {
     /// Convert the GET VPN configuration of other products to getvpn resources
     #[command(subcommand)]
     Import(ImportCommand),
-    /// Show which rule of a group applies to a packet, on the cluster or from the resources in
+    /// Show which rule of a group applies to a packet. Reads the rules from the cluster or from
     /// files
     #[command(
         after_help = "NetworkPolicies and presets are not considered.\n\nExamples:\n  kubectl getvpn explain front/deployment/web shop/service/api\n  kubectl getvpn explain -f examples/quickstart.yaml 10.1.1.2 10.1.2.2 --protocol TCP --ports 50000 443"
@@ -90,8 +90,7 @@ pub enum Command {
     /// Run real key servers and members on this machine, each in a network namespace
     #[command(subcommand)]
     Lab(LabCommand),
-    /// Print a shell completion script, or the helper script that kubectl runs to complete
-    /// `kubectl getvpn`
+    /// Print a completion script for a shell or for kubectl's plugin completion
     #[command(
         after_help = "Examples:\n  source <(kubectl-getvpn completion bash)\n  kubectl getvpn completion kubectl > ~/.cargo/bin/kubectl_complete-getvpn\n\nFor kubectl to find the helper script, it must have this name, be executable and be on the PATH."
     )]
@@ -99,7 +98,7 @@ pub enum Command {
         /// Shell to generate completions for, or kubectl
         #[arg(value_enum)]
         shell: CompletionTarget,
-        /// Arguments after `kubectl getvpn`; the last argument is completed
+        /// Words typed after `kubectl getvpn`, ending with the word to complete
         #[arg(last = true, hide = true)]
         words: Vec<String>,
     },
@@ -120,8 +119,8 @@ pub enum ImportCommand {
         /// Router configuration files
         #[arg(required = true)]
         files: Vec<PathBuf>,
-        /// Create groups that the routers can join over GDOI, and write the routers' new keys and
-        /// configuration commands to this new directory
+        /// Keep the routers as members by creating GDOI groups. Their new keys and configuration
+        /// commands are written to this new directory
         #[arg(long, value_name = "DIRECTORY", requires = "key_servers")]
         keep_routers: Option<PathBuf>,
         /// IPv4 address of a new key server; may be repeated or comma-separated
@@ -132,8 +131,8 @@ pub enum ImportCommand {
             requires = "keep_routers"
         )]
         key_servers: Vec<std::net::Ipv4Addr>,
-        /// IPv4 registration source address of a router that has no configuration among the input
-        /// files; may be repeated or comma-separated
+        /// IPv4 address that an additional router registers from. Use it for routers that are not
+        /// in the input files; may be repeated or comma-separated
         #[arg(
             long = "router",
             value_name = "ADDRESS",
@@ -174,15 +173,15 @@ pub enum LabCommand {
         #[arg(long)]
         keep: bool,
     },
-    /// Apply changed resources to a running lab: rules, lifetimes, member settings, and more
-    /// members
+    /// Apply changed resources to a running lab. This can add members and change rules, lifetimes
+    /// and member settings
     #[command(
         after_help = "Changing key servers or sites, or removing members, requires a new lab.\n\nExamples:\n  kubectl getvpn lab apply -f examples/quickstart.yaml\n  kubectl getvpn lab apply -f examples/quickstart.yaml --members 6"
     )]
     Apply {
         #[command(flatten)]
         which: LabSelector,
-        /// File or directory with all resources of the lab; `-` for standard input
+        /// File or directory that contains all of the lab's resources; `-` for standard input
         #[arg(short, long, required = true)]
         file: Vec<PathBuf>,
         /// Number of members per GroupMember; overrides the GroupMember's annotation
@@ -194,8 +193,8 @@ pub enum LabCommand {
         #[command(flatten)]
         which: LabSelector,
     },
-    /// Ping from one node or host to another, or between every pair of members and hosts behind
-    /// them
+    /// Ping from one node or host to another. With `--all`, ping between all members and the hosts
+    /// behind them
     #[command(
         after_help = "Examples:\n  kubectl getvpn lab ping m-1 m-2\n  kubectl getvpn lab ping --all"
     )]
@@ -226,7 +225,8 @@ pub enum LabCommand {
         #[arg(last = true, required = true)]
         program: Vec<String>,
     },
-    /// Capture packets in the core network, and report unencrypted protected traffic and reused IVs
+    /// Capture packets in the core network. Reports reused IVs and plaintext packets that should
+    /// have been encrypted
     Capture {
         #[command(flatten)]
         which: LabSelector,
@@ -253,7 +253,7 @@ pub enum LabCommand {
         #[arg(long)]
         gracefully: bool,
     },
-    /// Disconnect a node from one or all other nodes by silently dropping packets
+    /// Disconnect a node from all other nodes, or from one node. Packets are dropped silently
     #[command(
         after_help = "Examples:\n  kubectl getvpn lab partition ks-0\n  kubectl getvpn lab partition ks-0 ks-1"
     )]
@@ -281,7 +281,7 @@ pub enum LabCommand {
         which: LabSelector,
         /// Group name; optional if the lab has only one group
         group: Option<String>,
-        /// Also replace the staged keys, and delete all old keys
+        /// Also replace the staged (next) keys, and delete all old keys
         #[arg(long)]
         replace: bool,
     },

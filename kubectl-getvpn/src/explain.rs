@@ -24,12 +24,13 @@ use testbed::resources::Resources;
 /// UDP ports used for registrations and rekeys.
 const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
 
-/// The result for a packet that a member of these groups sends.
+/// A description of how a packet is handled when a group member sends it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Explanation {
     groups: Vec<String>,
-    /// The sending GroupMember, if the result differs between GroupMembers.
+    /// Name of the GroupMember that sends the packet. Set only if GroupMembers handle the packet
+    /// differently.
     group_member: Option<String>,
     result: String,
 }
@@ -44,7 +45,9 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// Returns one explanation per group, and one per combination of groups that a member belongs to.
+/// Explains how each group handles a packet. Also covers members that belong to several groups at
+/// once.
+///
 /// Fails if the packet mixes address families or a policy cannot be built.
 pub(crate) fn explain(
     resources: &Resources,
@@ -66,8 +69,8 @@ pub(crate) fn explain(
     Ok(lines)
 }
 
-/// Returns each combination of groups that some member belongs to, in that member's order. If the
-/// files define none, returns all groups as one combination.
+/// Returns the distinct group lists of members that join several groups. Each list keeps the
+/// member's own order. If there is no such member, returns one list of all groups.
 fn group_combinations<'a>(
     resources: &Resources,
     policies: &'a [GroupPolicy],
@@ -94,8 +97,8 @@ fn group_combinations<'a>(
     found
 }
 
-/// Explains the packet when sent by a member of these groups. Returns one explanation per
-/// GroupMember if their results differ.
+/// Explains how members of the given groups handle an outbound packet. If GroupMembers handle it
+/// differently, each gets its own explanation.
 fn explain_for_members(
     resources: &Resources,
     policies: &[&GroupPolicy],
@@ -142,7 +145,8 @@ fn describe_verdict(
 ) -> String {
     let mut output = String::new();
     let rule_match = |flow: &Flow| {
-        // Bypass flows are written in the outbound direction, so skip their mirrored inbound rules.
+        // Match only the outbound rules of a bypass flow. Skip the mirrored inbound rules, because
+        // the packet is outbound.
         let rules = bypass_rules(flow)
             .into_iter()
             .filter(|rule| rule.name == flow.name);
@@ -200,8 +204,8 @@ fn conditional_clause(condition: &str, outcome: &str) -> String {
     format!("{outcome} if {condition}; otherwise ")
 }
 
-/// Returns a clause explaining why a packet that matches a permit rule may still be sent
-/// unencrypted, or an empty string.
+/// Describes why a packet might be sent unencrypted despite matching a permit rule. Returns an
+/// empty string if no such exception applies.
 fn encryption_caveat(
     policy: &GroupPolicy,
     member: Option<&GroupMember>,

@@ -1,6 +1,6 @@
 //! The `kubectl getvpn` plugin. The `lab` subcommands use the `testbed` crate.
 
-// `println!` panics on a broken pipe; see `runtime::standard_output`.
+// Deny the print macros, because they panic on a broken pipe. See `runtime::standard_output`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 #[macro_use]

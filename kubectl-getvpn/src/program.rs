@@ -16,7 +16,8 @@ use testbed::error::LabError;
 pub fn main() -> ExitCode {
     match command::run(Arguments::parse()) {
         Ok(code) => code,
-        // A broken pipe on stdout is not an error: the reader (such as `head`) exited early.
+        // Exit successfully on a broken stdout pipe. It only means that a reader such as `head`
+        // exited early.
         Err(command::CommandError::Lab(LabError::Output(error))) if is_broken_pipe(&error) => {
             ExitCode::SUCCESS
         }

@@ -9,14 +9,14 @@ pub(crate) fn write(text: fmt::Arguments<'_>) -> Result<(), LabError> {
     runtime::standard_output::write(text).map_err(LabError::Output)
 }
 
-/// Like `println!`, but returns write errors from the enclosing function.
+/// Prints like `println!`, but propagates a write error with `?` instead of panicking.
 macro_rules! try_println {
     ($($arguments:tt)+) => {
         $crate::standard_output::write(format_args!("{}\n", format_args!($($arguments)+)))?
     };
 }
 
-/// Like `print!`, but returns write errors from the enclosing function.
+/// Prints like `print!`, but propagates a write error with `?` instead of panicking.
 macro_rules! try_print {
     ($($arguments:tt)+) => { $crate::standard_output::write(format_args!($($arguments)+))? };
 }

@@ -1,8 +1,10 @@
-//! The two CAs of a group, and the certificates they issue.
+//! Manages the two CAs of each group and issues certificates.
 //!
 //! The TLS CA certifies key servers and their administrators. The IKE CA certifies members and key
-//! servers. Both keys are stored in one Secret in the operator's namespace, so read access to
-//! Secrets in the group's namespace is not enough to issue certificates.
+//! servers.
+//!
+//! Both CA keys are stored in one Secret in the operator's namespace. Users who can read Secrets
+//! only in the group's namespace therefore cannot issue certificates.
 
 mod inspect;
 mod issue;
@@ -36,18 +38,20 @@ pub enum CaError {
         "the CAs of group `{0}` do not exist yet; wait for the operator to reconcile the group"
     )]
     NotCreated(String),
-    /// The group's members do not use certificates issued by the operator.
-    #[error("the operator issues no certificates for members of group `{0}`")]
+    /// The group is not configured to use operator-issued member certificates.
+    #[error(
+        "cannot issue a member certificate: group `{0}` does not use operator-issued certificates"
+    )]
     IssuanceDisabled(String),
     /// The user-provided Secret with the key server certificate is missing or has no valid
     /// `ca.crt`.
     #[error(
-        "Secret `{0}` referenced by the group must exist and contain `ca.crt`, the PEM CA bundle for its certificate"
+        "Secret `{0}` is missing or has no valid `ca.crt`; store the PEM CA bundle for the key server certificate in that entry"
     )]
     InvalidUserSecret(String),
     /// The CA Secret exists, but its content is invalid.
     #[error(
-        "Secret `{secret}` in the operator's namespace cannot be used: {cause}; restore it, or delete it to generate new CAs"
+        "Secret `{secret}` in the operator's namespace cannot be used: {cause}; restore the Secret, or delete it to generate new CAs"
     )]
     InvalidCaSecret { secret: String, cause: String },
     #[error(transparent)]
@@ -88,10 +92,10 @@ struct CachedCas {
 /// Parsed CAs, keyed by namespace and group name.
 type CaCache = HashMap<(String, String), CachedCas>;
 
-/// Access to the CAs of all groups.
+/// A store that loads, creates and caches each group's CAs.
 ///
-/// Every lookup fetches the CA Secret, because a group can be deleted and recreated while another
-/// replica is the leader. The parsed CAs are cached until the Secret changes.
+/// Every lookup fetches the CA Secret, because another operator replica may have replaced it for a
+/// recreated group. The Secret is parsed again only if it has changed.
 #[derive(Clone)]
 pub struct CaStore {
     client: Client,
@@ -148,7 +152,7 @@ impl CaStore {
         let secret = generate_ca_secret(namespace, group)?;
         match self.secrets.create(&PostParams::default(), &secret).await {
             Ok(_) => {}
-            // Another replica created the Secret first.
+            // Ignore the conflict: another operator replica created the CA Secret first.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             Err(error) => return Err(error.into()),
         }
@@ -162,7 +166,8 @@ impl CaStore {
         let Some(secret) = self.secrets.get_opt(&name).await? else {
             return Ok(());
         };
-        // A manually restored CA Secret may lack the type, so also check its content.
+        // Recognize a CA Secret by its `type` field or by its content. A manually restored Secret
+        // may have lost its `type`.
         if secret.type_.as_deref() != Some(CA_SECRET_TYPE)
             && parse_ca_secret(&name, &secret).is_err()
         {
@@ -183,8 +188,8 @@ impl CaStore {
         }
     }
 
-    /// Reads the CA bundle from `secret`, the user-provided Secret with the key server certificate.
-    /// Returns PEM with a trailing newline.
+    /// Reads `ca.crt` from the user-provided Secret that holds the key server certificate. Returns
+    /// PEM with a trailing newline.
     pub async fn read_user_ca_bundle(
         &self,
         namespace: &str,
@@ -203,15 +208,15 @@ impl CaStore {
             .ok_or_else(|| CaError::InvalidUserSecret(secret.to_owned()))
     }
 
-    /// Issues a certificate for a member of `group`. `identity` must be the only name in the CSR.
-    /// The operator issues certificates to pods even if the user provides the key server
-    /// certificate.
+    /// Issues a member certificate from a CSR. `identity` must be the only name in the CSR.
     ///
-    /// The subject is [`names::member_subject`], which allows authorization by distinguished name.
+    /// The subject is built by [`names::member_subject`], so the group can authorize members by
+    /// distinguished name. Pods get operator-issued certificates even if the user provides the key
+    /// server certificate.
     ///
-    /// Fails with [`CaError::Issue`] if the CSR is invalid. Depending on the group's authentication
-    /// settings, it can also fail with [`CaError::IssuanceDisabled`] or
-    /// [`CaError::InvalidUserSecret`].
+    /// # Errors
+    /// Returns [`CaError::Issue`] if the CSR is invalid. Depending on the group's authentication
+    /// settings, can also return [`CaError::IssuanceDisabled`] or [`CaError::InvalidUserSecret`].
     pub async fn sign_member(
         &self,
         group: &GetVpnGroup,
@@ -242,7 +247,8 @@ impl CaStore {
         )?;
         let ca_bundle = match (user_secret, &group.spec.key_servers_from) {
             (Some(secret), _) => self.read_user_ca_bundle(&namespace, secret).await?,
-            // Shared key servers get their certificates from the CA of the group that hosts them.
+            // Trust the CA of the group that owns the shared key servers, because that CA issued
+            // the key server certificate.
             (None, Some(from)) => {
                 let host = self.get(&namespace, &from.group_ref.name).await?;
                 host.ike.certificate().to_owned()

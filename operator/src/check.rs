@@ -99,7 +99,7 @@ impl Installation<'_> {
         for plural in ["getvpngroups", "securityassociations", "groupmembers"] {
             if !served.resources.iter().any(|it| it.name == plural) {
                 bail!(
-                    "{API_VERSION} has no `{plural}`; install the chart `getvpn-crds` of this version"
+                    "{API_VERSION} has no `{plural}` resource; install the chart `getvpn-crds` at the same version as the operator"
                 );
             }
         }

@@ -35,8 +35,8 @@ pub struct Arguments {
     /// Default key server image
     #[arg(long, env = "GETVPN_KEY_SERVER_IMAGE", default_value_t = default_image("keyserver"), value_name = "IMAGE")]
     pub key_server_image: String,
-    /// Image repository that groups may use for their key servers, in addition to that of
-    /// `--key-server-image`; `*` allows any. Can be repeated
+    /// Additional image repository that groups may use for key servers; `*` allows any. The
+    /// repository of `--key-server-image` is always allowed. Can be repeated
     #[arg(
         long = "admitted-image",
         env = "GETVPN_ADMITTED_IMAGES",
@@ -44,10 +44,10 @@ pub struct Arguments {
         value_name = "REPOSITORY"
     )]
     pub admitted_images: Vec<String>,
-    /// Whether to reject groups that use an image that is not admitted, a Secret whose certificate
-    /// is not for their key servers, or their own CA without `subjects`. If disabled, such groups
-    /// are served, and a condition reports the problem. `auto` enables this if the operator was
-    /// first installed with a version that has this flag
+    /// Whether to reject groups with unsafe key server settings. These are: an image not allowed by
+    /// `--admitted-image`, a certificate Secret not issued for the key servers, or a custom CA
+    /// without `subjects`. If disabled, the problem is only reported in a status condition. `auto`
+    /// rejects them unless the installation predates this flag
     #[arg(long, env = "GETVPN_RESTRICT_GROUPS", value_enum, default_value_t = Restriction::Auto)]
     pub restrict_groups: Restriction,
     /// Pull Secret for the key server image; must exist in the namespace of each group. Can be
@@ -76,11 +76,12 @@ pub struct Arguments {
         value_name = "SOURCE"
     )]
     pub tun_device: TunDevice,
-    /// ConfigMap, in the namespace of each group, whose `ca.crt` is the CA bundle for verifying the
-    /// trace collector; if unset, key servers and sidecars trust public CAs
+    /// ConfigMap with the trace collector's CA bundle in `ca.crt`. It is read from each group's
+    /// namespace. If unset, key servers and sidecars trust public CAs
     #[arg(long, env = "GETVPN_TRACES_AUTHORITIES", value_name = "CONFIGMAP")]
     pub traces_authorities: Option<String>,
-    /// Whether node agents are deployed; they run the members of pods with `placement: Node`
+    /// Whether node agents are deployed; pods with `placement: Node` use a node agent instead of a
+    /// sidecar
     #[arg(long, env = "GETVPN_NODE_AGENTS", value_enum, default_value_t = Switch::Disabled)]
     pub node_agents: Switch,
     /// Listen address for health probes and metrics
@@ -149,8 +150,8 @@ impl Arguments {
         })
     }
 
-    /// Returns the admission policy for groups. `is_new_installation` is true if the operator was
-    /// first installed with a version that restricts groups.
+    /// Returns the restrictions on groups' key server settings. `is_new_installation` is false if
+    /// the installation predates `--restrict-groups`.
     pub fn admission(&self, is_new_installation: bool) -> KeyServerRestrictions {
         KeyServerRestrictions {
             images: self.admitted_images.clone(),
@@ -179,7 +180,8 @@ pub enum Switch {
     Disabled,
 }
 
-/// Value of `--restrict-groups`: when to reject groups that violate the admission policy.
+/// Value of `--restrict-groups`, which controls whether groups with unsafe key server settings are
+/// rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Restriction {
     /// Restrict groups in new installations only.

@@ -32,10 +32,11 @@ pub struct Context {
     pub unwatched_pods: UnwatchedPods,
     /// Status reports received from members.
     pub reports: MemberReports,
-    /// The feeds that this replica serves as the leader, by `NAMESPACE/NAME` of the group.
+    /// The topics that stream membership updates to members, keyed by the group's `NAMESPACE/NAME`.
+    /// Only the leader replica serves them.
     pub topics: Arc<Mutex<BTreeMap<String, Topic>>>,
-    /// UIDs of the GroupMembers for which this replica has issued a gateway certificate that their
-    /// status does not record yet.
+    /// UIDs of the GroupMembers that just received a gateway certificate from this replica. An
+    /// entry is needed until the GroupMember's status records the issuance.
     pub certified_gateways: Arc<Mutex<HashSet<String>>>,
     pub ca_store: CaStore,
     /// Publishes Kubernetes Events on user resources.

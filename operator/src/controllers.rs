@@ -1,5 +1,5 @@
-//! Controllers for GetVpnGroup, SecurityAssociation and GroupMember. The leader runs one controller
-//! per kind and watch scope.
+//! Controllers for GetVpnGroup, SecurityAssociation and GroupMember, which run on the leader
+//! replica. Each kind has one cluster-wide controller, or one controller per watched namespace.
 
 mod association;
 mod group;
@@ -49,11 +49,11 @@ impl LeaderTasks {
         self.triggers.spawn(task);
     }
 
-    /// Waits up to `grace_period` for running reconciles, then aborts all tasks. Call this after
-    /// triggering the shutdown that was passed to [`start`].
+    /// Waits up to `grace_period` for running reconciles, then aborts all tasks. First trigger the
+    /// `Shutdown` signal that was passed to [`start_controllers`].
     ///
-    /// The limit is needed because a controller waits forever for a namespace that the operator may
-    /// not list.
+    /// Without the timeout, a controller that lacks the `list` permission in its namespace would
+    /// block shutdown forever.
     pub async fn finish(mut self, grace_period: Duration) {
         let drained = async { while self.controllers.join_next().await.is_some() {} };
         if timeout(grace_period, drained).await.is_err() {
@@ -146,7 +146,7 @@ pub fn start(context: &Context, serving: &ServingTls, shutdown: &Shutdown) -> Le
     }
 }
 
-/// Reconciles the queued objects of one store until shutdown.
+/// Runs the reconcile loop for the objects in one reflector `Store` until shutdown.
 async fn run_controller<K: StaticResource, F>(
     kind: &'static str,
     store: Store<K>,
@@ -157,8 +157,8 @@ async fn run_controller<K: StaticResource, F>(
 ) where
     F: Future<Output = Result<Action, Error>> + Send + 'static,
 {
-    // Skip objects that are not in this store. They belong to the controller of another watch
-    // scope.
+    // Skip objects that are not in this controller's store. The controller for another namespace
+    // handles them.
     let known = store.clone();
     let queue = receiver
         .take_until(async move { shutdown.wait().await })
@@ -172,8 +172,8 @@ async fn run_controller<K: StaticResource, F>(
             let started = runtime::clock::now();
             let meta = object.meta();
             let namespace = meta.namespace.clone().unwrap_or_default();
-            // If the namespace cannot be listed, its objects must not be mistaken for deleted, so
-            // skip the reconcile. An object that is being deleted is still finalized.
+            // Skip the reconcile if the namespace's cache has not synced, because uncached objects
+            // would appear to be deleted. Still run finalizers for an object that is being deleted.
             let known = state.context.cache.is_namespace_synced(&namespace);
             let result = if known || meta.deletion_timestamp.is_some() {
                 reconcile(object.clone(), state.clone()).await
@@ -231,8 +231,10 @@ async fn run_controller<K: StaticResource, F>(
         .await;
 }
 
-/// Returns the requeue delay after `error`. For a stalled group, `backoff` is capped at the normal
-/// polling interval, because its key servers and members keep running.
+/// Returns the requeue delay after a failed reconcile.
+///
+/// For a `Stalled` group, the delay is capped at the normal polling interval. The group's key
+/// servers and members are still running, so the status must stay current.
 fn requeue_delay(error: &Error, backoff: Duration) -> Duration {
     match error {
         Error::Stalled(_) => backoff.min(with_jitter(group::POLL_INTERVAL)),

@@ -1,8 +1,8 @@
 //! The enrolment endpoint, where pods authenticate and receive their certificates and
 //! configuration.
 //!
-//! Every replica serves the endpoint, and the leader also serves the feed. A member that cannot
-//! reach any replica keeps its current certificates and configuration.
+//! Every operator replica serves the endpoint. Only the leader streams cluster updates to members.
+//! If no replica is reachable, a member keeps its current certificates and configuration.
 
 mod bypass_pods;
 mod caller;
@@ -53,10 +53,10 @@ pub use tokens::{ReviewCache, ReviewLimiter};
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Re-enrolment interval for a member that uses only pre-shared keys.
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Maximum long-poll duration, in seconds, for a member without keys.
+/// Long-poll timeout, in seconds, for a member that has no keys yet.
 ///
-/// Each poll carries a report that explains why the pod is not starting. Polls go to any replica
-/// but only the leader acts on reports, so they must be frequent.
+/// Each poll reports why the pod is not starting. A poll can reach any operator replica, but only
+/// the leader acts on reports. Frequent polls reach the leader sooner.
 const MAX_WAIT_SECONDS_WITHOUT_KEYS: u32 = 10;
 
 /// State shared by the enrolment request handlers.
@@ -68,7 +68,7 @@ pub struct EnrolmentState {
     /// Notifies waiting requests that their configuration may have changed.
     pub changes: ChangeNotifier,
     pub feeds: FeedHandle,
-    /// Watches of the pods that members exchange plaintext traffic with.
+    /// Watches for the pods listed in `bypassPods`. Traffic with these pods is not encrypted.
     pub bypass_pods: BypassPodWatches,
     /// Publishes and deduplicates Events for pods that are waiting for keys.
     pub pod_events: PodEvents,
@@ -264,15 +264,17 @@ async fn watch(
     }
 }
 
-/// Maximum long-poll duration on a follower. Only the leader writes reports to the status, so
-/// members must poll again to reach it.
+/// Long-poll timeout on an operator replica that is not the leader.
+///
+/// Only the leader writes member reports to the status. The timeout makes members poll again, so
+/// that they can reach the leader.
 const MAX_FOLLOWER_WAIT: Duration = Duration::from_secs(60);
 
-/// Returns how long a member's long poll may wait for a configuration change before the member
-/// reports again.
+/// Returns the timeout for a member's configuration long poll. After the timeout, the member polls
+/// again with a new status report.
 fn long_poll_timeout(request: &WatchRequest) -> Duration {
     let groups = &request.report.groups;
-    // A member that has just started reports no groups yet.
+    // Treat an empty group list as "no keys". A member that has just started reports no groups yet.
     let has_keys = !groups.is_empty() && groups.iter().all(|group| group.registered);
     let max_seconds = if has_keys {
         MAX_WAIT_SECONDS

@@ -6,7 +6,7 @@ use operator_core::key_server::ownership::{self, ConflictingObject};
 
 use crate::ca::CaError;
 
-/// Prefix of the operation text in PVC expansion errors, used to recognize those errors.
+/// Message prefix that identifies a PVC expansion error.
 pub(crate) const EXPAND_CLAIM_PREFIX: &str = "expand volume claim";
 
 /// An error from reconciling an object.
@@ -31,7 +31,7 @@ pub enum Error {
     /// A user-provided Secret is missing or invalid.
     #[error("{0}")]
     UserSecret(String),
-    /// Third-party objects have names that the operator needs.
+    /// The operator cannot create some objects, because unrelated objects already have their names.
     #[error("{}", ownership::conflict_message(.0))]
     NameConflict(Vec<ConflictingObject>),
     /// Data that must never be regenerated, such as the sealing key, is missing.
@@ -46,7 +46,7 @@ pub enum Error {
     Stalled(String),
     /// The operator lacks permission to list objects in this namespace.
     #[error(
-        "cannot reconcile namespace `{0}`: no permission to list its objects; if it should still be watched, upgrade the chart to create its roles"
+        "cannot reconcile namespace `{0}`: no permission to list its objects; to keep watching this namespace, upgrade the chart to create the missing roles"
     )]
     Forbidden(String),
     #[error("{0}")]
@@ -98,7 +98,7 @@ impl<T> AdminContext<T> for Result<T, ClientError> {
 }
 
 impl Error {
-    /// All values that [`Self::reason`] can return.
+    /// All values that [`Self::metric_label`] can return.
     pub const REASONS: [&str; 10] = [
         "Kubernetes",
         "Authority",
@@ -136,10 +136,12 @@ impl Error {
                 operation,
             } => match status.code {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
-                // The StorageClass does not allow the requested PVC size.
+                // Treat a rejected PVC expansion as permanent: the StorageClass does not allow the
+                // requested size.
                 403 | 422 if operation.starts_with(EXPAND_CLAIM_PREFIX) => Some("StorageRejected"),
-                // A value copied from the group's spec, such as pod resources or labels, is
-                // invalid. Retries fail until the spec changes.
+                // Treat a validation error as permanent. The invalid value comes from the group's
+                // spec (pod resources or labels, for example), so retries fail until the spec
+                // changes.
                 422 => Some("InvalidValue"),
                 _ => None,
             },

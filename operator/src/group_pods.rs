@@ -35,8 +35,8 @@ pub(crate) fn list(context: &Context, group: &GetVpnGroup) -> Vec<Arc<Pod>> {
     found
 }
 
-/// Returns an error message naming the group's pods whose members are too old to support
-/// `between: Members` rules, or `None` if there are no such pods.
+/// Checks that all of the group's pods support `between: Members` rules. If any run an older
+/// version, returns an error message that names them.
 pub(crate) fn roster_support_error(context: &Context, group: &GetVpnGroup) -> Option<String> {
     let version = |pod: &Arc<Pod>| {
         let (namespace, name, uid) = (pod.namespace()?, pod.name_any(), pod.uid()?);

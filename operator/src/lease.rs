@@ -39,9 +39,10 @@ pub struct KubernetesLease {
 }
 
 impl KubernetesLease {
-    /// Creates the lock in `namespace` for the replica `identity`. The Lease is valid for `seconds`
-    /// (at least 1) after each renewal. Pass a dedicated `client`, so that other requests cannot
-    /// delay renewals.
+    /// Creates the leader election lock.
+    ///
+    /// `identity` names this replica. `seconds` is the lease duration and must be at least 1. Use a
+    /// dedicated `client`, so that other requests cannot delay renewals.
     pub fn new(client: Client, namespace: &str, identity: &str, seconds: u32) -> Self {
         let duration = Duration::from_secs(seconds.into());
         // Try at least five times per lease duration, so that one failure does not lose the Lease.
@@ -85,8 +86,8 @@ impl KubernetesLease {
         if self.renewed_at.take().is_none() {
             return;
         }
-        // Use the version of the last renewal as a precondition, because another replica may hold
-        // the Lease by now.
+        // Make the release conditional on the last known `resourceVersion`, because another replica
+        // may hold the Lease by now.
         let version = self.observed.take().and_then(|(version, _)| version);
         let releasing = release_if_holder(&self.leases, &self.identity, version);
         match timeout(self.request_timeout, releasing).await {
@@ -94,19 +95,24 @@ impl KubernetesLease {
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cannot release the lease; it will expire");
             }
-            Err(_) => tracing::warn!("cannot release the lease in time; it will expire"),
+            Err(_) => tracing::warn!(
+                "timed out releasing the leader election lease; the lease will expire on its own"
+            ),
         }
     }
 
-    /// Tries to acquire or renew the Lease until the API server gives a definite result. Returns
-    /// the start time of that attempt if this replica holds the Lease.
+    /// Tries to acquire or renew the Lease, retrying after errors and timeouts.
+    ///
+    /// Returns the start time of the successful attempt, or `None` if another replica holds the
+    /// Lease.
     async fn acquire_or_renew(&mut self) -> Option<Instant> {
         loop {
             self.ticker.tick().await;
             let started = runtime::clock::now();
             match timeout(self.request_timeout, self.try_acquire_or_renew()).await {
                 Ok(Ok(held)) => return held.then_some(started),
-                // Another replica acquired the Lease first.
+                // Stay a follower. The conflict means that another replica acquired the Lease
+                // first.
                 Ok(Err(kube::Error::Api(status)))
                     if status.code == 409 && self.renewed_at.is_none() =>
                 {
@@ -164,8 +170,8 @@ impl KubernetesLease {
     }
 }
 
-/// Returns whether the Lease has no holder or has expired after going without an update for
-/// `unchanged_for`.
+/// Returns whether the Lease is unheld or expired. `unchanged_for` is the time since its last
+/// observed update.
 fn is_free(spec: &coordination::LeaseSpec, unchanged_for: Duration) -> bool {
     let holder = spec.holder_identity.as_deref().unwrap_or_default();
     let seconds = spec.lease_duration_seconds.unwrap_or_default();
@@ -173,16 +179,16 @@ fn is_free(spec: &coordination::LeaseSpec, unchanged_for: Duration) -> bool {
         || unchanged_for >= Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
 }
 
-/// Releases the Lease that `identity` held at `version`, unless another replica has acquired it
-/// since.
+/// Releases the Lease if `identity` is still its holder. `version` is the last known
+/// `resourceVersion`.
 async fn release_if_holder(
     leases: &Api<coordination::Lease>,
     identity: &str,
     version: Option<String>,
 ) -> Result<(), kube::Error> {
     match clear_holder(leases, version).await {
-        // The conflict may come from this replica's own last renewal, whose response was not
-        // awaited.
+        // On a conflict, reread the Lease and check its holder. This replica's own in-flight
+        // renewal may have changed the version.
         Err(kube::Error::Api(status)) if status.code == 409 => {}
         result => return result,
     }

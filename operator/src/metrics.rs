@@ -49,7 +49,8 @@ pub struct DecisionLabel {
 /// Labels for the type and outcome of an enrolment request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct EnrolmentLabel {
-    /// The request type: `enrol` or `watch` for pods, or `certificate` for members outside of pods.
+    /// The request type. Pods send `enrol` and `watch` requests. Gateways and VMs send
+    /// `certificate` requests.
     pub request: &'static str,
     /// `Accepted`, or the reason for the rejection.
     pub outcome: &'static str,
@@ -62,7 +63,7 @@ struct FlowLabel {
     reason: String,
 }
 
-/// Seconds after its last packet for which an unencrypted flow is still counted.
+/// Idle timeout, in seconds, for counting an unencrypted flow in the metrics.
 const FLOW_WINDOW_SECONDS: i64 = 300;
 
 /// All metrics of the operator. Clones update the same values.
@@ -73,7 +74,7 @@ pub struct Metrics {
     pub reconciles: Family<OutcomeLabel, Counter>,
     /// Reconcile duration, by resource kind.
     pub reconcile_seconds: Family<KindLabel, Histogram>,
-    /// Objects applied to the API server.
+    /// Number of successful server-side applies, by resource kind.
     pub applies: Family<KindLabel, Counter>,
     pub status_writes: Family<KindLabel, Counter>,
     pub certificates: Counter,
@@ -179,7 +180,7 @@ impl Metrics {
         (metrics, Arc::new(registry))
     }
 
-    /// Counts the recent flows in the status of `members`.
+    /// Updates the gauge of recent unencrypted flows from the GroupMembers' statuses.
     pub(crate) fn count_flows(&self, members: &[Arc<GroupMember>]) {
         let exposures = members
             .iter()

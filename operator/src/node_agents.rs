@@ -1,7 +1,7 @@
-//! Labels the nodes that have an agent, so that pods with `placement: Node` are scheduled only
-//! there.
+//! Labels the nodes that run a node agent. Pods with `placement: Node` are scheduled only on
+//! labelled nodes.
 //!
-//! Nodes carry the label only while it is needed, because nothing could remove it after getvpn is
+//! The label is removed as soon as it is not needed. Otherwise it would remain after getvpn is
 //! uninstalled.
 
 mod readiness_gate;
@@ -26,7 +26,7 @@ use crate::k8s::watch_store::{WatchEvent, wait_for_change};
 
 /// Interval for checking whether another client changed a node label.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay before retrying a failed pass.
+/// Delay before retrying a failed reconcile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reconciles node labels, pod readiness gates, and the labels of pods that leave their groups.
@@ -34,7 +34,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn run_controller(context: Context) {
     let mut members = context.cache.members.subscribe();
     loop {
-        // Resubscribe to discard queued events, which the full pass below covers.
+        // Resubscribe to discard queued pod events. The code below reconciles all pods anyway.
         let mut pod_events = context.cache.pods.subscribe();
         let agents_needed = any_member_uses_agents(&context);
         let gate_result = readiness_gate::update_all(&context).await;
@@ -58,7 +58,8 @@ pub(crate) async fn run_controller(context: Context) {
                     WatchEvent::Applied(pod) => {
                         readiness_gate::initialize(&context, pod).await.is_err()
                     }
-                    // The deleted pod may have been the last one that needed its node's label.
+                    // Reconcile again if the deletion may have made a node's agent label
+                    // unnecessary.
                     WatchEvent::Deleted(pod) => {
                         is_agent(pod) || (!agents_needed && has_member_on_node(pod))
                     }
@@ -68,8 +69,8 @@ pub(crate) async fn run_controller(context: Context) {
                 }
             }
         };
-        // Many GroupMembers change at once when their group does. Scan them only if the event
-        // contradicts `agents_needed`.
+        // Scan all GroupMembers only if this event could change `agents_needed`. A group update
+        // changes many GroupMembers at once, so scanning on every event would be slow.
         let member_changed = wait_for_change(&mut members, |event| {
             let uses_agent =
                 matches!(event, WatchEvent::Applied(it) if running_pods::has_node_placement(it));
@@ -114,8 +115,8 @@ fn ready_nodes(context: &Context) -> BTreeSet<String> {
     node_names(agent_pods(context).filter(|pod| is_ready(pod) && not_terminating(pod)))
 }
 
-/// Returns the nodes with a running agent. An agent that is not ready, or is being replaced, still
-/// runs its members.
+/// Returns the nodes with a running agent. This includes agents that are not ready or are being
+/// replaced, because they still encrypt their pods' traffic.
 pub(crate) fn running_nodes(context: &Context) -> BTreeSet<String> {
     let is_running = |pod: &Arc<Pod>| {
         let mut containers = pod
@@ -143,8 +144,8 @@ async fn update_node_labels(context: &Context, agents_needed: bool) -> Result<()
         let has_label = node.labels().get(NODE_LABEL).map(String::as_str) == Some(READY);
         let value = match has_label {
             false if agents_needed && ready.contains(&name) => json!(READY),
-            // Remove the label only when no pod needs it. A restarted kubelet would reject running
-            // pods whose node selector requires the label.
+            // Remove the node's agent label only when no pod needs it. After a restart, the kubelet
+            // would reject running pods that have this label in their node selector.
             true if !needed.contains(&name) => json!(null),
             _ => continue,
         };

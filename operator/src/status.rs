@@ -17,8 +17,10 @@ use crate::error::{ApiContext as _, Error};
 use crate::k8s::kube_requests::NamespacedResource;
 use crate::metrics::KindLabel;
 
-/// Writes `status` to `object` if it differs from `current`, and returns whether it was written.
-/// API errors are returned, except for a deleted object or a conflict.
+/// Updates an object's status if the status has changed. Returns whether a write happened.
+///
+/// Returns `Ok(false)` if the object was deleted or the write hit a conflict. Returns all other API
+/// errors.
 pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
     context: &Context,
     object: &K,
@@ -40,8 +42,8 @@ pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
         "metadata": { "name": name, "uid": object.meta().uid },
         "status": status,
     });
-    // Require the current resource version during a migration, because a write from a stale copy
-    // would undo a step.
+    // During a migration, make the write conditional on `resourceVersion`. A status computed from a
+    // stale object could move the migration back one step.
     let migration = &patch["status"]["migration"];
     if *migration != json!(current)["migration"] || !migration["from"].is_null() {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
@@ -56,7 +58,7 @@ pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
             writes.get_or_create(&KindLabel { kind }).inc();
             Ok(true)
         }
-        // The object was deleted, modified or recreated.
+        // Skip the write: the object was deleted, modified or recreated in the meantime.
         Err(kube::Error::Api(api_status)) if matches!(api_status.code, 404 | 409) => Ok(false),
         Err(error) => {
             Err(error).api_context(|| format!("write the status of {kind} {namespace}/{name}"))
@@ -64,8 +66,10 @@ pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
     }
 }
 
-/// Returns the requeue delay if the object's migration is in progress or [`write()`] may have hit a
-/// conflict.
+/// Returns a short requeue delay while a migration is in progress.
+///
+/// Also returns a delay right after the migration status changes, because that [`write()`] may have
+/// hit a conflict.
 pub(crate) fn migration_requeue_delay(
     before: Option<&MigrationStatus>,
     after: Option<&MigrationStatus>,

@@ -46,7 +46,7 @@ const ENROLMENT_ENDPOINT: Endpoint = Endpoint {
     max_connection_age: Duration::from_secs(330),
 };
 
-/// Time that running reconciles get to finish at shutdown.
+/// How long shutdown waits for in-flight reconciles to finish.
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// Timeout for stepping down at shutdown: the reconcile grace period, plus up to 5 s to release the
 /// Lease.
@@ -72,7 +72,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         "operator starts"
     );
     let listener = bind("--metrics-listen", arguments.metrics_listen).await?;
-    // Watch tasks run forever, so the process exits if one of them returns.
+    // Collect the background watch tasks. They should never return, so the process exits if one
+    // does.
     let mut tasks = JoinSet::new();
     let mut servers = JoinSet::new();
     let (metrics, registry) = Metrics::new(|_| {});
@@ -130,7 +131,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
             .is_err()
     {
         tracing::warn!(
-            "this replica did not stop in time; another replica will take over when the lease expires"
+            "the leader election task did not stop before the shutdown timeout; another replica will take over when the lease expires"
         );
         leader_task.abort();
     }
@@ -146,8 +147,9 @@ fn unexpected_exit_error(task: &str, result: Result<(), JoinError>) -> anyhow::E
     })
 }
 
-/// Removes the readiness blocker `name` when `done` completes. The task then stays pending, because
-/// the process exits if any task returns.
+/// Spawns a task that awaits `done` and then marks the named readiness check as passed.
+///
+/// The task never returns, because the process exits if any task does.
 fn unblock_after(
     tasks: &mut JoinSet<()>,
     health: &Health,
@@ -177,8 +179,9 @@ async fn update_flow_metrics(context: Context) {
     }
 }
 
-/// Starts the webhook and the enrolment endpoint, which run on every replica. Returns the handles
-/// that the leader needs to serve the feeds.
+/// Starts the webhook and the enrolment endpoint. Both run on every replica.
+///
+/// Returns the handles for streaming cluster updates to members, which only the leader does.
 async fn start_endpoints(
     context: &Context,
     serving: &ServingTls,
@@ -253,7 +256,7 @@ async fn run_leader_election(
         let changed = async {
             match &mut lease {
                 Some(lease) => lease.leadership_changed().await,
-                // Without leader election, this replica is always the leader.
+                // Wait forever. Without leader election, this replica never loses leadership.
                 None if is_leading => std::future::pending().await,
                 None => true,
             }
@@ -302,8 +305,8 @@ async fn create_client(arguments: &Arguments) -> anyhow::Result<Client> {
             .await
             .context("no cluster configuration found: pass --kubeconfig FILE, set KUBECONFIG, or run in a pod")?,
     };
-    // The user agent is also the field manager for writes other than server-side apply, such as
-    // finalizer updates.
+    // Set the User-Agent header. Kubernetes derives the field manager name from it for plain
+    // writes, such as finalizer updates.
     let name = format!("getvpn-operator/{}", runtime::version::number());
     let name = HeaderValue::try_from(name).unwrap_or(HeaderValue::from_static("getvpn-operator"));
     config.headers.push((USER_AGENT, name));

@@ -34,8 +34,8 @@ use live_namespaces::LiveNamespaces;
 /// parts of the pod.
 const MAX_REVIEW_BYTES: usize = 8 << 20;
 
-/// Maximum number of reviews that are parsed and evaluated concurrently. Each needs bounded time
-/// and memory, regardless of its content.
+/// Maximum number of AdmissionReviews processed concurrently. The time and memory per review are
+/// bounded for any input.
 const MAX_CONCURRENT_REVIEWS: usize = 4;
 
 /// State of the webhook's request handler.
@@ -79,16 +79,17 @@ pub(crate) fn injection_template(arguments: &Arguments, identity: OperatorIdenti
         resources: default_sidecar_resources(),
         traces: arguments.trace_collector(),
         node_agents: arguments.node_agents == Switch::Enabled,
-        // If the enrolment endpoint is disabled, members enrol elsewhere or not at all, so omit its
-        // identity.
+        // Inject the operator's TLS identity only if the enrolment endpoint is enabled. Otherwise
+        // members enrol elsewhere or not at all.
         operator: (arguments.enrolment == Switch::Enabled).then_some(identity),
     }
 }
 
-/// Returns the sidecar's resource requests for a GroupMember that specifies none.
+/// Returns the default resource requests of the sidecar. A GroupMember can override them.
 ///
-/// Without requests, a busy node starves the sidecar, and receivers drop packets delayed by seconds
-/// as too old. CPU-based autoscaling also fails if any container has no CPU request.
+/// Without requests, a busy node can starve the sidecar for seconds. Receivers then drop the
+/// delayed packets as too old. CPU-based autoscaling also fails if any container has no CPU
+/// request.
 fn default_sidecar_resources() -> Resources {
     let requests = [("cpu", "50m"), ("memory", "32Mi")];
     Resources {
@@ -106,8 +107,8 @@ async fn mutate(
     let started = runtime::clock::now();
     let (context, cache) = (&webhook.context, &webhook.context.cache);
     let from_cache = |namespace: &str| {
-        // If GroupMembers cannot be listed in this namespace, an empty cache does not prove that
-        // the pod is unselected.
+        // Use the cache only if this namespace is synced. Otherwise a GroupMember that selects the
+        // pod could be missing from the cache.
         let is_synced = cache.is_namespace_synced(namespace);
         is_synced.then(|| context.validations.for_namespace(cache, namespace))
     };
@@ -117,9 +118,10 @@ async fn mutate(
             context, &review, &decision, &resources, started,
         )));
     }
-    // The cache may lack a GroupMember that was applied just before the pod, and without a sidecar
-    // the pod would send plaintext. Confirm with the API server, keeping only the raw body in
-    // memory while waiting.
+    // Confirm the decision with the API server. A new GroupMember may not be cached yet, and a pod
+    // without a sidecar would send plaintext.
+    //
+    // To save memory while waiting, keep only the raw request body.
     let namespace = review_namespace(&review).to_owned();
     let rejected = matches!(decision, Decision::Reject(_));
     drop((review, decision, resources));
@@ -131,8 +133,8 @@ async fn mutate(
         );
         StatusCode::SERVICE_UNAVAILABLE
     };
-    // Most pods are not members, and a full list for each would be slow in large namespaces.
-    // Compare the GroupMember count first.
+    // Compare the live and cached GroupMember counts first, to avoid listing all resources. Most
+    // pods are not members, and listing for each pod would be slow in large namespaces.
     let cached_count = || cache.members.in_namespace(&namespace).len();
     let live_count = webhook.live_namespaces.count_members(&namespace);
     let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());
@@ -151,8 +153,8 @@ async fn mutate(
 }
 
 impl WebhookState {
-    /// Parses the AdmissionReview in `body` and decides on injection, using the namespace's
-    /// resources returned by `find`.
+    /// Parses an AdmissionReview and decides whether to inject the sidecar. `find` looks up the
+    /// getvpn resources of the pod's namespace.
     async fn evaluate(
         &self,
         body: &[u8],
@@ -226,7 +228,7 @@ fn build_response(
         }
     };
     if let Some(patch) = patch.filter(|patch| !patch.is_empty()) {
-        // `ByteString` serializes as base64, which the `patch` field requires.
+        // Wrap the JSON patch in `ByteString`, because the `patch` field must be base64.
         let bytes = serde_json::to_vec(patch).unwrap_or_default();
         response["patchType"] = json!("JSONPatch");
         response["patch"] = json!(ByteString(bytes));
@@ -290,8 +292,8 @@ fn report_notice(
 ) {
     let name = pod_name(pod);
     if !is_valid_name_prefix(name) {
-        // The API server never creates a pod with this name, so the request is forged. Keep its
-        // text out of Events and logs.
+        // Do not log or publish an invalid pod name. The API server never creates such a pod, so
+        // the request is forged.
         return;
     }
     let reason = notice.reason.as_str();
@@ -304,8 +306,8 @@ fn report_notice(
     );
     let is_affected = |member: &&Arc<GroupMember>| notice.members.contains(&member.name_any());
     for member in resources.borrow_owner().members.iter().filter(is_affected) {
-        // The pod does not exist yet, so publish the Event on its GroupMember. The pod's creator
-        // gets the message from the API server.
+        // Publish the Event on the GroupMember, because the pod does not exist yet. The pod's
+        // creator sees the same message in the API server's response.
         let note = format!("{name}: {reason}: {}", notice.message);
         let (events, member) = (context.events.clone(), member.clone());
         tokio::spawn(async move { events.publish(&*member, message, "Inject", &note).await });

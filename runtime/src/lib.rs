@@ -1,9 +1,9 @@
 //! Runtime support for all getvpn binaries: clock, entropy, version, TLS, and parsers for
-//! user-written files. For services it also provides logging, tracing, health checks, metrics,
-//! shutdown and process hardening.
+//! user-written files. Services also get logging, tracing, health checks, metrics, shutdown and
+//! process hardening.
 //!
-//! The pure crates take time and randomness as arguments. Only this crate reads them from the
-//! operating system.
+//! Only this crate reads time and randomness from the operating system. The sans-I/O crates take
+//! both as arguments.
 
 pub mod api_timeout;
 pub mod clock;

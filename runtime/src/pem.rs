@@ -52,7 +52,9 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
 }
 
 /// Parses all certificates in `bytes`. Fails with a [`PemError`] if there are none or if any is
-/// malformed. `file` is the file name for the commands that error messages suggest.
+/// malformed.
+///
+/// `file` is the file name, used only in error messages.
 pub fn certificates(bytes: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     if let Some(der_kind) = DerKind::detect(bytes) {
         return Err(PemError(der_kind.certificate_error_message(file)));
@@ -92,8 +94,9 @@ pub fn revocation_lists(
         .collect()
 }
 
-/// Parses the first private key in `bytes`, in PKCS#8, SEC1 or PKCS#1 format. `file` is the file
-/// name for the commands that error messages suggest.
+/// Parses the first private key in `bytes`, in PKCS#8, SEC1 or PKCS#1 format.
+///
+/// `file` is the file name, used only in error messages.
 pub fn private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
     if let Some(der_kind) = DerKind::detect(bytes) {
         return Err(PemError(der_kind.private_key_error_message(file)));

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
-/// An error for input that cannot be decoded as text unambiguously.
+/// An error from decoding a text file whose encoding is unsupported or ambiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// The input is neither UTF-8 nor UTF-16.
@@ -15,7 +15,8 @@ pub enum TextError {
     /// The input is UTF-16 with an odd length or an unpaired surrogate.
     #[error("the file has an incomplete UTF-16 character; save it again as UTF-8")]
     InvalidUtf16,
-    /// The input has an ambiguous character in a legacy 8-bit encoding outside a comment.
+    /// The input seems to use a legacy 8-bit encoding such as Latin-1. Such characters are
+    /// ambiguous, so they are accepted only in comments.
     #[error(
         "line {line} has an ambiguous character in a legacy encoding such as Latin-1; save the \
          file as UTF-8, for example with `iconv -f LATIN1 -t UTF-8`"
@@ -33,8 +34,9 @@ pub fn read(path: &Path) -> io::Result<Zeroizing<String>> {
     decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Decodes text in which every character matters, such as YAML, and normalizes line endings to
-/// `\n`. Characters in a legacy encoding are allowed only in `#` comments.
+/// Decodes a text file strictly, as needed for YAML, and normalizes line endings to `\n`.
+///
+/// Legacy 8-bit characters, such as Latin-1, are allowed only in `#` comments.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
     let text = match Utf16::detect(bytes) {
         // The UTF-32LE BOM starts with the UTF-16LE BOM, so check for it first.
@@ -49,8 +51,10 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
     Ok(normalize_line_endings(&text))
 }
 
-/// Decodes text in which only ASCII matters, such as PEM or router configurations. Input that is
-/// neither UTF-8 nor UTF-16 is read as Latin-1. Line endings are preserved.
+/// Decodes a text file leniently. Use this for ASCII-based formats such as PEM or router
+/// configurations.
+///
+/// Input that is neither UTF-8 nor UTF-16 is read as Latin-1. Line endings are preserved.
 pub fn decode_ascii(bytes: &[u8]) -> Zeroizing<String> {
     if let Some(utf16) = Utf16::detect(bytes) {
         return utf16.decode_lossy();
@@ -62,8 +66,10 @@ pub fn decode_ascii(bytes: &[u8]) -> Zeroizing<String> {
     }
 }
 
-/// Returns an empty string large enough for the decoded `bytes`, so that no reallocation leaves a
-/// copy of a secret. Converting UTF-16 or Latin-1 to UTF-8 at most doubles the size.
+/// Allocates a string with enough capacity for the decoded text. Growing the string later could
+/// leave a copy of a secret in freed memory.
+///
+/// Converting UTF-16 or Latin-1 to UTF-8 at most doubles the size.
 fn output_buffer(bytes: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(String::with_capacity(bytes.len() * 2))
 }
@@ -118,7 +124,7 @@ fn strip_utf8_bom(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)
 }
 
-/// Decodes UTF-8, falling back to Latin-1 inside comments.
+/// Decodes UTF-8 text. A `#` comment that is not valid UTF-8 is decoded as Latin-1.
 fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Ok(Zeroizing::new(text.to_owned()));
@@ -137,8 +143,10 @@ fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
     Ok(text)
 }
 
-/// Returns the offset of a line's comment, or the line's length if it has none. A comment starts at
-/// an unquoted `#` that follows whitespace or begins the line.
+/// Returns the offset of the `#` that starts a comment, or the line's length if there is no
+/// comment.
+///
+/// The `#` must be outside quotes. It must also begin the line or follow whitespace.
 fn comment_start(line: &[u8]) -> usize {
     let starts_comment = |at: usize| {
         let before = line.get(..at).unwrap_or_default();

@@ -40,7 +40,7 @@ pub enum TlsError {
         cause: String,
     },
     /// The certificate and key do not match, or rustls rejected them.
-    #[error("{} with {}: {cause}", certificate.display(), key.display())]
+    #[error("cannot use certificate {} with key {}: {cause}", certificate.display(), key.display())]
     Credentials {
         certificate: PathBuf,
         key: PathBuf,
@@ -104,10 +104,10 @@ pub fn client(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
         .map_err(|error| credentials_error(files, error))
 }
 
-/// Verifies the local certificate for the server name `host`, as a peer with the same CA bundle
-/// would.
+/// Checks that peers would accept this process's certificate for `host`. Assumes that they use the
+/// same CA bundle.
 ///
-/// Most problems are returned as a warning, because peers may trust additional CAs. Fails with
+/// Returns most problems as a warning, because peers may trust additional CAs. Fails with
 /// [`TlsError`] if the certificate is expired or not yet valid, since every peer would reject it.
 pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
     let Ok(name) = ServerName::try_from(host) else {

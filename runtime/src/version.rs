@@ -2,14 +2,16 @@
 
 use std::sync::OnceLock;
 
-/// The version of a binary that was not built by `cargo xtask`. Releases never use it.
+/// Fallback version for development builds made without `cargo xtask`. Releases never use it.
 const DEV_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-dev");
 
 static VERSION: OnceLock<&'static str> = OnceLock::new();
 static COMMIT: OnceLock<&'static str> = OnceLock::new();
 
-/// Sets the version and commit that `cargo xtask` passed to the compiler. Call this at the start of
-/// `main`, so that a new commit recompiles only that file.
+/// Records the version and commit that `cargo xtask` provides at compile time.
+///
+/// Call this macro at the start of `main`. A new commit then recompiles only the binary, not the
+/// libraries.
 #[macro_export]
 macro_rules! set_version {
     () => {
@@ -26,7 +28,7 @@ pub fn set(version: Option<&'static str>, commit: Option<&'static str>) {
     }
 }
 
-/// Returns the version: `0.2.0` for a release, with a suffix for every other build.
+/// Returns the version number, such as `0.2.0`. Non-release builds have a suffix, such as `-dev`.
 pub fn number() -> &'static str {
     VERSION.get().copied().unwrap_or(DEV_VERSION)
 }

@@ -1,8 +1,10 @@
-//! The lab's address plan. Every node has its own subnet, connected to the core router.
+//! IP addressing in the lab. Every node has its own subnet, connected to the core router. The
+//! router is `.1` in each subnet.
 //!
-//! Key server i has `172.20.i.2/24` and `fd00:20:i::2/64`. Member n has `10.1.n.2/24` and
-//! `fd00:1:n::2/64`; members from 251 on use `10.2.0.0/16`, and so on. The core router is `.1` in
-//! each subnet.
+//! Key server `i` has `172.20.i.2/24` and `fd00:20:i::2/64`. Member `n` has `10.1.n.2/24` and
+//! `fd00:1:n::2/64`.
+//!
+//! Each IPv4 /16 holds 250 members. Members 251 to 500 use `10.2.0.0/16`, and so on.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -29,7 +29,7 @@ pub enum LabError {
     #[error("no lab `{name}` is up: start one with `kubectl getvpn lab up -f FILE`")]
     NotUp { name: String },
     /// No such node in the lab.
-    #[error("lab `{lab}` has no node `{node}`; it has {known}")]
+    #[error("lab `{lab}` has no node `{node}`; available nodes: {known}")]
     UnknownNode {
         lab: String,
         node: String,
@@ -67,7 +67,7 @@ pub enum LabError {
     #[error("interrupted")]
     Interrupted,
     /// A wait timed out.
-    #[error("waited {} s for {waiting_for}: {last}", after.as_secs())]
+    #[error("timed out after {} s waiting for {waiting_for}: {last}", after.as_secs())]
     Deadline {
         waiting_for: String,
         after: Duration,

@@ -1,7 +1,9 @@
-//! The lab: real key servers and members on one machine, each in a network namespace.
+//! A local test lab: real key servers and members on one machine, each in its own network
+//! namespace.
 //!
-//! A lab is defined by the same resources that users apply to Kubernetes. Everything it creates is
-//! named after the lab, so [`down::down`] can clean up even after a crash.
+//! A lab is defined by the same manifests that users apply to Kubernetes. The lab's directory and
+//! network namespaces are named after the lab, so [`down::tear_down`] can clean up even after a
+//! crash.
 
 pub mod address;
 pub mod error;

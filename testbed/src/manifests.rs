@@ -25,7 +25,7 @@ const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 #[derive(Debug, Default)]
 pub(super) struct LoadedManifests {
     pub(super) manifests: Manifests,
-    /// Skipped objects that only a cluster needs, such as ``Namespace `wan` ``.
+    /// Kinds and names of the non-getvpn objects that were skipped, such as Namespaces.
     pub(super) skipped: Vec<String>,
 }
 
@@ -138,10 +138,12 @@ fn blank_unrelated_documents(text: &str) -> (String, Vec<String>) {
     (kept.join("\n") + "\n", skipped)
 }
 
-/// Returns the kind and name of a non-getvpn object. Returns `None` for unparsable documents, so
-/// that the loader reports their errors.
+/// Returns the kind and name of the object in a YAML document, unless it is a getvpn object.
+///
+/// Also returns `None` for invalid YAML, so that the manifest loader reports the error later.
 fn unrelated_object_name(document: &str) -> Option<String> {
-    // Recognize getvpn objects without parsing, which is slow for thousands of documents.
+    // Detect getvpn objects with a plain text search first. Parsing thousands of YAML documents is
+    // slow.
     let own = format!("apiVersion: {}/", crds::GROUP);
     if document.lines().any(|line| line.starts_with(&own)) {
         return None;

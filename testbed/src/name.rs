@@ -16,7 +16,7 @@ pub const NAMESPACE_ROOT: &str = "/run/netns";
 /// Name prefix of all lab network namespaces.
 const NAMESPACE_PREFIX: &str = "gvl-";
 
-/// Name suffix of the core router's namespace, which routes between the nodes.
+/// Name suffix of the core router's network namespace. The core router connects all lab nodes.
 const CORE: &str = "core";
 
 /// Maximum length of a lab name, in characters.
@@ -76,7 +76,8 @@ impl LabName {
         format!("{NAMESPACE_PREFIX}{}.{node}", self.0)
     }
 
-    /// Returns the name of the core router's namespace, which routes between the nodes.
+    /// Returns the name of the core router's network namespace. The core router connects all lab
+    /// nodes.
     pub fn core_namespace(&self) -> String {
         self.namespace(CORE)
     }

@@ -1,9 +1,9 @@
-//! Derives a lab's topology from its resources: the key servers and members of each group, and
+//! Derives a lab's topology from its manifests: the key servers and members of each group, and
 //! their addresses.
 //!
 //! A GroupMember's `lab.getvpn.dev/members` annotation holds either a member count or a list of
-//! names such as `m-1,m-2`. A member listed by two GroupMembers joins both groups.
-//! [`BEHIND_ANNOTATION`] defines the sites behind members.
+//! names such as `m-1,m-2`. If two GroupMembers list the same name, that member joins both groups.
+//! [`BEHIND_ANNOTATION`] defines LANs that use a member as their gateway.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,8 @@ pub struct KeyServerPlan {
 #[derive(Debug, Clone)]
 pub struct GroupPlan {
     pub resource: GetVpnGroup,
-    /// The policy to push to the key servers, with the time scale applied.
+    /// The policy to push to the key servers. Its timers are already scaled by the
+    /// `lab.getvpn.dev/time-scale` annotation.
     pub policy: GroupPolicy,
     /// Index of the key server cluster that serves the group.
     pub cluster: usize,
@@ -71,15 +72,15 @@ pub struct Plan {
     pub clusters: Vec<ClusterPlan>,
     pub groups: Vec<GroupPlan>,
     pub members: Vec<MemberPlan>,
-    /// The sites behind gateway members.
+    /// The LANs that use a member as their gateway.
     pub sites: Vec<Site>,
 }
 
 impl Plan {
-    /// Plans a lab from validated resources. `members` overrides the member count of each
-    /// GroupMember.
+    /// Computes a lab's topology from validated manifests. If `members` is set, it overrides each
+    /// GroupMember's member count.
     ///
-    /// Fails on an invalid annotation, a dangling reference or too many nodes.
+    /// Fails on an invalid annotation, a reference to a missing object, or too many nodes.
     pub fn new(resources: &Resources, members: Option<u16>) -> Result<Self, LabError> {
         let clusters = plan_clusters(&resources.groups)?;
         let groups = resources
@@ -97,8 +98,8 @@ impl Plan {
         })
     }
 
-    /// Returns the members that act as gateways for a node or host. Empty if the node is attached
-    /// directly to the core router.
+    /// Returns the names of the gateways that connect a node to the core router. The list is empty
+    /// if the node is attached directly.
     pub fn gateways_for(&self, name: &str) -> Vec<String> {
         let site = self.sites.iter().find(|site| site.name == name);
         let gateways = site.into_iter().flat_map(|site| &site.gateways);
@@ -172,7 +173,7 @@ fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
             index += 1;
             if index > MAX_KEY_SERVERS {
                 return Err(LabError::Usage(format!(
-                    "a lab has at most {MAX_KEY_SERVERS} key servers"
+                    "too many key servers: a lab has at most {MAX_KEY_SERVERS} key servers"
                 )));
             }
         }
@@ -197,7 +198,7 @@ fn plan_group(
     };
     let Some(cluster) = clusters.iter().position(|it| it.group == owner) else {
         return Err(LabError::Usage(format!(
-            "group `{name}` uses the key servers of `{owner}`, which has none in this file"
+            "group `{name}` uses the key servers of `{owner}`, but the manifests define no key servers for `{owner}`"
         )));
     };
     if let Some(text) = annotation(group.metadata.annotations.as_ref(), TIME_SCALE_ANNOTATION) {
@@ -264,14 +265,14 @@ fn plan_members(
         let is_referenced = |group: &GroupPlan| group_name(&group.resource) == group_ref;
         let Some(group) = groups.iter().position(is_referenced) else {
             return Err(LabError::Usage(format!(
-                "GroupMember `{name}` names the group `{group_ref}`, which is not in this file"
+                "GroupMember `{name}` references group `{group_ref}`, which the manifests do not define"
             )));
         };
         let numbers = member_numbers(resource, count, last)?;
         last = numbers.iter().copied().max().unwrap_or(0).max(last);
         if last > MAX_MEMBERS {
             return Err(LabError::Usage(format!(
-                "a lab has at most {MAX_MEMBERS} members"
+                "too many members: a lab has at most {MAX_MEMBERS} members"
             )));
         }
         for number in numbers {
@@ -289,7 +290,8 @@ fn plan_members(
         .collect())
 }
 
-/// Returns the numbers of the members that a GroupMember expands to.
+/// Returns the IDs of the lab members to create for a GroupMember. For example, ID 3 is the member
+/// `m-3`.
 fn member_numbers(
     resource: &GroupMember,
     count: Option<u16>,

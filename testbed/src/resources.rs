@@ -18,7 +18,7 @@ pub struct Resources {
     pub members: Vec<GroupMember>,
     /// Validation warnings, such as rules that never match; one sentence each.
     pub warnings: Vec<String>,
-    /// Skipped objects that only a cluster needs, such as ``Secret `wan-psk` ``.
+    /// Kinds and names of the non-getvpn objects that were skipped, such as Secrets.
     pub skipped: Vec<String>,
 }
 
@@ -83,8 +83,8 @@ impl Resources {
         namespace::validate(&self.groups, &self.security_associations, &self.members)
     }
 
-    /// Builds the policy of a group from its accepted objects. Fails if the group does not exist or
-    /// the policy fails key server validation.
+    /// Builds a group's policy from its GetVpnGroup and SecurityAssociations. Fails if the group
+    /// does not exist or a key server would reject the policy.
     pub fn policy(&self, name: &str) -> Result<GroupPolicy, LabError> {
         let mut groups = self
             .groups
@@ -92,7 +92,7 @@ impl Resources {
             .filter(|it| it.metadata.name.as_deref() == Some(name));
         if groups.any(|group| group.spec.external_key_servers.is_some()) {
             return Err(LabError::Usage(format!(
-                "GetVpnGroup `{name}` has `externalKeyServers`, which define its policy; remove this group from the input"
+                "GetVpnGroup `{name}` has `externalKeyServers`, so its policy cannot be built locally; remove this group from the input"
             )));
         }
         let validation = self.validate();

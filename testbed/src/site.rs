@@ -1,9 +1,11 @@
-//! Lab sites: networks that are attached to gateway members instead of the core router.
+//! Lab sites. A site is a LAN that reaches the core router through group members, which act as its
+//! gateways.
 //!
-//! A GroupMember's `lab.getvpn.dev/behind` annotation lists the sites behind its members. An entry
-//! is either a network with one host, such as `paris=10.101.0.0/24`, or a node such as `ks-0` or
-//! `m-4`, which is then reachable only through these members. A site listed by several members has
-//! all of them as gateways.
+//! A GroupMember lists its sites in the `lab.getvpn.dev/behind` annotation. An entry such as
+//! `paris=10.101.0.0/24` creates a network with one host. An entry such as `ks-0` or `m-4` moves
+//! that node behind the gateways.
+//!
+//! If several members list the same site, they all become its gateways.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -13,7 +15,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::address::NodeAddresses;
 use super::error::LabError;
 
-/// GroupMember annotation that lists the sites behind its members.
+/// GroupMember annotation that turns its members into gateways. The value lists the LANs or nodes
+/// behind them.
 pub const BEHIND_ANNOTATION: &str = "lab.getvpn.dev/behind";
 
 /// Offset of the host's address within its site network, as in `10.101.0.10` and `fd00:2:1::10`.
@@ -26,8 +29,8 @@ const MAX_PREFIX_LENS: (u8, u8) = (27, 120);
 /// Maximum length of a site name. The name is also used for a gateway's interface, which the kernel
 /// limits to 15 characters.
 const MAX_NAME_LEN: usize = 15;
-/// Names that a site cannot use, because they have another meaning in a network namespace or a lab
-/// command.
+/// Names that are not allowed for a site. They are already used for interfaces, network namespaces
+/// or lab commands.
 const RESERVED_NAMES: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "lo"];
 
 /// A network behind one or more gateway members.
@@ -35,9 +38,9 @@ const RESERVED_NAMES: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "l
 pub struct Site {
     /// Name of the host or node in this site.
     pub name: String,
-    /// Whether the site contains a plain host rather than a key server or member node.
+    /// Whether the machine on this LAN is a plain host. If `false`, it is a key server or a member.
     pub has_host: bool,
-    /// Addresses of the host or node, and of the first gateway.
+    /// IP addresses of the machine on this LAN and of its preferred gateway.
     pub addresses: NodeAddresses,
     pub networks: (Ipv4Net, Ipv6Net),
     /// The site's gateway members, in order of preference.
@@ -54,7 +57,8 @@ pub struct Gateway {
     pub inner: (Ipv4Addr, Ipv6Addr),
 }
 
-/// A member and the value of its GroupMember's `behind` annotation.
+/// A gateway member and its unparsed `lab.getvpn.dev/behind` annotation, which lists the LANs that
+/// it serves.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct GatewaySpec<'a> {
     pub(super) member: &'a str,
@@ -97,12 +101,14 @@ pub(super) fn parse_sites(
                         (Some(_), None) if is_valid_host_name(name) => {
                             Ok(Site::new(name, sites.len()))
                         }
-                        (Some(_), Some(_)) => Err("names a node, which has a network already"),
+                        (Some(_), Some(_)) => Err(
+                            "assigns a network to an existing node, which already has one; choose another name or omit the network",
+                        ),
                         (Some(_), None) => Err(
                             "must begin with a name of 1 to 15 lower-case letters, digits and `-`",
                         ),
                         (None, None) => Err(
-                            "is not a node of this lab; write a network with a name, such as `paris=10.101.0.0/24`, or a node such as `ks-0`",
+                            "is not a node of this lab; expected a named network, such as `paris=10.101.0.0/24`, or a node such as `ks-0`",
                         ),
                     };
                     sites.push(site.map_err(|problem| invalid(item, problem))?);
@@ -272,7 +278,8 @@ fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(),
     Ok(())
 }
 
-/// Returns all direct and indirect gateway members through which a host or node is reached.
+/// Returns every gateway between the named node and the core router, including gateways of
+/// gateways.
 pub fn transitive_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     let mut next = vec![name];
@@ -290,7 +297,8 @@ pub fn transitive_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a st
     found
 }
 
-/// A static route to a site, installed on an upstream member or on the core router.
+/// A static route to a LAN behind a gateway. The route is installed on the core router or on an
+/// intermediate gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SiteRoute<'a> {
     /// The member on which the route is installed; `None` for the core router.
@@ -311,7 +319,8 @@ pub fn routes(sites: &[Site]) -> Vec<SiteRoute<'_>> {
     found
 }
 
-/// Adds a route to `site` on each router upstream of `gateway`, recursively up to the core router.
+/// Adds routes to `site` on every hop between `gateway` and the core router, including the core
+/// router.
 fn add_upstream_routes<'a>(
     sites: &'a [Site],
     site: &'a Site,

@@ -32,8 +32,8 @@ use crate::policy::GroupPolicy;
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Default timeout for the TCP connect and for the TLS handshake.
 ///
-/// The request has not been sent at that point, so the client can safely try the next address. The
-/// short timeout keeps an unreachable key server from consuming the whole request timeout.
+/// The timeout is short so that an unreachable key server does not consume the whole request
+/// timeout. Trying the next address is then safe, because no request has been sent yet.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of `NotPrimary` redirects per request.
 const MAX_REDIRECTS: usize = 4;
@@ -173,7 +173,8 @@ impl Client {
             .await
     }
 
-    /// Evicts a member and excludes additional members in the same rekey.
+    /// Evicts a member. The same rekey also withholds the new keys from the members in
+    /// `request.others`.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`], or with
@@ -267,7 +268,7 @@ impl Client {
             .await
     }
 
-    /// Requests that the primary transfer leadership to another key server.
+    /// Asks the primary to transfer leadership to another key server.
     ///
     /// # Errors
     /// [`ClientError::Refused`].
@@ -275,7 +276,8 @@ impl Client {
         self.request(Method::POST, path::STEP_DOWN, &()).await
     }
 
-    /// Removes a key server from the Raft cluster. It cannot rejoin with the same data directory.
+    /// Removes a key server from the Raft cluster. The removed server cannot rejoin with the same
+    /// data directory.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::PeerNotFound`], or with [`ErrorCode::NoQuorum`]
@@ -309,8 +311,8 @@ impl Client {
                 .send_with_redirects(address, &method, path, bytes.clone())
                 .await
             {
-                // The request was not sent or had no effect, so it is safe to try the next key
-                // server.
+                // Try the next key server. This is safe because the request was not sent or had no
+                // effect.
                 Err(
                     error @ (ClientError::Address { .. }
                     | ClientError::Connect { .. }
@@ -424,7 +426,7 @@ impl Client {
             Ok::<_, ClientError>((status, body.to_bytes()))
         };
         let driver = async {
-            // A connection error also fails the request, so it can be ignored here.
+            // Ignore connection errors here, because the HTTP request then fails too.
             let _closed = connection.await;
             std::future::pending::<()>().await;
         };
@@ -447,7 +449,7 @@ async fn io_timeout<T>(
         .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
 }
 
-/// Returns whether the request was rejected in a way that allows a retry on another key server.
+/// Returns whether `error` is a rejection that can be retried on another key server.
 fn is_retryable(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { status: 409 | 503, body }
         if matches!(body.code, ErrorCode::NotPrimary | ErrorCode::NoQuorum))

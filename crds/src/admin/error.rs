@@ -8,10 +8,9 @@ use serde::{Deserialize, Serialize};
 pub struct ErrorBody {
     /// Stable, machine-readable error code.
     pub code: ErrorCode,
-    /// Human-readable sentence with the failed operation, the cause and the remedy.
+    /// Human-readable error message. States what failed, why, and how to fix it.
     pub message: String,
-    /// Admin address (`host:port`) of the primary, if another key server is known to be the
-    /// primary.
+    /// Admin address (`host:port`) of the primary, if known. Set only by non-primary key servers.
     #[serde(default)]
     pub primary: Option<String>,
 }
@@ -32,7 +31,7 @@ pub enum ErrorCode {
     /// 422: the policy failed validation; the message gives the field, value, constraint and
     /// remedy.
     InvalidPolicy,
-    /// 409: the state was modified concurrently; re-read the state and retry.
+    /// 409: the request conflicts with a concurrent change. Fetch the current state and retry.
     Superseded,
     /// 409: a different signing key already has this label; set `overwrite` to replace that key.
     SigningKeyConflict,
@@ -42,8 +41,8 @@ pub enum ErrorCode {
     BadRequest,
     /// 403: the client certificate grants read-only access.
     Forbidden,
-    /// 504: the change was not committed before the timeout or before the primary changed. It may
-    /// still take effect, so read the state before retrying.
+    /// 504: the outcome is unknown, because the commit timed out or the primary changed. The
+    /// request may still take effect, so check the current state before retrying.
     Unknown,
     /// 500: internal error in the key server.
     Internal,

@@ -8,8 +8,8 @@ pub const STEP_DOWN: &str = "/v1/step-down";
 
 /// `DELETE`: removes a key server from the Raft voters and from the cluster.
 ///
-/// The primary handles the request. If the target is the primary itself, it first transfers
-/// leadership and redirects the client to the new primary.
+/// Only the primary handles this endpoint. To remove itself, the primary transfers leadership and
+/// redirects the client to the new primary.
 pub fn peer(name: &str) -> String {
     format!("/v1/peers/{name}")
 }
@@ -17,8 +17,8 @@ pub fn peer(name: &str) -> String {
 /// `GET`: names of all groups.
 pub const GROUPS: &str = "/v1/groups";
 
-/// `PUT` [`GroupPolicy`](crate::policy::GroupPolicy), `GET`
-/// [`GroupStatus`](crate::admin::status::GroupStatus), `DELETE`.
+/// Returns the path of a group. `PUT` sets the [`GroupPolicy`](crate::policy::GroupPolicy), `GET`
+/// returns the [`GroupStatus`](crate::admin::status::GroupStatus), and `DELETE` deletes the group.
 pub fn group(name: &str) -> String {
     format!("/v1/groups/{name}")
 }

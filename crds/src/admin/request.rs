@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RekeyRequest {
-    /// Whether to also replace the staged keys and delete all old keys. If false, the staged key is
-    /// only activated early.
+    /// Whether to delete all old traffic keys and also replace the staged (distributed but not yet
+    /// active) keys. If false, the rekey only activates the staged key early.
     pub replace: bool,
     /// Whether to also generate a new KEK (a new Rekey SA).
     pub key_encryption_key: bool,
@@ -20,7 +20,7 @@ pub struct RekeyRequest {
 pub struct RekeyAccepted {
     /// Generation of the group's keys after the change.
     pub generation: u64,
-    /// Number of members the rekey is sent to.
+    /// Number of recipients of the rekey.
     pub members: u32,
 }
 
@@ -32,21 +32,22 @@ pub struct EvictRequest {
     pub member: String,
 }
 
-/// Body of `POST …/evict-together`: an eviction whose rekey also excludes other members.
+/// Body of `POST …/evict-together`. Evicts one member and also withholds the new keys from a list
+/// of other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EvictTogetherRequest {
     /// The member to evict, as in [`EvictRequest`].
     pub member: String,
-    /// Up to [`Self::MAX_OTHERS`] additional registered members, in the same format as `member`.
-    /// They are also excluded from the new keys, but may register again if the group's policy
-    /// admits them.
+    /// Other registered members that must not receive the new keys. These members can re-register
+    /// if the group's policy admits them. Holds up to [`Self::MAX_OTHERS`] entries, in the same
+    /// format as `member`.
     pub others: Vec<String>,
 }
 
 impl EvictTogetherRequest {
-    /// Maximum length of `others`. Excluding this many members fits in one rekey message, even in a
-    /// full group.
+    /// Maximum number of entries in `others`. With this limit the rekey fits in one message, even
+    /// in a full group.
     pub const MAX_OTHERS: usize = 63;
 }
 
@@ -58,13 +59,13 @@ pub struct AdmitRequest {
     pub member: String,
 }
 
-/// Body of `POST …/departed`, which reports members that terminated without deregistering. They may
-/// register again.
+/// Body of `POST …/departed`. Reports members that terminated without deregistering. These members
+/// are still allowed to re-register.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct DepartedRequest {
-    /// Registration IDs of the terminated members, as shown in the member list. Unknown IDs are
-    /// ignored, because the member has already left or has re-registered under a new ID.
+    /// Registration IDs of the terminated members, as shown in the member list. An unknown ID is
+    /// ignored: it means that the member already left or re-registered.
     pub registration_ids: Vec<String>,
 }
 
@@ -83,19 +84,19 @@ pub struct SigningKeyExportRequest {
 pub struct SigningKeyExport {
     /// Label of the key.
     pub label: String,
-    /// `ENCRYPTED PRIVATE KEY` in PEM (PKCS#8, RFC 5958).
+    /// The private key, as an `ENCRYPTED PRIVATE KEY` PEM block (PKCS#8, RFC 5958).
     pub encrypted_pem: String,
     /// Fingerprint of the public key, as shown in the group status.
     pub fingerprint: String,
 }
 
-/// Body of `POST …/signing-key/rotate`, which generates a new signing key. The current key signs
-/// the rekey that announces the new key.
+/// Body of `POST …/signing-key/rotate`, which generates a new signing key. A rekey message
+/// announces the new key and is signed with the old one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SigningKeyRotationRequest {
-    /// Label of the new key: 1 to 64 characters, different from the current label. Defaults to the
-    /// current label with its number incremented.
+    /// Label of the new key, 1 to 64 characters. Must differ from the current label. By default,
+    /// the numeric suffix of the current label is incremented.
     pub label: Option<String>,
 }
 
@@ -105,7 +106,7 @@ pub struct SigningKeyRotationRequest {
 pub struct SigningKeyImportRequest {
     /// Label of the key; 1 to 64 characters.
     pub label: String,
-    /// `ENCRYPTED PRIVATE KEY` in PEM (PKCS#8).
+    /// The private key, as an `ENCRYPTED PRIVATE KEY` PEM block (PKCS#8).
     pub encrypted_pem: String,
     /// Passphrase that decrypts `encrypted_pem`.
     pub passphrase: String,

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 /// Role of a key server in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ServerRole {
-    /// Generates keys and sends rekeys.
+    /// The Raft leader. Generates keys and sends rekeys.
     Primary,
-    /// Serves registrations; the primary is known.
+    /// A key server that follows a known primary. Handles member registrations.
     Secondary,
-    /// Cannot reach a quorum and generates no keys. Still registers members with already committed
-    /// keys, if the group's policy allows it.
+    /// A key server that cannot reach a quorum. It generates no keys. If the group's policy allows,
+    /// it still registers members and gives them the existing committed keys.
     NoQuorum,
 }
 
@@ -24,8 +24,8 @@ pub struct ServerStatus {
     pub name: String,
     /// Version of the key server binary.
     pub version: String,
-    /// ID of the Raft cluster. Changes if the key servers bootstrap again without their state.
-    /// Absent until this key server joins a cluster.
+    /// ID of the Raft cluster, or `None` until this key server joins one. The ID changes if the key
+    /// servers lose their state and bootstrap a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub formation: Option<String>,
     /// Role of this key server.
@@ -38,17 +38,17 @@ pub struct ServerStatus {
     pub term: u64,
     /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// All key servers in the cluster, including this server, sorted by name.
+    /// All key servers in the cluster, sorted by name. Includes the responding key server.
     pub peers: Vec<PeerStatus>,
-    /// Peers that were recently rejected because they hold another cluster's state or are not
-    /// configured. Includes peers that were removed from the configuration but are still Raft
-    /// members.
+    /// Recently rejected Raft peers. A peer is rejected if it holds another cluster's state or is
+    /// missing from the configuration. The list also includes Raft members that were removed from
+    /// the configuration.
     #[serde(default)]
     pub refused_peers: Vec<RefusedPeer>,
     /// All groups, sorted by name.
     pub groups: Vec<GroupStatus>,
-    /// Whether the key server enforces read-only client certificates. Earlier versions treat such
-    /// clients as administrators.
+    /// Whether the key server supports read-only client certificates. Older versions give these
+    /// certificates full admin access.
     #[serde(default)]
     pub knows_readers: bool,
     /// Seconds since this process started.
@@ -80,13 +80,13 @@ pub struct PeerStatus {
     pub address: String,
     /// Priority of the peer, 1 to 100. The peer with the highest priority is preferred as primary.
     pub priority: u8,
-    /// Whether the peer is a Raft voter. Learners only serve registrations.
+    /// Whether the peer is a Raft voter. A non-voter (learner) only handles member registrations.
     pub voter: bool,
     /// Whether the peer is the primary.
     pub primary: bool,
     /// Whether the peer is reachable. `None` unless the responding key server is the primary.
     pub reachable: Option<bool>,
-    /// Number of log entries by which the peer lags the primary. Reported only by the primary.
+    /// Replication lag of the peer, in log entries. Reported only by the primary.
     pub lag: Option<u64>,
     /// Number of messages sent to the peer since the responding key server started.
     #[serde(default)]
@@ -102,14 +102,14 @@ pub struct PeerStatus {
     pub octets_received: u64,
 }
 
-/// An identity that was evicted from a group and may not register.
+/// An identity that was evicted from a group and is barred from registering.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedIdentity {
     /// The identity as shown in the member list.
     pub identity: String,
-    /// Lossless form of the identity, with a certificate subject in DER. An eviction request
-    /// accepts this form even if the key servers have never seen the member.
+    /// Lossless encoding of the identity; certificate subjects are encoded as DER. This form can be
+    /// used to evict a member that has never registered.
     pub exact: String,
 }
 
@@ -121,8 +121,8 @@ pub struct RefusedPeer {
     pub name: String,
     /// Raft address of the peer (`host:port`).
     pub address: String,
-    /// Reason for the rejection. If the peer holds another cluster's state, the reason lists both
-    /// signing keys for each group whose keys differ.
+    /// Reason for the rejection. If the peer holds another cluster's state, the text lists each
+    /// mismatch between the local signing keys and the peer's.
     pub reason: String,
 }
 
@@ -134,12 +134,12 @@ pub struct GroupStatus {
     pub name: String,
     /// Group ID, sent as the 4-byte IDg.
     pub group_id: u32,
-    /// Epoch, incremented when all members must re-register (after Sender-ID exhaustion or a
-    /// restore).
+    /// Counter of forced re-registrations. Incremented when all members must re-register, after
+    /// Sender-ID exhaustion or a restore.
     pub epoch: u64,
     /// Key generation, incremented by every committed key change.
     pub generation: u64,
-    /// Revision of the active policy.
+    /// Revision number of the active group policy.
     pub policy_revision: u64,
     /// IKE proposals accepted for registration, in order of preference, such as
     /// `AES256GCM-SHA384-X25519MLKEM768`.
@@ -151,10 +151,10 @@ pub struct GroupStatus {
     pub rekey_sa: Option<RekeySaStatus>,
     /// Time until the next planned rekey, in milliseconds.
     pub next_rekey_ms: Option<u64>,
-    /// Time until members run out of keys for any of the group's SAs, in milliseconds.
+    /// Time until the first of the group's SAs has no valid key left, in milliseconds.
     #[serde(default)]
     pub keys_left_ms: Option<u64>,
-    /// Time by which the next scheduled rekey is overdue, in milliseconds.
+    /// How long the next scheduled rekey has been overdue, in milliseconds.
     #[serde(default)]
     pub rekey_overdue_ms: u64,
     /// Reason for the next scheduled rekey.
@@ -165,23 +165,24 @@ pub struct GroupStatus {
     pub rekeys: RekeyCounts,
     /// Number of currently registered members.
     pub members: u32,
-    /// Sender-IDs granted in this epoch.
+    /// Number of Sender-IDs allocated so far. Resets when all members must re-register.
     pub sender_ids_used: u64,
-    /// Number of Sender-IDs available per epoch, excluding those reserved for registrations without
-    /// a quorum.
+    /// Size of the Sender-ID pool, which resets when all members must re-register. Excludes the IDs
+    /// reserved for use during quorum loss.
     pub sender_ids_capacity: u64,
-    /// Number of reserved Sender-IDs that the responding key server can grant without a quorum.
+    /// Number of Sender-IDs that this key server holds in reserve for use during quorum loss.
     #[serde(default)]
     pub sender_ids_set_aside: u32,
-    /// Number of members that the responding key server registered without a quorum and that have
-    /// not re-registered since.
+    /// Number of members that registered with this key server during quorum loss. A member no
+    /// longer counts once it re-registers.
     #[serde(default)]
     pub members_without_quorum: u32,
-    /// Group pseudotime in milliseconds (time-based anti-replay); 0 before the first member.
+    /// The group's clock for time-based anti-replay (pseudotime), in milliseconds. 0 until the
+    /// first member registers.
     pub pseudotime_ms: u64,
     /// The key that signs rekeys; `None` until it is generated or imported.
     pub signing_key: Option<SigningKeyStatus>,
-    /// The key that will sign rekeys once every member has received its public key.
+    /// The next signing key. It becomes active once all members have received the new public key.
     #[serde(default)]
     pub next_signing_key: Option<SigningKeyStatus>,
     /// GDOI status; absent if the group does not admit GDOI members.
@@ -195,7 +196,7 @@ pub struct GroupStatus {
 pub struct GdoiStatus {
     /// Number of registered members that use GDOI.
     pub members: u32,
-    /// Security properties that the group loses by admitting GDOI members, one sentence each.
+    /// Security guarantees that no longer hold because GDOI is enabled. Each entry is one sentence.
     pub losses: Vec<String>,
 }
 
@@ -211,7 +212,7 @@ pub struct TrafficKeyStatus {
     pub spi: String,
     /// Sequence number of the key within its security association, starting at 1.
     pub number: u64,
-    /// `Current`, `Staged` or `Retiring`.
+    /// Lifecycle state of the key: `Current`, `Staged` or `Retiring`.
     pub state: TrafficKeyState,
     /// Time until senders start using the key, in milliseconds; 0 if the key is already in use.
     pub activates_in_ms: u64,
@@ -222,11 +223,11 @@ pub struct TrafficKeyStatus {
 /// Lifecycle state of a TEK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrafficKeyState {
-    /// In use by senders.
+    /// Senders encrypt with this key.
     Current,
-    /// Distributed to members but not yet in use.
+    /// The key has been distributed to members but is not in use yet.
     Staged,
-    /// Superseded by a newer key, but still accepted by receivers for a short time.
+    /// The key has been replaced. Receivers still accept it for a short time.
     Retiring,
 }
 
@@ -255,7 +256,7 @@ pub struct LastRekeyStatus {
     /// Number of members that acknowledged the rekey. `None` unless the responding key server is
     /// the primary.
     pub acknowledged: Option<u32>,
-    /// Number of members the rekey was sent to.
+    /// Number of recipients of the rekey.
     pub addressed: u32,
     /// Whether delivery has finished: all members acknowledged, or the retransmissions are
     /// exhausted.
@@ -276,7 +277,7 @@ pub struct RekeyCounts {
     pub triggered: u64,
     /// Rekeys caused by an eviction. Each eviction sends two messages.
     pub eviction: u64,
-    /// Rekeys that started a new epoch.
+    /// Rekeys that forced all members to re-register.
     pub epoch: u64,
 }
 
@@ -286,9 +287,9 @@ pub struct RekeyCounts {
 pub struct SigningKeyStatus {
     /// Label of the key.
     pub label: String,
-    /// `RSASSA-PSS 3072` or `Ed25519`.
+    /// Signature algorithm: `RSASSA-PSS 3072` or `Ed25519`.
     pub algorithm: String,
-    /// `sha256:` and the hash of the SubjectPublicKeyInfo in hexadecimal.
+    /// Hash of the SubjectPublicKeyInfo, formatted as `sha256:<hex>`.
     pub fingerprint: String,
 }
 
@@ -325,15 +326,15 @@ pub struct MemberRow {
     pub gdoi: bool,
 }
 
-/// Liveness of a member, inferred from rekey acknowledgements. Multicast rekeys are not
-/// acknowledged, so they leave liveness unknown.
+/// Liveness of a member, inferred from rekey acknowledgements. Liveness is unknown with multicast
+/// rekeys, which are not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberActivity {
     /// The member acknowledged the last rekey, or no rekey has occurred since it registered.
     Active,
     /// The member did not acknowledge the last rekey.
     Silent,
-    /// Acknowledgements are not requested from the member.
+    /// Liveness is unknown because the member is not asked to acknowledge rekeys.
     #[default]
     Unknown,
 }

@@ -27,7 +27,7 @@ const METADATA_FIELDS: [&str; 14] = [
     "uid",
 ];
 
-/// Returns all structural violations of `schema` in `object`.
+/// Validates the structure of `object` against `schema` and returns all violations.
 pub(super) fn violations(schema: &Value, object: &Value) -> Vec<Violation> {
     let mut validator = StructureValidator(Vec::new());
     validator.check_value(schema, object, "");
@@ -140,7 +140,7 @@ impl StructureValidator {
         }
         let properties = schema.get("properties").and_then(Value::as_object);
         let additional = schema.get("additionalProperties");
-        // `metadata` is validated separately by `check_metadata`.
+        // Allow unknown fields in `metadata` here, because `check_metadata` validates them.
         let allows_unknown = field == "metadata" || (properties.is_none() && additional.is_none());
         for (key, value) in object {
             if let Some(schema) = properties.and_then(|properties| properties.get(key)) {

@@ -1,4 +1,5 @@
-//! The state that the feed carries, and differences between two states.
+//! Snapshots and incremental updates of the member addresses and Services that the operator streams
+//! to members.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,44 +12,45 @@ use crate::is_default;
 use crate::services::{EndpointState, ServiceProtocol, Services};
 use crate::v1alpha1::MigrationStep;
 
-/// The cluster state that is distributed to the members of a group. Contains no names or labels of
-/// pods or Services.
+/// The member addresses and Services that the operator streams to a group. Names and labels of pods
+/// and Services are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Items {
-    /// The roster: the addresses of the group's pods.
+    /// IP addresses of all pods in the group (the roster).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<IpAddr>,
-    /// The migration step of each member that has not reached `Bidirectional`.
+    /// Migration step of each member, by address. Omits members that already encrypt in both
+    /// directions (`Bidirectional`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub steps: BTreeMap<IpAddr, MigrationStep>,
-    /// The addresses of all nodes, at which node ports are translated.
+    /// IP addresses of all nodes. Members use them to DNAT NodePort traffic.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<IpAddr>,
-    /// The Service CIDRs. Members drop packets to an address in these ranges unless they translate
-    /// it or it is listed in `passed`.
+    /// The Service CIDRs. Members drop packets to these ranges, with two exceptions: addresses that
+    /// the member DNATs, and addresses in the `passed` set.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub service_networks: BTreeSet<IpNet>,
-    /// The cluster IPs of Services that have no member as an endpoint.
+    /// Cluster IPs that members let through. These Services have no endpoints in the group.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub passed: BTreeSet<IpAddr>,
-    /// The Service ports that members translate, indexed by an opaque key.
+    /// The Service ports that members DNAT, indexed by an opaque key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, Port>,
 }
 
-/// Service ports indexed by key. The values can be borrowed, so the operator can diff them without
-/// cloning the unchanged majority.
+/// A map of Service ports. The values are `Cow`s so that the operator can compute a diff without
+/// cloning unchanged ports.
 pub type Ports<'a> = BTreeMap<&'a str, Cow<'a, Port>>;
 
-/// A port of a Service, or a host port of a member.
+/// The frontends and endpoints of one Service port, or of a member pod's `hostPort`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Port {
     /// The addresses that clients connect to.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub frontends: BTreeSet<Frontend>,
-    /// The addresses that serve the connections.
+    /// The backends that connections are forwarded to.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub endpoints: BTreeSet<Endpoint>,
 }
@@ -58,7 +60,8 @@ pub struct Port {
 pub struct Frontend {
     /// The transport protocol.
     pub protocol: ServiceProtocol,
-    /// The frontend address. `None` for a node port, which is open on all [`Items::nodes`].
+    /// The frontend's IP address. `None` for a NodePort, which is reachable at every address in
+    /// [`FeedState::nodes`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
     /// The port.
@@ -66,15 +69,15 @@ pub struct Frontend {
     /// Whether clients use only the endpoints on their own node (`internalTrafficPolicy: Local`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub local: bool,
-    /// Whether a client keeps its endpoint (`sessionAffinity: ClientIP`).
+    /// Whether session affinity is enabled (`sessionAffinity: ClientIP`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub affinity: bool,
-    /// Whether the Service has no member as an endpoint, so that a client may leave the translation
-    /// to the node.
+    /// Whether a client pod can skip DNAT and leave it to the node. True if none of the Service's
+    /// endpoints is a group member.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
-    /// If set, only clients in this namespace translate the address. The author of a Service can
-    /// write any address into `externalIPs`, and must not redirect the traffic of other namespaces.
+    /// If set, this frontend applies only to clients in the given namespace. This stops a Service
+    /// from hijacking other namespaces' traffic through `externalIPs`, which accepts any address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }
@@ -94,7 +97,7 @@ impl Frontend {
     }
 }
 
-/// An address and port that serves connections.
+/// A backend of a Service port or `hostPort`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Endpoint {
     /// The address and port.
@@ -121,7 +124,7 @@ impl From<SocketAddr> for Endpoint {
     }
 }
 
-/// The nodes and zones that should use an endpoint.
+/// Topology hints of an endpoint: the nodes and zones whose clients should use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hints {
@@ -134,8 +137,9 @@ pub struct Hints {
 impl Port {
     /// Returns the endpoints that kube-proxy would use on `node`.
     ///
-    /// With `local`, only endpoints on that node are returned. Otherwise topology hints apply if
-    /// every ready endpoint has hints and at least one hint matches the node or its zone.
+    /// If `local` is true, returns only the endpoints on `node`. Otherwise, filters by topology
+    /// hints. The hints are ignored if a ready endpoint has none, or if no hint matches `node` or
+    /// `zone`.
     pub fn endpoints_for(&self, local: bool, node: &str, zone: Option<&str>) -> Vec<&Endpoint> {
         let all = || self.endpoints.iter();
         if local {
@@ -174,14 +178,14 @@ impl Port {
     }
 }
 
-/// The difference between two states.
+/// An incremental change to a group's member addresses and Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Update {
-    /// The items that only the old state has.
+    /// The entries to remove.
     #[serde(skip_serializing_if = "is_default")]
     pub remove: Items,
-    /// The items that only the new state has.
+    /// The entries to add.
     #[serde(skip_serializing_if = "is_default")]
     pub add: Items,
 }
@@ -199,7 +203,8 @@ impl Update {
         )
     }
 
-    /// Like [`Self::between`], but uses `ports` instead of `new.ports`.
+    /// Returns the update that turns `old` into `new`, like [`Self::between`]. Takes the new
+    /// Service ports from `ports` and ignores `new.ports`.
     pub fn with_ports(old: &Items, new: &Items, mut ports: Ports<'_>) -> Self {
         let (mut remove, mut add) = (old.difference(new), new.difference(old));
         for (key, before) in &old.ports {
@@ -257,7 +262,7 @@ impl Items {
         }
     }
 
-    /// Returns the items that `other` lacks, except for ports.
+    /// Returns the entries that are in `self` but not in `other`. Leaves `ports` empty.
     fn difference(&self, other: &Self) -> Self {
         let mut steps = self.steps.clone();
         steps.retain(|address, step| other.steps.get(address) != Some(step));
@@ -279,7 +284,7 @@ fn patch<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, add: &BTre
     set.extend(add.iter().cloned());
 }
 
-/// Converts the Services in a member configuration to feed items.
+/// Converts the Services from a member's configuration into the format that the operator streams.
 impl From<&Services> for Items {
     fn from(services: &Services) -> Self {
         let mut ports = BTreeMap::new();

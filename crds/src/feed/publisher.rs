@@ -1,4 +1,5 @@
-//! The sending side of a feed, which the operator and the node agents share.
+//! Publisher for the stream of member addresses and Services. Used by both the operator and the
+//! node agents.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +7,11 @@ use serde::Serialize;
 
 use super::{Items, Line, Response, Update, encode};
 
-/// The current state of a feed and each subscriber's acknowledgement progress.
+/// A publisher of snapshots and updates. Holds the current state and tracks each subscriber's
+/// acknowledgements.
 ///
-/// Snapshots and updates have sequence numbers starting at 1. The numbers are not sent, because a
-/// subscriber acknowledges every message in order.
+/// Messages have implicit sequence numbers, starting at 1. The numbers are not sent, because
+/// subscribers acknowledge every message in order.
 #[derive(Debug, Default)]
 pub struct Publisher {
     items: Option<Items>,
@@ -21,20 +23,19 @@ pub struct Publisher {
 
 #[derive(Debug)]
 struct Progress {
-    /// Sequence number that the subscriber's next acknowledgement refers to.
+    /// Sequence number of the next message that the subscriber will acknowledge.
     next: u64,
     applied: u64,
 }
 
-/// Borrowing equivalent of [`Response::Snapshot`], which avoids cloning the items to serialize
-/// them.
+/// Borrowed form of [`Response::Snapshot`], for serializing without a clone.
 #[derive(Serialize)]
 struct Snapshot<'a> {
     snapshot: &'a Items,
 }
 
 impl Publisher {
-    /// Returns the current state, or `None` before the first [`Self::reset`].
+    /// Returns the published state, or `None` before the first call to [`Self::publish_snapshot`].
     pub fn items(&self) -> Option<&Items> {
         self.items.as_ref()
     }
@@ -44,7 +45,8 @@ impl Publisher {
         self.sequence
     }
 
-    /// Adds a subscriber and returns its initial snapshot, or `None` if the feed has no state yet.
+    /// Adds a subscriber and returns its initial snapshot. Returns `None` if nothing has been
+    /// published yet.
     pub fn subscribe(&mut self, id: u64) -> Option<Line> {
         let next = self.sequence.max(1);
         self.subscribers.insert(id, Progress { next, applied: 0 });
@@ -65,7 +67,8 @@ impl Publisher {
         self.subscribers.keys().copied()
     }
 
-    /// Replaces the state, and returns the snapshot to send to all subscribers.
+    /// Replaces the published state with `items`. Returns the encoded snapshot to send to all
+    /// subscribers.
     pub fn reset(&mut self, items: Items) -> Line {
         let line = encode(&Snapshot { snapshot: &items });
         (self.items, self.snapshot) = (Some(items), Some(line.clone()));
@@ -73,8 +76,8 @@ impl Publisher {
         line
     }
 
-    /// Changes the state, and returns the update to send to all subscribers. Does nothing if there
-    /// is no state.
+    /// Applies `update` and returns the encoded message to send to all subscribers. Does nothing
+    /// before the first snapshot.
     pub fn update(&mut self, update: Update) -> Option<Line> {
         self.items.as_mut()?.apply(&update);
         self.snapshot.take_if(|_| !update.is_empty());

@@ -6,27 +6,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1alpha1::{ExposureReason, FlowDirection};
 
-/// Traffic report from a pod that has a member-to-member rule. Each report replaces the previous
-/// report.
+/// A pod's report on its unencrypted traffic and peer problems. Sent by pods whose policy protects
+/// traffic between members. Each report replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
     /// The pod's UID. A node agent fills it in.
     pub pod: String,
-    /// How long the member has observed flows.
+    /// How long the member has been recording unencrypted flows, in seconds.
     pub observed_seconds: u32,
-    /// Seconds since the kernel last failed to record a flow because its flow set was full.
+    /// Seconds since the kernel's flow set last overflowed. An overflow means that a flow was not
+    /// recorded.
     pub seconds_since_overflow: Option<u32>,
     /// The unencrypted flows, each with the seconds since its last packet.
     pub flows: Vec<(Flow, u32)>,
     /// The number of flows that did not fit in `flows`.
     pub omitted_flows: u32,
-    /// The number of probe rounds since the pod's migration step changed. One round runs per second
-    /// during a migration.
+    /// Number of times that the member has probed its peers in the current migration step. During a
+    /// migration, it probes once per second.
     pub probe_rounds: u32,
-    /// The problems with other members, each with the member's address.
+    /// Problems that block the next migration step, as (peer address, problem) pairs.
     pub problems: Vec<(IpAddr, Problem)>,
-    /// Whether the pod's firewall rejects connections from outsiders.
+    /// Whether the pod's firewall rejects connections from non-members.
     pub denies_outsiders: bool,
 }
 
@@ -34,8 +35,8 @@ impl Report {
     /// The maximum length of `flows` and of `problems`.
     pub const MAX_ITEMS: usize = 64;
 
-    /// Returns whether two reports list the same flows, ignoring flow ages, and agree on whether
-    /// flows are missing.
+    /// Returns whether both reports list the same flows, ignoring flow ages. Also compares whether
+    /// each report was truncated or recorded an overflow.
     pub fn has_same_flows(&self, other: &Self) -> bool {
         let gaps = |it: &Self| (it.omitted_flows > 0, it.seconds_since_overflow.is_some());
         let [ours, theirs] = [self, other].map(|it| it.flows.iter().map(|(flow, _)| flow));
@@ -43,33 +44,33 @@ impl Report {
     }
 }
 
-/// Unencrypted connections, aggregated by peer address and server port. The most important flows
-/// sort first.
+/// Unencrypted connections, aggregated by peer address and server port. Flows sort by `reason`,
+/// most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Flow {
     /// The reason why the flow is not encrypted.
     pub reason: ExposureReason,
-    /// The direction in which the connections were opened.
+    /// Whether the connections are inbound or outbound.
     pub direction: FlowDirection,
-    /// The address of the other end.
+    /// The remote IP address.
     pub peer: IpAddr,
     /// The IP protocol number.
     pub protocol: u8,
-    /// The server's port, or 0.
+    /// The server-side port, or 0 if there is none.
     pub port: u16,
 }
 
-/// A problem between two members that blocks the next migration step.
+/// A problem with a peer. It stops the migration between plaintext and encryption from advancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Problem {
-    /// The peer has not responded to this many consecutive encrypted probes. 0 means that the first
-    /// probe is in flight.
+    /// The peer has not answered encrypted probes. Holds the number of consecutive unanswered
+    /// probes; 0 means that the first probe is in flight.
     Unanswered(u32),
     /// The pod and the peer recently exchanged unencrypted packets, although both should encrypt.
     Unencrypted,
-    /// An open connection to a Service that the peer may back is still NATed by the node rather
-    /// than by the member.
+    /// The member has not yet taken over NAT for an open Service connection; the node still NATs
+    /// it. The peer may be an endpoint of that Service.
     NotAdopted {
         /// The client's port.
         port: u16,

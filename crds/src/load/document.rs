@@ -17,7 +17,7 @@ const MAX_DOCUMENTS: usize = 10_000;
 /// Maximum number of YAML nodes per file: enough for `MAX_DOCUMENTS` objects with 40 fields each.
 const MAX_NODES: usize = 1_000_000;
 
-/// One document of a file, or one item of a document that is a list.
+/// A parsed YAML document, or one item of a Kubernetes `List`.
 pub(super) struct Document {
     /// 1-based index of the document in the file.
     pub(super) number: usize,
@@ -49,7 +49,8 @@ pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> 
         budget: serde_saphyr::budget! {
             max_documents: MAX_DOCUMENTS,
             max_nodes: MAX_NODES,
-            // The parser emits both a start and an end event for a list or map.
+            // Allow more events than nodes, because each list or map produces both a start event
+            // and an end event.
             max_events: 4 * MAX_NODES,
         },
     };
@@ -109,7 +110,8 @@ fn classify_parse_error(error: &Error, source: &str) -> Problem {
         } => (MAX_NODES, "values"),
         other => {
             let mut cause = other.render_with_formatter(&UserMessageFormatter);
-            // YAML copied from web pages often contains non-breaking spaces.
+            // Add a hint if the line has a non-breaking space. These are common in YAML copied from
+            // web pages.
             if source.contains('\u{a0}') {
                 cause.push_str("; this line has a non-breaking space, which must be a plain one");
             }
@@ -231,7 +233,8 @@ fn into_value(
 
 /// Returns whether the number at `location` is written with a decimal point or an exponent.
 ///
-/// Other numbers that parse as floats have a leading `0`, which kubectl reads as octal.
+/// This distinguishes real floats from integers with a leading `0`. The YAML parser returns both as
+/// floats, but kubectl reads a leading `0` as octal.
 fn is_float_literal(source: &[&str], location: Location) -> bool {
     let to_index = |number: u64| usize::try_from(number).ok()?.checked_sub(1);
     let line = to_index(location.line()).and_then(|line| source.get(line));

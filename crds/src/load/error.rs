@@ -21,8 +21,8 @@ pub struct LoadError {
     pub document: Option<usize>,
     /// Kind and name of the object if available, such as `GroupMember web`.
     pub object: Option<String>,
-    /// Field, such as `spec.rules[0].source`, or `items[0].spec` in a list; empty for the document
-    /// as a whole.
+    /// Path of the invalid field, such as `spec.rules[0].source` or `items[0].spec`. Empty if the
+    /// error concerns the whole document.
     pub field: String,
     /// The cause of the error.
     pub problem: Problem,
@@ -63,7 +63,7 @@ pub enum Problem {
     /// An earlier document has the same kind and name.
     #[error("document {first} has the same kind and name")]
     Duplicate {
-        /// Number of the earlier document.
+        /// 1-based index of the first document with this kind and name.
         first: usize,
     },
     /// The object violates the schema or a CEL rule.

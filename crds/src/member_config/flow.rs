@@ -8,14 +8,16 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A flow that is allowed in plaintext, specified in the member's outbound direction.
+/// A traffic selector for packets that are allowed in plaintext. Written with the member as the
+/// source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FlowEntry {
     /// Descriptive name, shown in logs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// TCP, UDP, ICMP, ICMPv6, SCTP, ESP, AH, GRE, OSPF, PIM, IGMP, or a number 1–255.
+    /// IP protocol: TCP, UDP, ICMP, ICMPv6, SCTP, ESP, AH, GRE, OSPF, PIM, IGMP, or a number from 1
+    /// to 255.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<Protocol>,
     /// Source network.
@@ -156,13 +158,15 @@ impl FlowEntry {
             && source.network().is_ipv4() != destination.network().is_ipv4()
         {
             return Err(format!(
-                "source {source} and destination {destination} are of different families"
+                "source {source} and destination {destination} have different IP families"
             ));
         }
         let has_ports = !self.source_ports.is_empty() || !self.destination_ports.is_empty();
         match self.protocol {
             Some(Protocol(6 | 17 | 132)) => Ok(()),
-            _ if has_ports => Err("ports need `protocol: TCP`, `UDP` or `SCTP`".to_owned()),
+            _ if has_ports => {
+                Err("ports can only be set with `protocol: TCP`, `UDP` or `SCTP`".to_owned())
+            }
             Some(_) | None => Ok(()),
         }
     }

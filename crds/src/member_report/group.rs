@@ -1,7 +1,7 @@
-//! Per-group status as served on the member's control socket. Times are relative to the request,
-//! and keys are never included.
+//! Per-group status, served on the member's control socket. Times are relative to when the status
+//! was queried. Key material is never included.
 //!
-//! The process fills in the packet counters and offenders from the packet path.
+//! The packet counters and the sources of dropped packets come from the data path.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,11 +20,11 @@ pub struct GroupReport {
     /// The key management protocol of the key servers.
     #[serde(default)]
     pub protocol: KeyProtocol,
-    /// Whether the member is registered and has not been excluded since.
+    /// Whether the member is registered. Becomes false if the member is excluded from the group.
     pub registered: bool,
     /// Key server of the last registration.
     pub key_server: Option<SocketAddr>,
-    /// IKE identity of that key server.
+    /// IKE identity of the key server that handled the last registration.
     pub key_server_identity: Option<String>,
     /// The proposals offered for registration in order of preference, such as
     /// `AES256GCM-SHA384-X25519MLKEM768`.
@@ -35,14 +35,14 @@ pub struct GroupReport {
     pub proposal: Option<String>,
     /// Seconds since the last registration.
     pub registered_seconds: Option<f64>,
-    /// Seconds until the next scheduled registration.
+    /// Seconds until the member is scheduled to register again.
     pub next_registration_seconds: Option<f64>,
     /// Whether the member encrypts outbound traffic.
     pub sends_encrypted: bool,
     /// The Sender-ID that the key server assigned.
     #[serde(rename = "senderID")]
     pub sender_id: Option<u32>,
-    /// The member's estimate of the group's pseudotime.
+    /// The member's estimate of the group clock (pseudotime), which time-based anti-replay uses.
     pub pseudotime_milliseconds: Option<u64>,
     /// Revision of the policy in effect.
     pub policy_revision: Option<u64>,
@@ -62,13 +62,13 @@ pub struct GroupReport {
     /// The category of `last_error`, as one CamelCase word.
     #[serde(default)]
     pub last_failure: Option<String>,
-    /// The reason that the member is unregistered or has no keys, as one CamelCase word. Absent if
-    /// the member is healthy.
+    /// CamelCase reason code, set if the member is unregistered or has no keys. Absent if the
+    /// member is healthy.
     #[serde(default)]
     pub reason: Option<String>,
     /// Number of accepted rekeys.
     pub rekeys_accepted: u64,
-    /// Number of received duplicates of accepted rekeys.
+    /// Number of duplicate rekey messages received.
     pub rekeys_repeated: u64,
     /// Number of rejected rekeys, by cause.
     pub rekeys_refused: BTreeMap<String, u64>,
@@ -87,13 +87,14 @@ pub struct GroupReport {
 pub struct TrafficKeyReport {
     /// The SPI, formatted for display.
     pub spi: String,
-    /// Number of the security association.
+    /// Numeric ID of the security association that uses this key.
     pub association: u16,
     /// IP version: 4 or 6.
     pub ip_version: u8,
     /// Name of the encryption algorithm.
     pub algorithm: String,
-    /// Maximum accepted pseudotime difference. Absent if packets carry no timestamp.
+    /// Size of the time-based anti-replay window, in milliseconds. Absent if packets carry no
+    /// timestamp.
     #[serde(default)]
     pub time_window_milliseconds: Option<u64>,
     /// Current phase of the key.
@@ -106,11 +107,11 @@ pub struct TrafficKeyReport {
     pub remaining_seconds: f64,
     /// Packets sent with this key.
     pub sent_packets: u64,
-    /// Inner bytes sent with the key.
+    /// Bytes sent with this key, measured before encapsulation.
     pub sent_octets: u64,
     /// Packets received with this key.
     pub received_packets: u64,
-    /// Inner bytes received with the key.
+    /// Bytes received with this key, measured after decapsulation.
     pub received_octets: u64,
 }
 
@@ -121,7 +122,7 @@ pub enum KeyPhase {
     /// The key is used for receiving but not yet for sending.
     #[default]
     Staged,
-    /// Accepted and used for sending.
+    /// The key is used for both sending and receiving.
     Active,
     /// The key is still used for receiving but no longer for sending.
     Retiring,
@@ -133,7 +134,8 @@ pub enum KeyPhase {
 pub struct OffenderReport {
     /// Source IP address.
     pub source: String,
-    /// The pod or node that has this address. Members omit it, and `kubectl getvpn` fills it in.
+    /// Name of the pod or node that owns the source address. Filled in by `kubectl getvpn`, not by
+    /// the member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_name: Option<String>,
     /// The Sender-ID of the last dropped packet. Absent for unencrypted packets.

@@ -47,20 +47,20 @@ pub enum GdoiSignatureEncoding {
     /// (RFC 8017 §9.2).
     #[default]
     DigestInfo,
-    /// The hash without DigestInfo, for routers that require this encoding.
+    /// The raw hash, without the ASN.1 DigestInfo wrapper. Some routers require this encoding.
     BareHash,
 }
 
 impl GroupPolicy {
-    /// Returns whether senders need Sender-IDs, which is the case unless the group uses only CBC
-    /// ciphers with their random IVs.
+    /// Returns whether the group needs Sender-IDs. A group that uses only CBC ciphers needs none,
+    /// because CBC IVs are random.
     pub fn needs_sender_ids(&self) -> bool {
         let mut associations = self.security_associations.iter();
         associations.len() == 0 || associations.any(|it| !it.encryption.is_cbc())
     }
 
-    /// Lists the security properties that the group loses by admitting GDOI members, one sentence
-    /// each. Empty if GDOI is disabled.
+    /// Lists the security guarantees that no longer hold because GDOI is enabled. Each entry is one
+    /// sentence. Returns an empty list if GDOI is disabled.
     pub fn gdoi_losses(&self) -> Vec<&'static str> {
         let Some(gdoi) = &self.registration.gdoi else {
             return Vec::new();

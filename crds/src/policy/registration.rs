@@ -10,11 +10,10 @@ use super::validate::PolicyErrors;
 /// Maximum number of IKE proposals per group.
 const MAX_PROPOSALS: usize = 8;
 
-/// IKE proposals, concurrency limits and no-quorum behaviour for registrations.
+/// Registration settings: IKE proposals, concurrency limits and behaviour during quorum loss.
 ///
-/// A key server does not know which group a member requests until the member has authenticated.
-/// Before that point, the strictest settings of all its groups apply. `without_quorum` applies per
-/// group.
+/// A key server learns a member's group only after authentication. Until then, it applies the
+/// strictest settings of any group that it serves. `without_quorum` always applies per group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RegistrationPolicy {
@@ -24,21 +23,21 @@ pub struct RegistrationPolicy {
     ///
     /// Empty in a GDOI-only group.
     pub proposals: Vec<IkeProposal>,
-    /// Maximum number of concurrent registrations per key server; 0 means that only the server's
-    /// capacity limits them.
+    /// Maximum number of concurrent registrations per key server. 0 means no limit other than the
+    /// server's capacity.
     pub request_limit: u32,
-    /// Percentage of a key server's IKE SA capacity at which it rejects new registrations: 1
-    /// to 100.
+    /// IKE SA usage threshold, as a percentage of capacity (1 to 100). A key server that reaches it
+    /// rejects new registrations.
     pub resource_threshold_percent: u8,
     /// Settings for GDOI members; absent if the group does not admit them.
     #[serde(with = "text_only", skip_serializing_if = "Option::is_none")]
     pub gdoi: Option<GdoiPolicy>,
 }
 
-/// Serde adapter for a field that exists only in human-readable formats.
+/// Serde adapter that serializes a field only in human-readable formats.
 ///
-/// In the positional binary encoding of the Raft log and snapshots, the field takes zero bytes, so
-/// older key servers can still decode the remaining fields.
+/// The Raft log and snapshots use a positional binary encoding. Omitting the field there lets older
+/// key servers decode the other fields.
 mod text_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -114,7 +113,8 @@ impl RegistrationPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum WithoutQuorum {
-    /// Members are registered with the committed traffic keys until the current key expires.
+    /// The key server keeps registering members until the current traffic key expires. It hands out
+    /// only keys that are already committed.
     #[default]
     Register,
     /// Registrations are rejected.

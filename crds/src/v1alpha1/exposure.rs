@@ -1,4 +1,4 @@
-//! The unencrypted flows of a GroupMember's pods.
+//! GroupMember status types that report unencrypted traffic.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
@@ -10,7 +10,7 @@ use super::condition::date_time;
 /// The maximum length of [`ExposureStatus::flows`].
 pub const MAX_EXPOSED_FLOWS: usize = 128;
 
-/// Whether pods accept connections from addresses that are not members.
+/// Whether member pods accept connections from non-members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Outsiders {
     /// Pods accept unencrypted connections from non-members.
@@ -20,11 +20,11 @@ pub enum Outsiders {
     Deny,
 }
 
-/// The unencrypted flows that running pods have seen in the last hour.
+/// A report of the unencrypted traffic on running member pods. Covers the last hour.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExposureStatus {
-    /// Start of the period during which all workloads have been observed.
+    /// Start of the reporting period. Flows have been recorded for all workloads since this time.
     #[schemars(schema_with = "date_time")]
     pub since_time: Time,
     /// Time at which the list of flows was last updated.
@@ -43,8 +43,8 @@ pub struct ExposureStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub unobserved_pods: i32,
-    /// The unencrypted flows. If the list is truncated, connections from outsiders are omitted
-    /// last.
+    /// The unencrypted flows. If the list must be truncated, connections from non-members have
+    /// priority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_EXPOSED_FLOWS))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -70,16 +70,17 @@ pub struct ExposedFlow {
     #[schemars(range(min = 0, max = 65535))]
     pub port: i32,
     /// The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
-    /// the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: one end has not
-    /// completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a
-    /// preset, a bypass or a `Deny` rule matches.
+    /// the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: the pod or its peer
+    /// is still migrating to encryption. `NoRule`: the peer is a member, but no rule matches.
+    /// `Exception`: the flow is exempted by a preset (such as `ClusterDNS`), a bypass entry or a
+    /// `Deny` rule.
     pub reason: ExposureReason,
-    /// Time of the client's most recent packet.
+    /// Time of the most recent packet from the side that opened the connections.
     #[schemars(schema_with = "date_time")]
     pub last_seen_time: Time,
 }
 
-/// The direction in which a connection was opened.
+/// Whether a connection is inbound or outbound, from the member's point of view.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -95,14 +96,15 @@ pub enum FlowDirection {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 pub enum ExposureReason {
-    /// The peer is not a member.
+    /// The peer is not a member of the group.
     Outsider,
-    /// The peer is not a member, and its connections are rejected.
+    /// The pod rejected the connections because the peer is not a member of the group.
     Refused,
-    /// One end has not completed its migration.
+    /// The pod or its peer is still migrating to encryption.
     Migrating,
-    /// The peer is a member, but no rule matches.
+    /// The peer is a member, but no rule in the group's policy matches the flow.
     NoRule,
-    /// A preset, a bypass or a `Deny` rule matches.
+    /// The flow is exempt from encryption. It matches a predefined exception (such as cluster DNS),
+    /// a bypass entry or a `Deny` rule.
     Exception,
 }

@@ -12,12 +12,12 @@ use kube::core::Rule;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-/// Returns a constant `i32`, for use as a serde default: `#[serde(default = "int::<10>")]`.
+/// Returns a constant `i32`, for use as a serde default: `#[serde(default = "default_i32::<10>")]`.
 pub(crate) fn int<const VALUE: i32>() -> i32 {
     VALUE
 }
 
-/// Returns a constant `i64`, for use as a serde default: `#[serde(default = "long::<10>")]`.
+/// Returns a constant `i64`, for use as a serde default: `#[serde(default = "default_i64::<10>")]`.
 pub(crate) fn long<const VALUE: i64>() -> i64 {
     VALUE
 }
@@ -39,7 +39,8 @@ pub(crate) use default_is_empty_object;
 /// CEL rule that makes a field, such as `groupRef` or `groupID`, immutable.
 pub(crate) const IMMUTABLE: (&str, &str) = ("self == oldSelf", "is immutable");
 
-/// CEL rule that forbids duplicates in an ordered list, which cannot be declared as a set.
+/// CEL rule that forbids duplicates in a list. Used where order matters, which rules out
+/// `x-kubernetes-list-type: set`.
 pub(crate) const NO_DUPLICATES: (&str, &str) = (
     "self.all(item, self.exists_one(other, other == item))",
     "must not contain duplicates",
@@ -52,8 +53,8 @@ pub struct GroupRef {
     /// Name of the GetVpnGroup.
     #[schemars(length(min = 1, max = 49))]
     pub name: String,
-    /// Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
-    /// set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
+    /// Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
+    /// GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(validation = LABEL)]
@@ -103,7 +104,8 @@ impl JsonSchema for Cidr {
             "minLength": 1,
             "maxLength": 43,
             "x-kubernetes-validations": [{
-                // Kubernetes 1.31 estimates an unlimited cost for `==` between two CIDRs.
+                // Compare with `in` instead of `==`. Kubernetes 1.31 estimates an unbounded CEL
+                // cost for `==` on CIDRs.
                 "rule": "isCIDR(self) && cidr(self) in [cidr(self).masked()]",
                 "message": "must be a CIDR without host bits, for example '10.0.0.0/8'",
             }],
@@ -187,14 +189,15 @@ pub(crate) const POSITIVE_QUANTITY: (&str, &str) = (
     "must be a quantity greater than 0, for example '1Gi' or '500m'",
 );
 
-/// CEL rule that requires a DNS label, used for the names of traffic rules, flows and namespaces.
+/// CEL rule that requires a name to be a valid DNS label. Applies to traffic rules, flows and
+/// namespaces.
 pub(crate) const LABEL: (&str, &str) = (
     "self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')",
     "must contain only lower-case letters, digits and '-', and start and end with a letter or digit",
 );
 
-/// Returns a CEL rule that requires `field` to be set if and only if the field `choice` equals
-/// `value`.
+/// Builds a CEL rule: `field` is required when the `discriminator` field equals `value`, and
+/// forbidden otherwise.
 pub(crate) fn exactly_when(field: &str, choice: &str, value: &str) -> Rule {
     let message =
         format!("`{field}` must be set when `{choice}` is '{value}' and may not be set otherwise");
@@ -203,7 +206,7 @@ pub(crate) fn exactly_when(field: &str, choice: &str, value: &str) -> Rule {
         .field_path(format!(".{field}"))
 }
 
-/// Returns a CEL rule that allows `field` only if the field `choice` equals `value`.
+/// Builds a CEL rule: `field` is forbidden unless the `discriminator` field equals `value`.
 pub(crate) fn only_when(field: &str, choice: &str, value: &str) -> Rule {
     let message = format!("`{field}` may be set only when `{choice}` is '{value}'");
     Rule::new(format!("self.{choice} == '{value}' || !has(self.{field})"))
@@ -211,7 +214,8 @@ pub(crate) fn only_when(field: &str, choice: &str, value: &str) -> Rule {
         .field_path(format!(".{field}"))
 }
 
-/// Returns a CEL rule that allows the port field `field` only if `protocol` is TCP or UDP.
+/// Builds a CEL rule that forbids a port list unless `protocol` is TCP or UDP. `field` is the name
+/// of the list.
 pub(crate) fn only_with_ports(field: &str) -> Rule {
     let message = format!("`{field}` may be set only when `protocol` is 'TCP' or 'UDP'");
     Rule::new(format!(

@@ -48,7 +48,7 @@ pub use status::*;
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
         .message("name must start with a letter and contain only lower-case letters, digits and '-'")
         .field_path(".metadata.name"),
-    // The size may be decreased only to revert a volume expansion that was rejected.
+    // Forbid decreasing the storage size, except to revert a rejected volume expansion.
     validation = Rule::new("!has(self.spec.keyServers) || !has(oldSelf.spec.keyServers) || \
             !isQuantity(self.spec.keyServers.storage.size) || !isQuantity(oldSelf.spec.keyServers.storage.size) || \
             quantity(self.spec.keyServers.storage.size).compareTo(quantity(oldSelf.spec.keyServers.storage.size)) >= 0 || \
@@ -77,7 +77,7 @@ pub use status::*;
             self.registration.memberLifetimeSeconds <= self.registration.keyServerLifetimeSeconds")
         .message("`memberLifetimeSeconds` must be less than or equal to `keyServerLifetimeSeconds` when more than one key server is configured")
         .field_path(".registration.memberLifetimeSeconds"),
-    // Each lifetime field has its own rule, so that the error path points at the invalid field.
+    // Use a separate rule for each lifetime field, so that the error points at the right one.
     validation = Rule::new("!has(self.keyServers) || self.keyServers.replicas != 1 || self.registration.keyServerLifetimeSeconds >= 60")
         .message("must be greater than or equal to 60 when `replicas` is 1")
         .field_path(".registration.keyServerLifetimeSeconds"),
@@ -101,8 +101,8 @@ pub use status::*;
     validation = Rule::new("!has(self.keyServersFrom) || self.authorization.mode != 'Disabled'")
         .message("`authorization.mode` may not be 'Disabled' when `keyServersFrom` is set")
         .field_path(".authorization.mode"),
-    // Switching an existing group to another group's key servers would leave its own StatefulSet
-    // running forever.
+    // Forbid adding or removing `keyServersFrom`. Switching to shared key servers would orphan the
+    // group's own StatefulSet.
     validation = Rule::new("has(self.keyServersFrom) == has(oldSelf.keyServersFrom)")
         .message("may not be added to or removed from an existing group; recreate the group under a new name")
         .field_path(".keyServersFrom"),
@@ -137,43 +137,44 @@ pub struct GetVpnGroupSpec {
     /// migrate an existing network step by step.
     #[serde(default)]
     pub direction: Direction,
-    /// Lets the operator enable and disable encryption in steps, without losing traffic. The
-    /// `direction` of the group and of its GroupMembers then specifies the target state. Existing
-    /// traffic stays unencrypted until the members involved are ready.
+    /// Settings for turning encryption on or off gradually, without packet loss. If set,
+    /// `direction` (on the group and its GroupMembers) is a target that the operator approaches in
+    /// steps. Existing traffic stays unencrypted until the affected members are ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,
     /// Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the
     /// network must deliver to all receivers. `HeadEndReplication`: the sender sends a unicast copy
-    /// to every other member, at the cost of one packet per member. Use it on networks without
-    /// multicast, which includes most pod networks.
+    /// to each of the other members. Use `HeadEndReplication` if the network lacks multicast, as
+    /// most pod networks do.
     #[serde(default)]
     pub multicast_delivery: MulticastDelivery,
     /// The group's own set of key servers. Exactly one of `keyServers`, `keyServersFrom` and
     /// `externalKeyServers` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<KeyServers>,
-    /// Uses the key servers of another group. Members must then be authorized for each group. An
-    /// existing group cannot switch between `keyServers` and this field.
+    /// Reference to another group whose key servers this group shares. Members must then be
+    /// authorized separately for each group. An existing group cannot switch between `keyServers`
+    /// and this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers_from: Option<KeyServersFrom>,
-    /// Uses key servers that the operator does not manage, such as those of an existing GET VPN
-    /// network. These servers control the traffic rules, membership and rekeying. The group
-    /// therefore has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
-    /// `rekey` have no effect. An existing group cannot switch to or from this field.
+    /// Key servers that the operator does not manage, for example in an existing GET VPN network.
+    /// These servers control the traffic rules, membership and rekeying, so the group has no
+    /// SecurityAssociations. The `authorization`, `direction`, `traffic` and `rekey` fields are
+    /// ignored. This field cannot be added to or removed from an existing group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external_key_servers: Option<ExternalKeyServers>,
     /// Mutual authentication of members and key servers.
     #[serde(default)]
     pub authentication: Authentication,
-    /// Type of a member's IKE identity: its `Hostname` (an FQDN) or the `DistinguishedName` of its
-    /// certificate. `Address` has the same effect as `Hostname`.
+    /// Type of IKE identity that members use. `Hostname`: an FQDN. `DistinguishedName`: the
+    /// certificate subject. `Address`: treated as `Hostname`.
     #[serde(default)]
     pub identity: Identity,
     /// Restricts which authenticated members may join this group.
     #[serde(default)]
     pub authorization: Authorization,
-    /// Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`.
-    /// Members of a namespace that is no longer allowed are evicted.
+    /// Additional namespaces whose pods can join the group. A GroupMember in such a namespace must
+    /// set `groupRef.namespace`. Disallowing a namespace evicts its members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_namespaces: Option<AllowedNamespaces>,
     /// Algorithms and limits of the registration exchange.
@@ -209,7 +210,7 @@ pub enum Direction {
     /// Members send and receive encrypted traffic.
     #[default]
     Bidirectional,
-    /// Members accept encrypted traffic and send unencrypted.
+    /// Members accept encrypted traffic but send plaintext.
     ReceiveOnly,
 }
 
@@ -219,7 +220,7 @@ pub enum MulticastDelivery {
     /// The sender sends one packet to the multicast address.
     #[default]
     Multicast,
-    /// The sender sends a unicast copy to every other member.
+    /// The sender sends a unicast copy to each of the other members.
     HeadEndReplication,
 }
 
@@ -228,7 +229,7 @@ pub enum MulticastDelivery {
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = local_group_ref())]
 pub struct KeyServersFrom {
-    /// The group that owns the key servers, in the same namespace.
+    /// The group that owns the key servers. It must be in the same namespace as this group.
     pub group_ref: GroupRef,
 }
 
@@ -244,34 +245,35 @@ pub struct KeyServersFrom {
         .field_path(".deactivationDelaySeconds"),
 )]
 pub struct Traffic {
-    /// Lifetime of a traffic key in seconds. A SecurityAssociation may override it.
+    /// Lifetime of a traffic key, in seconds. A SecurityAssociation can override this value.
     #[serde(default = "int::<3600>")]
     #[schemars(range(min = 120, max = 86400))]
     pub lifetime_seconds: i32,
-    /// Kilobytes that one member may encrypt with a key before the key is replaced. Whichever of
-    /// the time and volume limits is reached first applies. A SecurityAssociation may override it.
+    /// Volume-based lifetime of a traffic key, in kilobytes encrypted per member. The key is
+    /// replaced when it reaches either this limit or `lifetimeSeconds`. A SecurityAssociation can
+    /// override this value.
     #[serde(default = "long::<4608000>")]
     #[schemars(range(min = 2560, max = 4294967295i64))]
     pub lifetime_kilobytes: i64,
-    /// Number of future keys that every member holds in addition to the current key. If all key
-    /// servers are lost, traffic continues for about this many more key lifetimes. An eviction also
-    /// replaces the future keys.
+    /// Number of future traffic keys that members receive in advance. If all key servers are down,
+    /// each future key keeps traffic flowing for about one more key lifetime. Evicting a member
+    /// also replaces the future keys.
     #[serde(default = "int::<1>")]
     #[schemars(range(min = 0, max = 3))]
     pub prestaged_keys: i32,
-    /// Seconds that a member waits before sending with a new key that takes effect immediately. The
-    /// delay lets all members install the key for receiving first.
+    /// Delay between receiving an immediate rekey and sending with the new key, in seconds. This
+    /// gives all receivers time to install the key.
     #[serde(default = "int::<5>")]
     #[schemars(range(min = 1, max = 60))]
     pub activation_delay_seconds: i32,
-    /// Seconds for which a replaced key is still accepted for receiving, so that packets in transit
-    /// are not lost.
+    /// How long receivers keep accepting an old key after a rollover, in seconds. This avoids
+    /// dropping packets in flight.
     #[serde(default = "int::<15>")]
     #[schemars(range(min = 2, max = 120))]
     pub deactivation_delay_seconds: i32,
-    /// Number of bits of the 64-bit IV that hold the Sender-ID. More bits allow more registrations
-    /// before a new key epoch is needed. Fewer bits allow more packets per sender: 2^(64 -
-    /// `senderIDBits`).
+    /// Width of the Sender-ID within the 64-bit IV, in bits. More bits allow more registrations
+    /// before the IDs are exhausted and all members must re-register. Fewer bits allow more packets
+    /// per sender: 2^(64 - `senderIDBits`).
     #[serde(default = "int::<24>", rename = "senderIDBits")]
     #[schemars(range(min = 8, max = 32), extend("enum" = [8, 12, 16, 24, 32]))]
     pub sender_id_bits: i32,

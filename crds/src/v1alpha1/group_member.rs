@@ -33,7 +33,7 @@ pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTra
     derive = "PartialEq",
     doc = "A GroupMember makes a set of pods members of a GetVpnGroup. It specifies the protected interfaces, the flows that stay unencrypted, and the handling of traffic while there are no keys.",
     selectable = ".spec.groupRef.name",
-    // The object's name is also used in a label key, so it is limited to 63 characters.
+    // Limit the name to 63 characters, because it is also used in a label key.
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,61}[a-z0-9])?$')")
         .message("name must be no more than 63 characters, start with a letter and contain only lower-case letters, digits and '-'")
         .field_path(".metadata.name"),
@@ -71,9 +71,10 @@ pub struct GroupMemberSpec {
     #[schemars(length(min = 1, max = 8), inner(length(min = 1, max = 15)))]
     #[x_kube(merge_strategy = ListMerge::Set, validation = INTERFACES)]
     pub interfaces: Vec<String>,
-    /// Interface that provides the source address for registration; by default, routing selects it.
-    /// Required when more than one interface is listed. Routing still selects the egress interface,
-    /// and the network must deliver responses to this address.
+    /// Interface whose address is used as the source address for registration. Required if
+    /// `interfaces` has more than one entry. By default, the routing table selects the address.
+    /// This field does not change the egress interface, so the network must route responses back to
+    /// the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 15))]
     pub local_interface: Option<String>,
@@ -106,20 +107,20 @@ pub struct GroupMemberSpec {
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES)]
     pub key_server_order: Vec<Ordinal>,
     /// Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
-    /// send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, send
-    /// unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the
-    /// group has `migration` and a member-to-member rule, pods reach this direction step by step.
+    /// send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, but send
+    /// plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. A change is
+    /// applied in steps if the group sets `migration` and has a `between: Members` rule.
     #[serde(default)]
     pub direction: MemberDirection,
-    /// Whether pods accept connections from non-members. `Allow`: such connections are accepted
-    /// unencrypted. `Deny`: they are accepted only if a preset, `bypass`, `bypassPods` or a `Deny`
-    /// rule matches; this requires a member-to-member rule. Outbound connections are not
-    /// restricted.
+    /// Whether pods accept inbound connections from non-members. `Allow`: accept them unencrypted.
+    /// `Deny`: reject them, unless they match `failClosed.presets`, `bypass`, `bypassPods` or a
+    /// rule with `action: Deny`. Rejecting requires a `between: Members` rule in the group.
+    /// Outbound connections are not restricted.
     #[serde(default)]
     pub outsiders: Outsiders,
-    /// Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: if a NAT is
-    /// detected, and always when registering through the key servers' Service. `Required`: always.
-    /// `Disabled`: never. A change takes effect at the next registration.
+    /// Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: switch if a NAT is
+    /// detected or the member connects through the key servers' Service. `Required`: always switch.
+    /// `Disabled`: never switch. A change takes effect at the next registration.
     #[serde(default)]
     pub nat_traversal: NatTraversal,
     /// Whether the member enforces its pod's NetworkPolicies on encrypted traffic. `Ignore`: the
@@ -128,10 +129,10 @@ pub struct GroupMemberSpec {
     /// for gateways and VMs.
     #[serde(default)]
     pub network_policies: NetworkPolicyMode,
-    /// Location of a pod's member process. `Sidecar`: a container in the pod. `Node`: the node
-    /// agent runs the member, so the pod needs no privileges and its namespace may enforce Pod
-    /// Security `restricted`. The chart installs the agents with `nodeAgent.enabled`. A change
-    /// takes effect for new pods.
+    /// Location of a pod's member process. `Sidecar`: it runs as a container in the pod. `Node`:
+    /// the node agent runs it, so the pod needs no privileges and can meet the `restricted` Pod
+    /// Security Standard. Set the Helm value `nodeAgent.enabled` to install the node agents. A
+    /// change applies only to new pods.
     #[serde(default)]
     pub placement: MemberPlacement,
     /// Settings of the sidecar container.
@@ -250,9 +251,9 @@ pub enum FlowAction {
 
 /// Returns the schema of a flow's `action`.
 ///
-/// The schema lists `Permit`, which [`FlowAction`] lacks, so that users who copy legacy ACLs get a
-/// helpful error. Key servers generate no keys for a member's local flows, so a permitted flow
-/// could only be dropped.
+/// Unlike [`FlowAction`], the schema includes `Permit`. A CEL rule rejects it with a helpful
+/// message, for users who copy legacy ACLs. `Permit` cannot work here: key servers generate no keys
+/// for a member's local flows, so the traffic would be dropped.
 fn flow_action(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -273,9 +274,10 @@ pub struct FailClosed {
     #[schemars(length(max = 64))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES)]
     pub allow_clear: Vec<Flow>,
-    /// Predefined flows that a pod needs in order to start. `KubeletProbes`: probes from the node.
-    /// `ClusterDNS`: name resolution. `KubernetesAPI`: the API server. `RegistrationTransit`: other
-    /// members' registrations with the same key servers, forwarded by a gateway.
+    /// Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
+    /// the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
+    /// `RegistrationTransit`: registration traffic that a gateway forwards from other members to
+    /// its own key servers.
     #[serde(default = "default_presets")]
     #[schemars(length(max = 4))]
     #[x_kube(merge_strategy = ListMerge::Set)]
@@ -290,7 +292,7 @@ fn default_presets() -> Vec<Preset> {
     Preset::ALL.to_vec()
 }
 
-/// A predefined flow that a pod needs in order to start.
+/// A predefined exception for traffic that a pod needs at startup.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -303,7 +305,7 @@ pub enum Preset {
     /// The Kubernetes API server.
     #[serde(rename = "KubernetesAPI")]
     KubernetesApi,
-    /// Other members' registrations that this member forwards.
+    /// Registration traffic that this member forwards on behalf of other members.
     RegistrationTransit,
 }
 
@@ -352,13 +354,14 @@ pub struct Sidecar {
 pub struct GroupMemberStatus {
     /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
     #[serde(default = "never_observed")]
-    #[schemars(schema_with = "observed_generation")]
+    #[schemars(schema_with = "observed_generation_schema")]
     pub observed_generation: i64,
     /// Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
     /// VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-    /// TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
+    /// TrafficInClear, NoMatchingPods, Gateway. Present only if the group sets `spec.migration`:
+    /// Migrated, Paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(schema_with = "conditions")]
+    #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
     /// Selector, addresses and counts of the member pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -368,11 +371,12 @@ pub struct GroupMemberStatus {
     #[schemars(length(max = 10))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["podName".into()]))]
     pub unhealthy: Vec<UnhealthyPod>,
-    /// Migration progress of the pods under a member-to-member rule, if the group has `migration`.
+    /// Progress of the pods' migration to encryption, for `between: Members` rules. Present only if
+    /// the group sets `spec.migration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
-    /// The pods' unencrypted flows, if the group has a member-to-member rule.
-    /// `kubectl getvpn exposure` shows the flows with resolved names.
+    /// Report of the pods' unencrypted traffic. Present only if the group has a `between: Members`
+    /// rule. Run `kubectl getvpn exposure` to see names instead of addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exposure: Option<ExposureStatus>,
 }

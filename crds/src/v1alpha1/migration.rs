@@ -1,4 +1,4 @@
-//! Settings and status of the stepwise migration of live traffic to encryption.
+//! Settings and status for migrating live traffic to encryption, one step at a time.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
@@ -8,32 +8,34 @@ use serde::{Deserialize, Serialize};
 use super::condition::date_time;
 use super::field::{default_is_empty_object, int};
 
-/// Settings that control how the operator advances members through the migration steps.
+/// Settings for a gradual migration between plaintext and encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Migration {
-    /// The order in which namespaces start encrypting under a member-to-member rule. Each wave
-    /// starts when all earlier waves are complete. Unlisted namespaces form the last wave.
+    /// Batches of namespaces (waves), in the order in which they start encrypting. Applies to
+    /// `between: Members` rules. Each wave starts when all earlier waves are complete. Unlisted
+    /// namespaces form the last wave.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub waves: Vec<Wave>,
-    /// Seconds for which the operator watches members before they start to drop unencrypted
-    /// packets.
+    /// Soak time, in seconds. The operator watches for failures for this long, and only then tells
+    /// members to drop unencrypted packets.
     #[serde(default = "int::<30>")]
     #[schemars(range(min = 1, max = 3600))]
     pub hold_seconds: i32,
-    /// Action if members fail during the hold period. `RollBack`: members revert to sending
-    /// unencrypted until you retry. `Hold`: members stay at their current step until the failure
-    /// clears.
+    /// Action to take if members fail during the soak time (`holdSeconds`). `RollBack`: members go
+    /// back to sending plaintext until you retry. `Hold`: members stay at their current step until
+    /// the failure clears.
     #[serde(default)]
     pub on_failure: OnFailure,
-    /// Action if a member cannot take over an open connection to a Service. `Wait`: the step waits
-    /// until the connection closes. `Reset`: the step proceeds and breaks the connection.
+    /// Action to take if a migration step would break an open Service connection. This happens when
+    /// the member cannot take over the connection's NAT from the node. `Wait`: wait until the
+    /// connection closes. `Reset`: proceed and break the connection.
     #[serde(default)]
     pub open_connections: OpenConnections,
-    /// `Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step
-    /// towards more encryption.
+    /// Whether the migration is running or paused. `Automatic`: the operator advances as soon as it
+    /// can. `Paused`: the operator does not advance, but can still roll back.
     #[serde(default)]
     pub mode: MigrationMode,
 }
@@ -41,23 +43,24 @@ pub struct Migration {
 default_is_empty_object!(Migration);
 
 impl Migration {
-    /// Returns the number of a namespace's wave, starting at 1.
+    /// Returns the 1-based position of the rollout batch (wave) that contains `namespace`. Unlisted
+    /// namespaces come last.
     pub fn wave(&self, namespace: &str) -> usize {
         let lacks = |wave: &&Wave| wave.namespaces.iter().all(|it| it != namespace);
         self.waves.iter().take_while(lacks).count() + 1
     }
 }
 
-/// Namespaces that migrate at the same time.
+/// A batch of namespaces that start encrypting together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 pub struct Wave {
-    /// Names of namespaces.
+    /// Names of the namespaces in this batch.
     #[schemars(length(min = 1, max = 1000), inner(length(min = 1, max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub namespaces: Vec<String>,
 }
 
-/// Action of a migration after a failure.
+/// Action to take when a migration step fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum OnFailure {
     /// The migration rolls back one step.
@@ -77,7 +80,7 @@ pub enum OpenConnections {
     Reset,
 }
 
-/// Whether a migration advances.
+/// Whether a migration is running or paused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum MigrationMode {
     /// The migration advances automatically.
@@ -87,7 +90,8 @@ pub enum MigrationMode {
     Paused,
 }
 
-/// A step of a migration. Traffic between two pods follows the lower of their two steps.
+/// A step in the migration from plaintext to encryption. If two pods are at different steps, their
+/// traffic follows the earlier step.
 #[derive(
     Clone,
     Copy,
@@ -103,14 +107,14 @@ pub enum MigrationMode {
     JsonSchema,
 )]
 pub enum MigrationStep {
-    /// Members send unencrypted, and accept both encrypted and unencrypted packets.
+    /// Members send plaintext. They accept both encrypted and unencrypted packets.
     InboundOnly,
-    /// Members encrypt, and accept both encrypted and unencrypted packets.
+    /// Members send encrypted packets. They accept both encrypted and unencrypted packets.
     InboundOptional,
-    /// Members encrypt, and drop unencrypted packets from each other.
+    /// Members send encrypted packets. They drop unencrypted packets from other members.
     #[default]
     Bidirectional,
-    /// Like `Bidirectional`, but members also reject connections from outsiders.
+    /// Like `Bidirectional`, but members also reject connections from non-members.
     Strict,
 }
 
@@ -118,18 +122,18 @@ pub enum MigrationStep {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MigrationStatus {
-    /// The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
-    /// encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
-    /// packets. `Strict`: members also reject connections from outsiders.
+    /// The current migration step. `InboundOnly`: members send plaintext. `InboundOptional`:
+    /// members encrypt but still accept unencrypted packets. `Bidirectional`: members drop
+    /// unencrypted packets. `Strict`: members also reject connections from non-members.
     pub step: MigrationStep,
-    /// The step at which the migration started, below which it never rolls back. Absent once it is
-    /// complete.
+    /// The migration's starting step. A rollback never goes further back than this. Absent once the
+    /// migration is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<MigrationStep>,
     /// Start time of the current step.
     #[schemars(schema_with = "date_time")]
     pub since_time: Time,
-    /// The condition that the migration is waiting for.
+    /// Description of what must happen before the next migration step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub waiting_for: Option<String>,
@@ -137,8 +141,8 @@ pub struct MigrationStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub failure: Option<String>,
-    /// A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
-    /// migration starts again when the annotation changes.
+    /// Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
+    /// back. Changing the annotation restarts the migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub last_handled_retry: Option<String>,

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::field::{LABEL, PortRange, StringMap, only_with_ports, string_map};
 use super::security_association::Protocol;
 
-/// A flow that stays unencrypted between the member and pods outside its group. The operator
-/// resolves the pods' addresses and keeps them up to date.
+/// An encryption exemption for traffic between the member and selected non-member pods. The
+/// operator tracks the addresses of the selected pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -33,12 +33,14 @@ pub struct PodFlow {
     /// Protocol of the packets.
     #[serde(default)]
     pub protocol: Protocol,
-    /// Ports of the member that the peer pods connect to; any by default. Only for TCP and UDP.
+    /// Ports on the member's side, for connections from the peer pods. Defaults to any port. Only
+    /// for TCP and UDP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub source_ports: Vec<PortRange>,
-    /// Ports of the peer pods that the member connects to; any by default. Only for TCP and UDP.
+    /// Ports on the peer's side, for connections from the member. Defaults to any port. Only for
+    /// TCP and UDP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -49,8 +51,8 @@ pub struct PodFlow {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // Reject empty selectors, because they match everything. A selector with only unknown fields
-    // also ends up empty.
+    // Reject empty selectors, because they match everything. This also catches a selector that is
+    // empty after unknown fields are pruned.
     validation = ("(has(self.matchLabels) && size(self.matchLabels) > 0) || has(self.matchExpressions)", "must name at least one label"),
 )]
 pub struct LabelSelector {
@@ -76,8 +78,9 @@ pub struct LabelExpression {
     /// The label key.
     #[schemars(length(min = 1, max = 317))]
     pub key: String,
-    /// `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
-    /// `Exists`: the label is present. `DoesNotExist`: the label is absent.
+    /// Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+    /// absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+    /// label is absent.
     pub operator: LabelOperator,
     /// Label values for the `In` and `NotIn` operators.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -89,9 +92,9 @@ pub struct LabelExpression {
 /// Operator of a label requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum LabelOperator {
-    /// The label has one of the values.
+    /// The label's value is in the `values` list.
     In,
-    /// The label is absent or has none of the values.
+    /// The label is absent, or its value is not in the `values` list.
     NotIn,
     /// The label is present.
     Exists,

@@ -46,8 +46,8 @@ pub struct SecurityAssociationSpec {
     /// The group that these rules belong to. It cannot be changed.
     #[x_kube(validation = IMMUTABLE)]
     pub group_ref: GroupRef,
-    /// Position of these rules among the group's other SecurityAssociations: lower numbers are
-    /// evaluated first. No two SecurityAssociations of a group may have the same number.
+    /// Evaluation order of this SecurityAssociation. Lower numbers are evaluated first. Must be
+    /// unique within the group.
     #[schemars(range(min = 1, max = 10000))]
     pub order: i32,
     /// ESP cipher and encapsulation.
@@ -57,7 +57,8 @@ pub struct SecurityAssociationSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 120, max = 86400))]
     pub lifetime_seconds: Option<i32>,
-    /// Kilobytes that one member may encrypt with a key. Defaults to the group's value.
+    /// Volume-based lifetime of a traffic key, in kilobytes encrypted per member. Defaults to the
+    /// group's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 2560, max = 4294967295i64))]
     pub lifetime_kilobytes: Option<i64>,
@@ -79,13 +80,14 @@ pub struct SecurityAssociationSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Transform {
-    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
-    /// `AES256CBC-SHA256`, is only for groups of routers, whose `registration.gdoi.mode` is 'Only'.
+    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. Groups of routers can also use
+    /// AES-CBC with an HMAC, such as `AES256CBC-SHA256`. CBC requires the group's
+    /// `registration.gdoi.mode` to be 'Only'.
     #[serde(default)]
-    #[schemars(schema_with = "encryption")]
+    #[schemars(schema_with = "encryption_schema")]
     pub encryption: Encryption,
-    /// ESP encapsulation. `UDP`: ESP in UDP port 4500, which traverses NATs and is spread across
-    /// receive queues. `ESP`: native ESP (IP protocol 50).
+    /// ESP encapsulation. `UDP`: UDP-encapsulated ESP on port 4500. It traverses NATs and lets
+    /// receivers spread packets across queues. `ESP`: native ESP (IP protocol 50).
     #[serde(default)]
     pub encapsulation: Encapsulation,
 }
@@ -120,10 +122,12 @@ pub enum Encryption {
 
 /// Returns the schema of `transform.encryption`.
 ///
-/// The schema also lists CBC ciphers without an HMAC, which [`Encryption`] lacks. Users copy these
-/// names from legacy configurations, and a CEL rule can suggest a replacement where an enum error
-/// could not. Plain CBC is rejected because it needs a separate integrity algorithm, and its random
-/// IVs cannot carry the counters used with multiple senders.
+/// Unlike [`Encryption`], the schema includes CBC ciphers without an HMAC, because users copy these
+/// names from legacy configurations. A CEL rule rejects them and suggests a replacement, which a
+/// plain enum error cannot do.
+///
+/// Plain CBC is unsupported because it provides no integrity. Its random IVs also have no room for
+/// per-sender counters.
 fn encryption(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -142,11 +146,11 @@ fn encryption(_: &mut SchemaGenerator) -> Schema {
 /// Encapsulation of ESP packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Encapsulation {
-    /// ESP in UDP port 4500.
+    /// UDP-encapsulated ESP on port 4500.
     #[default]
     #[serde(rename = "UDP")]
     Udp,
-    /// ESP as IP protocol 50.
+    /// Native ESP (IP protocol 50).
     #[serde(rename = "ESP")]
     Esp,
 }
@@ -161,10 +165,11 @@ pub enum Encapsulation {
         .message("only one of `windowSeconds` and `windowMilliseconds` may be set").field_path(".windowMilliseconds"),
 )]
 pub struct AntiReplay {
-    /// Anti-replay mode. `TimeBased`: each packet carries the group's pseudotime, and packets older
-    /// than the window are dropped; the sender's counter detects duplicates within the window.
-    /// `Counter`: only the sender's counter is checked. `Disabled`: replays are not detected. With
-    /// `Counter`, a restarted member accepts one replay of each packet whose key is still valid.
+    /// Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
+    /// (pseudotime). Receivers drop packets that are older than the window, and detect duplicates
+    /// with a per-sender packet counter. `Counter`: only the packet counter is checked. After a
+    /// restart, a member accepts each replayed packet once, as long as the key is valid.
+    /// `Disabled`: replays are not detected.
     #[serde(default)]
     pub mode: AntiReplayMode,
     /// Maximum age of an accepted packet in seconds, for mode 'TimeBased'. The window is 5 seconds
@@ -182,10 +187,11 @@ pub struct AntiReplay {
 /// Method of detecting replayed packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum AntiReplayMode {
-    /// Checks the packet's pseudotime, and the sender's counter within the time window.
+    /// Drops packets whose timestamp (pseudotime) is outside the time window. A per-sender packet
+    /// counter detects duplicates inside the window.
     #[default]
     TimeBased,
-    /// Checks only the sender's counter.
+    /// Detects replays with a per-sender packet counter only.
     Counter,
     /// Does not detect replays.
     Disabled,
@@ -224,8 +230,9 @@ pub struct TrafficRule {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 255))]
     pub protocol_number: Option<i32>,
-    /// `Members`: the rule matches IPv4 and IPv6 unicast packets between any two pods of the group.
-    /// Set this field instead of `source` and `destination`. Gateways and VMs ignore such a rule.
+    /// Alternative to `source` and `destination` that selects traffic by group membership.
+    /// `Members` matches IPv4 and IPv6 unicast between any two pods in the group. Gateways and VMs
+    /// ignore rules that use this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub between: Option<Between>,
     /// Source of the packets. Required unless `between` is set.
@@ -244,13 +251,13 @@ pub struct TrafficRule {
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub destination_ports: Vec<PortRange>,
-    /// `Auto`: if source and destination differ, a reverse rule is added for return traffic.
-    /// `Disabled`: no reverse rule is added.
+    /// Whether to add a reverse rule for return traffic. `Auto`: add one if source and destination
+    /// differ. `Disabled`: never add one.
     #[serde(default)]
     pub mirror: Mirror,
 }
 
-/// Endpoints of a rule that matches by group membership instead of by CIDR.
+/// A traffic selector based on group membership instead of CIDRs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Between {
     /// Any two pods of the group.
@@ -302,17 +309,17 @@ pub enum Mirror {
 pub struct SecurityAssociationStatus {
     /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
     #[serde(default = "never_observed")]
-    #[schemars(schema_with = "observed_generation")]
+    #[schemars(schema_with = "observed_generation_schema")]
     pub observed_generation: i64,
     /// The Ready and Accepted conditions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(schema_with = "conditions")]
+    #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
-    /// Number of Permit rules, including reverse rules.
+    /// Number of Permit rules, including those generated for return traffic.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub permit_rules: i32,
-    /// Number of inbound and outbound SAs that each member holds for this object.
+    /// Number of IPsec SAs (inbound and outbound) that this object creates on each member.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub security_associations: i32,

@@ -119,7 +119,7 @@ fn member_on_bridge_port_drops_traffic_and_reports_bridge() {
     }
     Rig::wait_for("the member to name the bridge", TIMEOUT, || {
         let reason = rig.member_status("m-1")?["notReady"].to_string();
-        Ok(reason.contains("name `br0` instead").then_some(()))
+        Ok(reason.contains("specify `br0` instead").then_some(()))
     })
     .expect("not ready");
     let watch = rig.start_audit().expect("capture");
@@ -135,5 +135,8 @@ fn member_on_bridge_port_drops_traffic_and_reports_bridge() {
         .args(["netns", "exec", &node.namespace])
         .arg(&node.program);
     let (code, text) = binaries::run(check.args(["check", "--config"]).arg(&node.configuration));
-    assert!(code != 0 && text.contains("name `br0` instead"), "{text}");
+    assert!(
+        code != 0 && text.contains("specify `br0` instead"),
+        "{text}"
+    );
 }

@@ -27,15 +27,16 @@ const GENERATOR: U2048 = U2048::from_u8(2);
 static MODULUS: LazyLock<FixedMontyParams<{ U2048::LIMBS }>> =
     LazyLock::new(|| FixedMontyParams::new_vartime(PRIME));
 
-/// A 256-bit private exponent. An exponent should have twice as many bits as the strength of the
-/// group, which RFC 3526 §8 estimates at 110 to 160 bits.
+/// A 256-bit private exponent. RFC 3526 §8 estimates the MODP group's strength at 110 to 160 bits.
+/// An exponent should have twice that many bits.
 pub(super) struct PrivateExponent(Zeroizing<U256>);
 
 impl PrivateExponent {
     pub(super) fn new(entropy: &mut dyn Entropy) -> Self {
         let mut bytes = Zeroizing::new([0; 32]);
         entropy.fill(bytes.as_mut());
-        // Set the top bit. With a small exponent, the public value would be a plain power of two.
+        // Set the top bit so that the exponent is never small. A small exponent could be read
+        // directly from the public value, 2^x.
         bytes[0] |= 0x80;
         Self(Zeroizing::new(U256::from_be_slice(bytes.as_ref())))
     }
@@ -65,8 +66,8 @@ fn mod_pow<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
     secret
 }
 
-/// Performs modular exponentiation with a 2048-bit exponent, as used by the peers in the captured
-/// test vectors. `base` defaults to the generator.
+/// Performs modular exponentiation with a 2048-bit exponent. The captured test vectors use
+/// exponents of this size. `base` defaults to the generator.
 #[cfg(test)]
 pub(crate) fn mod_pow_full_width(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
     let base = base.map_or(GENERATOR, U2048::from_be_slice);

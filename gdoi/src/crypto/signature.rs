@@ -28,11 +28,11 @@ pub enum DigestEncoding {
     /// A DigestInfo, which holds the hash and its algorithm identifier (RFC 8017 §9.2).
     #[default]
     DigestInfo,
-    /// The hash without a DigestInfo, as in IKEv1 phase 1.
+    /// The raw hash, without the ASN.1 DigestInfo wrapper. IKEv1 phase 1 uses this encoding.
     BareHash,
 }
 
-/// Hash algorithm and digest encoding used to sign PUSH messages.
+/// Hash algorithm and digest encoding for signing rekey (GROUPKEY-PUSH) messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SignatureFormat {
     /// Hash algorithm. SHA-1 is intended for routers that support nothing else.
@@ -79,7 +79,7 @@ const SHA256_PREFIX: [u8; 19] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     /// The key is not a DER-encoded RSA key.
-    #[error("a GDOI signing key must be a DER-encoded RSA key")]
+    #[error("invalid GDOI signing key: expected a DER-encoded RSA key")]
     InvalidKey,
     /// The key is too short.
     #[error("the RSA key has {bits} bits, at least {MIN_RSA_BITS} are needed")]
@@ -149,8 +149,8 @@ impl SigningKey {
             .map_err(|_| SignatureError::Signing)
     }
 
-    /// Signs HASH_I or HASH_R without a DigestInfo, regardless of the configured format
-    /// (RFC 2409 §5.1).
+    /// Signs a phase 1 authentication hash (HASH_I or HASH_R). Always omits the DigestInfo wrapper,
+    /// as RFC 2409 §5.1 requires.
     pub(crate) fn sign_auth_hash(
         &self,
         auth_hash: &[u8],

@@ -11,10 +11,11 @@ pub struct Config {
     /// Pre-shared key, which the key server looks up by the member's address. Ignored if
     /// `certificate` is set.
     pub pre_shared_key: Secret,
-    /// Local IKE identity. Defaults to the local IP address, as on routers. If `certificate` is
-    /// set, its identity is used instead.
+    /// Local IKE identity. Defaults to the local IP address, which is also what routers do. With
+    /// certificate authentication, the identity comes from `certificate` instead.
     pub identity: Option<Identification>,
-    /// Identities accepted from the key server in addition to its IP address.
+    /// Additional IKE identities that the key server can present. The key server's IP address is
+    /// always accepted.
     pub key_server_identities: Vec<Identification>,
     /// Group to register with, identified by a number ([`Identification::group`]) or an address.
     pub group: Identification,

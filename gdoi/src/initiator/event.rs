@@ -7,16 +7,16 @@ use crate::wire::{ExchangeType, GroupPolicy, NotifyType, TekSelector, WireError}
 /// An event that the initiator reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// The key server sent the group policy. Call [`super::Initiator::accept`] to request the keys,
-    /// or [`super::Initiator::close`] if the policy cannot be applied. The key server sends keys
-    /// only after the policy is accepted.
+    /// The key server sent the group policy. Call [`super::Initiator::accept_policy`] to request
+    /// the keys, or [`super::Initiator::close`] if the policy cannot be applied. The key server
+    /// sends keys only after the policy is accepted.
     Policy(Box<GroupPolicy>),
     /// The registration succeeded, and the caller should install the policy and keys. The phase 1
     /// SA remains established.
     Registered(Box<Registration>),
     /// The authenticated key server rejected the registration. The phase 1 SA remains established.
     Rejected(NotifyType),
-    /// The attempt failed and the initiator is closed.
+    /// The registration attempt failed, and the initiator is now closed.
     Failed(InitiatorError),
     /// The phase 1 SA expired or was deleted by the key server. Completed registrations remain
     /// valid.
@@ -39,20 +39,20 @@ pub enum InitiatorError {
     /// Certificate authentication of the key server failed.
     #[error("failed to authenticate the key server: {0}")]
     KeyServerAuth(CertificateAuthError),
-    /// The group policy is unusable. The second field lists the traffic that the policy requires to
-    /// be protected.
-    #[error("the policy of the group cannot be used: {0}")]
+    /// The group policy is unusable. The second field holds the policy's selectors for traffic that
+    /// must be encrypted.
+    #[error("cannot use the group policy: {0}")]
     InvalidPolicy(#[source] WireError, Vec<TekSelector>),
     /// The keys are malformed or do not match the policy.
-    #[error("the keys of the group cannot be used: {0}")]
+    #[error("invalid group keys: {0}")]
     InvalidKeys(String),
-    /// No request can be built from the configuration.
+    /// The initiator could not build a request from its configuration.
     #[error("the configuration cannot be used: {0}")]
     Configuration(&'static str),
 }
 
-/// Returns the likely causes of a timeout. Key servers drop failed requests silently, so the only
-/// clue is which message got no response.
+/// Returns a hint that lists the likely causes of a timeout. Key servers drop failed requests
+/// silently, so the hint depends only on which message went unanswered.
 fn timeout_hint(exchange: ExchangeType, message: u8) -> &'static str {
     match (exchange, message) {
         (ExchangeType::MAIN_MODE, 1) => {

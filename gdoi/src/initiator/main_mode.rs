@@ -15,7 +15,7 @@ use crate::wire::{Cookies, ExchangeType, Header, PayloadChain, PayloadType, Phas
 
 /// Main mode state, named after the last message sent.
 pub(super) enum MainModeState {
-    /// Message 1 was sent. `offer` is the body of its SA payload.
+    /// Main mode message 1 was sent. `offer` holds the body of the SA payload.
     Proposal { offer: Vec<u8> },
     /// Message 3 (KE and nonce) was sent.
     KeyExchange(Box<KeyExchangeState>),
@@ -47,7 +47,7 @@ impl Initiator {
     /// Sends main mode message 1, which carries the proposals.
     pub(super) fn send_proposals(&mut self, cx: &mut ExchangeContext<'_>) {
         if self.config.proposals.is_empty() {
-            let error = InitiatorError::Configuration("no algorithms for phase 1");
+            let error = InitiatorError::Configuration("no phase 1 proposals are configured");
             return self.fail(cx, error);
         }
         let mut body = Writer::new();
@@ -128,7 +128,7 @@ impl Initiator {
         }
     }
 
-    /// Parses message 2. Returns the selected proposal and whether both peers support NAT
+    /// Parses main mode message 2. Returns the selected proposal and whether both peers support NAT
     /// traversal.
     fn parse_selected_proposal(&self, header: &Header, message: &[u8]) -> Option<(Proposal, bool)> {
         if header.cookies.responder == IkeSpi::ZERO {
@@ -181,7 +181,8 @@ impl Initiator {
         self.send_request(cx, EXCHANGE, 3, message);
     }
 
-    /// Parses message 4, derives the phase 1 keys and performs NAT detection.
+    /// Parses the key server's KE message (main mode message 4). Derives the phase 1 keys and
+    /// performs NAT detection.
     fn process_key_exchange(
         &self,
         ke_state: &KeyExchangeState,
@@ -251,8 +252,8 @@ impl Initiator {
         self.send_request(cx, EXCHANGE, 5, message);
     }
 
-    /// Verifies message 6. Returns the key server's identity and the next IV if authentication
-    /// succeeds and the identity is an expected one.
+    /// Authenticates the key server from main mode message 6. Returns the server's identity and the
+    /// next IV. Returns `None` if authentication fails or the identity is unexpected.
     fn authenticate_key_server(
         &mut self,
         auth_state: &AuthState,
@@ -267,8 +268,9 @@ impl Initiator {
         let Some(credentials) = &self.config.certificate else {
             let (identity, last_block) =
                 verify_psk_auth(keys, Role::Responder, transcript, iv, header, message).ok()??;
-            // A key server behind a NAT identifies itself by a private address that the member does
-            // not know. Accept it, because the pre-shared key is bound to the configured address.
+            // Accept any IP address identity from a key server behind a NAT, because the member
+            // does not know the server's private address. This is safe: the pre-shared key is tied
+            // to the configured address.
             let peer_behind_nat = self.nat.peer_behind_nat && identity.is_address();
             return (is_expected_identity(&identity) || peer_behind_nat)
                 .then_some((identity, last_block));
@@ -277,7 +279,8 @@ impl Initiator {
         let payloads = decrypted.payloads().ok()?;
         let unix_time = self.config.unix_time;
         let verified = credentials.verify(keys, Role::Responder, transcript, &payloads, unix_time);
-        // Check the identity as well, because members hold certificates from the same CA.
+        // Also check that the identity belongs to a key server. A valid certificate is not enough,
+        // because the same CA issues member certificates.
         let verified = verified.and_then(|(identity, _)| match is_expected_identity(&identity) {
             true => Ok(identity),
             false => Err(CertificateAuthError::UnexpectedIdentity(identity)),

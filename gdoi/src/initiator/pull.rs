@@ -24,27 +24,28 @@ pub(super) struct PullExchange {
     group: Identification,
     /// IV of the next message.
     iv: Iv,
-    /// The member's nonce, followed by the key server's nonce once message 2 has arrived.
+    /// The concatenated nonces. Starts as the member's nonce; the key server's nonce is appended
+    /// when it arrives.
     nonces: Vec<u8>,
-    /// Group policy received in message 2.
+    /// Group policy from the key server's first response (GROUPKEY-PULL message 2).
     policy: GroupPolicy,
 }
 
 /// Progress of a GROUPKEY-PULL exchange.
 #[derive(PartialEq, Eq)]
 pub(super) enum PullState {
-    /// Message 1 was sent, and the member is waiting for the policy.
+    /// The member has requested the policy (message 1) and is waiting for the response.
     AwaitingPolicy,
     /// The policy was reported to the caller, which has not accepted it yet.
     PolicyReceived,
-    /// Message 3 was sent, and the member is waiting for the keys.
+    /// The member has requested the keys (message 3) and is waiting for the response.
     AwaitingKeys,
 }
 
 const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 
 impl PullExchange {
-    /// Hashes and encrypts the next message of the exchange, and advances the IV.
+    /// Adds the HASH payload to an outgoing GROUPKEY-PULL message and encrypts it. Advances the IV.
     fn seal(
         &mut self,
         protection: &MessageProtection,
@@ -56,7 +57,7 @@ impl PullExchange {
         Ok(message)
     }
 
-    /// Builds message 1, which carries the nonce and the group ID.
+    /// Builds the policy request (GROUPKEY-PULL message 1), which carries a nonce and the group ID.
     fn build_policy_request(
         &mut self,
         protection: &MessageProtection,
@@ -70,7 +71,8 @@ impl PullExchange {
         Ok(message)
     }
 
-    /// Builds message 3. Includes the requested number of Sender-IDs if it is greater than one.
+    /// Builds the key request (GROUPKEY-PULL message 3). Includes a Sender-ID count only if the
+    /// member needs more than one.
     fn build_key_request(
         &mut self,
         protection: &MessageProtection,
@@ -90,7 +92,8 @@ impl PullExchange {
         self.seal(protection, &content)
     }
 
-    /// Parses message 2 and stores the policy and the key server's nonce.
+    /// Parses the policy response (GROUPKEY-PULL message 2). Stores the policy and the key server's
+    /// nonce.
     fn read_policy(&mut self, payloads: &Payloads<'_>) -> Result<(), WireError> {
         let allowed = [
             PayloadType::HASH,
@@ -105,8 +108,8 @@ impl PullExchange {
         Ok(())
     }
 
-    /// Parses message 4. Returns the sequence number of the last PUSH (if the group has a KEK) and
-    /// the keys.
+    /// Parses the key download (GROUPKEY-PULL message 4). Returns the latest rekey sequence number
+    /// and the keys. The sequence number is `None` if the group has no KEK.
     fn read_keys(&self, payloads: &Payloads<'_>) -> Result<(Option<u32>, KeyDownload), WireError> {
         let allowed = [
             PayloadType::HASH,
@@ -154,8 +157,8 @@ impl Initiator {
         true
     }
 
-    /// Accepts the policy from [`Event::Policy`] and requests the keys and `sender_ids` Sender-IDs.
-    /// Returns `false` if no policy is pending.
+    /// Accepts the policy from [`Event::Policy`] and requests the keys. `sender_ids` is the number
+    /// of Sender-IDs to request. Returns `false` if no policy is pending.
     pub fn accept(&mut self, now: Instant, sender_ids: u16, entropy: &mut dyn Entropy) -> bool {
         let State::Established(sa) = &mut self.state else {
             return false;
@@ -199,7 +202,8 @@ impl Initiator {
             sa.pull = Some(pull);
             return;
         };
-        // The message is authenticated at this point, so invalid content fails the attempt.
+        // From here on, abort the registration on invalid content instead of ignoring the message,
+        // because the message is authenticated.
         pull.iv = decrypted.next_iv;
         let result = if pull.state == PullState::AwaitingPolicy {
             pull.read_policy(&payloads)

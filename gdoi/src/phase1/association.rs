@@ -16,13 +16,14 @@ use crate::wire::{
     PayloadChain, PayloadType,
 };
 
-/// Maximum number of exchanges on one phase 1 SA. Establishing a new SA is cheap.
+/// Maximum number of exchanges on one phase 1 SA. The limit can be low because a new SA is cheap to
+/// establish.
 const MAX_EXCHANGES: usize = 256;
 
 /// An established phase 1 (ISAKMP) SA.
 pub(crate) struct Phase1Sa {
     pub(crate) protection: MessageProtection,
-    /// Last ciphertext block of main mode, from which the IVs of all later exchanges are derived.
+    /// Last ciphertext block of main mode. Every later exchange derives its IV from this block.
     last_block: Iv,
     /// Authenticated identity of the peer.
     pub(crate) peer: Identification,
@@ -44,7 +45,7 @@ pub(crate) enum Informational {
 
 impl Phase1Sa {
     pub(crate) fn new(protection: MessageProtection, last_block: Iv, peer: Identification) -> Self {
-        // Message ID 0 was used by main mode.
+        // Mark message ID 0 as used, because main mode already used it.
         let message_ids = BTreeSet::from([0]);
         Self {
             protection,

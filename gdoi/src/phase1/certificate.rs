@@ -15,8 +15,8 @@ use crate::wire::{PayloadChain, PayloadType, Payloads, WireError};
 /// Certificate encoding "X.509 Certificate - Signature" (RFC 2408 §3.9).
 const X509_SIGNATURE: u8 = 4;
 
-/// Maximum number of CAs named in certificate requests. Messages must stay short because IKEv1 has
-/// no fragmentation of its own.
+/// Maximum number of CAs to list in certificate requests. The limit keeps messages short, because
+/// IKEv1 has no built-in fragmentation.
 const MAX_CERT_REQUESTS: usize = 4;
 
 /// The local certificate chain, its RSA key and the trust anchors.
@@ -38,22 +38,24 @@ pub enum CertificateAuthError {
     #[error("certificate not accepted: {0}")]
     Certificate(#[from] CertificateError),
     /// The certificate is valid, but has no usable RSA key.
-    #[error("the certificate has no RSA key, which GDOI needs")]
+    #[error("the certificate has no RSA key; GDOI requires an RSA certificate")]
     UnsupportedKey,
     /// The signature is invalid: the peer lacks the certificate's private key, or the messages were
     /// modified in transit.
     #[error("wrong signature")]
     InvalidSignature,
-    /// The peer is authenticated, but its identity is not one of the member's configured key
-    /// servers.
-    #[error("{0} is neither the address of the key server nor one of its configured identities")]
+    /// The peer is authenticated, but is not a configured key server.
+    #[error(
+        "unexpected key server identity {0}: expected the server's IP address or a configured identity"
+    )]
     UnexpectedIdentity(Identification),
 }
 
 impl Credentials {
-    /// Creates credentials for `identity` from the certificate chain and trust anchors used for
-    /// G-IKEv2. `key` is the DER-encoded private key of the leaf certificate, in PKCS #8 or PKCS #1
-    /// format.
+    /// Creates GDOI credentials for `identity`. Reuses the G-IKEv2 certificate chain and trust
+    /// anchors.
+    ///
+    /// `key` is the leaf certificate's private key, in DER (PKCS #8 or PKCS #1).
     ///
     /// # Errors
     /// [`SignatureError`] if `key` is not an RSA key of at least 2048 bits.
@@ -70,8 +72,8 @@ impl Credentials {
         })
     }
 
-    /// Appends certificate request payloads, without which many peers send no certificate. A
-    /// request with an empty name matches any CA.
+    /// Appends one certificate request per trusted CA, because many peers send a certificate only
+    /// on request. If there are too many CAs, appends a single empty request, which matches any CA.
     pub(crate) fn push_cert_requests(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
         let mut names = self.trust_anchors.subjects();
         if names.len() > MAX_CERT_REQUESTS {
@@ -80,8 +82,8 @@ impl Credentials {
         push_x509_payloads(chain, PayloadType::CERTIFICATE_REQUEST, &names)
     }
 
-    /// Builds the payloads of main mode message 5 or 6, which authenticate the local peer in
-    /// `role`.
+    /// Builds the ID, certificate and signature payloads for main mode message 5 or 6. `role` is
+    /// the local role (initiator or responder).
     pub(crate) fn build_auth_payloads(
         &self,
         keys: &Phase1Keys,
@@ -104,8 +106,10 @@ impl Credentials {
         Ok(chain)
     }
 
-    /// Authenticates the peer in `role` from the payloads of message 5 or 6, and returns its
-    /// identity and certificate. The certificate must be valid at `unix_time` (seconds).
+    /// Verifies the certificate and signature in main mode message 5 or 6. Returns the peer's
+    /// identity and certificate.
+    ///
+    /// `role` is the peer's role. The certificate must be valid at `unix_time` (seconds).
     pub(crate) fn verify(
         &self,
         keys: &Phase1Keys,
@@ -136,7 +140,8 @@ impl Credentials {
     }
 }
 
-/// Appends one payload per item of `contents`, prefixed with the certificate encoding byte.
+/// Appends a CERT or CERTREQ payload for each entry in `contents`. Each payload body starts with
+/// the X.509 encoding byte.
 fn push_x509_payloads(
     chain: &mut PayloadChain,
     payload_type: PayloadType,

@@ -11,7 +11,7 @@ use crate::wire::Cookies;
 /// Values exchanged in the unencrypted main mode messages 1 to 4.
 pub(crate) struct Transcript {
     pub(crate) cookies: Cookies,
-    /// Body of the member's SA payload, with all its proposals.
+    /// Body of the SA payload in main mode message 1. Contains all of the member's proposals.
     pub(crate) offer: Vec<u8>,
     /// Diffie-Hellman public values of the member and the key server, in that order.
     pub(crate) public_values: [Vec<u8>; 2],
@@ -25,7 +25,7 @@ pub(crate) struct Phase1Keys {
     skeyid: Secret,
 }
 
-/// SKEYID_a and SKEYID_e.
+/// The phase 1 authentication key (SKEYID_a) and encryption key (SKEYID_e).
 pub(super) struct DerivedKeys {
     pub(super) authentication: Secret,
     pub(super) encryption: Secret,
@@ -46,7 +46,7 @@ pub(super) fn derive(
         let parts: [&[u8]; 4] = [previous, shared.as_bytes(), &cookies, &[number]];
         hash.hmac(skeyid.as_bytes(), &parts)
     };
-    // GDOI uses SKEYID_d only as input to SKEYID_a.
+    // Compute SKEYID_d only to derive SKEYID_a. GDOI has no other use for it.
     let skeyid_d = step(&[], 0);
     let authentication = step(skeyid_d.as_bytes(), 1);
     let encryption = step(authentication.as_bytes(), 2);
@@ -100,8 +100,8 @@ impl Phase1Keys {
         })
     }
 
-    /// Computes HASH_I or HASH_R, which authenticates the peer in `role`. `identity` is the body of
-    /// that peer's ID payload.
+    /// Computes the authentication hash for `role`: HASH_I for the initiator, or HASH_R for the
+    /// responder. `identity` is the body of the corresponding ID payload.
     pub(crate) fn auth_hash(&self, role: Role, transcript: &Transcript, identity: &[u8]) -> Secret {
         let [member, server] = &transcript.public_values;
         let cookies = transcript.cookies;
@@ -121,7 +121,7 @@ impl Phase1Keys {
         self.protection.hash.hmac(self.skeyid.as_bytes(), &parts)
     }
 
-    /// Returns the IV of main mode message 5.
+    /// Derives the IV of the first encrypted main mode message (message 5).
     pub(crate) fn first_iv(&self, transcript: &Transcript) -> Iv {
         let [member, server] = &transcript.public_values;
         derive_iv(self.protection.hash, &[member, server])

@@ -61,9 +61,10 @@ pub(crate) fn build_psk_auth(
     keys.protection.seal(ExchangeType::MAIN_MODE, 0, iv, &chain)
 }
 
-/// Verifies main mode message 5 or 6 from the peer in `role`. Returns the peer's identity and the
-/// last ciphertext block, or `None` if the hash is invalid, for example because the pre-shared keys
-/// differ.
+/// Verifies pre-shared key authentication in main mode message 5 or 6. `role` is the sender's role.
+///
+/// Returns the sender's identity and the last ciphertext block. Returns `None` if the hash is
+/// wrong, for example because the pre-shared keys differ.
 pub(crate) fn verify_psk_auth(
     keys: &Phase1Keys,
     role: Role,

@@ -22,7 +22,8 @@ pub(crate) fn has_vendor_id(payloads: &Payloads<'_>) -> bool {
     vendor_ids.any(|id| id == VENDOR_ID)
 }
 
-/// Inputs of the NAT-D hashes, including both endpoints as seen locally.
+/// Inputs for computing NAT-D (NAT discovery) payloads. Holds the local and remote addresses as
+/// this host sees them.
 pub(crate) struct NatDiscovery {
     pub(crate) hash: HashAlgorithm,
     pub(crate) cookies: Cookies,
@@ -51,8 +52,8 @@ impl NatDiscovery {
         chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.digest(self.local))
     }
 
-    /// Detects a NAT from the peer's NAT-D payloads, which may list several source addresses.
-    /// Reports no NAT if the payloads are absent.
+    /// Checks the peer's NAT-D payloads to detect a NAT. The peer can list several source
+    /// addresses. If the payloads are absent, assumes that there is no NAT.
     pub(crate) fn detect(&self, payloads: &Payloads<'_>) -> NatDetection {
         let mut digests = payloads.bodies(PayloadType::NAT_DISCOVERY).peekable();
         let (Some(local_digest), Some(_)) = (digests.next(), digests.peek()) else {

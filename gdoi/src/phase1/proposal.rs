@@ -153,8 +153,10 @@ pub(crate) fn build_offer(
     })
 }
 
-/// Selects the first proposal in `accepted` that `offer` contains with `method`. Also returns the
-/// SA for the response: the offer reduced to the selected transform, with its attributes unchanged.
+/// Selects a phase 1 proposal from the peer's offer. `accepted` lists the local proposals in order
+/// of preference. Only transforms with the given authentication method are considered.
+///
+/// Also returns the SA payload for the response, which echoes the selected transform unchanged.
 pub(crate) fn select_proposal(
     offer: &Phase1Offer,
     accepted: &[Proposal],

@@ -47,8 +47,8 @@ impl MessageProtection {
         derive_iv(self.hash, &[&last_block, &message_id.to_be_bytes()])
     }
 
-    /// Computes the HASH over the message ID, the nonces and the payloads that follow the HASH
-    /// payload.
+    /// Computes the body of a HASH payload: an HMAC over the message ID, the nonces and all
+    /// subsequent payloads.
     fn hash(&self, message_id: u32, nonces: &[u8], payloads: &[u8]) -> Secret {
         let message_id = message_id.to_be_bytes();
         let parts = [&message_id[..], nonces, payloads];

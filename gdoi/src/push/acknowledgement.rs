@@ -1,8 +1,8 @@
-//! GROUPKEY-PUSH acknowledgements (RFC 8263), which a member sends to the source address of the
-//! PUSH.
+//! Rekey acknowledgements (RFC 8263). A member acknowledges a GROUPKEY-PUSH message by replying to
+//! the sender's address.
 //!
-//! The MAC key is derived from the KEK, which all members share. An acknowledgement therefore shows
-//! only that some member received the PUSH. The identity in it is self-asserted.
+//! The MAC key is derived from the KEK, which all members share. An acknowledgement therefore
+//! proves only that some member received the rekey. It does not prove the identity that it claims.
 
 use gikev2::wire::{Field, Identification, RekeySpi, WriteError};
 
@@ -11,8 +11,8 @@ use crate::crypto::HashAlgorithm;
 use crate::phase1::main_mode::parse_unencrypted_payloads;
 use crate::wire::{ExchangeType, Header, PayloadChain, PayloadType, WireError};
 
-/// Accepted values of the key length input (in bits) to the acknowledgement key derivation. The
-/// first value is used for sending.
+/// Key lengths, in bits, to use as KDF input when deriving the acknowledgement MAC key. Sending
+/// uses the first value; verification tries both.
 const ACK_KEY_BITS: [u16; 2] = [512, 256];
 
 /// A received acknowledgement. It is unauthenticated until [`Acknowledgement::verify`] succeeds.
@@ -20,7 +20,7 @@ const ACK_KEY_BITS: [u16; 2] = [512, 256];
 pub struct Acknowledgement {
     /// SPI of the KEK.
     pub spi: RekeySpi,
-    /// Sequence number of the acknowledged PUSH.
+    /// Sequence number of the acknowledged rekey.
     pub sequence: u32,
     /// Identity claimed by the acknowledging member.
     pub identity: Identification,
@@ -28,8 +28,8 @@ pub struct Acknowledgement {
     hashed_bytes: Vec<u8>,
 }
 
-/// Builds the acknowledgement for the PUSH with number `sequence` under `kek`, without the non-ESP
-/// marker.
+/// Builds a rekey acknowledgement. `kek` and `sequence` identify the rekey. The result has no
+/// non-ESP marker.
 ///
 /// # Errors
 /// [`WriteError`] if the identity is too long.

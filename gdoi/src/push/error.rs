@@ -2,7 +2,7 @@
 
 use crate::wire::WireError;
 
-/// Reason for rejecting a PUSH. The sender is not notified.
+/// Reason for rejecting a GROUPKEY-PUSH (rekey) message. The sender is not notified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
     /// The header is not a PUSH header, or its length field does not match the datagram.
@@ -23,7 +23,7 @@ pub enum PushError {
         last: u32,
     },
     /// The signature does not verify.
-    #[error("signature not valid")]
+    #[error("invalid rekey signature")]
     Signature,
     /// The message has a valid signature, but is malformed or carries an unsupported policy. Its
     /// sequence number is consumed, so the member must register again.
@@ -33,8 +33,8 @@ pub enum PushError {
     /// is consumed, so the member must register again.
     #[error("invalid rekey content: {0}")]
     Content(&'static str),
-    /// The KEK of a registration cannot be used.
-    #[error("the registration's KEK cannot be used: {0}")]
+    /// The KEK received during registration is unusable.
+    #[error("received an unusable KEK during registration: {0}")]
     Setup(&'static str),
 }
 

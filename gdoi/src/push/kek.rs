@@ -10,7 +10,7 @@ const ACK_KEY_LABEL: &[u8] = b"GROUPKEY-PUSH ACK\0";
 
 /// SPI, IV and key of a KEK.
 pub struct Kek {
-    /// SPI of the KEK, which replaces the cookies in the ISAKMP header.
+    /// SPI of the KEK. Rekey messages carry it in the cookie fields of the ISAKMP header.
     pub spi: RekeySpi,
     pub(super) iv: Iv,
     pub(super) key: CbcKey,
@@ -34,8 +34,8 @@ impl Kek {
         iv_and_key.matches(&own)
     }
 
-    /// Derives the MAC key for acknowledgements. The length input `bits` is a parameter because
-    /// RFC 8263 §4 specifies it inconsistently.
+    /// Derives the MAC key for rekey acknowledgements. `bits` is the key length that is fed into
+    /// the KDF. The caller chooses it because RFC 8263 §4 is inconsistent about the value.
     pub(super) fn acknowledgement_key(&self, bits: u16) -> Secret {
         let parts: [&[u8]; 3] = [ACK_KEY_LABEL, &self.spi.0, &bits.to_be_bytes()];
         HashAlgorithm::Sha256.hmac(self.key.as_bytes(), &parts)

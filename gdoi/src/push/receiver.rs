@@ -18,22 +18,23 @@ pub use message::{AcceptedPush, Deletes, PushOutcome};
 /// replaced KEKs.
 const MAX_KEKS: usize = 4;
 
-/// Time for which an expired or deleted KEK is kept. Retransmissions of its last rekey may arrive
-/// late and must still be acknowledged.
+/// How long an expired or deleted KEK is kept. The member needs the KEK to acknowledge late
+/// retransmissions of a rekey.
 const EXPIRED_KEK_RETENTION: Duration = Duration::from_secs(60);
 
-/// Receiver of PUSH messages for one group. Holds the group's KEKs.
+/// Receiver of rekey (GROUPKEY-PUSH) messages for one group. Holds the group's KEKs.
 pub struct Receiver {
     /// Known KEKs, oldest first.
     keks: Vec<KekState>,
     /// Member identity sent in acknowledgements.
     identity: Identification,
-    /// Traffic that the last authenticated but rejected PUSH requires to be protected.
+    /// Traffic selectors from the last rekey that was authentic but unusable. Matching traffic must
+    /// not be sent in plaintext.
     rejected_traffic: Vec<TekSelector>,
 }
 
-/// A member's position in the rekey sequence: the SPI of the newest KEK and the last sequence
-/// number under it.
+/// The latest rekey that a member has seen. Consists of the newest KEK's SPI and that KEK's last
+/// sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RekeyPosition(RekeySpi, Option<u32>);
 
@@ -43,20 +44,20 @@ struct KekState {
     signature_hash: HashAlgorithm,
     signature_key: VerifyingKey,
     ack_requested: bool,
-    /// Last known sequence number under this KEK, if any.
+    /// Sequence number of the latest rekey that used this KEK, if any.
     last_sequence: Option<u32>,
-    /// Sequence number and SHA-256 hash of the last applied PUSH, used to acknowledge its
-    /// retransmissions.
+    /// Sequence number and SHA-256 hash of the last applied rekey. Used to recognize and
+    /// acknowledge retransmissions.
     last_applied: Option<(u32, [u8; 32])>,
     /// Time at which the KEK expires or was deleted.
     expires_at: Instant,
-    /// Whether the KEK was deleted. New messages under a deleted KEK are rejected.
+    /// Whether the key server deleted this KEK. New rekeys that use a deleted KEK are rejected.
     deleted: bool,
 }
 
 impl KekState {
-    /// Creates the state for a KEK from its policy and keys. Uses `inherited` to verify signatures
-    /// if `keys` has no signature key.
+    /// Creates the state for a new KEK. If `keys` has no signature verification key, uses
+    /// `fallback_key`.
     fn new(
         now: Instant,
         policy: &KekPolicy,
@@ -65,8 +66,9 @@ impl KekState {
     ) -> Result<Self, &'static str> {
         let kek = Kek::new(keys.spi, &keys.iv_and_key).ok_or("invalid KEK length")?;
         let signature_key = match (&keys.signature_key, inherited) {
-            (Some(der), _) => VerifyingKey::from_spki(der)
-                .map_err(|_| "rekeys must be signed with an RSA key of 2048 bits or more")?,
+            (Some(der), _) => VerifyingKey::from_spki(der).map_err(
+                |_| "invalid rekey signature key: expected an RSA key of 2048 bits or more",
+            )?,
             (None, Some(inherited)) => inherited.clone(),
             (None, None) => return Err("the public key for verifying rekey signatures is missing"),
         };
@@ -105,8 +107,10 @@ impl Receiver {
         Ok((!receiver.keks.is_empty()).then_some(receiver))
     }
 
-    /// Applies a newer registration for the same group. A known KEK keeps its sequence number and
-    /// deleted flag, so a registration that raced with a rekey cannot roll back the replay state.
+    /// Updates the receiver after the member re-registers.
+    ///
+    /// If the KEK is already known, its sequence number and deleted flag are not rolled back. This
+    /// preserves replay protection when a registration races with a rekey.
     ///
     /// # Errors
     /// [`PushError::Setup`] if the KEK is unusable. The receiver is then unchanged.
@@ -119,8 +123,8 @@ impl Receiver {
             return Ok(());
         };
         let mut state = KekState::new(now, policy, keys, None).map_err(PushError::Setup)?;
-        // Treat sequence number 0 as "no PUSH yet", because some key servers number their first
-        // PUSH 0.
+        // Treat sequence number 0 as "no rekey yet". Some key servers start counting at 0, and
+        // their first rekey would otherwise look like a replay.
         state.last_sequence = registration.sequence.filter(|sequence| *sequence > 0);
         if let Some(index) = self.kek_index(state.kek.spi) {
             let known = self.keks.remove(index);
@@ -141,22 +145,24 @@ impl Receiver {
         Ok(())
     }
 
-    /// Returns the current position in the rekey sequence, or `None` if there is no KEK.
+    /// Returns the newest KEK's SPI and last sequence number, or `None` if there is no KEK.
     pub fn progress(&self) -> Option<RekeyPosition> {
         let newest = self.keks.last()?;
         Some(RekeyPosition(newest.kek.spi, newest.last_sequence))
     }
 
-    /// Returns whether the receiver already has the KEK of `registration`, with the same key.
+    /// Returns whether the KEK in `registration` is already installed. Both the SPI and the key
+    /// material must match.
     pub fn has_kek_of(&self, registration: &Registration) -> bool {
         self.find_kek(registration).is_some()
     }
 
-    /// Returns whether the receiver has seen a later PUSH or a newer KEK than `registration`
-    /// reflects.
+    /// Returns whether `registration` is outdated, because the receiver already has a later rekey
+    /// or a newer KEK.
     ///
-    /// If so, and [`Self::progress`] has changed since the registration started, a rekey overtook
-    /// the registration response. If it has not changed, the key server's state was rolled back.
+    /// To find the cause, check whether [`Self::rekey_position`] changed during the registration.
+    /// If it changed, a rekey arrived before the registration response. Otherwise, the key server's
+    /// state was rolled back.
     pub fn is_ahead_of(&self, registration: &Registration) -> bool {
         let newest = self.keks.last().map(|state| state.kek.spi);
         self.find_kek(registration).is_some_and(|state| {
@@ -172,9 +178,11 @@ impl Receiver {
         state.kek.matches(&keys.iv_and_key).then_some(state)
     }
 
-    /// Takes the traffic selectors of the PUSH that [`Self::handle`] just rejected with
-    /// [`PushError::Unreadable`] or [`PushError::Content`]. This traffic must not be sent
-    /// unencrypted.
+    /// Takes the traffic selectors from the last rejected rekey. Matching traffic must not be sent
+    /// in plaintext.
+    ///
+    /// Call this after [`Self::handle_message`] returns [`PushError::Unreadable`] or
+    /// [`PushError::Content`].
     pub fn take_rejected_traffic(&mut self) -> Vec<TekSelector> {
         std::mem::take(&mut self.rejected_traffic)
     }
@@ -190,8 +198,8 @@ impl Receiver {
         self.keks.push(state);
     }
 
-    /// Returns whether `message` (without the non-ESP marker) has the SPI of one of this receiver's
-    /// KEKs. Used to dispatch messages to groups.
+    /// Returns whether the SPI in `message` matches a known KEK. Used to find the group that a
+    /// rekey belongs to. The caller must strip the non-ESP marker first.
     pub fn matches_message(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| self.kek_index(header.cookies.spi()).is_some())
     }
@@ -207,8 +215,8 @@ impl Receiver {
         Some((expires_at + EXPIRED_KEK_RETENTION, "end of a KEK"))
     }
 
-    /// Returns the SPI and expiry time of the newest KEK that is not deleted. The member must
-    /// receive a new KEK or register again before that time.
+    /// Returns the SPI and expiry time of the newest KEK, ignoring deleted KEKs. Before the KEK
+    /// expires, the member must receive a new one or re-register.
     pub fn active_kek(&self) -> Option<(RekeySpi, Instant)> {
         let newest = self.keks.iter().rev().find(|state| !state.deleted)?;
         Some((newest.kek.spi, newest.expires_at))

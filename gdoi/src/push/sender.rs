@@ -1,7 +1,7 @@
-//! Builds GROUPKEY-PUSH datagrams (RFC 6407 §4).
+//! Construction of GROUPKEY-PUSH datagrams (RFC 6407 §4).
 //!
-//! A key server builds each PUSH once and commits the bytes. Every transmission, from any key
-//! server, uses exactly those bytes.
+//! A key server builds each datagram once and commits it to the replicated log. All key servers
+//! then transmit and retransmit identical bytes.
 
 use gikev2::Entropy;
 use gikev2::wire::WriteError;
@@ -15,20 +15,20 @@ use crate::wire::{
     PayloadChain, PayloadType,
 };
 
-/// Content of a PUSH to be built.
+/// Content of an outgoing GROUPKEY-PUSH message.
 pub struct PushMessage<'a> {
     /// Sequence number, which starts at 1 for each KEK and increases by one per message.
     pub sequence: u32,
     /// TEKs and KEKs to delete.
     pub deletes: &'a [Delete],
-    /// New policy and its keys. Unchanged SAs may be omitted or repeated.
+    /// The new group policy and keys. Including unchanged SAs is optional.
     pub update: Option<(&'a GroupPolicy, &'a KeyDownload)>,
 }
 
-/// An error from building a PUSH.
+/// An error from building a GROUPKEY-PUSH message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// The keys do not match the policy. Contains the violated rule.
+    /// The keys do not match the policy. The string describes the mismatch.
     #[error("invalid keys in rekey: {0}")]
     Keys(&'static str),
     /// A payload cannot be encoded, or the message is too large for a datagram.
@@ -59,8 +59,8 @@ pub fn build(
         flags: FLAG_ENCRYPTED,
         message_id: 0,
     };
-    // The length in the signed header includes the signature but not the padding. RFC 6407 §4
-    // leaves this unspecified, so follow the reference implementation.
+    // For signing, set the header's length field to include the signature but not the padding. This
+    // matches the reference implementation; RFC 6407 §4 does not specify it.
     let length = HEADER_LENGTH.saturating_add(chain.as_bytes().len());
     let signed = chain.as_bytes().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(

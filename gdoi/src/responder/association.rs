@@ -24,7 +24,7 @@ pub(super) struct Association {
     pub(super) source: SocketAddr,
     /// Creation time of the SA.
     pub(super) created_at: Instant,
-    /// Reply path of the last accepted message.
+    /// Local and remote addresses for replying to the member. Taken from the last accepted message.
     pub(super) reply_path: ReplyPath,
     pub(super) state: State,
     /// Last main mode request and its cached response.
@@ -75,7 +75,8 @@ pub(super) struct EstablishedSa {
     pub(super) pulls: BTreeMap<u32, PullExchange>,
 }
 
-/// Key of an SA in the half-open and per-peer tables. Keys sort by creation time.
+/// Index of an SA in the half-open and per-peer tables: (creation time, responder cookie). Sorts
+/// oldest first.
 pub(super) type SaTableKey = (Instant, IkeSpi);
 
 impl Association {
@@ -88,8 +89,8 @@ impl Association {
     }
 }
 
-/// Hash of the last request in an exchange and its response, if any. Used to handle
-/// retransmissions.
+/// Cache for answering retransmitted requests. Holds a hash of the last request and, once
+/// available, the response.
 pub(super) struct ResponseCache {
     request_hash: [u8; 32],
     response: Vec<u8>,
@@ -135,9 +136,10 @@ pub(super) struct PullExchange {
     pub(super) state: PullState,
     /// IV of the next message.
     pub(super) iv: Iv,
-    /// The member's nonce, followed by the key server's nonce once message 2 has been sent.
+    /// The concatenated nonces. Starts as the member's nonce; the key server's nonce is appended
+    /// when it is sent.
     pub(super) nonces: Vec<u8>,
-    /// Group policy sent in message 2.
+    /// Group policy that was sent to the member (GROUPKEY-PULL message 2).
     pub(super) policy: GroupPolicy,
     pub(super) response_cache: ResponseCache,
 }
@@ -145,12 +147,14 @@ pub(super) struct PullExchange {
 /// Progress of a GROUPKEY-PULL exchange.
 #[derive(PartialEq, Eq)]
 pub(super) enum PullState {
-    /// Message 1 was received, and the caller must supply the policy.
+    /// The member requested the policy (message 1). The responder is waiting for its caller to
+    /// supply the policy.
     PolicyRequested,
-    /// Message 2, which carries the policy, was sent.
+    /// The key server has sent the group policy (message 2).
     Offered,
-    /// Message 3 was received, and the caller must supply the keys.
+    /// The member accepted the policy (message 3). The responder is waiting for its caller to
+    /// supply the keys.
     Accepted,
-    /// Message 4 was sent, or the registration was rejected.
+    /// The key server has sent the keys (message 4) or rejected the registration.
     Done,
 }

@@ -62,8 +62,8 @@ impl Responder {
         {
             claimed
         } else if auth_state.behind_nat {
-            // The pre-shared key authenticates only the NAT's address. Trusting the claimed
-            // identity would let the member impersonate any other member.
+            // Use the NAT's address as the identity, because the pre-shared key authenticates only
+            // that address. Trusting the claimed identity would allow impersonation.
             Identification::address(address)
         } else {
             return Err(RejectReason::Identity);
@@ -87,8 +87,8 @@ impl Responder {
         })
     }
 
-    /// Verifies the member's certificate and signature. The key server signs message 6 only after
-    /// this succeeds.
+    /// Verifies the member's certificate and signature. Signs the response (main mode message 6)
+    /// only if both are valid.
     fn authenticate_with_certificate(
         &self,
         cx: &mut ExchangeContext<'_>,

@@ -15,11 +15,12 @@ pub trait PreSharedKeys: Send + Sync {
     /// the translated address.
     fn key(&self, address: IpAddr) -> Option<&Secret>;
 
-    /// Returns whether a member that authenticated with the key for `address` may use `identity`.
+    /// Returns whether the member at `address` is allowed to claim `identity` after pre-shared key
+    /// authentication.
     ///
-    /// By default only the address itself is allowed, because members that share a key could
-    /// otherwise impersonate each other. If the identity of a member behind a NAT is not allowed,
-    /// that member is identified by `address` instead.
+    /// By default, a member can claim only its own address. Otherwise, members that share a key
+    /// could impersonate each other. Behind a NAT, a disallowed identity is replaced with `address`
+    /// instead of being rejected.
     fn allows_identity(&self, address: IpAddr, identity: &Identification) -> bool {
         phase1::identity_matches_address(identity, address)
     }
@@ -32,8 +33,8 @@ pub struct Config {
     pub identity: Option<Identification>,
     /// Pre-shared keys of members.
     pub pre_shared_keys: Box<dyn PreSharedKeys>,
-    /// Local certificate and the CAs trusted for members. `None` disables certificate
-    /// authentication. See [`super::Responder::set_unix_time`].
+    /// The key server's certificate, and the CAs for verifying members. `None` disables certificate
+    /// authentication. Verification also requires a call to [`super::Responder::set_unix_time`].
     pub certificate: Option<Credentials>,
     /// Accepted phase 1 proposals.
     pub proposals: Vec<Proposal>,
@@ -54,8 +55,10 @@ impl Config {
     }
 }
 
-/// Resource limits and timeouts that keep a key server responsive under load. IKEv1 allocates state
-/// on message 1, but the source address may be spoofed until message 3.
+/// Resource limits and timeouts that keep a key server responsive under load.
+///
+/// IKEv1 allocates state for the first main mode message, whose source address can be spoofed. Only
+/// the third message confirms the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of half-open (unauthenticated) SAs.

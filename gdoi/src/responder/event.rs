@@ -29,17 +29,18 @@ pub struct AssociationHandle(pub(super) IkeSpi);
 /// An event that the responder reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// An authenticated member requests a group's policy. Respond with [`super::Responder::offer`]
-    /// or [`super::Responder::report_rejection`]. Do not change group state yet, because the
-    /// request may be a replay.
+    /// An authenticated member requests a group's policy. Respond with
+    /// [`super::Responder::send_policy`] or [`super::Responder::reject`]. Do not change group state
+    /// yet, because the request might be a replay.
     Registration {
         /// Handle to pass back when responding.
         handle: RegistrationHandle,
         /// The requesting member and the requested group.
         request: Box<RegistrationRequest>,
     },
-    /// The member accepted the policy, which also proves liveness. Admit it and call
-    /// [`super::Responder::deliver`], or call [`super::Responder::report_rejection`].
+    /// The member accepted the policy, which proves that its request was not a replay. Either add
+    /// the member to the group and call [`super::Responder::send_keys`], or call
+    /// [`super::Responder::reject`].
     Accepted {
         /// Handle to pass back when responding.
         handle: RegistrationHandle,
@@ -117,10 +118,10 @@ pub enum RejectReason {
     #[error("authentication failed: {0}")]
     Certificate(CertificateAuthError),
     /// The claimed identity is not allowed for the peer's address.
-    #[error("the peer's identity is not allowed for its address")]
+    #[error("the peer is not allowed to use this identity from this address")]
     Identity,
-    /// The exchange type is not supported. Aggressive mode would expose the pre-shared key to
-    /// offline dictionary attacks.
+    /// The exchange type is not supported. In particular, aggressive mode is rejected because it
+    /// exposes the pre-shared key to offline dictionary attacks.
     #[error("exchange type {0} is not accepted")]
     Exchange(ExchangeType),
 }
@@ -148,11 +149,13 @@ impl RejectReason {
 /// An error from responding to a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RespondError {
-    /// The registration expects a different response, or its SA no longer exists.
-    #[error("the registration is stale or expects a different response")]
+    /// The registration is in the wrong state for this response, or its phase 1 SA no longer
+    /// exists.
+    #[error("cannot respond: the registration no longer exists or is in the wrong state")]
     Stale,
-    /// The keys do not match the offered policy. Contains the violated rule.
-    #[error("the keys cannot be delivered: {0}")]
+    /// The keys do not match the policy that was sent to the member. The string describes the
+    /// mismatch.
+    #[error("cannot send invalid keys to the member: {0}")]
     Keys(&'static str),
     /// The policy or the keys cannot be encoded.
     #[error("failed to encode the response: {0}")]

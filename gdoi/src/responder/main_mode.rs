@@ -19,8 +19,8 @@ use crate::phase1::nat::{self, NatDiscovery};
 use crate::phase1::{self, AuthMethod, NONCE_LENGTH, Phase1Sa};
 use crate::wire::{Cookies, Header, PayloadChain, PayloadType, Phase1Offer};
 
-/// Maximum number of certificate chain validations per SA. Each one costs signature verifications
-/// on behalf of an unauthenticated peer.
+/// Maximum number of certificate chain validations per SA. Limits the signature verification work
+/// that an unauthenticated peer can trigger.
 const MAX_CHAIN_VALIDATIONS: u8 = 4;
 
 impl Responder {
@@ -71,8 +71,8 @@ impl Responder {
             })
             .and_then(|()| phase1::push_vendor_ids(&mut chain, ke_state.nat_traversal))
             .and_then(|()| unencrypted_header(cookies, header).write_unencrypted(&chain));
-        // Encoding should not fail, because the response echoes a part of a request that fit in one
-        // datagram.
+        // Report an encoding error as `NoProposalChosen`. It should not happen: the response only
+        // echoes part of the request, so it fits in a datagram.
         let response = response.map_err(|_| RejectReason::NoProposalChosen)?;
         let mut request = ResponseCache::new(message);
         self.transmit(reply_path, request.store(response));
@@ -93,11 +93,11 @@ impl Responder {
         Ok(())
     }
 
-    /// Selects a proposal and authentication method from message 1. Returns the new state and the
-    /// SA payload for the response.
+    /// Selects a proposal and an authentication method from main mode message 1. Returns the new
+    /// state and the SA payload for the response.
     ///
-    /// Routers offer all their methods to every peer, so a pre-shared key configured for `address`
-    /// takes precedence over certificates.
+    /// If `address` has a pre-shared key, prefers that key over certificates. The offer alone
+    /// cannot decide this, because routers offer all their methods to every peer.
     fn negotiate(
         &self,
         address: IpAddr,
@@ -163,7 +163,7 @@ impl Responder {
         let mut number = [0; 8];
         entropy.fill(&mut number);
         let mut number = u64::from_be_bytes(number);
-        // Skip cookies that are in use, and zero, which means "not yet known".
+        // Find a cookie that is unused and non-zero. An all-zero cookie means "unset".
         while number == 0
             || self
                 .associations
@@ -220,7 +220,7 @@ impl Responder {
                     Err(reason) => (State::AwaitingAuth(auth_state), Err(reason)),
                 }
             }
-            // Main mode has completed, so ignore this stale message.
+            // Ignore main mode messages that arrive after the SA is established.
             state @ State::Established(_) => {
                 association.state = state;
                 return association;

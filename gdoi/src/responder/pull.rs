@@ -1,5 +1,5 @@
-//! Key server side of GROUPKEY-PULL (RFC 6407 §3): sends the policy on request, and the keys once
-//! the member has accepted the policy.
+//! Key server side of GROUPKEY-PULL (RFC 6407 §3). The key server first sends the policy. It sends
+//! the keys after the member accepts the policy.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,8 @@ impl Responder {
         })
     }
 
-    /// Processes message 1, which carries the nonce and the group ID.
+    /// Processes a policy request (GROUPKEY-PULL message 1), which carries a nonce and the group
+    /// ID.
     fn handle_request(
         &mut self,
         established: &mut EstablishedSa,
@@ -91,7 +92,8 @@ impl Responder {
         Ok(true)
     }
 
-    /// Processes message 3, in which the member accepts the policy.
+    /// Processes a key request (GROUPKEY-PULL message 3). This message confirms that the member
+    /// accepts the policy.
     fn handle_acceptance(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -132,8 +134,8 @@ impl Responder {
         Ok(true)
     }
 
-    /// Responds to [`Event::Registration`] with the group policy that will apply once the member
-    /// accepts it.
+    /// Sends the group policy in response to [`Event::Registration`]. The policy applies once the
+    /// member accepts it.
     ///
     /// # Errors
     /// [`RespondError::Stale`] or [`RespondError::Encoding`].
@@ -163,9 +165,10 @@ impl Responder {
         Ok(())
     }
 
-    /// Responds to [`Event::Accepted`] with the keys for the offered policy. `sequence` is the
-    /// sequence number of the last PUSH, or 0 if none was sent yet. It is included only if the
-    /// policy has a KEK.
+    /// Sends the group keys in response to [`Event::Accepted`].
+    ///
+    /// `sequence` is the latest rekey sequence number, or 0 before the first rekey. The number is
+    /// sent only if the policy has a KEK.
     ///
     /// # Errors
     /// See [`RespondError`]. After [`RespondError::Keys`], the registration is still pending.
@@ -252,7 +255,7 @@ fn find_pending<'a>(
 }
 
 impl PendingPull<'_> {
-    /// Hashes and encrypts the next message of the exchange, and advances the IV.
+    /// Adds the HASH payload to an outgoing GROUPKEY-PULL message and encrypts it. Advances the IV.
     fn seal(&mut self, content: &PayloadChain) -> Result<Vec<u8>, WriteError> {
         let PullExchange { iv, nonces, .. } = &*self.pull;
         let (protection, id) = (&self.phase1.protection, self.message_id);
@@ -261,8 +264,8 @@ impl PendingPull<'_> {
         Ok(message)
     }
 
-    /// Moves to `state` and caches `response` for retransmission. Returns the reply path and the
-    /// response.
+    /// Updates the GROUPKEY-PULL state and caches `response` for retransmission. Returns the
+    /// addresses to reply to, and the response.
     fn advance(self, state: PullState, response: Vec<u8>) -> (ReplyPath, Vec<u8>) {
         self.pull.state = state;
         (self.reply_path, self.pull.response_cache.store(response))

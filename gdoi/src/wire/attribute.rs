@@ -77,7 +77,8 @@ impl<'a> Attributes<'a> {
             .find(|attribute| attribute.attribute_type == attribute_type)
     }
 
-    /// Returns an error for the first attribute whose type is not `known`.
+    /// Fails on the first unknown attribute. The `is_known` predicate decides which attribute types
+    /// are accepted.
     pub(super) fn reject_unknown(
         &self,
         payload: &'static str,
@@ -157,7 +158,8 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
         found.ok_or_else(|| attributes.missing(self.field))
     }
 
-    /// Writes the attribute. Relies on `values` listing every value of `T`.
+    /// Writes this attribute with the wire value for `variant`. Writes nothing if `variant` is
+    /// missing from `self.values`, so that table must be complete.
     pub(crate) fn write(&self, writer: &mut Writer, variant: T) {
         let mut values = self.values.iter();
         if let Some((value, _)) = values.find(|(_, other)| *other == variant) {

@@ -4,17 +4,17 @@
 use gikev2::wire::ParseError;
 use gikev2::wire::reader::Reader;
 
-/// An error from parsing a message or payload. Offsets are relative to the start of the datagram
-/// after decryption.
+/// An error from parsing a message or payload. Offsets count from the start of the decrypted
+/// datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A field is truncated, has the wrong length, or has an invalid or unsupported value.
     #[error(transparent)]
     Format(#[from] ParseError),
-    /// An unknown attribute in a payload where it could affect how packets are protected
-    /// (RFC 6407 §5).
+    /// A policy payload has an unknown attribute. Ignoring the attribute is unsafe, because it
+    /// could change how packets are protected (RFC 6407 §5).
     #[error(
-        "{payload} at offset {offset}: attribute {attribute} with value {value} is not known, and could change the policy"
+        "{payload} at offset {offset}: attribute {attribute} with value {value} is unknown; cannot ignore it because it might affect the policy"
     )]
     UnknownAttribute {
         /// Name of the payload.

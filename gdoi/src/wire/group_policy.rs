@@ -23,7 +23,7 @@ const SENDER_IDS: u16 = 3;
 pub struct GroupAssociatedPolicy {
     /// Delay in seconds before members start sending with new TEKs.
     pub activation_delay_seconds: Option<u16>,
-    /// Seconds for which members keep TEKs that were deleted.
+    /// How long members keep a TEK after the key server deletes it, in seconds.
     pub deactivation_delay_seconds: Option<u16>,
     /// Number of Sender-IDs requested. Sent only by a member that needs more than one.
     pub sender_ids: Option<u16>,
@@ -64,11 +64,11 @@ impl GroupAssociatedPolicy {
     }
 }
 
-/// The policy of a group, or the part of it that a PUSH changes.
+/// A group's policy. In a rekey message, unchanged parts can be omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupPolicy {
-    /// Policy for protecting PUSH messages. `None` if the group is not rekeyed, or if a PUSH leaves
-    /// the KEK unchanged.
+    /// Policy of the KEK, which protects rekey messages. `None` if the group does not use rekey
+    /// messages, or if a rekey keeps the current KEK.
     pub kek: Option<KekPolicy>,
     /// Settings that apply to all SAs of the group.
     pub group_wide: Option<GroupAssociatedPolicy>,
@@ -127,9 +127,11 @@ impl GroupPolicy {
     /// Writes the payload body.
     ///
     /// # Errors
-    /// [`WriteError`] if the policy has neither a KEK nor a TEK, or if several TEK policies share
-    /// an AES-GCM key. A member that creates one SA per policy would then reuse IVs
-    /// (RFC 6407 §3.5).
+    /// [`WriteError`] in two cases:
+    ///
+    /// * The policy has neither a KEK nor a TEK.
+    /// * Several TEK policies share an AES-GCM key. This would cause IV reuse on members that
+    ///   create one SA per policy (RFC 6407 §3.5).
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let mut spis = BTreeSet::new();
         let has_duplicate_spi = self

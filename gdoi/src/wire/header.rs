@@ -30,8 +30,8 @@ pub fn is_gdoi_message(message: &[u8]) -> bool {
 /// Header flag indicating that the payloads are encrypted.
 pub const FLAG_ENCRYPTED: u8 = 1;
 
-/// The cookie pair of a phase 1 SA. In a PUSH and its acknowledgement, these fields hold the SPI of
-/// the KEK.
+/// The ISAKMP cookie pair, which identifies a phase 1 SA. Rekey messages and their acknowledgements
+/// store the KEK's SPI here instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cookies {
     /// Cookie chosen by the initiator.
@@ -41,7 +41,7 @@ pub struct Cookies {
 }
 
 impl Cookies {
-    /// Returns both cookies as one 16-byte SPI, which identifies the KEK in a PUSH.
+    /// Concatenates both cookies into a 16-byte SPI. In a rekey message, this is the KEK's SPI.
     pub fn spi(self) -> RekeySpi {
         RekeySpi::from_halves(self.initiator, self.responder)
     }
@@ -60,13 +60,13 @@ impl From<RekeySpi> for Cookies {
 /// parsing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Cookies, or the SPI of a KEK.
+    /// The initiator and responder cookies. In a rekey message, they hold the KEK's SPI.
     pub cookies: Cookies,
     /// Type of the first payload.
     pub next_payload: PayloadType,
     /// Exchange type.
     pub exchange: ExchangeType,
-    /// Header flags. They are kept as received because the signature of a PUSH covers them.
+    /// ISAKMP header flags. Stored unmodified, because rekey signatures cover them.
     pub flags: u8,
     /// Message ID.
     pub message_id: u32,

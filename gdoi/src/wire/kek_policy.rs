@@ -1,4 +1,5 @@
-//! The SA KEK payload (RFC 6407 §5.3): how PUSH messages are protected.
+//! The SA KEK payload (RFC 6407 §5.3), which specifies how rekey (GROUPKEY-PUSH) messages are
+//! protected.
 
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{RekeySpi, WriteError};
@@ -32,17 +33,17 @@ const ACKNOWLEDGEMENT: EnumAttribute<()> = EnumAttribute::new(
     "1 (HMAC-SHA-256 with the KEK)",
     &[(1, ())],
 );
-/// First attribute type in the private-use range. These attributes are ignored, because the ones
-/// that routers send affect only rekeys.
+/// Start of the private-use range of SA KEK attribute types. The parser ignores this range, because
+/// routers use it only for rekey settings.
 const FIRST_PRIVATE_ATTRIBUTE: u16 = 128;
 
 /// Policy of a KEK. Only AES-CBC encryption and RSA PKCS #1 v1.5 signatures are supported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KekPolicy {
-    /// Source of PUSH messages. Do not rely on it, because a different key server sends them after
-    /// a failover.
+    /// Source address of rekey messages. This value is unreliable: after a failover, rekeys come
+    /// from another key server.
     pub source: Endpoint,
-    /// Destination of PUSH messages. If this is a multicast address, the member joins that
+    /// Destination address of rekey messages. If it is a multicast address, the member joins that
     /// multicast group.
     pub destination: Endpoint,
     /// SPI of the KEK.
@@ -51,10 +52,10 @@ pub struct KekPolicy {
     pub key_length: AesKeyLength,
     /// Remaining lifetime of the KEK in seconds.
     pub lifetime_seconds: u32,
-    /// Hash algorithm for PUSH signatures.
+    /// Hash algorithm for rekey signatures.
     pub signature_hash: HashAlgorithm,
-    /// Size of the signing key in bits. Not validated, because routers send the length of the key's
-    /// whole DER encoding instead.
+    /// Size of the signing key in bits. Not validated, because routers send the size of the DER
+    /// encoding instead of the modulus size.
     pub signature_key_bits: Option<u16>,
     /// Whether the key server requests acknowledgements (RFC 8263).
     pub ack_requested: bool,
@@ -76,8 +77,8 @@ impl KekPolicy {
         let spi = RekeySpi(reader.array("SPI of the KEK")?);
         reader.take("SA KEK reserved", 4)?;
         let attributes = Attributes::parse(&mut reader)?;
-        // Accept and ignore attribute 1 (KEK management algorithm). It specifies how members are
-        // excluded, and has no effect without the corresponding keys.
+        // Accept and ignore attribute 1 (KEK management algorithm). It selects a member eviction
+        // scheme, which has no effect unless that scheme's keys are also sent.
         attributes.reject_unknown(
             "SA KEK",
             |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE_ATTRIBUTE..),

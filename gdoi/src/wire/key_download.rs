@@ -24,7 +24,7 @@ const SENDER_ID: u16 = 2;
 /// A Key Download payload: the group's keys and one member's Sender-IDs.
 #[derive(Default, PartialEq, Eq)]
 pub struct KeyDownload {
-    /// Keys that protect PUSH messages.
+    /// Keys that protect rekey (GROUPKEY-PUSH) messages.
     pub kek: Option<KekKeys>,
     /// Keys for the ESP SAs.
     pub teks: Vec<TekKeys>,
@@ -37,10 +37,10 @@ pub struct KeyDownload {
 pub struct KekKeys {
     /// SPI of the KEK.
     pub spi: RekeySpi,
-    /// The 16-byte IV used for every PUSH, followed by the AES key.
+    /// A 16-byte IV followed by the AES key. All rekey messages use this same IV.
     pub iv_and_key: Secret,
-    /// DER-encoded SubjectPublicKeyInfo for verifying PUSH signatures. A rekey may omit it if the
-    /// key is unchanged.
+    /// Public key for verifying rekey signatures, as a DER-encoded SubjectPublicKeyInfo. A rekey
+    /// can omit it if it has not changed.
     pub signature_key: Option<Vec<u8>>,
 }
 

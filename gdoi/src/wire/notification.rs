@@ -14,7 +14,7 @@ pub struct Notification {
     pub doi: u32,
     /// Protocol that the notification refers to: 1 (ISAKMP) for phase 1.
     pub protocol: u8,
-    /// Cookies of the phase 1 SA, or empty.
+    /// SPI field of the notification. Holds the phase 1 SA's cookie pair, or is empty.
     pub spi: Vec<u8>,
     /// Notify message type.
     pub notify_type: NotifyType,

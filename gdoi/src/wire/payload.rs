@@ -35,7 +35,7 @@ impl<'a> Payload<'a> {
     }
 }
 
-/// Trailing data allowed after the last payload.
+/// Whether the parser accepts bytes after the last payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trailer {
     /// No trailing bytes are allowed.
@@ -89,8 +89,8 @@ impl<'a> Payloads<'a> {
         })
     }
 
-    /// Parses the rest of `reader` as a nested payload chain that starts with a payload of type
-    /// `first`.
+    /// Parses the remaining bytes of `reader` as a nested payload chain. `first` is the type of the
+    /// first payload.
     pub(super) fn parse_nested(
         first: PayloadType,
         mut reader: Reader<'a>,
@@ -110,7 +110,7 @@ impl<'a> Payloads<'a> {
             .filter(move |it| it.payload_type == payload_type)
     }
 
-    /// Iterates over the bodies of the payloads of the given type, in order.
+    /// Iterates over payloads of the given type, in order, and yields each body.
     pub fn bodies(&self, payload_type: PayloadType) -> impl Iterator<Item = &'a [u8]> {
         self.of_type(payload_type).map(Payload::body)
     }
@@ -161,8 +161,10 @@ impl<'a> Payloads<'a> {
         Ok(sequence)
     }
 
-    /// Parses the only ID payload, which identifies a peer or the requested group (RFC 6407 §5.1).
-    /// The protocol and port fields are ignored, because senders variously use 0, 17/500 or 17/848.
+    /// Parses the message's ID payload, which identifies a peer or a group (RFC 6407 §5.1).
+    ///
+    /// Ignores the protocol and port fields, because implementations differ: they send zeros, UDP
+    /// port 500 or UDP port 848.
     ///
     /// # Errors
     /// See [`Self::exactly_one`]. Also returns [`WireError::Format`] if the length is invalid for
@@ -172,8 +174,8 @@ impl<'a> Payloads<'a> {
         Ok(Identification::parse(&mut payload.reader())?)
     }
 
-    /// Returns the body of the leading HASH payload and the bytes it covers, which are all
-    /// following payloads.
+    /// Splits off the leading HASH payload. Returns the hash value and the raw bytes of the
+    /// remaining payloads, which the hash covers.
     ///
     /// # Errors
     /// [`ParseError::Missing`] if the first payload is not a HASH.
@@ -275,8 +277,8 @@ impl PayloadChain {
         self.writer.overwrite(start, bytes);
     }
 
-    /// Sets the Next Payload field of the last payload, or the first payload type if the chain is
-    /// empty.
+    /// Links a new payload into the chain by setting the previous payload's Next Payload field. If
+    /// the chain is empty, stores the type in `self.first`.
     fn set_next_payload(&mut self, payload_type: PayloadType) {
         if self.first == PayloadType::NONE {
             self.first = payload_type;

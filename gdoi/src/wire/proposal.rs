@@ -16,10 +16,10 @@ pub const PROTOCOL_ISAKMP: u8 = 1;
 /// Content of a phase 1 SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Phase1Offer {
-    /// Domain of interpretation: 2 (GDOI), or 1 (IPsec) from older members. The response echoes
-    /// this value.
+    /// Domain of interpretation (DOI). Normally 2 (GDOI); older members send 1 (IPsec). The key
+    /// server echoes this value.
     pub doi: u32,
-    /// Situation field: 0 for the GDOI DOI and 1 for the IPsec DOI.
+    /// The ISAKMP Situation field. 0 if `doi` is GDOI, and 1 if `doi` is IPsec.
     pub situation: u32,
     /// Proposals in order of preference.
     pub proposals: Vec<Phase1Proposal>,

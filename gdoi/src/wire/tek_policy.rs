@@ -67,8 +67,8 @@ pub enum EspTransform {
 }
 
 impl EspTransform {
-    /// Returns the lengths in bytes of the encryption key and the integrity key. For AES-GCM, the
-    /// first includes the salt and the second is 0.
+    /// Returns (encryption key length, integrity key length), in bytes. For AES-GCM, the encryption
+    /// key includes the salt, and the integrity key length is 0.
     pub fn key_lengths(self) -> (usize, usize) {
         match self {
             Self::AesGcm(length) => (length.byte_len() + SALT_LENGTH, 0),
@@ -76,8 +76,8 @@ impl EspTransform {
         }
     }
 
-    /// Returns whether this is a counter mode, in which an IV must never repeat under one key. Each
-    /// sender then needs its own Sender-ID.
+    /// Returns whether the cipher uses counter mode. Counter mode must never reuse an IV with the
+    /// same key, so each sender needs its own Sender-ID.
     pub fn is_counter_mode(self) -> bool {
         matches!(self, Self::AesGcm(_))
     }
@@ -220,8 +220,8 @@ impl TekPolicy {
     }
 }
 
-/// Parses the lifetimes in seconds and in kilobytes. Each Life Duration attribute follows its Life
-/// Type attribute.
+/// Parses the SA lifetimes and returns (seconds, kilobytes). Each lifetime is a pair of attributes:
+/// Life Type, then Life Duration.
 fn parse_lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u32>), ParseError> {
     let (mut seconds, mut kilobytes) = (None, None);
     for (life_type, duration) in attributes.iter().zip(attributes.iter().skip(1)) {

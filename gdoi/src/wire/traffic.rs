@@ -1,5 +1,8 @@
-//! Extracts the traffic selectors from a policy, even if the rest of the policy cannot be parsed. A
-//! member that rejects a policy must still know which traffic must not be sent unencrypted.
+//! Lenient extraction of traffic selectors from a group policy. Works even if the rest of the
+//! policy cannot be parsed.
+//!
+//! A member that rejects a policy still needs the selectors, to avoid sending matching traffic in
+//! plaintext.
 
 use gikev2::wire::AddressRange;
 
@@ -33,8 +36,8 @@ impl From<&TekPolicy> for TekSelector {
 }
 
 impl TekSelector {
-    /// Extracts the selectors from the SA payloads of an authenticated message. If any selector
-    /// cannot be parsed, fails closed by returning selectors for all IPv4 and IPv6 traffic.
+    /// Extracts the traffic selectors from an authenticated message's SA payloads. Fails closed: if
+    /// any selector is unparsable, returns wildcard selectors for IPv4 and IPv6.
     pub fn from_payloads(payloads: &Payloads<'_>) -> Vec<Self> {
         let policies = payloads.of_type(PayloadType::SECURITY_ASSOCIATION);
         let selectors: Option<Vec<Vec<Self>>> = policies.map(Self::from_sa_payload).collect();

@@ -60,7 +60,7 @@ impl AeadAlgorithm {
         match (id, key_bits) {
             (EncryptionId::AES_GCM_16, Some(128)) => Some(Self::AesGcm128),
             (EncryptionId::AES_GCM_16, Some(256)) => Some(Self::AesGcm256),
-            // ChaCha20-Poly1305 has no Key Length attribute (RFC 7634 §4).
+            // Accept ChaCha20-Poly1305 only without a Key Length attribute (RFC 7634 §4).
             (EncryptionId::CHACHA20_POLY1305, None) => Some(Self::ChaCha20Poly1305),
             _ => None,
         }

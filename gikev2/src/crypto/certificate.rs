@@ -1,7 +1,7 @@
 //! Certificate path validation and identity matching for IKE peers (RFC 5280, RFC 4945).
 //!
-//! Configured CRLs are enforced. CRLs are never fetched, because the certificates that getvpn
-//! issues are short-lived.
+//! Revocation checks use only locally configured CRLs. CRLs are never downloaded, because getvpn
+//! issues short-lived certificates.
 
 mod constraint;
 mod error;
@@ -157,16 +157,16 @@ impl TrustAnchors {
         Err(CertificateError::TooLong)
     }
 
-    /// Checks `path` against the name constraints of `issuer`, and checks that `issuer` has not
-    /// revoked the last certificate in `path`.
+    /// Applies a CA's name constraints and CRLs. Every certificate in `path` must satisfy the name
+    /// constraints. The last certificate, which `issuer` signed directly, must not be revoked.
     fn check_issuer(
         &self,
         issuer: &X509Certificate<'_>,
         path: &[&X509Certificate<'_>],
     ) -> Result<(), CertificateError> {
         for (index, certificate) in path.iter().enumerate() {
-            // Self-issued CA certificates, used for key rollover, are exempt from name constraints
-            // (RFC 5280 §6.1.3 b).
+            // Skip the name constraint check for self-issued CA certificates (RFC 5280 §6.1.3 b).
+            // CAs use such certificates for key rollover.
             if index == 0 || certificate.subject() != certificate.issuer() {
                 check_name_constraints(issuer, certificate)?;
             }

@@ -39,9 +39,9 @@ pub enum KeyExchangeError {
         found: usize,
     },
     /// The peer's public value is not on the curve, has small order, or fails the FIPS 203 check.
-    #[error("public value of {0} is not valid")]
+    #[error("invalid public value for key exchange method {0}")]
     InvalidPublicValue(KeyExchangeMethod),
-    /// The random source did not produce a valid private value.
+    /// The random source did not produce a valid private key.
     #[error("failed to generate a valid private value for {0}")]
     Entropy(KeyExchangeMethod),
 }
@@ -51,7 +51,7 @@ pub enum KeyExchangeError {
 struct Curve {
     method: KeyExchangeMethod,
     algorithm: &'static agreement::Algorithm,
-    /// Length of the private value in bytes.
+    /// Length of the private key in bytes.
     private_length: usize,
     /// Length in bytes of the public value in the KE payload.
     public_length: usize,
@@ -77,7 +77,8 @@ impl Curve {
         })
     }
 
-    /// Generates a private key, retrying if the scalar is zero or not less than the group order.
+    /// Generates a private key. Retries until the random scalar is nonzero and below the curve
+    /// order.
     fn generate_private_key(
         self,
         entropy: &mut dyn Entropy,
@@ -100,14 +101,16 @@ impl Curve {
         Ok(public.as_ref().get(prefix..).unwrap_or_default().to_vec())
     }
 
-    /// Computes the shared secret. For NIST curves this is only the x coordinate (RFC 5903 §7).
+    /// Computes the ECDH shared secret. For NIST curves, the secret is the x coordinate of the
+    /// shared point (RFC 5903 §7).
     fn agree(self, key: &PrivateKey, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         check_length(self.method, self.public_length, peer)?;
         let prefix: &[u8] = if self.has_point_prefix { &[4] } else { &[] };
         let invalid = KeyExchangeError::InvalidPublicValue(self.method);
         let peer = UnparsedPublicKey::new(self.algorithm, [prefix, peer].concat());
         agreement::agree(key, peer, invalid, |secret| {
-            // RFC 8031 §3.2: an all-zero result means a point of small order.
+            // Reject an all-zero shared secret, which means that the peer sent a small-order point
+            // (RFC 8031 §3.2).
             if secret.iter().all(|byte| *byte == 0) {
                 return Err(invalid);
             }
@@ -136,7 +139,7 @@ pub fn is_supported(method: KeyExchangeMethod) -> bool {
     method == KeyExchangeMethod::ML_KEM_768 || Curve::for_method(method).is_some()
 }
 
-/// The initiator's half of a key exchange, between sending its value and receiving the peer's.
+/// The initiator's state in a key exchange while it waits for the responder's public value.
 pub struct PendingKeyExchange {
     method: KeyExchangeMethod,
     public: Vec<u8>,
@@ -206,8 +209,8 @@ impl PendingKeyExchange {
     }
 }
 
-/// Performs the responder's side of a key exchange. Returns its public value (the ciphertext for
-/// ML-KEM) and the shared secret.
+/// Performs a key exchange as the responder. Returns the responder's public value and the shared
+/// secret. For ML-KEM, the public value is the ciphertext.
 ///
 /// # Errors
 /// [`KeyExchangeError`].

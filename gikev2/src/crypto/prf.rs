@@ -19,7 +19,7 @@ pub enum Prf {
 
 /// The requested prf+ output exceeds the limit of 255 blocks (RFC 7296 §2.13).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("prf+ cannot produce {length} bytes")]
+#[error("prf+ cannot produce {length} bytes: the limit is 255 blocks")]
 pub struct OutputTooLong {
     /// Requested output length in bytes.
     pub length: usize,
@@ -73,7 +73,7 @@ impl Prf {
         self.compute(key, parts).matches(tag)
     }
 
-    /// Returns the first `length` bytes of prf+ over the concatenated `seed` parts.
+    /// Derives `length` bytes with the IKEv2 prf+ function. The slices in `seed` are concatenated.
     ///
     /// # Errors
     /// [`OutputTooLong`] if more than 255 blocks are needed.

@@ -27,7 +27,7 @@ const ED25519_KEY: &str = "1.3.101.112";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyType {
     Rsa,
-    /// An RSA key that is bound to one algorithm by its own parameters (RFC 4055 §3.1).
+    /// An RSASSA-PSS key. The key's parameters allow only one signature algorithm (RFC 4055 §3.1).
     RsaPss(SignatureAlgorithm),
     P256,
     P384,
@@ -38,7 +38,8 @@ enum KeyType {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey {
     kind: KeyType,
-    /// The subjectPublicKey bits: RSAPublicKey, uncompressed point, or 32 bytes.
+    /// The subjectPublicKey field: an RSAPublicKey, an uncompressed EC point or a 32-byte Ed25519
+    /// key.
     key: Vec<u8>,
     spki: Vec<u8>,
 }
@@ -68,8 +69,8 @@ impl PublicKey {
         &self.spki
     }
 
-    /// Returns whether both keys have the same key bits. Ignores the algorithm identifier, which
-    /// has two forms for RSA.
+    /// Returns whether `self` and `other` have the same subjectPublicKey. Ignores the
+    /// AlgorithmIdentifier, because RSA keys can use two different identifiers.
     pub(super) fn is_same_key(&self, other: &Self) -> bool {
         self.key == other.key
     }
@@ -153,7 +154,8 @@ fn parse_key_type(spki: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, SignatureE
     match spki.algorithm.algorithm.to_id_string().as_str() {
         RSA_ENCRYPTION => check_modulus(spki).map(|()| KeyType::Rsa),
         RSASSA_PSS => {
-            // The PSS parameters are required, and restrict the key to one signature algorithm.
+            // Read the key's only permitted signature algorithm from the PSS parameters. Reject a
+            // key without parameters.
             let algorithm = sequence_contents(spki.raw)
                 .and_then(SignatureAlgorithm::from_der_prefix)
                 .ok_or(SignatureError::PublicKey)?;

@@ -5,10 +5,10 @@ use zeroize::Zeroizing;
 
 use crate::Entropy;
 
-/// Secret bytes: a key, a shared secret, keying material.
+/// Secret bytes, such as a key, a shared secret or keying material.
 ///
-/// There is no `Debug`, `Display`, `Clone` or serialisation on purpose. [`Secret::duplicate`] makes
-/// a second copy where the protocol needs one, and is easy to search for.
+/// This type deliberately does not implement `Debug`, `Display`, `Clone` or serialization. Use
+/// [`Secret::clone_secret`] to make a copy. The distinct name makes copies easy to find.
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {

@@ -1,6 +1,6 @@
-//! Signing for AUTH payloads that use the Digital Signature method, number 14 (RFC 7427, RFC 8420).
+//! Signing of AUTH payloads with authentication method 14, Digital Signature (RFC 7427, RFC 8420).
 //!
-//! Only a fixed set of algorithms is supported, which excludes SHA-1 and PKCS#1 v1.5.
+//! The set of algorithms is fixed. SHA-1 and PKCS#1 v1.5 are not supported.
 
 use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
 use aws_lc_rs::error::KeyRejected;
@@ -15,9 +15,10 @@ use crate::wire::HashAlgorithmId;
 /// Minimum size of an RSA modulus in bits.
 pub const MIN_RSA_BITS: usize = 2048;
 
-/// Returns the DER AlgorithmIdentifier of RSASSA-PSS with a SHA-2 hash, MGF1 with the same hash,
-/// and a hash-sized salt (RFC 7427 A.4). `hash` is the last byte of the hash OID, the only byte in
-/// which the OIDs differ.
+/// Returns the DER AlgorithmIdentifier of RSASSA-PSS with SHA-2 (RFC 7427 A.4). MGF1 uses the same
+/// hash, and the salt is as long as the digest.
+///
+/// `hash` is the last byte of the SHA-2 OID. All SHA-2 OIDs share the other bytes.
 const fn rsa_pss_identifier(hash: u8, salt: u8) -> [u8; 67] {
     [
         0x30, 0x41, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a, 0x30, 0x34,
@@ -91,16 +92,16 @@ impl SignatureAlgorithm {
             .find(|algorithm| algorithm.algorithm_identifier() == der)
     }
 
-    /// Returns the algorithm whose AlgorithmIdentifier is a prefix of `der`. DER is
-    /// self-delimiting, so trailing bytes cannot belong to the identifier.
+    /// Parses the AlgorithmIdentifier at the start of `der`. Ignores trailing bytes, which is safe
+    /// because DER encodes its own length.
     pub(super) fn from_der_prefix(der: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|algorithm| der.starts_with(algorithm.algorithm_identifier()))
     }
 
-    /// Returns the hash that the peer must have announced in SIGNATURE_HASH_ALGORITHMS
-    /// (RFC 7427 §4).
+    /// Returns this algorithm's hash function. Signing requires that the peer lists this hash in
+    /// SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
     pub fn hash(self) -> HashAlgorithmId {
         match self {
             Self::EcdsaSha256 | Self::RsaPssSha256 => HashAlgorithmId::SHA2_256,
@@ -122,7 +123,7 @@ pub enum SignatureError {
     #[error("the public key is not an RSA, ECDSA P-256, ECDSA P-384 or Ed25519 key")]
     PublicKey,
     /// The RSA key is too short.
-    #[error("the RSA key has {bits} bits, at least {MIN_RSA_BITS} are needed")]
+    #[error("the RSA key has {bits} bits, but at least {MIN_RSA_BITS} are needed")]
     WeakKey {
         /// Size of the modulus in bits.
         bits: usize,

@@ -1,9 +1,10 @@
 //! Pre-shared key and certificate authentication in GSA_AUTH and IKE_AUTH (RFC 7296 §2.15,
 //! RFC 7427).
 //!
-//! The AUTH payload always covers the sender's IKE_SA_INIT message, the peer's nonce, the sender's
-//! identity and every IKE_INTERMEDIATE message. NULL authentication, SHA-1 and PKCS#1 signatures
-//! are not supported.
+//! The AUTH payload always covers the sender's IKE_SA_INIT message, the receiver's nonce, the
+//! sender's identity and every IKE_INTERMEDIATE message.
+//!
+//! NULL authentication is not supported. Neither are signatures that use SHA-1 or PKCS#1.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ use super::payloads::Payloads;
 /// The pad string for pre-shared key authentication (RFC 7296 §2.15).
 const KEY_PAD: &[u8] = b"Key Pad for IKEv2";
 
-/// Hash algorithms supported for signature verification (RFC 7427 §4). Ed25519 uses the Identity
-/// hash (RFC 8420).
+/// Hash algorithms accepted in the peer's signatures (RFC 7427 §4). `IDENTITY` means no prehashing
+/// and is used by Ed25519 (RFC 8420).
 pub(crate) const VERIFIABLE_HASHES: [HashAlgorithmId; 4] = [
     HashAlgorithmId::SHA2_256,
     HashAlgorithmId::SHA2_384,
@@ -36,8 +37,8 @@ pub(crate) const VERIFIABLE_HASHES: [HashAlgorithmId; 4] = [
 
 /// A store of members' pre-shared keys.
 ///
-/// As far as possible, a lookup should take the same time for known and unknown identities. The
-/// AUTH verification that follows already does.
+/// As far as possible, lookup timing should not reveal whether an identity exists. AUTH
+/// verification takes the same time for known and unknown identities.
 pub trait PreSharedKeys: Send + Sync {
     /// Returns the pre-shared key for `identity`, if any.
     fn key(&self, identity: &Identification) -> Option<&Secret>;
@@ -58,7 +59,7 @@ impl CertificateCredentials {
     /// Checks that these credentials can authenticate as `identity`.
     ///
     /// # Errors
-    /// [`LocalCertificateError`] if the certificate, key or identity has to be changed.
+    /// [`LocalCertificateError`] if the certificate, private key or identity is misconfigured.
     pub fn check_identity(&self, identity: &Identification) -> Result<(), LocalCertificateError> {
         certificate::check_local_certificate(&self.chain, self.signer.public_key_spki(), identity)
     }
@@ -72,10 +73,12 @@ impl CertificateCredentials {
         certificate::subject_der(leaf).map(|name| Identification::distinguished_name(&name))
     }
 
-    /// Verifies the local chain against the local trust anchors at `unix_time` (seconds).
+    /// Verifies the local certificate chain against the local trust anchors. `unix_time` is in
+    /// seconds.
     ///
     /// # Errors
-    /// The [`CertificateError`] with which a peer that trusts the same CAs would reject the chain.
+    /// [`CertificateError`] if the chain is invalid. A peer with the same trust anchors would get
+    /// the same error.
     pub fn verify_own_chain(&self, unix_time: u64) -> Result<(), CertificateError> {
         let chain: Vec<&[u8]> = self.chain.iter().map(Vec::as_slice).collect();
         self.trust_anchors.verify(&chain, unix_time).map(|_| ())
@@ -92,14 +95,14 @@ impl CertificateCredentials {
 
 /// The credentials that a member uses to authenticate itself and to verify the key server.
 pub enum Credentials {
-    /// A key shared with the key servers, which authenticates both sides.
+    /// A pre-shared key that authenticates both the member and the key server.
     PreSharedKey(Secret),
     /// A certificate. The key server must also authenticate with a certificate.
     Certificate(CertificateCredentials),
 }
 
-/// An error verifying or creating an AUTH payload. Used for local logs only and never sent to the
-/// peer.
+/// A failure to verify or create an AUTH payload. The error is only logged locally and is never
+/// sent to the peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthenticationError {
     /// There is no AUTH or identification payload.
@@ -111,10 +114,10 @@ pub enum AuthenticationError {
     /// There is no pre-shared key for the identity.
     #[error("unknown identity")]
     UnknownIdentity,
-    /// The pre-shared keys differ.
+    /// The peer used the wrong pre-shared key.
     #[error("wrong pre-shared key")]
     SharedKey,
-    /// The certificate, its chain or its name is not acceptable.
+    /// The peer's certificate chain is invalid or does not match the peer's identity.
     #[error("certificate not accepted")]
     Certificate(#[from] CertificateError),
     /// The signature does not verify, or its algorithm is not accepted.
@@ -141,13 +144,14 @@ pub(crate) struct Transcript {
 pub(crate) struct AuthContext<'a> {
     pub(crate) schedule: &'a KeySchedule,
     pub(crate) transcript: &'a Transcript,
-    /// Message ID of the authenticating exchange.
+    /// Message ID of the GSA_AUTH or IKE_AUTH exchange.
     pub(crate) message_id: u32,
 }
 
 impl AuthContext<'_> {
-    /// Returns InitiatorSignedOctets or ResponderSignedOctets (RFC 7296 §2.15, RFC 9242 §3.3).
-    /// `identity` is IDi' or IDr'.
+    /// Returns the bytes that the AUTH payload covers: `InitiatorSignedOctets` or
+    /// `ResponderSignedOctets` (RFC 7296 §2.15, RFC 9242 §3.3). `identity` is the body of the
+    /// sender's ID payload.
     fn signed_bytes(&self, sender: Role, identity: &[u8]) -> Zeroizing<Vec<u8>> {
         let init_params = self.schedule.init_params();
         let (message, nonce) = match sender {
@@ -200,8 +204,8 @@ impl AuthContext<'_> {
         Ok(())
     }
 
-    /// Creates the CERT and AUTH payloads for certificate authentication. `hashes` lists the
-    /// signature hashes that the peer supports.
+    /// Creates the CERT and AUTH payloads for certificate authentication. `peer_hashes` lists the
+    /// hash algorithms that the peer accepts in signatures.
     pub(crate) fn create_certificate_auth(
         &self,
         sender: Role,
@@ -223,8 +227,8 @@ impl AuthContext<'_> {
         Ok((chain.map(Payload::Certificate).collect(), authentication))
     }
 
-    /// Verifies the peer's certificate chain at `unix_time` (seconds), checks that it matches
-    /// `identity`, and verifies the AUTH signature.
+    /// Verifies the peer's certificate chain and AUTH signature. The leaf certificate must match
+    /// `identity`. `unix_time` is in seconds.
     pub(crate) fn verify_certificate(
         &self,
         sender: Role,

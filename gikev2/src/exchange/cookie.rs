@@ -1,7 +1,8 @@
 //! Stateless cookies that verify an initiator's source address (RFC 7296 §2.6).
 //!
-//! A cookie is a version byte followed by a MAC over Ni, the address and SPIi, keyed with a local
-//! secret. The secret is rotated periodically. Cookies from the previous secret are still accepted.
+//! A cookie consists of a version byte and a MAC. The MAC covers the initiator's nonce, address and
+//! SPI. The MAC key is a local secret that is rotated periodically. Cookies made with the previous
+//! secret are still accepted.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};

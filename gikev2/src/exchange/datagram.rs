@@ -1,10 +1,11 @@
-//! The non-ESP marker in front of IKE messages on port 4500 (RFC 7296 §2.23, RFC 3948 §2.2).
+//! Framing of IKE messages with the non-ESP marker on UDP port 4500 (RFC 7296 §2.23,
+//! RFC 3948 §2.2).
 
 use std::net::SocketAddr;
 
 use crate::Transmit;
 
-/// UDP port of IKE and UDP-encapsulated ESP after NAT detection.
+/// The NAT traversal (NAT-T) port, which carries IKE and UDP-encapsulated ESP.
 pub const NAT_TRAVERSAL_PORT: u16 = 4500;
 
 pub use crate::wire::header::NON_ESP_MARKER;
@@ -25,8 +26,8 @@ pub fn add_non_esp_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8
     datagram
 }
 
-/// Returns the IKE message in a datagram, or `None` for ESP, keepalives and short datagrams on
-/// port 4500.
+/// Extracts the IKE message from a datagram. On port 4500, returns `None` if the datagram is ESP, a
+/// NAT keepalive or too short.
 pub fn strip_non_esp_marker(
     local: SocketAddr,
     remote: SocketAddr,
@@ -39,26 +40,26 @@ pub fn strip_non_esp_marker(
     if local.port() == NAT_TRAVERSAL_PORT {
         return stripped;
     }
-    // The marker is optional here, because a NAT may have mapped the source port of a peer that
-    // sends no marker to 4500.
+    // Also accept a datagram without the non-ESP marker. The source port may be 4500 only because a
+    // NAT rewrote it.
     Some(stripped.unwrap_or(datagram))
 }
 
-/// The addresses and framing of a request, used to send the response.
+/// The return path for an IKE response: both addresses and whether to add the non-ESP marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyPath {
     /// The local address and port.
     pub local: SocketAddr,
     /// The peer's address and port.
     pub remote: SocketAddr,
-    /// Whether the request had the non-ESP marker. This cannot be inferred from the ports, because
-    /// a NAT may map any peer's source port to 4500.
+    /// Whether the received IKE request had the non-ESP marker. The ports do not show this, because
+    /// a NAT may rewrite any source port to 4500.
     has_marker: bool,
 }
 
 impl ReplyPath {
-    /// Returns a datagram's reply path and IKE message, or `None` if [`strip_non_esp_marker`] finds
-    /// no IKE message.
+    /// Extracts the reply path and the IKE message from a datagram. Returns `None` if
+    /// [`strip_non_esp_marker`] finds no IKE message.
     pub fn from_datagram(
         local: SocketAddr,
         remote: SocketAddr,
@@ -73,7 +74,8 @@ impl ReplyPath {
         Some((reply_path, message))
     }
 
-    /// Builds the datagram that sends `message` to the peer, with the same framing as the request.
+    /// Builds the reply datagram for `message`. Adds the non-ESP marker if the peer's request had
+    /// one.
     pub fn reply(self, message: Vec<u8>) -> Transmit {
         let Self { local, remote, .. } = self;
         let payload = if self.has_marker {

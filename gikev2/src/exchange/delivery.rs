@@ -1,5 +1,5 @@
-//! Parsed and unwrapped results that a key server sends over an IKE SA: registrations, in-band
-//! rekeys and rejections.
+//! Registration results, in-band rekeys and rejections. A member receives these from the key server
+//! over an IKE SA. They hold parsed policy and decrypted keys.
 
 use crate::Secret;
 use crate::exchange::proposal::IkeProposal;
@@ -9,27 +9,28 @@ use crate::wire::{
     Delete, GroupSecurityAssociation, Identification, Notify, NotifyType, RekeySpi, Spi,
 };
 
-/// The policy and keys received in a registration. Keys are unwrapped and their lengths are
-/// validated.
+/// The policy and keys that a member receives when it registers. The keys are already decrypted and
+/// have valid lengths.
 pub struct Registration {
     /// The requested group.
     pub group: Identification,
-    /// Policy, structurally validated (RFC 9838 §4.4).
+    /// The group policy from the GSA payload. Its structure has been validated (RFC 9838 §4.4).
     pub gsa: GroupSecurityAssociation,
     /// Keying material of the Rekey SA (GSK_e ‖ GSK_w), if there is one.
     pub rekey: Option<(RekeySpi, Secret)>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// The LKH keys from just below the Rekey SA's key down to this member's leaf. Empty without
-    /// LKH (RFC 9838 §3.3).
+    /// This member's keys in the logical key hierarchy (LKH), ordered from top to leaf
+    /// (RFC 9838 §3.3). Excludes the root, which is the Rekey SA key. Empty if the group does not
+    /// use LKH.
     pub working_key_path: WorkingKeyPath,
-    /// DER SubjectPublicKeyInfo that verifies GSA_REKEY signatures.
+    /// The public key for verifying GSA_REKEY signatures, as a DER SubjectPublicKeyInfo.
     pub auth_key: Option<Vec<u8>>,
     /// Sender-IDs assigned exclusively to this member.
     pub sender_ids: Vec<u32>,
     /// The identifier to include in rekey acknowledgements, if the key server requests them.
     pub registration_id: Option<u64>,
-    /// The interpretation of private-use numbers in this group's rekeys.
+    /// The setting for decoding IANA private-use values in this group's rekey messages.
     pub private: PrivateUse,
     /// The key that authenticates rekey acknowledgements.
     pub acknowledgement_key: Secret,
@@ -51,15 +52,16 @@ impl std::fmt::Debug for Registration {
             .finish_non_exhaustive()
     }
 }
-/// New keys or SA deletions received over the IKE SA. Keys are unwrapped and their lengths are
-/// validated.
+/// A rekey received over the IKE SA, with new keys or SAs to delete. The keys are already decrypted
+/// and have valid lengths.
 pub struct InbandRekey {
     /// Message ID of the GSA_INBAND_REKEY request.
     pub message_id: u32,
     /// The new policy, or `None` if the message only deletes SAs.
     pub gsa: Option<GroupSecurityAssociation>,
-    /// Keying material of a new Rekey SA (GSK_e ‖ GSK_w), to be passed to
-    /// [`Receiver::handle_inband`](crate::rekey::receiver::Receiver::handle_inband).
+    /// Keying material of a new Rekey SA (GSK_e ‖ GSK_w).
+    /// [`Receiver::handle_inband_rekey`](crate::rekey::receiver::Receiver::handle_inband_rekey)
+    /// installs it.
     pub rekey: Option<(RekeySpi, Secret)>,
     /// Keying material of each new data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
@@ -94,8 +96,8 @@ pub struct Deletes {
     pub excluded: bool,
 }
 
-/// Merges the Delete payloads and also returns the SPIs of deleted Rekey SAs. Ignores a Delete for
-/// the IKE SA.
+/// Merges Delete payloads into one set of deletions. Returns the SPIs of deleted Rekey SAs
+/// separately. Ignores deletion of the IKE SA.
 pub(crate) fn collect_deletes(payloads: &[Delete]) -> (Deletes, Vec<RekeySpi>) {
     let mut deletes = Deletes::default();
     let mut rekey_sas = Vec::new();
@@ -135,7 +137,7 @@ pub enum RegistrationRejection {
     InvalidGroupId,
     /// The member's identity is not authorized to join the group.
     AuthorizationFailed,
-    /// Registration failed for a reason unrelated to the member, which should retry later.
+    /// Registration failed, but the member is not at fault. The member should retry later.
     RegistrationFailed,
     /// The member does not support the group's policy, or the group does not accept the IKE SA's
     /// algorithms.

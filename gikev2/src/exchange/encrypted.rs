@@ -1,5 +1,5 @@
-//! Seals and opens the payloads SK (RFC 7296 §3.14, RFC 5282) and SKF (RFC 7383 §2.5) with an AEAD
-//! cipher.
+//! AEAD encryption and decryption of the Encrypted (SK) and Encrypted Fragment (SKF) payloads
+//! (RFC 7296 §3.14, RFC 5282, RFC 7383 §2.5).
 
 use zeroize::Zeroizing;
 
@@ -72,11 +72,13 @@ pub fn seal(
     Ok(message)
 }
 
-/// Builds a fragment message that encrypts `part` of the payload chain. Only fragment 1 carries
-/// `first_inner`. Sets the header's Next Payload field.
+/// Encrypts one chunk of a payload chain and returns it as an IKE fragment. Sets the IKE header's
+/// Next Payload field.
+///
+/// `first_inner` is the type of the first inner payload. Only fragment 1 carries it.
 ///
 /// # Errors
-/// [`WriteError`] if `part` is too long or the fragment number is not between 1 and the total.
+/// [`WriteError`] if the chunk is too long or the fragment number is out of range.
 pub fn seal_fragment(
     header: &Header,
     key: &AeadKey,
@@ -107,8 +109,10 @@ pub fn seal_fragment(
     Ok(message)
 }
 
-/// Encodes the IKE header and the generic header of an SK or SKF payload of `length` bytes. `head`
-/// holds the payload's Next Payload and flags bytes.
+/// Encodes the IKE header followed by the SK or SKF payload header.
+///
+/// `length` is the payload length in bytes. `head` holds the first two bytes of the payload header:
+/// Next Payload and flags.
 fn encode_headers(
     header: &Header,
     next_payload: PayloadType,
@@ -128,8 +132,8 @@ fn encode_headers(
     Ok([&header[..], &head, &length].concat())
 }
 
-/// Encrypts `plaintext` with zero-length padding and appends the IV, ciphertext and ICV to
-/// `message`. The existing contents of `message` are the associated data.
+/// Encrypts `plaintext` followed by a Pad Length of zero. Appends the IV, ciphertext and ICV to
+/// `message`. The bytes already in `message` are the associated data.
 pub(crate) fn seal_padded(
     message: &mut Vec<u8>,
     key: &AeadKey,
@@ -151,11 +155,12 @@ pub(crate) fn seal_padded(
     Ok(())
 }
 
-/// Returns the bytes `A | P` covered by a GSA_REKEY signature (RFC 9838 §2.4.1.1) or IntAuth
-/// (RFC 9242 §3.3.2).
+/// Builds the input for a GSA_REKEY signature (RFC 9838 §2.4.1.1) or for IKE_INTERMEDIATE
+/// authentication (RFC 9242 §3.3.2).
 ///
-/// `A` is the IKE header and SK header, with lengths that exclude the IV, padding and ICV. `P` is
-/// the plaintext payload chain. `flags` is the second byte of the SK header as sent.
+/// The input is the IKE header, the SK header and the plaintext payload chain (`A | P` in the
+/// RFCs). The length fields exclude the IV, padding and ICV. `flags` is the second byte of the SK
+/// header on the wire.
 ///
 /// # Errors
 /// [`WriteError::TooLong`] if the chain does not fit in one SK payload.

@@ -25,7 +25,8 @@ pub(crate) fn split_rekey_sa_keys(
         .map_err(|_| "the Rekey SA's keying material has the wrong length")
 }
 
-/// Unwraps the key of every data SA. Key bags and policies must match one to one.
+/// Decrypts the key of every data SA. Requires a one-to-one match between the keys in the KD
+/// payload and the policies in the GSA payload.
 pub(crate) fn unwrap_data_keys(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
@@ -42,7 +43,7 @@ pub(crate) fn unwrap_data_keys(
             return Err("a data SA has two key bags");
         }
         if bag.sa_key.key_id != 0 || bag.sa_key.kwk_id != 0 {
-            return Err("a data SA's key is not wrapped with the default key");
+            return Err("a data SA's key is not wrapped with the default key wrap key (GSK_w)");
         }
         let key = wrap::unwrap(default_key, &bag.sa_key.encrypted)
             .map_err(|_| "a data SA's key cannot be unwrapped")?;
@@ -57,7 +58,7 @@ pub(crate) fn unwrap_data_keys(
     Ok(keys)
 }
 
-/// Wraps `key` with the default key wrap key.
+/// Encrypts `key` with GSK_w, the default key-wrapping key.
 pub(crate) fn wrap_with_default_key(
     default_key: &Secret,
     key_id: u32,
@@ -70,8 +71,10 @@ pub(crate) fn wrap_with_default_key(
     })
 }
 
-/// Builds a KD payload from the Rekey SA's SA_KEYs, the ESP keys and the Member Key Bag. ESP keys
-/// are wrapped with the default key. An empty Member Key Bag is omitted.
+/// Builds a Key Download (KD) payload. It holds the wrapped Rekey SA keys, the ESP keys and any
+/// member-specific attributes.
+///
+/// Wraps the ESP keys with `default_key`. Omits the Member Key Bag if it is empty.
 pub(crate) fn build_key_download<'a>(
     default_key: &Secret,
     rekey: Option<(RekeySpi, Vec<WrappedKey>)>,
@@ -142,7 +145,7 @@ mod tests {
         let other = unwrap_data_keys(&gsa, &download(7), &default_key);
         assert_eq!(
             other.err(),
-            Some("a data SA's key is not wrapped with the default key")
+            Some("a data SA's key is not wrapped with the default key wrap key (GSK_w)")
         );
     }
 }

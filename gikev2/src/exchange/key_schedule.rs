@@ -1,8 +1,10 @@
 //! The IKE SA key schedule.
 //!
 //! Keys are derived in IKE_SA_INIT and updated after each additional key exchange
-//! (RFC 9370 §2.2.2). Every IKE_INTERMEDIATE message is added to IntAuth, which AUTH covers
-//! (RFC 9242 §3.3).
+//! (RFC 9370 §2.2.2).
+//!
+//! The schedule also maintains IntAuth, a running MAC of all IKE_INTERMEDIATE messages. The AUTH
+//! payload covers IntAuth (RFC 9242 §3.3).
 
 use std::time::Instant;
 
@@ -24,9 +26,9 @@ use super::reassembly::Reassembly;
 pub(crate) struct SaInitParams {
     pub(crate) initiator_spi: IkeSpi,
     pub(crate) responder_spi: IkeSpi,
-    /// Ni, without payload header.
+    /// The initiator's nonce (Ni), without the payload header.
     pub(crate) initiator_nonce: Vec<u8>,
-    /// Nr, without payload header.
+    /// The responder's nonce (Nr), without the payload header.
     pub(crate) responder_nonce: Vec<u8>,
 }
 
@@ -49,7 +51,8 @@ pub(crate) struct KeySchedule {
     prf: Prf,
     keys: IkeSaKeys,
     next_iv: u64,
-    /// The running IntAuth value of each side's IKE_INTERMEDIATE messages, indexed by [`Role`].
+    /// The running MACs (IntAuth) of the IKE_INTERMEDIATE messages, indexed by the sender's
+    /// [`Role`].
     int_auth: [Option<Secret>; 2],
 }
 
@@ -105,11 +108,12 @@ impl KeySchedule {
         protect::seal(header, key, iv, chain, fragment_size)
     }
 
-    /// Re-encrypts an outgoing message in smaller fragments, for a path that drops large packets.
+    /// Re-encrypts an outgoing message in smaller fragments, in case the path MTU is low.
+    /// `datagrams` is the message's current encoding.
     ///
-    /// Returns an empty list if the result would exceed the fragment limit or have no more
-    /// fragments than `datagrams`. A receiver only accepts a refragmented message if Total
-    /// Fragments has increased (RFC 7383 §2.6).
+    /// Returns an empty list if there would be too many fragments. Also returns an empty list if
+    /// the fragment count would not increase, because the receiver would reject the new fragments
+    /// (RFC 7383 §2.6).
     pub(crate) fn seal_small_fragments(
         &mut self,
         header: &Header,
@@ -123,7 +127,7 @@ impl KeySchedule {
             .unwrap_or_default()
     }
 
-    /// Returns the outbound key and a generator of unused IVs for it.
+    /// Returns the outbound encryption key and a closure that generates unique IVs.
     fn sealing_key_and_ivs(&mut self) -> (&AeadKey, impl FnMut(u16) -> [u8; IV_LENGTH]) {
         let key = match self.role {
             Role::Initiator => &self.keys.initiator_encryption,
@@ -160,8 +164,8 @@ impl KeySchedule {
         }
     }
 
-    /// Exports the current SK_d, SK_ei and SK_er for a packet dissector. The encryption keys
-    /// include their salts. Only available in debug builds.
+    /// Exports SK_d, SK_ei and SK_er so that a packet analyzer can decrypt the IKE SA's traffic.
+    /// SK_ei and SK_er include their salts. Only available in debug builds.
     #[cfg(debug_assertions)]
     pub(crate) fn export_keys(&self) -> [Secret; 3] {
         self.keys.export_keys()
@@ -175,8 +179,8 @@ impl KeySchedule {
         }
     }
 
-    /// Adds an IKE_INTERMEDIATE message from `sender` to IntAuth. Call this before
-    /// [`Self::update_keys`], because IntAuth uses the keys from before the exchange.
+    /// Adds an IKE_INTERMEDIATE message to the sender's running MAC (IntAuth). Call this before
+    /// [`Self::update_keys`], because the MAC must use the old keys.
     pub(crate) fn update_int_auth(
         &mut self,
         sender: Role,
@@ -192,8 +196,10 @@ impl KeySchedule {
         Ok(())
     }
 
-    /// Returns IntAuth (RFC 9242 §3.3), which is empty if there was no IKE_INTERMEDIATE exchange.
-    /// `message_id` is the ID of the first GSA_AUTH or IKE_AUTH request.
+    /// Returns IntAuth, the value that authenticates the IKE_INTERMEDIATE exchanges
+    /// (RFC 9242 §3.3). The result is empty if no such exchange took place.
+    ///
+    /// `message_id` identifies the first GSA_AUTH or IKE_AUTH request.
     pub(crate) fn intermediate_authentication(&self, message_id: u32) -> Vec<u8> {
         let [Some(initiator), Some(responder)] = &self.int_auth else {
             return Vec::new();
@@ -207,7 +213,8 @@ impl KeySchedule {
         self.keys.key_wrap_key()
     }
 
-    /// Derives the key that authenticates this registration's rekey acknowledgements.
+    /// Derives the key that authenticates the member's rekey acknowledgements. Each registration
+    /// has its own key.
     pub(crate) fn acknowledgement_key(&self) -> Result<Secret, DerivationError> {
         self.keys
             .derive_from_sk_d(ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH)

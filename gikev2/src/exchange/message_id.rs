@@ -8,7 +8,7 @@
 pub(crate) enum WindowPosition {
     /// The next request in order.
     Next,
-    /// A retransmission of the last request, whose response has been sent or is pending.
+    /// A retransmission of the previous request. The response may still be pending.
     Retransmitted,
     /// The Message ID is too old or too far ahead.
     Outside,
@@ -37,8 +37,8 @@ impl ReceiveWindow {
         }
     }
 
-    /// Advances past the request that was just accepted. Saturates at `u32::MAX`, because Message
-    /// IDs never wrap.
+    /// Advances the window to the next Message ID. Saturates at `u32::MAX`, because Message IDs
+    /// never wrap.
     pub(crate) fn advance(&mut self) {
         self.next = self.next.saturating_add(1);
     }

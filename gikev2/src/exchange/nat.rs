@@ -1,7 +1,7 @@
 //! NAT detection (RFC 7296 §2.23).
 //!
-//! The RFC mandates SHA-1. Security does not depend on its strength, because an attacker who can
-//! change the addresses can also change the hashes.
+//! The RFC mandates SHA-1. A weak hash is harmless here, because an attacker who can change the
+//! addresses can also change the hashes.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -36,8 +36,8 @@ pub(crate) struct Payloads {
 }
 
 impl Payloads {
-    /// Parses `chain` and groups its payloads by type. `private` selects how private-use numbers
-    /// are interpreted.
+    /// Parses `chain` and groups its payloads by type. `private` controls the decoding of IANA
+    /// private-use values.
     pub(crate) fn parse(chain: &PayloadChain, private: PrivateUse) -> Result<Self, ParseError> {
         chain
             .parse_with_private_use(private)

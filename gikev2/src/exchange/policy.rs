@@ -15,11 +15,11 @@ pub(crate) type KeyPolicyMismatch = &'static str;
 /// The key wrap algorithm of every IKE SA and Rekey SA.
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
 
-/// The exchange that carries a GSA payload, which determines the attributes allowed in it
+/// The type of exchange that carries a GSA payload. Each type allows different GSA attributes
 /// (RFC 9838 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GsaExchange {
-    /// GSA_AUTH and GSA_REGISTRATION.
+    /// A GSA_AUTH or GSA_REGISTRATION exchange.
     Registration,
     /// GSA_REKEY.
     Rekey,
@@ -36,13 +36,13 @@ pub(crate) fn validate_gsa(
     if gsa.policies.is_empty() {
         return Err("the GSA payload contains no SA");
     }
-    // Without USE_TRANSPORT_MODE, all data SAs use tunnel mode, the only mode that a gateway
-    // supports (RFC 9838 §2.3.4).
+    // Reject transport mode, because a gateway supports only tunnel mode. Tunnel mode is the
+    // default for data SAs (RFC 9838 §2.3.4).
     if notifies
         .iter()
         .any(|notify| notify.notify_type == NotifyType::USE_TRANSPORT_MODE)
     {
-        return Err("the data SAs are in transport mode, and only tunnel mode is supported");
+        return Err("the data SAs are in transport mode, but only tunnel mode is supported");
     }
     if let Some(policy) = gsa.rekey() {
         validate_rekey_sa_policy(policy, exchange)?;
@@ -74,7 +74,7 @@ fn validate_rekey_sa_policy(
     exchange: GsaExchange,
 ) -> Result<(), KeyPolicyMismatch> {
     if policy.spi.initiator_half().is_zero() || policy.spi.responder_half().is_zero() {
-        return Err("half of the Rekey SA's SPI is zero");
+        return Err("invalid Rekey SA SPI: the initiator or responder half is zero");
     }
     if !is_valid_lifetime(
         policy.lifetime_seconds,
@@ -89,7 +89,7 @@ fn validate_rekey_sa_policy(
     }
     let method = TransformType::GROUP_CONTROLLER_AUTHENTICATION;
     if policy.transform(method).is_some() != (exchange == GsaExchange::Registration) {
-        return Err("the GCAUTH transform is required in registrations and not allowed in rekeys");
+        return Err("the GCAUTH transform is missing from a registration or present in a rekey");
     }
     check_transform_types(
         &policy.transforms,
@@ -104,10 +104,11 @@ fn validate_data_sa_policy(
     with_rekey_sa: bool,
 ) -> Result<(), KeyPolicyMismatch> {
     if policy.spi < Spi::MIN_UNRESERVED {
-        return Err("a data SA's SPI is reserved");
+        return Err("a data SA's SPI is in the reserved range");
     }
     let multicast_rekey = match exchange {
-        // Without a Rekey SA, the group is rekeyed in-band over the IKE SA.
+        // Assume multicast rekey only if there is a Rekey SA. Otherwise rekeys arrive over the IKE
+        // SA.
         GsaExchange::Registration => with_rekey_sa,
         GsaExchange::Rekey => true,
         GsaExchange::InbandRekey => false,
@@ -128,8 +129,9 @@ fn validate_data_sa_policy(
     check_key_wrap_strength(KEY_WRAP, data_cipher(policy)?)
 }
 
-/// Returns whether GSA_KEY_LIFETIME is valid. Multicast rekey requires the attribute. With in-band
-/// rekey it may be absent, and the SA then lasts until it is deleted (RFC 9838 §5).
+/// Returns whether the GSA_KEY_LIFETIME attribute is valid. The attribute is required for multicast
+/// rekey and optional for in-band rekey. An SA without a lifetime lasts until it is deleted
+/// (RFC 9838 §5).
 fn is_valid_lifetime(seconds: Option<u32>, multicast_rekey: bool) -> bool {
     match seconds {
         Some(seconds) => seconds > 0,
@@ -137,20 +139,20 @@ fn is_valid_lifetime(seconds: Option<u32>, multicast_rekey: bool) -> bool {
     }
 }
 
-/// Checks that the key wrap key is at least as long as the key of `cipher`. Breaking a shorter wrap
-/// key would reveal both keys (RFC 9838 §3.1).
+/// Checks that the wrapping key is at least as long as the cipher key. A shorter wrapping key would
+/// weaken the cipher key that it protects (RFC 9838 §3.1).
 fn check_key_wrap_strength(
     key_wrap: KeyWrapId,
     cipher: AeadAlgorithm,
 ) -> Result<(), KeyPolicyMismatch> {
     match key_wrap.key_length() {
         Some(length) if length >= cipher.key_length() => Ok(()),
-        _ => Err("a cipher's key is longer than the key wrap key that protects it"),
+        _ => Err("the wrapping key is shorter than the cipher key that it protects"),
     }
 }
 
-/// Checks that only `allowed` transform types appear, each at most once. INTEG NONE is always
-/// allowed.
+/// Checks that each transform type is listed in `allowed` and appears only once. The integrity
+/// algorithm NONE need not be listed.
 fn check_transform_types(
     transforms: &[Transform],
     allowed: &[TransformType],
@@ -169,8 +171,10 @@ fn check_transform_types(
     Ok(())
 }
 
-/// Returns the cipher of a Rekey SA. The key wrap algorithm must be KW_5649_256, as in the IKE SA,
-/// because LKH keys delivered over the IKE SA are used with the Rekey SA.
+/// Returns the cipher of a Rekey SA.
+///
+/// Fails unless the Rekey SA uses the IKE SA's key wrap algorithm, KW_5649_256. The two must match
+/// because both SAs work with the same LKH keys.
 pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)
@@ -189,7 +193,7 @@ pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyP
 /// sequence numbers (RFC 9838 §4.4.2.1).
 pub(crate) fn data_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     if policy.protocol != ProtocolId::ESP {
-        return Err("a data SA is not ESP");
+        return Err("a data SA's protocol is not ESP");
     }
     let numbers = policy
         .transform(TransformType::SEQUENCE_NUMBERS)
@@ -198,7 +202,7 @@ pub(crate) fn data_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, KeyPol
         numbers,
         Some(SequenceNumbersId::SEQUENTIAL_32 | SequenceNumbersId::UNSPECIFIED_32)
     ) {
-        return Err("a data SA's sequence numbers are not supported");
+        return Err("a data SA does not specify 32-bit sequence numbers");
     }
     policy
         .transform(TransformType::ENCRYPTION)
@@ -217,7 +221,7 @@ mod tests {
             assert_eq!(check_key_wrap_strength(KEY_WRAP, cipher), Ok(()));
         }
         const WRAP_KEY_TOO_SHORT: Result<(), KeyPolicyMismatch> =
-            Err("a cipher's key is longer than the key wrap key that protects it");
+            Err("the wrapping key is shorter than the cipher key that it protects");
         assert_eq!(
             check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm128),
             Ok(())

@@ -1,8 +1,8 @@
 //! IKE SA algorithm negotiation: building and selecting proposals (RFC 7296 §2.7, §3.3.6,
 //! RFC 9370 §2.2.1).
 //!
-//! Nothing weaker than AES-128, SHA-256 and a key exchange with 128-bit security is implemented, so
-//! no peer can negotiate a weaker suite.
+//! The weakest implemented algorithms are AES-128, SHA-256 and key exchanges with 128-bit security.
+//! A peer therefore cannot negotiate anything weaker.
 
 mod suites;
 #[cfg(test)]
@@ -38,11 +38,12 @@ pub(crate) struct Suite {
     /// The cipher's Key Length attribute.
     pub(crate) key_bits: Option<u16>,
     pub(crate) prf: PrfId,
-    /// Key exchange method of IKE_SA_INIT.
+    /// The key exchange method used in IKE_SA_INIT.
     pub(crate) method: KeyExchangeMethod,
-    /// Additional key exchange method of IKE_INTERMEDIATE.
+    /// The additional key exchange method used in IKE_INTERMEDIATE, if any.
     pub(crate) additional_method: Option<KeyExchangeMethod>,
-    /// Whether KW_5649_256 was negotiated, which is required for sending group keys.
+    /// Whether the key wrap algorithm KW_5649_256 was negotiated. Group keys cannot be sent without
+    /// it.
     pub(crate) key_wrap: bool,
 }
 
@@ -58,10 +59,11 @@ impl Suite {
     }
 }
 
-/// Builds the initiator's proposals, one per entry of `proposals`, each with a key wrap transform.
+/// Builds the proposals for the initiator's SA payload. Adds a key wrap transform to each entry of
+/// `proposals`.
 ///
-/// If `childless` is set, also offers the same key exchanges without key wrap, because standard
-/// IKEv2 peers reject proposals with an unknown transform type.
+/// If `childless` is set, also offers the same key exchanges without key wrap. Standard IKEv2 peers
+/// need these extra proposals, because they reject unknown transform types.
 pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
     let mut offered: Vec<Vec<Transform>> = proposals.iter().map(registration_transforms).collect();
     if childless {
@@ -98,8 +100,8 @@ fn registration_transforms(proposal: &IkeProposal) -> Vec<Transform> {
     transforms
 }
 
-/// Returns the transforms of a proposal for standard IKEv2 peers: all supported ciphers and PRFs,
-/// and the given key exchanges.
+/// Builds the transforms to offer to a standard IKEv2 peer. Includes the given key exchanges and
+/// all supported ciphers and PRFs.
 fn standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
     let ciphers = SUPPORTED_CIPHERS.map(|(id, key_bits)| Transform::encryption(id, key_bits));
     let mut transforms: Vec<Transform> = ciphers
@@ -123,18 +125,18 @@ fn standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
 pub(crate) struct SelectionCriteria<'a> {
     /// The proposals accepted for registrations, in order of preference.
     pub(crate) proposals: &'a [IkeProposal],
-    /// Whether to accept proposals without a key wrap algorithm. Such a peer cannot join a group,
-    /// so any supported algorithm is allowed.
+    /// Whether to accept standard IKEv2 proposals, which have no key wrap algorithm. These may use
+    /// any supported algorithm, because the resulting IKE SA cannot be used to join a group.
     pub(crate) childless: bool,
     /// Whether the peer supports IKE_INTERMEDIATE, which an additional key exchange requires.
     pub(crate) intermediate: bool,
 }
 
-/// Selects a suite and returns it with the proposal for the response. `None` means
-/// NO_PROPOSAL_CHOSEN.
+/// Selects one of the initiator's proposals. Returns the chosen suite and the proposal to send
+/// back, or `None` for NO_PROPOSAL_CHOSEN.
 ///
-/// Proposals with a key wrap algorithm take precedence. The initiator's order is followed because
-/// it reflects its group's preference, and a key server may serve several groups.
+/// Prefers proposals with a key wrap algorithm. Among those, the initiator's order decides, because
+/// a key server may serve several groups with different preferences.
 pub(crate) fn select_proposal(
     offered: &[Proposal],
     criteria: SelectionCriteria<'_>,
@@ -163,8 +165,8 @@ pub(crate) fn select_proposal(
     })
 }
 
-/// Selects exactly one transform of each type in `proposal`. Returns `None` unless the proposal
-/// allows `choice`, one of `ciphers` and one of `prfs`.
+/// Selects one transform of each type from `proposal`. Returns `None` if the proposal lacks the
+/// requested key exchange, an accepted cipher or an accepted PRF.
 fn select_transforms(
     proposal: &Proposal,
     choice: KeyExchangeChoice,
@@ -205,8 +207,8 @@ fn select_transforms(
         .collect();
     transform_types.sort();
     transform_types.dedup();
-    // The additional key exchange may be offered in any of the seven ADDKE transform types, with
-    // gaps (RFC 9370 §2.2.1). Prefer a type that does not also offer NONE.
+    // Search all seven Additional Key Exchange transform types, because the initiator may use any
+    // of them (RFC 9370 §2.2.1). Prefer a type that does not also offer NONE.
     let additional = match choice.additional_method() {
         None => None,
         Some(method) => {
@@ -226,8 +228,8 @@ fn select_transforms(
             TransformType::KEY_WRAP if key_wrap => {
                 chosen.push(pick(transform_type, KeyWrapId::KW_5649_256.0)?.clone());
             }
-            // Select NONE for INTEG because the cipher is AEAD, and for the remaining ADDKE types
-            // because only one additional key exchange is supported.
+            // Select no integrity algorithm, because the cipher is AEAD. Also select NONE for any
+            // further additional key exchange, because only one is supported.
             TransformType::INTEGRITY => chosen.push(pick(transform_type, 0)?.clone()),
             other if other.additional_key_exchange().is_some() => {
                 let selected = additional.filter(|(slot, _)| *slot == other);
@@ -249,8 +251,8 @@ fn select_transforms(
     complete.then_some((suite, response))
 }
 
-/// Returns the suite that the responder selected, or `None` if it is not a valid selection from
-/// `offered`.
+/// Validates the responder's choice against the offered proposals. Returns the chosen suite, or
+/// `None` if the choice is invalid.
 pub(crate) fn validate_selection(offered: &[Proposal], response: &[Proposal]) -> Option<Suite> {
     let [response] = response else { return None };
     let offer = offered

@@ -14,20 +14,21 @@ use crate::wire::{Header, Message, ProtectedPayload, WriteError};
 
 use super::reassembly::{DecryptedFragment, MAX_FRAGMENTS, Reassembly};
 
-/// The largest IKE message that fits in a 1200-byte IP packet with IPv6 header, UDP header and
-/// non-ESP marker. This leaves space for tunnel overhead within the IPv6 minimum MTU of 1280.
-/// Rekeys always use this fragment size.
+/// Default IKE fragment size in bytes. Rekeys always use this size.
+///
+/// The IPv6 header, UDP header and non-ESP marker bring the packet to 1200 bytes. That leaves room
+/// for tunnel overhead within the IPv6 minimum MTU of 1280.
 pub const DEFAULT_FRAGMENT_SIZE: usize = 1200 - 40 - 8 - 4;
 
 /// Minimum fragment size: the largest IKE message that fits in a 576-byte IPv4 packet
 /// (RFC 7383 §2.5.1).
 pub const MIN_FRAGMENT_SIZE: usize = 576 - 20 - 8 - 4;
 
-/// Encrypts `chain` and returns the datagrams of the message.
+/// Encrypts `chain` into one or more datagrams. If `fragment_size` is set, splits longer messages
+/// into fragments of at most that many bytes.
 ///
-/// `iv` returns the IV for a fragment number, or for an unfragmented message when called with zero.
-/// It must never return the same IV twice under one key. If `fragment_size` is set, a longer
-/// message is split into fragments of at most that many bytes.
+/// `iv` maps a fragment number to an IV. An unfragmented message uses number zero. An IV must never
+/// repeat under the same key.
 ///
 /// # Errors
 ///
@@ -53,9 +54,8 @@ pub(crate) fn seal(
     seal_fragments(header, key, iv, chain, chunk_len)
 }
 
-/// Encrypts `chain` as two or more minimum-size fragments, for a path that drops large packets. The
-/// small first fragment signals the peer to use the same size in its response
-/// ([`requested_fragment_size`]).
+/// Encrypts `chain` as two or more minimum-size fragments, in case the path MTU is low. The peer
+/// then responds with the same fragment size (see [`response_fragment_size`]).
 ///
 /// # Errors
 ///
@@ -135,8 +135,10 @@ pub(crate) fn open(
     }
 }
 
-/// Returns the fragment size to use for the response if `datagram` is the first of several
-/// fragments. Every fragment except the last is as large as the sender's path allows.
+/// Infers the fragment size for a response from the request's first fragment. That fragment is as
+/// large as the sender's path MTU allows.
+///
+/// Returns `None` unless `datagram` is the first of several fragments.
 pub(crate) fn requested_fragment_size(message: &Message<'_>, datagram: &[u8]) -> Option<usize> {
     match &message.protected {
         Some(ProtectedPayload::Fragment(payload))
@@ -148,8 +150,8 @@ pub(crate) fn requested_fragment_size(message: &Message<'_>, datagram: &[u8]) ->
     }
 }
 
-/// Returns whether a retransmitted `message` should trigger resending the cached response. Only an
-/// unfragmented message or a first fragment does (RFC 7383 §2.6.1).
+/// Returns whether `message` is unfragmented or is a first fragment. A retransmission of any other
+/// fragment must not trigger a repeated response (RFC 7383 §2.6.1).
 pub(crate) fn is_unfragmented_or_first_fragment(message: &Message<'_>) -> bool {
     match &message.protected {
         Some(ProtectedPayload::Unfragmented(_)) => true,

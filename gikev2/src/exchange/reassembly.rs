@@ -1,8 +1,10 @@
 //! Reassembly of fragmented IKE messages (RFC 7383 §2.6).
 //!
-//! Only fragments with a valid ICV are stored. Any host can complete a key exchange and produce
-//! valid ICVs, so the key server applies stricter limits until the peer authenticates. Fragment
-//! count, total size and reassembly time are bounded.
+//! Only fragments with a valid ICV are stored. Fragment count, total size and reassembly time are
+//! limited.
+//!
+//! The key server applies stricter limits to unauthenticated peers, because any host can complete a
+//! key exchange and produce valid ICVs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -70,9 +72,8 @@ pub(crate) struct Reassembly {
 }
 
 impl Reassembly {
-    /// Returns whether a fragment should be decrypted. Its numbers must be in range, it must not be
-    /// a duplicate, and its Total Fragments must not be lower than that of the fragments already
-    /// stored.
+    /// Returns whether a fragment should be decrypted. Rejects duplicates and out-of-range fragment
+    /// numbers. Also rejects a fragment if the message's Total Fragments value has decreased.
     pub(crate) fn accepts(&self, message_id: u32, position: FragmentNumber) -> bool {
         if position.number == 0
             || position.number > position.total
@@ -89,11 +90,11 @@ impl Reassembly {
         }
     }
 
-    /// Stores a verified fragment. If the message is now complete, returns its payload chain and
-    /// the flags byte of fragment 1.
+    /// Stores a verified fragment. If that completes the message, returns the payload chain and the
+    /// first fragment's SKF header flags.
     ///
-    /// A larger Total Fragments restarts reassembly, because the sender has refragmented the
-    /// message.
+    /// Restarts reassembly if the Total Fragments value increases, which means that the sender has
+    /// refragmented the message.
     pub(crate) fn store(
         &mut self,
         now: Instant,
@@ -108,8 +109,10 @@ impl Reassembly {
         Some(message)
     }
 
-    /// Stores a verified fragment with valid numbers, replacing any fragment with the same number.
-    /// Discards stored fragments with a different Message ID or Total Fragments.
+    /// Stores a verified fragment, replacing any duplicate. Restarts reassembly if the Message ID
+    /// or the Total Fragments value has changed.
+    ///
+    /// The caller must validate the fragment number and total.
     pub(crate) fn insert_or_replace(&mut self, now: Instant, fragment: DecryptedFragment) {
         let (message_id, position) = (fragment.message_id, fragment.position);
         let is_same_message =
@@ -137,7 +140,8 @@ impl Reassembly {
         }
     }
 
-    /// Returns the payload chain and the flags byte of fragment 1 if all fragments have arrived.
+    /// Joins the stored fragments, or returns `None` if any are missing. The result is the payload
+    /// chain and the first fragment's SKF header flags.
     pub(crate) fn assemble(&self) -> Option<(PayloadChain, u8)> {
         let set = self.set.as_ref()?;
         if set.chunks.len() < usize::from(set.total) {

@@ -1,9 +1,10 @@
 //! Request retransmission (RFC 7296 §2.1, §2.4).
 //!
-//! Retransmissions are byte-identical. After two transmissions without a response, the request is
-//! also sent in small fragments, in case the path drops large packets (RFC 7383 §2.5.1). The
-//! timeout grows by 50% per attempt up to a maximum. It has ±25% jitter, so that members that lost
-//! the same key server do not retry in lockstep.
+//! Retransmissions are byte-identical. After two unanswered transmissions, a copy in small
+//! fragments is sent as well, in case the path MTU is low (RFC 7383 §2.5.1).
+//!
+//! The timeout grows by 50% per attempt, up to a maximum. A jitter of ±25% keeps members from
+//! retrying in lockstep after a key server fails.
 
 use std::time::{Duration, Instant};
 
@@ -46,18 +47,20 @@ impl RetransmissionPolicy {
         let mut random = [0u8; 2];
         entropy.fill(&mut random);
         let jitter = u32::from(u16::from_be_bytes(random));
-        // Scale the timeout by a factor between 3/4 and 5/4: 49152/65536 plus up to 32767/65536.
+        // Multiply the timeout by a random factor from 0.75 to 1.25. The factor is a fixed-point
+        // number in which 65536 is 1.0.
         timeout.saturating_mul(49_152 + jitter / 2) / 65_536
     }
 }
 
-/// The first retransmission that is also sent in small fragments.
+/// The retransmission count at which a request starts to be sent in small fragments as well.
 const FIRST_REFRAGMENTED_ATTEMPT: u32 = 2;
 
 /// Retransmission state of a request that is awaiting its response.
 pub struct OutstandingRequest {
     datagrams: Vec<Vec<u8>>,
-    /// The same request in minimum-size fragments, or empty if there is no such fallback.
+    /// A copy of this request in minimum-size fragments, as a fallback for a low path MTU. May be
+    /// empty.
     small_fragments: Vec<Vec<u8>>,
     retransmissions: u32,
     deadline: Instant,
@@ -111,11 +114,10 @@ impl OutstandingRequest {
         }
     }
 
-    /// Returns the datagrams to send for the current attempt, without the non-ESP marker.
+    /// Returns the datagrams for the current transmission, without the non-ESP marker.
     ///
-    /// Small fragments come first, so that the peer responds with the same fragment size. The
-    /// original datagrams are still needed: if the exchange changed the peer's keys, it can only
-    /// recognize an identical retransmission.
+    /// Any small fragments come first, so that the peer also responds in small fragments. The
+    /// original datagrams follow. A peer that has already updated its keys recognizes only those.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
         let small_fragments: &[Vec<u8>] = if self.retransmissions < FIRST_REFRAGMENTED_ATTEMPT {
             &[]
@@ -130,7 +132,8 @@ impl OutstandingRequest {
         self.deadline
     }
 
-    /// Returns the action that is due at `now`, and restarts the timer on a retransmission.
+    /// Checks the retransmission timer and returns the action to take. Restarts the timer if the
+    /// action is to resend.
     pub fn handle_timeout(
         &mut self,
         policy: &RetransmissionPolicy,

@@ -1,5 +1,5 @@
-//! The member's side of GSA_AUTH and childless IKE_AUTH: authenticates the member and verifies that
-//! the key server is authorized (RFC 9838 §2.3.1, §2.3.3).
+//! The member's side of GSA_AUTH and childless IKE_AUTH (RFC 9838 §2.3.1, §2.3.3). The member
+//! proves its identity and checks that the key server is authorized.
 
 use crate::exchange::authentication::{AuthContext, AuthenticationError, Credentials, Transcript};
 use crate::exchange::key_schedule::Role;
@@ -92,7 +92,8 @@ impl Initiator {
         let identity = match self.authenticate(&sa, message_id, &response) {
             Ok(identity) => identity,
             Err(error) => {
-                // Notify the key server once, without waiting for a response (RFC 7296 §2.21.2).
+                // Send AUTHENTICATION_FAILED to the key server once, without waiting for a response
+                // (RFC 7296 §2.21.2).
                 let payloads = [Payload::notification(NotifyType::AUTHENTICATION_FAILED)];
                 let _ = self.send_request(cx, &mut sa, ExchangeType::INFORMATIONAL, &payloads);
                 return self.fail(InitiatorError::Authentication(error));
@@ -199,7 +200,8 @@ impl Initiator {
     }
 }
 
-/// Builds the IDg, SAg and Notify payloads of a registration request.
+/// Builds the payloads of a registration request: group ID (IDg), supported transforms (SAg) and
+/// notifications.
 pub(super) fn registration_payloads(
     config: &Config,
     parameters: &RegistrationParameters,

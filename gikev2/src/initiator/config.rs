@@ -15,16 +15,15 @@ pub struct Config {
     /// The allowed key server identities. Any other identity is rejected, even if it authenticates
     /// successfully.
     pub key_server_identities: Vec<IdentityPattern>,
-    /// The exchange to run after the key exchange.
+    /// Whether the IKE SA is used to join a group or only to authenticate.
     pub purpose: IkeSaPurpose,
     /// The IKE SA proposals to offer, in order of preference.
     pub proposals: Vec<IkeProposal>,
     /// Whether to announce the getvpn private extensions ([`crate::wire::private`]). Without them,
     /// the key server treats this member as a third-party implementation.
     pub private_extensions: bool,
-    /// Capabilities (SAg) sent to third-party key servers instead of
-    /// [`RegistrationParameters::capabilities`]. If empty, all key servers get the same
-    /// capabilities.
+    /// The supported transforms (SAg payload) to announce to third-party key servers. If not empty,
+    /// this list overrides [`RegistrationParameters::capabilities`] for those servers.
     pub third_party_capabilities: Vec<Proposal>,
     /// Whether to offer IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
@@ -37,8 +36,9 @@ pub struct Config {
     pub retransmission: RetransmissionPolicy,
 }
 
-/// The policy for switching an IKE SA to UDP port 4500 after IKE_SA_INIT (RFC 7296 §2.23). If the
-/// responder is configured with port 4500, that port is used from the start.
+/// The NAT traversal mode, which controls the switch to UDP port 4500 after IKE_SA_INIT
+/// (RFC 7296 §2.23). If the configured responder address has port 4500, IKE_SA_INIT already uses
+/// that port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum NatTraversal {
     /// Switch to port 4500 if a NAT is detected.
@@ -89,13 +89,14 @@ pub enum IkeSaPurpose {
 pub struct RegistrationParameters {
     /// The group (IDg).
     pub group: Identification,
-    /// GM Supported Transforms (SAg). The payload is omitted if this is empty.
+    /// The transforms that this member supports, sent in the SAg payload. An empty list omits the
+    /// payload.
     pub capabilities: Vec<Proposal>,
     /// The number of Sender-IDs to request, or `None` for a receive-only member.
     pub sender_ids: Option<u32>,
     /// Whether this member supports rekey acknowledgements.
     pub supports_rekey_acks: bool,
-    /// Data SAs on which this member is close to the policy's usage limit. Only reported to getvpn
-    /// key servers.
+    /// SPIs of the data SAs that this member has used almost up to the policy's limit. Only
+    /// reported to getvpn key servers.
     pub used_traffic_keys: Vec<Spi>,
 }

@@ -12,9 +12,10 @@ pub enum InitiatorError {
         /// The exchange that timed out.
         exchange: ExchangeType,
     },
-    /// The key server accepts none of the offered proposals. Before GSA_AUTH this notification is
-    /// unauthenticated, so it is only reported if no valid response arrives before the
-    /// retransmission timeout.
+    /// The key server rejected all offered proposals.
+    ///
+    /// A rejection in IKE_SA_INIT is unauthenticated. The initiator therefore waits one
+    /// retransmission timeout for a valid response before it reports this error.
     #[error("the key server accepts none of our algorithms")]
     NoProposalChosen,
     /// The key server requested a new cookie or key exchange method too many times.
@@ -44,8 +45,8 @@ pub enum InitiatorError {
     Configuration(&'static str),
 }
 
-/// Returns an MTU troubleshooting hint if the short IKE_SA_INIT exchange succeeded but a later,
-/// larger exchange timed out.
+/// Returns a path MTU hint for a timeout error. The hint applies only to the large handshake
+/// messages that follow IKE_SA_INIT.
 fn mtu_hint(exchange: ExchangeType) -> &'static str {
     match exchange {
         ExchangeType::IKE_INTERMEDIATE | ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {

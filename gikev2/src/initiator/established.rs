@@ -1,5 +1,5 @@
-//! Exchanges on an established IKE SA: further registrations, leaving a group, liveness checks, and
-//! Delete from either side.
+//! Exchanges on an established IKE SA: registering again, leaving a group, checking liveness and
+//! deleting the IKE SA. The member and the key server can both delete it.
 
 use std::time::Instant;
 
@@ -26,8 +26,8 @@ pub(super) struct CachedResponse {
 }
 
 impl Initiator {
-    /// Registers with a group, new or already joined, over the established IKE SA
-    /// (GSA_REGISTRATION). Returns `false` if the request cannot be sent now.
+    /// Sends GSA_REGISTRATION over the established IKE SA to join a group or to re-register.
+    /// Returns `false` if the request cannot be sent now.
     pub fn register(
         &mut self,
         now: Instant,
@@ -149,7 +149,9 @@ impl Initiator {
                     .schedule
                     .update_int_auth(Role::Responder, &header, flags, &chain);
                 let next = updated
-                    .map_err(|_| InitiatorError::InvalidPayloads("IKE_INTERMEDIATE is too long"))
+                    .map_err(|_| {
+                        InitiatorError::InvalidPayloads("the IKE_INTERMEDIATE response is too long")
+                    })
                     .and_then(|()| {
                         self.handle_intermediate_response(cx, sa, &key_exchange, &response)
                     });
@@ -205,8 +207,8 @@ impl Initiator {
         let KeyedSa { schedule, peer, .. } = &authenticated_sa.keyed_sa;
         let is_unfragmented = matches!(message.protected, Some(ProtectedPayload::Unfragmented(_)));
         let allowed = match header.exchange {
-            // INFORMATIONAL and CREATE_CHILD_SA requests are short, so fragments of them are
-            // ignored.
+            // Ignore fragmented INFORMATIONAL and CREATE_CHILD_SA requests, because valid ones are
+            // short.
             ExchangeType::INFORMATIONAL | ExchangeType::CREATE_CHILD_SA => is_unfragmented,
             ExchangeType::GSA_INBAND_REKEY => {
                 authenticated_sa.registered && (is_unfragmented || peer.fragmentation)

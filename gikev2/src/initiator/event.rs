@@ -11,28 +11,29 @@ pub enum Event {
     Registered(Box<Registration>),
     /// The authenticated key server rejected the registration. The IKE SA remains established.
     Rejected(RegistrationRejection),
-    /// The key server accepted the registration, but its policy or keys are invalid for the given
-    /// reason.
+    /// The key server accepted the registration but sent an invalid policy or invalid keys. The
+    /// string describes the problem.
     ///
-    /// The initiator sends GSA_REGISTRATION with NO_PROPOSAL_CHOSEN (RFC 9838 §2.3.2) and emits
-    /// [`Event::Left`] when the key server responds. The IKE SA remains established.
+    /// The initiator leaves the group by sending NO_PROPOSAL_CHOSEN in a GSA_REGISTRATION request
+    /// (RFC 9838 §2.3.2). [`Event::Left`] follows when the key server responds. The IKE SA remains
+    /// established.
     RegistrationUnusable(&'static str),
-    /// The key server sent new keys or deletions in a GSA_INBAND_REKEY, which has been
-    /// acknowledged. The caller should apply them.
+    /// A GSA_INBAND_REKEY was received and acknowledged. The caller should apply the new keys and
+    /// SA deletions.
     Rekeyed(Box<InbandRekey>),
-    /// The key server sent an in-band rekey that is invalid for the given reason. The caller should
-    /// register again.
+    /// The key server sent an invalid in-band rekey. The string describes the problem. The caller
+    /// should register again.
     RekeyUnusable(&'static str),
     /// Childless IKE_AUTH succeeded.
     Authenticated {
         /// The peer's authenticated identity.
         peer: Identification,
     },
-    /// The request to leave the group was confirmed.
+    /// The key server confirmed that this member has left the group.
     Left,
     /// The registration attempt or IKE SA failed. No further events follow.
     Failed(InitiatorError),
-    /// The IKE SA was deleted by either side. A registration that includes a Rekey SA remains valid
-    /// (RFC 9838 §2.3.3).
+    /// The member or the key server deleted the IKE SA. The member stays registered if it has a
+    /// Rekey SA (RFC 9838 §2.3.3).
     Deleted,
 }

@@ -1,5 +1,5 @@
-//! GSA_INBAND_REKEY processing (RFC 9838 §2.4.2). The whole message is validated and unwrapped
-//! before any of it is returned.
+//! GSA_INBAND_REKEY processing (RFC 9838 §2.4.2). A rekey is accepted only if the whole message is
+//! valid and all its keys can be decrypted.
 
 use crate::exchange::delivery::{InbandRekey, collect_deletes};
 use crate::exchange::key_download;
@@ -16,7 +16,7 @@ pub(super) fn parse_rekey(
     request: Payloads,
 ) -> Result<InbandRekey, KeyPolicyMismatch> {
     if request.authentication.is_some() {
-        return Err("an AUTH payload is not allowed in GSA_INBAND_REKEY");
+        return Err("unexpected AUTH payload in GSA_INBAND_REKEY");
     }
     let (deletes, deleted_rekey_sas) = collect_deletes(&request.deletes);
     let mut rekey = InbandRekey {
@@ -32,7 +32,7 @@ pub(super) fn parse_rekey(
         (Some(gsa), Some(keys)) => (gsa, keys),
         (None, None) if !request.deletes.is_empty() => return Ok(rekey),
         (None, None) => return Err("the rekey has neither a GSA nor a Delete payload"),
-        _ => return Err("the GSA and KD payloads must be sent together"),
+        _ => return Err("the rekey is missing its GSA payload or its KD payload"),
     };
     policy::validate_gsa(&gsa, &rekey.notifies, GsaExchange::InbandRekey)?;
     if keys.member().is_some() {

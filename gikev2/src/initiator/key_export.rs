@@ -1,6 +1,7 @@
-//! Exports IKE SA keys so that tests can decrypt packet captures with an independent dissector.
+//! Export of IKE SA keys, so that tests can decrypt packet captures with a third-party packet
+//! analyzer.
 //!
-//! This module is compiled out of release builds and cannot be enabled by configuration.
+//! Release builds do not contain this module, and no setting can enable it.
 
 use super::Initiator;
 use crate::Secret;
@@ -12,11 +13,12 @@ pub struct DissectorKeys {
     pub initiator_spi: IkeSpi,
     /// SPIr.
     pub responder_spi: IkeSpi,
-    /// SK_d, from which GSK_w is derived (RFC 9838 §3.1.1).
+    /// The key derivation key SK_d. The key-wrapping key GSK_w is derived from it
+    /// (RFC 9838 §3.1.1).
     pub derivation: Secret,
-    /// SK_ei, with its salt.
+    /// The initiator's encryption key (SK_ei), including the salt.
     pub initiator_encryption: Secret,
-    /// SK_er, with its salt.
+    /// The responder's encryption key (SK_er), including the salt.
     pub responder_encryption: Secret,
 }
 

@@ -1,5 +1,5 @@
-//! Registration response processing (RFC 9838 §2.3.3, §3.3). All policy and keys are validated and
-//! unwrapped before any are returned.
+//! Registration response processing (RFC 9838 §2.3.3, §3.3). A response is accepted only if the
+//! whole policy is valid and all keys can be decrypted.
 
 use crate::Secret;
 use crate::exchange::key_download;
@@ -66,7 +66,8 @@ pub(super) fn unwrap_registration(
     })
 }
 
-/// Unwraps the Rekey SA's keying material and returns it with the resulting Working Key Path.
+/// Decrypts the Rekey SA's keying material. Also returns the member's LKH keys (the Working Key
+/// Path).
 pub(super) fn unwrap_rekey_sa_key(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
@@ -76,11 +77,11 @@ pub(super) fn unwrap_rekey_sa_key(
         (None, None) => return Ok((None, WorkingKeyPath::default())),
         (Some(policy), Some(bag)) if policy.spi == bag.spi => (policy, bag),
         _ => {
-            return Err("a Rekey SA needs one policy and one key bag");
+            return Err("the Rekey SA's policy or key is missing, or their SPIs differ");
         }
     };
     if bag.sa_keys.len() != 1 {
-        return Err("a registration must have exactly one key for the Rekey SA");
+        return Err("wrong number of Rekey SA keys: expected exactly one");
     }
     let unwrapped = WorkingKeyPath::default()
         .unwrap_sa_key(default_key, &bag.sa_keys, download.wrap_keys())
@@ -90,8 +91,8 @@ pub(super) fn unwrap_rekey_sa_key(
     Ok((Some((policy.spi, unwrapped.key)), path))
 }
 
-/// Checks that the Sender-IDs fit in GWP_SENDER_ID_BITS, are unique, and do not exceed the
-/// requested count (RFC 9838 §2.5.2).
+/// Validates the assigned Sender-IDs (RFC 9838 §2.5.2). Each ID must be unique and fit in
+/// GWP_SENDER_ID_BITS bits. There must be no more IDs than the member requested.
 fn check_sender_ids(
     gsa: &GroupSecurityAssociation,
     parameters: &RegistrationParameters,

@@ -28,7 +28,9 @@ impl Initiator {
         let proposals = &self.config.proposals;
         let first = proposals
             .first()
-            .ok_or(InitiatorError::Configuration("no proposal to offer"))?
+            .ok_or(InitiatorError::Configuration(
+                "no IKE proposal is configured",
+            ))?
             .key_exchange
             .method();
         let key_exchange = begin_key_exchange(first, cx)?;
@@ -44,7 +46,7 @@ impl Initiator {
             unauthenticated_error: None,
             request: Vec::new(),
         };
-        // IKE_SA_INIT and all its retries use Message ID 0.
+        // Reserve Message ID 0 for IKE_SA_INIT and its retries.
         self.request_ids.allocate();
         self.send_sa_init(cx, sa_init)
     }
@@ -96,8 +98,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Handles an IKE_SA_INIT response. The response is unauthenticated, so an error notification
-    /// is saved and only reported if no valid response arrives.
+    /// Handles an IKE_SA_INIT response. An error response is unauthenticated and could be forged.
+    /// The error is therefore reported later, and only if no valid response follows.
     pub(super) fn handle_sa_init_response(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -178,7 +180,8 @@ impl Initiator {
         }
     }
 
-    /// Applies `change` to the request state and sends IKE_SA_INIT again.
+    /// Sends a new IKE_SA_INIT request. The `update` closure first sets the new cookie or key
+    /// exchange method.
     fn retry(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -211,8 +214,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Completes the additional key exchange and updates the keys. The response must already have
-    /// been added to IntAuth under the old keys.
+    /// Completes the additional key exchange and updates the IKE SA keys. The caller must first
+    /// pass the IKE_INTERMEDIATE response to `update_int_auth`, which needs the old keys.
     pub(super) fn handle_intermediate_response(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -248,9 +251,10 @@ fn begin_key_exchange(
         .map_err(|_| InitiatorError::Configuration("the key exchange method is not available"))
 }
 
-/// Derives the IKE SA keys from an IKE_SA_INIT response. Returns `None` if the response is not
-/// valid for the request. Such a response is ignored, because an on-path attacker could have forged
-/// it.
+/// Derives the IKE SA keys from an IKE_SA_INIT response.
+///
+/// Returns `None` if the response is invalid. The caller then keeps waiting, because an on-path
+/// attacker could have forged the response.
 fn derive_ike_sa(
     sa_init: &SaInitState,
     config: &Config,

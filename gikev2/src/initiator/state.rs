@@ -22,7 +22,7 @@ pub(super) enum State {
 }
 
 impl State {
-    /// Returns the IKE SA if it has keys in this state.
+    /// Returns the IKE SA, or `None` during IKE_SA_INIT and after the SA is closed.
     pub(super) fn keyed_sa(&self) -> Option<&KeyedSa> {
         match self {
             Self::Intermediate(sa, _) | Self::Authenticating(sa) => Some(sa),
@@ -42,9 +42,10 @@ pub(super) struct SaInitState {
     pub(super) key_exchange: PendingKeyExchange,
     /// The key server's last cookie.
     pub(super) cookie: Option<Vec<u8>>,
-    /// Number of retries so far for a cookie or a different key exchange method.
+    /// Number of IKE_SA_INIT retries caused by COOKIE or INVALID_KE_PAYLOAD responses.
     pub(super) retries: u8,
-    /// The error from an unauthenticated notification. Only reported if no valid response arrives.
+    /// An error received in an unauthenticated IKE_SA_INIT response. It is reported only if no
+    /// valid response follows.
     pub(super) unauthenticated_error: Option<InitiatorError>,
     /// The bytes of the most recently sent request.
     pub(super) request: Vec<u8>,
@@ -79,7 +80,7 @@ pub(super) struct PeerCapabilities {
 }
 
 impl PeerCapabilities {
-    /// Returns how to interpret the key server's private-use numbers.
+    /// Returns the mode for decoding IANA private-use values from this key server.
     pub(super) fn private_use(&self) -> PrivateUse {
         PrivateUse::for_peer(self.is_getvpn)
     }

@@ -15,14 +15,16 @@ pub struct KeyingMaterialError {
     pub found: usize,
 }
 
-/// Keys of a Rekey SA: `KEYMAT = GSK_e ‖ GSK_w`, since an AEAD cipher has no GSK_a.
+/// The keys of a Rekey SA: the encryption key GSK_e and the key-wrapping key GSK_w, in KEYMAT
+/// order. AEAD ciphers need no integrity key (GSK_a).
 pub struct RekeySaKeys {
     encryption: AeadKey,
     key_wrap: Secret,
 }
 
 impl RekeySaKeys {
-    /// Returns the keying material length in bytes for a Rekey SA with this cipher and KW_5649_256.
+    /// Returns the length of a Rekey SA's keying material, in bytes. Assumes the key wrap algorithm
+    /// KW_5649_256.
     pub fn keying_material_length(algorithm: AeadAlgorithm) -> usize {
         algorithm.keying_material_length() + KEY_WRAP_KEY_LENGTH
     }

@@ -7,7 +7,8 @@ use crate::crypto::prf::Prf;
 
 /// The derivation label of the default key wrap key, without a NUL terminator.
 pub const KEY_WRAP_LABEL: &[u8] = b"Key Wrap for G-IKEv2";
-/// Length in bytes of the default key wrap key (GSK_w) of an IKE SA or Rekey SA with KW_5649_256.
+/// Length of GSK_w, the default key-wrapping key, in bytes. Both IKE SAs and Rekey SAs use 256-bit
+/// AES key wrap (KW_5649_256).
 pub const KEY_WRAP_KEY_LENGTH: usize = 32;
 
 /// Key derivation failed. This cannot happen with the supported algorithms.
@@ -18,9 +19,9 @@ pub struct DerivationError;
 /// The SPIs and nonces used in key derivation. Nonces exclude the payload header.
 #[derive(Debug, Clone, Copy)]
 pub struct KeySeed<'a> {
-    /// SPIi, 8 bytes.
+    /// The initiator's 8-byte SPI (SPIi).
     pub initiator_spi: &'a [u8],
-    /// SPIr, 8 bytes.
+    /// The responder's 8-byte SPI (SPIr).
     pub responder_spi: &'a [u8],
     /// The initiator's nonce (Ni).
     pub initiator_nonce: &'a [u8],
@@ -33,9 +34,9 @@ pub struct IkeSaKeys {
     prf: Prf,
     aead: AeadAlgorithm,
     sk_d: Secret,
-    /// SK_ei, with its salt.
+    /// The initiator's encryption key (SK_ei), including the salt.
     pub initiator_encryption: AeadKey,
-    /// SK_er, with its salt.
+    /// The responder's encryption key (SK_er), including the salt.
     pub responder_encryption: AeadKey,
     /// SK_pi, used for the initiator's AUTH payload.
     pub initiator_auth: Secret,
@@ -96,8 +97,8 @@ impl IkeSaKeys {
             .map_err(|_| DerivationError)
     }
 
-    /// Exports SK_d, SK_ei and SK_er for a packet dissector. The encryption keys include their
-    /// salts. Only available in debug builds.
+    /// Exports SK_d, SK_ei and SK_er so that a packet analyzer can decrypt the IKE SA's traffic.
+    /// SK_ei and SK_er include their salts. Only available in debug builds.
     #[cfg(debug_assertions)]
     pub(crate) fn export_keys(&self) -> [Secret; 3] {
         let initiator = self.initiator_encryption.material();

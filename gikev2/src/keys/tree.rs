@@ -1,4 +1,5 @@
-//! A member's Working Key Path in the logical key hierarchy (LKH, RFC 9838 §3.3).
+//! The keys that one member holds in the logical key hierarchy (LKH). RFC 9838 §3.3 calls them the
+//! Working Key Path.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +8,17 @@ use crate::wire::WrappedKey;
 
 use super::wrap;
 
-/// Maximum length of a chain of wrapped keys.
+/// Maximum number of keys in an LKH key chain, where each key is encrypted with the next.
 const MAX_CHAIN_LEN: usize = 64;
 /// Maximum number of wrapped keys in one message.
 const MAX_WRAPPED_KEYS: usize = 4096;
 
-/// An error unwrapping the Rekey SA's key through the key tree.
+/// A failure to decrypt the Rekey SA key with the member's LKH keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyPathError {
-    /// No chain of wrapped keys leads from the Rekey SA's key to a known key, so this member was
-    /// excluded.
-    #[error("no LKH key path leads to a key that this member holds")]
+    /// None of this member's keys can decrypt the Rekey SA key, directly or indirectly. The member
+    /// has been excluded from the group.
+    #[error("this member has no LKH key that can unwrap the Rekey SA key")]
     NoPath,
     /// A key in the chain failed to unwrap. The error deliberately carries no detail.
     #[error("failed to unwrap a key on the LKH key path")]
@@ -32,8 +33,8 @@ struct PathKey {
     key: Secret,
 }
 
-/// The LKH keys from just below the Rekey SA's key down to this member's leaf. Empty if the group
-/// has no key tree.
+/// A member's keys in the logical key hierarchy (LKH), ordered from top to leaf. Excludes the root,
+/// which is the Rekey SA key. Empty if the group does not use LKH.
 #[derive(Default)]
 pub struct WorkingKeyPath {
     keys: Vec<PathKey>,
@@ -43,7 +44,7 @@ pub struct WorkingKeyPath {
 pub struct UnwrappedSaKey {
     /// The Rekey SA's keying material.
     pub key: Secret,
-    /// The new Working Key Path, or `None` if it is unchanged.
+    /// The member's updated LKH keys, or `None` if they are unchanged.
     pub path: Option<WorkingKeyPath>,
 }
 
@@ -58,11 +59,11 @@ impl WorkingKeyPath {
         self.keys.is_empty()
     }
 
-    /// Unwraps the Rekey SA's keying material from `sa_keys` and computes the new key path. The
-    /// caller installs the new path once the whole message is accepted.
+    /// Decrypts the Rekey SA key and computes the member's new LKH key path. The caller installs
+    /// that path only after it accepts the whole message.
     ///
-    /// `wrap_keys` are the WRAP_KEYs of the same message. `default` is GSK_w of the SA that carried
-    /// the message.
+    /// `sa_keys` and `wrap_keys` are the message's SA_KEY and WRAP_KEY attributes. `default_key` is
+    /// the key-wrapping key (GSK_w) of the SA that carried the message.
     ///
     /// # Errors
     /// [`KeyPathError`].
@@ -86,7 +87,9 @@ impl WorkingKeyPath {
         Err(outcome)
     }
 
-    /// Follows KWK IDs from an SA_KEY to a known key, then unwraps that chain in reverse.
+    /// Decrypts `sa_key` through a chain of wrapped keys. Each wrapped key names the key that
+    /// encrypts it (KWK ID). Follows these references to a key that the member holds, then decrypts
+    /// in reverse order.
     fn unwrap_chain(
         &self,
         sa_key: &WrappedKey,
@@ -99,7 +102,8 @@ impl WorkingKeyPath {
             .find_chain(&mut chain, &mut visited, wrap_keys)
             .ok_or(KeyPathError::NoPath)?;
 
-        // Unwrap from the known key towards the root. The last key unwrapped is the Rekey SA's.
+        // Decrypt each key with the previous one, starting with a key that the member already
+        // holds. The final result is the Rekey SA key.
         let mut key = known
             .and_then(|index| self.keys.get(index))
             .map_or(default, |known| &known.key)
@@ -115,8 +119,11 @@ impl WorkingKeyPath {
         new_keys.pop();
         new_keys.reverse();
 
-        // A chain that ends at GSK_w replaces the whole path. A chain that ends at a known key
-        // replaces the keys above that key. Without new keys the path is unchanged (RFC 9838 §3.3).
+        // Update the member's key path (RFC 9838 §3.3):
+        //
+        // * If there are no new keys, keep the path.
+        // * If decryption started with GSK_w, replace the whole path.
+        // * If decryption started with an LKH key, replace the keys above it.
         if new_keys.is_empty() {
             return Ok(UnwrappedSaKey { key, path: None });
         }
@@ -133,8 +140,10 @@ impl WorkingKeyPath {
         })
     }
 
-    /// Searches depth-first for a chain to a known key, because several WRAP_KEYs may carry the
-    /// same key for different subtrees. Returns the known key's index, or `Some(None)` for GSK_w.
+    /// Extends `chain` until it reaches a key that this member holds. Returns that key's index in
+    /// the path, or `Some(None)` for the default key GSK_w.
+    ///
+    /// The search is depth-first, because a message may contain one copy of a key per subtree.
     fn find_chain<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,

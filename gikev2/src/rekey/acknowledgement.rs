@@ -1,10 +1,11 @@
-//! GSA_REKEY acknowledgements (private exchange 240), which a member unicasts to the source of the
-//! rekey.
+//! GSA_REKEY acknowledgements (private exchange type 240). A member sends the acknowledgement by
+//! unicast to the rekey's source address.
 //!
-//! The IKE header carries the Rekey SA's SPI and the rekey's Message ID. A single notification
-//! carries the registration ID and a MAC over the header and the ID. The MAC key is derived at
-//! registration and known only to that member and the key servers, so a member cannot forge another
-//! member's acknowledgement.
+//! The IKE header carries the Rekey SA's SPI and the rekey's Message ID. One Notify payload carries
+//! the registration ID and a MAC. The MAC covers the header and the registration ID.
+//!
+//! Each member derives its own MAC key at registration and shares it only with the key servers.
+//! Members therefore cannot forge each other's acknowledgements.
 
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};

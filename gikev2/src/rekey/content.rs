@@ -37,8 +37,10 @@ pub(super) struct RekeyContent {
     pub(super) notifies: Vec<Notify>,
 }
 
-/// Builds the Rekey SA from a registration, if it has one. Unsigned rekeys are not supported, so
-/// the policy must specify a signature algorithm that matches the AUTH_KEY.
+/// Builds the Rekey SA that a registration response describes, if any.
+///
+/// Unsigned rekeys are not supported. The policy must name a signature algorithm that matches the
+/// key server's public key (AUTH_KEY).
 pub(super) fn rekey_sa_from_registration(
     now: Instant,
     registration: &Registration,
@@ -94,8 +96,10 @@ fn parse_next_auth_key(
         .ok_or("the announced AUTH_KEY does not match the signature algorithm")
 }
 
-/// Builds the Rekey SA from a GSA_INBAND_REKEY, if it has one. The signing key and algorithm are
-/// inherited from `current`, because in-band rekeys cannot carry GCAUTH or AUTH_KEY (RFC 9838 §5).
+/// Builds the new Rekey SA that a GSA_INBAND_REKEY describes, if any.
+///
+/// Copies the signature key and algorithm from the current Rekey SA, because an in-band rekey
+/// cannot carry them (RFC 9838 §5).
 pub(super) fn rekey_sa_from_inband(
     now: Instant,
     current: Option<&RekeySa>,
@@ -105,9 +109,11 @@ pub(super) fn rekey_sa_from_inband(
     let (Some(policy), Some((_, material))) = (policy, &rekey.rekey) else {
         return Ok(None);
     };
-    let current = current.ok_or("no current Rekey SA to inherit the AUTH_KEY from")?;
+    let current = current.ok_or(
+        "the rekey signing key (AUTH_KEY) is unknown because there is no current Rekey SA",
+    )?;
     if current.spi == policy.spi {
-        return Err("the new Rekey SA has the SPI of the old one");
+        return Err("the new Rekey SA has the same SPI as the old one");
     }
     let keys = key_download::split_rekey_sa_keys(policy, material)?;
     let algorithm = current.algorithm_identifier.clone();
@@ -156,7 +162,7 @@ pub(super) fn parse(
         }
         _ => {
             return Err(RekeyError::Content(
-                "the GSA and KD payloads must be sent together",
+                "the rekey is missing its GSA payload or its KD payload",
             ));
         }
     };
@@ -209,16 +215,16 @@ fn validate_rekey(
 ) -> Result<(), KeyPolicyMismatch> {
     policy::validate_gsa(gsa, notifies, GsaExchange::Rekey)?;
     if keys.member().is_some_and(|bag| !bag.sender_ids.is_empty()) {
-        return Err("GM_SENDER_ID is only allowed in a registration");
+        return Err("unexpected GM_SENDER_ID attribute in a rekey");
     }
     match (gsa.rekey(), keys.rekey()) {
         (None, None) => {}
-        // The active Rekey SA's policy may be resent without a key (RFC 9838 §2.4.1).
+        // Accept a policy without a key if it describes the active Rekey SA (RFC 9838 §2.4.1).
         (Some(policy), None) if policy.spi == sa.spi => {}
         (Some(policy), Some(bag)) => {
             if policy.spi != bag.spi || policy.spi == sa.spi {
                 return Err(
-                    "the new Rekey SA's SPI differs from its key bag's SPI or is already in use",
+                    "the new Rekey SA's SPI is already in use or does not match the KD payload",
                 );
             }
             if bag.sa_keys.iter().any(|key| key.key_id != 0) {
@@ -226,7 +232,7 @@ fn validate_rekey(
             }
         }
         _ => {
-            return Err("a Rekey SA needs one policy and one key bag");
+            return Err("the Rekey SA's policy or key is missing");
         }
     }
     if keys.wrap_keys().iter().any(|key| key.key_id == 0) {

@@ -14,9 +14,9 @@ pub enum RekeyError {
     /// No Rekey SA has this SPI.
     #[error("unknown Rekey SA")]
     UnknownSpi {
-        /// Whether the key server announced this SPI for a future Rekey SA. If so, a rekey was lost
-        /// and the member should register again. Rate-limit that registration, because the datagram
-        /// is unauthenticated.
+        /// Whether the key server announced this SPI for a future Rekey SA. If so, the member has
+        /// missed a rekey and should register again. The caller must rate-limit these
+        /// registrations, because anyone can forge the SPI.
         announced: bool,
     },
     /// The Message ID is not greater than the last accepted Message ID.
@@ -27,16 +27,16 @@ pub enum RekeyError {
         /// The lowest acceptable Message ID.
         expected: u32,
     },
-    /// The message is authentic and not a replay, but is older than the key server's retransmission
-    /// period. Either an attacker delayed it or the local pseudotime is wrong. A retransmission is
-    /// evaluated again.
+    /// The rekey is authentic and not a replay, but it is older than the key server's
+    /// retransmission period. Either an attacker delayed it or the member's copy of the group clock
+    /// (pseudotime) is wrong. A later copy of the rekey is checked again.
     #[error(
         "rekey too old: created at pseudotime {created_ms} ms, local pseudotime is {local_ms} ms, maximum age is {max_age_ms} ms"
     )]
     TooOld {
-        /// The group's pseudotime when the message was created.
+        /// Creation time of the rekey on the group clock (pseudotime), in milliseconds.
         created_ms: u64,
-        /// The receiver's current pseudotime.
+        /// The receiver's current time on the group clock (pseudotime), in milliseconds.
         local_ms: u64,
         /// The maximum allowed age of the message.
         max_age_ms: u64,
@@ -50,15 +50,15 @@ pub enum RekeyError {
     /// The signature is missing, uses the wrong algorithm, or does not verify.
     #[error("signature not valid: {0}")]
     Signature(&'static str),
-    /// The message is authentic but cannot be parsed, for example because of an unknown critical
-    /// payload. Its Message ID is consumed.
+    /// The rekey is authentic but cannot be parsed, for example because of an unknown critical
+    /// payload. The replay counter still advances.
     #[error("failed to parse authenticated rekey: {0}")]
     Unreadable(ParseError),
-    /// The message is authentic but its contents are invalid. Its Message ID is consumed.
+    /// The rekey is authentic but its contents are invalid. The replay counter still advances.
     #[error("invalid rekey content: {0}")]
     Content(&'static str),
-    /// The message is authentic, but this member cannot unwrap the new Rekey SA's key because it
-    /// was excluded from the group. The Message ID is consumed.
+    /// This member was excluded from the group and cannot decrypt the new Rekey SA key. The rekey
+    /// is authentic, so the replay counter still advances.
     #[error("excluded from Rekey SA {0:?}")]
     Excluded(RekeySpi),
     /// A registration's policy, keys and AUTH_KEY are inconsistent.

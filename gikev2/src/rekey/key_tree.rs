@@ -1,13 +1,17 @@
-//! The key server's logical key hierarchy (LKH, RFC 9838 §3.2, Appendix A): a sparse tree of degree
-//! four.
+//! The key server's logical key hierarchy (LKH, RFC 9838 §3.2, Appendix A). Each node has up to
+//! four children.
 //!
 //! Each leaf is one member's key. Each inner node is a key shared by all members below it. The root
-//! is the Rekey SA's keying material and is not stored. Inner nodes exist only above occupied
-//! leaves, so small groups are cheap and exclusion wraps keys only for occupied subtrees.
+//! is the Rekey SA key and is not stored here.
 //!
-//! The caller supplies all randomness and makes changes in two steps. `plan_*` returns the nodes to
-//! create and remove, and [`KeyTree::apply`] applies the plan, so that a replicated state machine
-//! can commit it first. Every replaced key gets a new Key ID. Key IDs are never reused.
+//! The tree is sparse: inner nodes exist only above occupied leaves. Small groups therefore need
+//! few keys, and excluding a member sends no keys for empty subtrees.
+//!
+//! A change takes two steps. A `plan_*` method computes the change, and [`KeyTree::apply`] applies
+//! it. In between, a replicated state machine can commit the change. The caller supplies all
+//! randomness.
+//!
+//! Every replacement key gets a new Key ID. Key IDs are never reused.
 
 mod position;
 
@@ -22,7 +26,7 @@ pub use position::{DEGREE, DEPTH, MAX_LEAVES, TreePosition};
 /// Length of a tree key in bytes, equal to the KW_5649_256 key size.
 pub const KEY_LENGTH: usize = 32;
 
-/// A key tree node, as used in exports and planned changes.
+/// A node of the LKH key tree: a position, a Key ID and a key.
 pub struct TreeNode {
     /// The node's position in the tree.
     pub position: TreePosition,
@@ -34,7 +38,8 @@ pub struct TreeNode {
 
 /// A planned change to the tree. Removals are applied before creations.
 pub struct TreeChange {
-    /// The tree's next Key ID at planning time. [`KeyTree::apply`] uses it to detect stale plans.
+    /// The tree's Key ID counter when this change was computed. [`KeyTree::apply`] rejects the
+    /// change if the counter has moved.
     pub expected_next_key_id: u32,
     /// The tree's next Key ID after the change.
     pub next_key_id: u32,
@@ -44,23 +49,26 @@ pub struct TreeChange {
     pub created: Vec<TreeNode>,
 }
 
-/// The Key Path sent to a registering member, from the Rekey SA's key down to the member's leaf.
+/// The LKH keys sent to a member at registration. They form a path from the root (the Rekey SA key)
+/// to the member's leaf.
 pub struct RegistrationKeys {
-    /// The Rekey SA's keying material, wrapped with the member's level 1 key.
+    /// The Rekey SA's keying material, encrypted with the member's topmost LKH key.
     pub sa_key: WrappedKey,
-    /// The inner keys, each wrapped with the next key down the path.
+    /// The keys of the inner nodes on the member's path. Each is encrypted with the key one level
+    /// below.
     pub wrap_keys: Vec<WrappedKey>,
     /// The Key ID of the member's leaf key.
     pub leaf_key_id: u32,
-    /// The member's leaf key, to be wrapped with GSK_w of the member's IKE SA.
+    /// The member's leaf key in plaintext. The caller encrypts it with the IKE SA's key-wrapping
+    /// key (GSK_w).
     pub leaf_key: Secret,
 }
 
-/// The wrapped keys sent to the remaining members after an exclusion.
+/// The encrypted keys sent to the remaining members when a member is excluded from the group.
 pub struct ExclusionKeys {
     /// The new Rekey SA's keying material, wrapped once for each child of the root.
     pub sa_keys: Vec<WrappedKey>,
-    /// The replaced inner keys, each wrapped once per child.
+    /// The new keys of the inner nodes. Each key is encrypted separately for each child node.
     pub wrap_keys: Vec<WrappedKey>,
 }
 
@@ -79,7 +87,7 @@ pub enum KeyTreeError {
     /// The tree was modified after the change was planned.
     #[error("the key tree was modified after the change was planned")]
     Stale,
-    /// The Key IDs are exhausted. A new group epoch is needed.
+    /// The Key IDs are exhausted. The group must start over with new keys (a new epoch).
     #[error("LKH key IDs are exhausted")]
     KeyIdsExhausted,
     /// Imported nodes do not form a tree.
@@ -191,7 +199,8 @@ impl KeyTree {
         (free < MAX_LEAVES).then_some(free)
     }
 
-    /// Plans adding a member at `leaf`, generating its leaf key and any missing ancestors.
+    /// Computes the tree change that adds a member at `leaf`. Generates keys for the leaf and for
+    /// any missing ancestors.
     ///
     /// # Errors
     ///
@@ -214,8 +223,8 @@ impl KeyTree {
         self.plan(Vec::new(), missing, entropy)
     }
 
-    /// Plans the exclusion of members. The plan removes their leaves and any inner nodes left
-    /// empty, and replaces every other key that they knew.
+    /// Computes the tree change that excludes the members at `leaves`. The change removes those
+    /// leaves and any inner nodes that become empty. All remaining ancestors get new keys.
     ///
     /// # Errors
     ///
@@ -234,7 +243,7 @@ impl KeyTree {
             removed.insert(TreePosition::leaf(leaf));
             ancestors.extend(TreePosition::leaf(leaf).path_to_root().skip(1));
         }
-        // Positions sort by level, so iterating in reverse visits children before their parents.
+        // Iterate in reverse to visit children before their parents. Positions are sorted by level.
         for &position in ancestors.iter().rev() {
             let occupied = position
                 .children()
@@ -304,7 +313,7 @@ impl KeyTree {
         Ok(())
     }
 
-    /// Returns the Key Path for a member's registration (RFC 9838 Appendix A.2).
+    /// Builds the LKH keys to send to a registering member (RFC 9838 Appendix A.2).
     ///
     /// # Errors
     ///
@@ -334,9 +343,9 @@ impl KeyTree {
         })
     }
 
-    /// Returns the wrapped keys that move the remaining members to a new Rekey SA (RFC 9838
-    /// Appendix A.4). `change` must already be applied. No key known to an excluded member is used
-    /// for wrapping.
+    /// Encrypts the new Rekey SA key and the new LKH keys for the remaining members (RFC 9838
+    /// Appendix A.4). Excluded members cannot decrypt the result. Apply `change` before calling
+    /// this.
     ///
     /// # Errors
     ///

@@ -1,8 +1,9 @@
-//! MAC-authenticated private messages between a member and the key servers.
+//! MAC-authenticated messages between a member and the key servers. These messages are a getvpn
+//! extension.
 //!
-//! A message is an IKE header and one notification, whose data ends with a MAC over the header and
-//! the preceding data. The MAC key is derived at registration and known only to that member and the
-//! key servers.
+//! A message consists of an IKE header and one Notify payload. The notification data holds the
+//! content followed by a MAC. The MAC covers the header and the content. Each member derives its
+//! own MAC key at registration and shares it only with the key servers.
 
 use crate::Secret;
 use crate::crypto::prf::Prf;
@@ -18,7 +19,8 @@ use crate::wire::{
 /// Length in bytes of the fixed Notify fields that precede the data.
 const NOTIFY_HEADER_LENGTH: usize = 4;
 
-/// Returns the length of a message with `content_len` bytes of notification data before the MAC.
+/// Returns the total length of an encoded message. `content_len` is the length of the notification
+/// data, excluding the MAC.
 pub(super) const fn message_len(content_len: usize) -> usize {
     HEADER_LENGTH
         + PAYLOAD_HEADER_LENGTH
@@ -27,7 +29,7 @@ pub(super) const fn message_len(content_len: usize) -> usize {
         + ACKNOWLEDGEMENT_MAC_LENGTH
 }
 
-/// The exchange type, flags and notification type that identify a private message.
+/// The exchange type, header flags and notification type that identify a getvpn extension message.
 #[derive(Clone, Copy)]
 pub(super) struct MessageKind {
     pub(super) exchange: ExchangeType,
@@ -35,7 +37,8 @@ pub(super) struct MessageKind {
     pub(super) notify: NotifyType,
 }
 
-/// A parsed private message. Unauthenticated until [`MacMessage::verify`] succeeds.
+/// A parsed getvpn extension message. It is not authenticated until [`MacMessage::verify`]
+/// succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MacMessage<const LENGTH: usize> {
     pub(super) spi: RekeySpi,
@@ -45,7 +48,7 @@ pub(super) struct MacMessage<const LENGTH: usize> {
     mac: [u8; ACKNOWLEDGEMENT_MAC_LENGTH],
 }
 
-/// An error parsing a MAC-authenticated private message.
+/// An error parsing a MAC-authenticated getvpn extension message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MacMessageError {
     /// The message cannot be parsed.
@@ -83,8 +86,8 @@ impl<const LENGTH: usize> MacMessage<LENGTH> {
     /// Parses a message of the given `kind`, without the non-ESP marker.
     pub(super) fn parse(kind: MessageKind, message: &[u8]) -> Result<Self, MacMessageError> {
         let unexpected = MacMessageError::UnexpectedKind;
-        // This parser runs on every datagram, so check the header first to reject most other
-        // messages cheaply.
+        // Check the header first to reject unrelated messages cheaply, because this parser runs on
+        // every datagram.
         let header = Header::parse(message)?;
         if header.exchange != kind.exchange
             || header.flags.is_response() != kind.flags.is_response()

@@ -1,11 +1,11 @@
-//! Reassembly of GSA_REKEY fragments that tolerates forged fragments (RFC 7383 §2.6).
+//! Forgery-resistant reassembly of GSA_REKEY fragments (RFC 7383 §2.6).
 //!
-//! Every member has the key that protects fragments, so only the signature over the whole message
-//! identifies the key server. A member that is about to be evicted must not be able to block
-//! reassembly by sending a forged fragment first.
+//! Any member can forge a fragment, because all members share the encryption key. Only the complete
+//! message carries the key server's signature. A member must not be able to block its own eviction
+//! with a forged fragment.
 //!
-//! Fragments with different Total Fragments are therefore reassembled separately. A later fragment
-//! replaces an earlier one with the same number, even after a failed signature check. Each
+//! This module therefore keeps a separate buffer for each Total Fragments value. A new fragment
+//! replaces a stored fragment with the same number, even after a failed signature check. Each
 //! retransmission of the genuine rekey thus overwrites earlier forgeries.
 
 use std::collections::BTreeMap;
@@ -18,12 +18,12 @@ use crate::wire::payload::PayloadChain;
 
 use super::RekeyError;
 
-/// Maximum number of rekeys being reassembled at once. A key server sends rekeys sequentially, but
-/// they may overlap in transit.
+/// Maximum number of rekeys being reassembled at once. A key server sends one rekey at a time, but
+/// the network may interleave the fragments of several rekeys.
 pub(super) const MAX_FRAGMENT_SETS: usize = 4;
 
-/// A decrypted rekey with valid ICVs: the payload chain, the SK header's flags byte, and the hashes
-/// of its datagrams.
+/// A decrypted and integrity-checked rekey. Holds the payload chain, the SK header flags and the
+/// hash of each datagram.
 pub(super) type DecryptedRekey = (PayloadChain, u8, Vec<[u8; 32]>);
 
 /// The partially reassembled messages of one Rekey SA.
@@ -44,19 +44,20 @@ struct FragmentSet {
 }
 
 impl FragmentSet {
-    /// Returns whether this fragment is already stored and can be ignored. Always `false` for a
-    /// complete message that failed verification, because its signing key may have been announced
-    /// since.
+    /// Returns whether this fragment is already stored and can be ignored.
+    ///
+    /// Returns `false` once the message is complete, so that a failed signature check is repeated.
+    /// The member may have received the signing key in the meantime.
     fn is_duplicate(&self, number: u16, digest: &[u8; 32]) -> bool {
         self.digests.len() < usize::from(self.total) && self.digests.get(&number) == Some(digest)
     }
 }
 
 impl RekeyReassembly {
-    /// Stores a fragment and the hash of its datagram, and returns the message if it is complete.
+    /// Stores a fragment and its datagram hash. Returns the rekey once all fragments have arrived.
     ///
-    /// The fragments are kept until [`Self::discard_through`], so that forged fragments can be
-    /// replaced if the signature does not verify.
+    /// The fragments stay buffered until [`Self::discard_up_to`] is called. If the signature is
+    /// invalid, a retransmission can then replace the forged fragments.
     pub(super) fn add_fragment(
         &mut self,
         now: Instant,
@@ -99,10 +100,10 @@ impl RekeyReassembly {
     }
 
     /// Stores an updated fragment set. If the buffer is full, evicts the least recently updated
-    /// set, because the fragments of a genuine rekey arrive close together.
+    /// set. That set is unlikely to be a genuine rekey, whose fragments arrive in a burst.
     fn store_set(&mut self, set: FragmentSet) {
         if set.reassembly.deadline().is_none() {
-            return; // The set exceeded the size limit.
+            return; // Drop the fragments, which exceeded the size limit.
         }
         if self.sets.len() >= MAX_FRAGMENT_SETS {
             self.sets.remove(0);

@@ -21,10 +21,12 @@ pub use gsa_rekey::{AcceptedRekey, RekeyOutcome};
 /// SAs.
 const MAX_REKEY_SAS: usize = 4;
 
-/// Maximum number of announced future Rekey SA SPIs to store.
+/// Maximum number of SPIs to remember for upcoming Rekey SAs. The key server announces these SPIs
+/// in advance.
 const MAX_ANNOUNCED_SPIS: usize = 16;
 
-/// How long a retired Rekey SA is kept to acknowledge retransmissions of its last message.
+/// How long a replaced or deleted Rekey SA is kept. During this time, the member still acknowledges
+/// retransmissions of the last rekey.
 const RETIRED_SA_RETENTION: Duration = Duration::from_secs(60);
 
 /// A member's GSA_REKEY receiver, which holds the Rekey SAs of one group.
@@ -36,12 +38,12 @@ pub struct Receiver {
     announced_spis: BTreeSet<RekeySpi>,
     /// The most recently announced Deactivation Time Delay (DTD).
     deactivation_delay: Duration,
-    /// The interpretation of the key server's private-use numbers.
+    /// The mode for decoding IANA private-use values from the key server.
     private: PrivateUse,
     rejected_policy: Option<GroupSecurityAssociation>,
 }
 
-/// A member's position in its group's sequence of rekeys.
+/// A member's rekey progress: the newest Rekey SA and the next expected Message ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RekeyPosition {
     /// The SPI of the newest Rekey SA.
@@ -51,8 +53,8 @@ pub struct RekeyPosition {
 }
 
 impl Receiver {
-    /// Creates a receiver from `registration`, taking its Working Key Path and copying its keys.
-    /// Returns `None` if the group has no Rekey SA.
+    /// Creates a receiver from a registration result. Moves the LKH keys out of `registration` and
+    /// copies the other keys. Returns `None` if the group has no Rekey SA.
     ///
     /// # Errors
     ///
@@ -79,11 +81,11 @@ impl Receiver {
         Ok(Some(receiver))
     }
 
-    /// Takes the policy of the last message rejected with [`RekeyError::Content`] or
+    /// Takes the policy from the last rekey that failed with [`RekeyError::Content`] or
     /// [`RekeyError::Excluded`], if any.
     ///
-    /// The message was authentic, so traffic covered by this policy must not be sent unencrypted,
-    /// even though there is no key for it.
+    /// The policy has no usable keys, but it is authentic. The caller must therefore not send
+    /// matching traffic unencrypted.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
@@ -97,13 +99,13 @@ impl Receiver {
     }
 
     /// Returns whether this receiver has a later rekey or a newer Rekey SA than `registration`.
+    /// There are two possible causes:
     ///
-    /// If [`Self::position`] has changed since the registration request, a rekey overtook the
-    /// response, which the key server retransmits unchanged. Applying that response would restore
-    /// deleted keys and drop newer ones, so the caller must register again.
-    ///
-    /// If the position has not changed, the key servers were rolled back, for example to a backup.
-    /// The caller must then start over with [`Self::from_registration`].
+    /// * A rekey arrived before the registration response, which the key server retransmits
+    ///   unchanged. In this case [`Self::position`] changed during the registration. The caller
+    ///   must register again, because the stale response would replace new keys with deleted ones.
+    /// * The key servers were rolled back, for example to a backup. In this case the position did
+    ///   not change. The caller must start over with [`Self::from_registration`].
     pub fn is_ahead_of(&self, registration: &Registration) -> bool {
         let Some(policy) = registration.gsa.rekey() else {
             return false;
@@ -118,10 +120,11 @@ impl Receiver {
         })
     }
 
-    /// Applies a newer registration for the same group. Check [`Self::is_ahead_of`] first.
+    /// Updates the receiver after a re-registration. Call [`Self::is_newer_than`] first to detect a
+    /// stale registration.
     ///
-    /// A known Rekey SA keeps its current Message ID, so a registration that raced with a rekey
-    /// cannot roll it back (RFC 9838 §2.4.1.4).
+    /// The Message ID of an existing Rekey SA never decreases, even if the registration raced with
+    /// a rekey (RFC 9838 §2.4.1.4).
     ///
     /// # Errors
     ///
@@ -138,9 +141,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// Applies the Rekey SA additions and deletions of a GSA_INBAND_REKEY that the IKE SA has
-    /// authenticated. A new Rekey SA inherits the current AUTH_KEY. Returns the new SA's SPI, if
-    /// any.
+    /// Adds and deletes Rekey SAs as an authenticated GSA_INBAND_REKEY instructs. Returns the SPI
+    /// of the new Rekey SA, if any. The new SA keeps the current signature verification key.
     ///
     /// # Errors
     ///
@@ -209,7 +211,8 @@ impl Receiver {
         let delay_seconds = group_wide.and_then(|policy| policy.deactivation_delay_seconds);
         self.deactivation_delay = match delay_seconds {
             Some(seconds) => Duration::from_secs(seconds.into()),
-            // An absent deactivation delay means zero (RFC 9838 §4.4.3.1.1).
+            // Use zero if a third-party key server omits the deactivation delay
+            // (RFC 9838 §4.4.3.1.1).
             None if self.private == PrivateUse::ThirdParty => Duration::ZERO,
             None => self.deactivation_delay,
         };
@@ -224,8 +227,8 @@ impl Receiver {
         }
     }
 
-    /// Returns whether an IKE message (without the non-ESP marker) has the SPI of a known or
-    /// announced Rekey SA. Used to dispatch messages to groups.
+    /// Returns whether an IKE message belongs to this group. The message's SPI must match an
+    /// installed or announced Rekey SA. `message` excludes the non-ESP marker.
     pub fn matches_message(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| {
             let spi = header.rekey_spi();
@@ -233,9 +236,10 @@ impl Receiver {
         })
     }
 
-    /// Builds a pseudotime query, without the non-ESP marker. `nonce` must be random, and
-    /// `estimate_ms` is the local pseudotime estimate. Returns `None` without a registration ID or
-    /// Rekey SA.
+    /// Builds a query for the group clock (pseudotime). The result excludes the non-ESP marker.
+    /// Returns `None` if the member has no registration ID or no Rekey SA.
+    ///
+    /// `nonce` must be random. `estimate_ms` is the member's own estimate of the clock.
     pub fn build_pseudotime_query(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         time::build_query(
@@ -248,23 +252,25 @@ impl Receiver {
         .ok()
     }
 
-    /// Builds a registration check, without non-ESP marker; `nonce` is random. Returns `None`
-    /// without a Rekey SA, and for third-party key servers.
+    /// Builds a query that asks the key server whether this member is still registered and up to
+    /// date. `nonce` must be random. The result excludes the non-ESP marker.
+    ///
+    /// Returns `None` if there is no Rekey SA or the key server is a third-party implementation.
     pub fn build_registration_check(&self, nonce: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         let sa = self.active_sa()?;
         time::build_check(sa.spi, sa.next_message_id?, *registration_id, nonce, key).ok()
     }
 
-    /// Parses `message` (without non-ESP marker) as the response to the registration check with
-    /// `nonce`.
+    /// Parses the key server's response to a registration status query. The response must echo
+    /// `nonce`. `message` excludes the non-ESP marker.
     pub fn parse_check_response(&self, nonce: u64, message: &[u8]) -> Option<time::CheckResponse> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         time::parse_check_response(message, *registration_id, nonce, key)
     }
 
-    /// Returns the pseudotime in milliseconds if `message` (without the non-ESP marker) is the
-    /// response to the query with `nonce`.
+    /// Parses a time response and returns the group clock (pseudotime) in milliseconds. The
+    /// response must echo `nonce`. `message` excludes the non-ESP marker.
     pub fn parse_pseudotime_response(&self, nonce: u64, message: &[u8]) -> Option<u64> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         time::parse_response(message, *registration_id, nonce, key)
@@ -278,7 +284,8 @@ impl Receiver {
         }
     }
 
-    /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
+    /// Returns when to call [`Self::handle_timeout`] next, and the name of the timer that expires
+    /// then.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let sas = || self.sas.iter();
         let removals = sas().map(|sa| (removal_time(sa), "end of a Rekey SA"));
@@ -286,8 +293,8 @@ impl Receiver {
         removals.chain(fragments).min()
     }
 
-    /// Returns the expiry time of the newest active Rekey SA, by which the member must have
-    /// registered again. Returns `None` if no Rekey SA is active.
+    /// Returns when the newest active Rekey SA expires, or `None` if none is active. The member
+    /// must register again before that time.
     pub fn expires_at(&self) -> Option<Instant> {
         self.active_sa().map(|sa| sa.expires_at)
     }

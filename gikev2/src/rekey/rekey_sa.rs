@@ -24,14 +24,14 @@ pub(super) struct RekeySa {
     /// DER AlgorithmIdentifier that every AUTH payload must carry.
     pub(super) algorithm_identifier: Vec<u8>,
     pub(super) auth_key: PublicKey,
-    /// The announced successor of `auth_key`. Its signatures are already accepted.
+    /// The public key that will replace `auth_key`. Rekeys signed with either key are accepted.
     pub(super) next_auth_key: Option<PublicKey>,
     /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
     pub(super) next_message_id: Option<u32>,
     /// The time at which the SA expires.
     pub(super) expires_at: Instant,
-    /// The time from which this replaced or deleted SA rejects new messages. Retransmissions of its
-    /// last message are still recognized.
+    /// The time when this SA stops accepting new rekeys. Set when the SA is replaced or deleted.
+    /// Retransmissions of the last rekey are still recognized afterwards.
     pub(super) retires_at: Option<Instant>,
     last_message: Option<LastMessage>,
     reassembly: RekeyReassembly,
@@ -42,8 +42,8 @@ struct LastMessage {
     message_id: u32,
     /// SHA-256 hashes of the message's datagrams.
     digests: Vec<[u8; 32]>,
-    /// The time of the latest acknowledgement. `None` if the message was not applied, so that the
-    /// member does not report itself as up to date.
+    /// The time when this rekey was last acknowledged. `None` if the rekey was not applied.
+    /// Acknowledging such a rekey would wrongly report the member as up to date.
     acknowledged_at: Option<Instant>,
 }
 
@@ -51,8 +51,8 @@ struct LastMessage {
 pub(super) struct AuthenticatedRekey {
     pub(super) message_id: u32,
     pub(super) chain: PayloadChain,
-    /// Whether this is the first message signed by the announced next key, which now becomes the
-    /// SA's `auth_key`.
+    /// Whether this is the first rekey signed with the key server's new signing key. The new key
+    /// replaces the SA's `auth_key`.
     pub(super) new_signer: bool,
 }
 
@@ -95,16 +95,16 @@ impl RekeySa {
         self.last_message = earlier.last_message;
     }
 
-    /// Marks the last authentic message as applied and acknowledged, so that its retransmissions
-    /// are acknowledged too.
+    /// Marks the last authenticated rekey as applied and acknowledged. Retransmissions of that
+    /// rekey are then acknowledged too.
     pub(super) fn acknowledge_last(&mut self, now: Instant) {
         if let Some(last) = &mut self.last_message {
             last.acknowledged_at = Some(now);
         }
     }
 
-    /// Rolls back the acceptance of the last message, `message_id`, so that a retransmission is
-    /// evaluated again.
+    /// Rolls back the anti-replay state, so that a retransmission of the last rekey is treated as
+    /// new. `message_id` identifies that rekey.
     pub(super) fn roll_back(&mut self, message_id: u32) {
         self.next_message_id = Some(message_id);
         self.last_message = None;
@@ -193,8 +193,8 @@ impl RekeySa {
         }
     }
 
-    /// Verifies the AUTH signature over the reassembled message (RFC 9838 §2.4.1.1). Returns `true`
-    /// if it was signed by the announced next key, and `false` for the current key.
+    /// Verifies the signature of a reassembled rekey (RFC 9838 §2.4.1.1). Tries the current signing
+    /// key, then the upcoming one. Returns `true` if the upcoming key matched.
     fn verify_signature(
         &self,
         header: &Header,
@@ -204,7 +204,8 @@ impl RekeySa {
         let unsigned = || RekeyError::Signature("no AUTH payload with a digital signature");
         let range = chain.signature_range().map_err(RekeyError::Malformed)?;
         let range = range.ok_or_else(unsigned)?;
-        // The ASN.1 Length and AlgorithmIdentifier fields precede the signature value.
+        // Check the signature algorithm. A length byte and the AlgorithmIdentifier directly precede
+        // the signature.
         let identifier = &self.algorithm_identifier;
         let prefix = chain.bytes.get(..range.start).unwrap_or_default();
         let length = u8::try_from(identifier.len()).unwrap_or(u8::MAX);
@@ -230,7 +231,7 @@ impl RekeySa {
             Ok(true)
         } else {
             Err(RekeyError::Signature(
-                "verification with the AUTH_KEY failed",
+                "verification with the key server's public key failed",
             ))
         }
     }

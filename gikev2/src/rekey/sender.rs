@@ -1,13 +1,13 @@
-//! Builds the final datagrams of a GSA_REKEY message (RFC 9838 §2.4.1).
+//! Encoding, signing and encryption of GSA_REKEY messages (RFC 9838 §2.4.1).
 //!
-//! The output is deterministic with Ed25519, but RSA-PSS uses a random salt. A rekey is therefore
-//! built once and committed, and every key server retransmits exactly those bytes. This ensures
-//! that a Message ID never has two contents, and that its IV (Message ID ‖ fragment number) is
-//! never used for two plaintexts.
+//! Each rekey is built once and committed to the replicated state. Every key server then
+//! retransmits the same bytes. Rebuilding could change the content, because RSA-PSS signatures,
+//! unlike Ed25519, are randomized. That would reuse an IV, which consists of the Message ID and the
+//! fragment number.
 //!
-//! The reset message ([`RESET_MESSAGE_ID`]) is the exception: key servers that are restored twice
-//! from one snapshot build it twice, possibly with different signatures. Its IV is therefore
-//! derived from its plaintext.
+//! The rekey sent after a cold start ([`RESET_MESSAGE_ID`]) is the exception. It is rebuilt each
+//! time the same snapshot is restored, possibly with a different signature. Its IV is therefore
+//! derived from the plaintext.
 
 use super::RESET_MESSAGE_ID;
 use crate::Secret;
@@ -36,7 +36,7 @@ pub struct RekeyMessage<'a> {
     pub message_id: u32,
     /// The new policy, or `None` if the message only deletes SAs.
     pub gsa: Option<&'a GroupSecurityAssociation>,
-    /// Keys of the SAs in `gsa`, and tree keys.
+    /// The keys for the SAs in `gsa`, plus any new LKH keys.
     pub keys: KeyUpdate<'a>,
     /// SAs to delete.
     pub deletes: &'a [Delete],
@@ -47,24 +47,25 @@ pub struct RekeyMessage<'a> {
 /// Keys in a GSA_REKEY message.
 #[derive(Default)]
 pub struct KeyUpdate<'a> {
-    /// Keying material of each data SA. It will be wrapped with GSK_w of the Rekey SA that carries
-    /// the message.
+    /// The plaintext keying material of each data SA. The message builder encrypts it with the
+    /// current Rekey SA's key-wrapping key (GSK_w).
     pub data: Vec<(Spi, &'a Secret)>,
     /// The key of a new Rekey SA.
     pub rekey: Option<(RekeySpi, NewRekeyKey<'a>)>,
-    /// New tree keys, already wrapped.
+    /// New LKH keys, already encrypted.
     pub wrap_keys: Vec<WrappedKey>,
     /// A new public key (DER SubjectPublicKeyInfo) for verifying subsequent rekeys, if the signing
     /// key changes.
     pub auth_key: Option<&'a [u8]>,
 }
 
-/// The key of a new Rekey SA, either unwrapped or wrapped for the key tree.
+/// The key of a new Rekey SA. It is either plaintext or already encrypted with LKH keys.
 pub enum NewRekeyKey<'a> {
-    /// Keying material for all current members. It will be wrapped with GSK_w of the current Rekey
-    /// SA.
+    /// Plaintext keying material for all current members. The message builder encrypts it with the
+    /// current Rekey SA's key-wrapping key (GSK_w).
     Plain(&'a Secret),
-    /// Keying material wrapped once for each remaining subtree, used when a member is excluded.
+    /// Keying material encrypted separately for each LKH subtree that still has members. Used to
+    /// exclude a member from the group.
     Wrapped(Vec<WrappedKey>),
 }
 
@@ -82,11 +83,10 @@ pub enum BuildError {
     Wrap(#[from] WrapError),
 }
 
-/// Signs `message`, encrypts it with the Rekey SA's `keys`, and returns its datagrams without the
-/// non-ESP marker.
+/// Signs and encrypts a rekey. Returns the datagrams without the non-ESP marker.
 ///
-/// A message longer than `fragment_size` bytes is fragmented (RFC 7383), which every member must
-/// have negotiated. With `None`, the message is never fragmented.
+/// If `fragment_size` is set, a longer message is split into fragments of at most that many bytes
+/// (RFC 7383). Set it only if every member has negotiated fragmentation.
 ///
 /// # Errors
 ///
@@ -118,8 +118,10 @@ pub fn build(
     Ok(datagrams)
 }
 
-/// Derives an IV from `plaintext`. The top two bits are set so that it cannot collide with an
-/// ordinary IV, because a key server replaces a Rekey SA at Message ID 2^31.
+/// Derives an IV by hashing `plaintext`.
+///
+/// Sets the top two bits to avoid collisions with ordinary IVs, which start with the Message ID.
+/// Message IDs never get that high, because the Rekey SA is replaced at 2^31.
 fn synthetic_iv(plaintext: &[u8]) -> u64 {
     let digest = sha256(&[plaintext]);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index])) | 0b11 << 62
@@ -163,8 +165,8 @@ fn build_kd_payload(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDow
     key_download::build_key_download(default_key, rekey, update.data.iter().copied(), member)
 }
 
-/// Signs `A | P` with the signature field zeroed, then writes the signature into that field
-/// (RFC 9838 §2.4.1.1).
+/// Signs the headers and plaintext payloads, and writes the signature into the AUTH payload
+/// (RFC 9838 §2.4.1.1). The signature field is zero during signing.
 fn sign(header: &Header, chain: &mut PayloadChain, signer: &dyn Signer) -> Result<(), BuildError> {
     let range = chain
         .signature_range()

@@ -1,21 +1,31 @@
-//! Pseudotime queries and registration checks (private exchange 241).
+//! Time queries and registration status queries from a member to a key server (private exchange
+//! type 241).
 //!
-//! A GSA_REKEY carries the pseudotime of its creation, and so do its retransmissions. A member with
-//! a later pseudotime cannot distinguish a delayed rekey from a fast local clock. It therefore
-//! queries the key server and measures the round-trip time, which bounds the error that an attacker
-//! can cause by delaying datagrams.
+//! # Time queries
 //!
-//! Queries and responses have the same format and length: an IKE header with the Rekey SA's SPI,
-//! and one notification. The notification holds the registration ID, a nonce that the response
-//! echoes, the pseudotime in milliseconds, and a MAC under the registration's acknowledgement key.
-//! A query carries the member's estimate, or zero for none. Estimates that are ahead let a key
-//! server detect that its host was suspended.
+//! Pseudotime is the group's shared clock. A GSA_REKEY carries its creation time, even when
+//! retransmitted. If that time looks old, either the rekey was delayed or the member's clock is
+//! fast. The member finds out by querying the key server. The round-trip time bounds the error that
+//! an attacker can cause by delaying datagrams.
 //!
-//! A registration check uses the same exchange. Its header carries the member's next expected
-//! Message ID plus one, whereas a pseudotime query carries zero. If the registration is unknown or
-//! the member missed a rekey, the key server responds with [`TimeQuery::build_register_again`].
-//! That response is unauthenticated, because the key server may have no key for the member. Only a
-//! host that saw the nonce can forge it, and a forgery only causes a new registration.
+//! A query carries the member's own time estimate, or zero if there is none. If the estimates are
+//! ahead of a key server's clock, that server can detect that its host was suspended.
+//!
+//! # Registration checks
+//!
+//! A registration check asks whether the member is still registered and has every rekey. If not,
+//! the key server responds with [`TimeQuery::build_reregister_response`]. That response is
+//! unauthenticated, because the key server may have no key for the member. Forging it requires the
+//! query's nonce and only causes a new registration.
+//!
+//! # Format
+//!
+//! Queries and responses have the same format and length. The IKE header holds the Rekey SA's SPI.
+//! In a time query, the Message ID is zero. In a registration check, it is the next expected rekey
+//! Message ID plus one.
+//!
+//! One Notify payload holds the registration ID, a nonce, the pseudotime in milliseconds and a MAC.
+//! The response echoes the nonce. The MAC uses the member's acknowledgement key.
 
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
@@ -41,7 +51,7 @@ fn null_mac_key() -> Secret {
     Secret::new(vec![0; 32])
 }
 
-/// A key server's response to a registration check.
+/// The key server's answer when a member asks whether it is still registered and up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckResponse {
     /// The key server knows the registration, and the member has every rekey.
@@ -50,20 +60,23 @@ pub enum CheckResponse {
     RegisterAgain,
 }
 
-/// A parsed pseudotime query or registration check. Unauthenticated until [`TimeQuery::verify`]
-/// succeeds.
+/// A member's query for the group clock or for its registration status. The query is not
+/// authenticated until [`TimeQuery::verify`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimeQuery {
     /// The registration ID of the querying member.
     pub registration_id: u64,
-    /// The member's pseudotime estimate in milliseconds, or zero if not provided.
+    /// The member's estimate of the group clock (pseudotime) in milliseconds, or zero if not
+    /// provided.
     pub estimate_ms: u64,
     nonce: u64,
     message: MacMessage<CONTENT_LENGTH>,
 }
 
-/// Builds a pseudotime query, without the non-ESP marker. `nonce` must be random, `estimate_ms` is
-/// the member's pseudotime estimate, and `key` is the registration's acknowledgement key.
+/// Builds a query for the group clock (pseudotime). The result excludes the non-ESP marker.
+///
+/// `nonce` must be random. `estimate_ms` is the member's own estimate of the clock. `key` is the
+/// member's acknowledgement key.
 pub(super) fn build_query(
     spi: RekeySpi,
     registration_id: u64,
@@ -75,8 +88,9 @@ pub(super) fn build_query(
     mac_message::build(QUERY_KIND, spi, 0, &content, key)
 }
 
-/// Builds a registration check, without non-ESP marker, for a member that expects `next_message_id`
-/// on the Rekey SA `spi`.
+/// Builds a query that asks whether the member is still registered and up to date. `spi` and
+/// `next_message_id` identify the next rekey that the member expects. The result excludes the
+/// non-ESP marker.
 pub(super) fn build_check(
     spi: RekeySpi,
     next_message_id: u32,
@@ -89,8 +103,8 @@ pub(super) fn build_check(
     mac_message::build(QUERY_KIND, spi, header_message_id, &content, key)
 }
 
-/// Parses the response to the registration check with `nonce`. Returns `None` for any other
-/// message.
+/// Parses the response to a registration status query. The response must echo `nonce`. Returns
+/// `None` for any other message.
 pub(super) fn parse_check_response(
     message: &[u8],
     registration_id: u64,
@@ -104,7 +118,7 @@ pub(super) fn parse_check_response(
     }
 }
 
-/// Parses a pseudotime query or registration check, without the non-ESP marker.
+/// Parses a time query or a registration status query. `message` excludes the non-ESP marker.
 ///
 /// # Errors
 ///
@@ -127,14 +141,14 @@ impl TimeQuery {
         self.message.verify(key)
     }
 
-    /// Returns the member's Rekey SA and the next Message ID that it expects, if this is a
-    /// registration check.
+    /// Returns the SPI and Message ID of the next rekey that the member expects. Returns `None` if
+    /// this query asks only for the time.
     #[must_use]
     pub fn rekey_position(&self) -> Option<(RekeySpi, u32)> {
         Some((self.message.spi, self.message.message_id.checked_sub(1)?))
     }
 
-    /// Builds [`CheckResponse::RegisterAgain`], without the non-ESP marker.
+    /// Builds a [`RegistrationCheckResponse::RegisterAgain`] response, without the non-ESP marker.
     ///
     /// # Errors
     ///
@@ -154,7 +168,8 @@ impl TimeQuery {
     }
 }
 
-/// Returns the pseudotime if `message` is an authentic response to the query with `nonce`.
+/// Parses a time response and returns the group clock (pseudotime). Returns `None` unless the
+/// response is authentic and echoes `nonce`.
 pub(super) fn parse_response(
     message: &[u8],
     registration_id: u64,

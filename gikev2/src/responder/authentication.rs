@@ -1,8 +1,8 @@
-//! Mutual authentication on the key server in GSA_AUTH and childless IKE_AUTH (RFC 9838 §2.3.1,
-//! RFC 6023).
+//! The key server's side of mutual authentication in GSA_AUTH and childless IKE_AUTH
+//! (RFC 9838 §2.3.1, RFC 6023).
 //!
-//! Every failure produces the same AUTHENTICATION_FAILED response. An unknown identity takes as
-//! much work as a wrong key.
+//! Every failure produces the same AUTHENTICATION_FAILED response. Rejecting an unknown identity
+//! takes as long as rejecting a wrong key.
 
 use crate::exchange::authentication::{AuthContext, AuthenticationError, Transcript};
 use crate::exchange::key_schedule::Role;
@@ -96,8 +96,8 @@ impl Responder {
                 let key = known.unwrap_or(&self.dummy_psk);
                 let claimed = (identity, request.reserved);
                 let verified = auth_context.verify_shared_key(Role::Initiator, claimed, key, mic);
-                // Reject an unknown identity only after verification, so that it takes as long as a
-                // wrong key.
+                // Reject an unknown identity only after verifying AUTH, so that timing does not
+                // reveal whether the identity exists.
                 let key = known.ok_or(AuthenticationError::UnknownIdentity)?;
                 verified?;
                 auth_context.create_shared_key_auth(Role::Responder, local_identity, key)

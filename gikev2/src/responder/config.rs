@@ -19,8 +19,8 @@ pub struct Config {
     /// The IKE SA proposals accepted for registrations. The caller checks whether a particular
     /// group allows the negotiated proposal.
     pub proposals: Vec<IkeProposal>,
-    /// Whether a standard IKEv2 peer may authenticate with childless IKE_AUTH (RFC 6023), without a
-    /// key wrap algorithm.
+    /// Whether standard IKEv2 peers may authenticate with childless IKE_AUTH (RFC 6023). These
+    /// peers do not negotiate a key wrap algorithm.
     pub childless: bool,
     /// Whether to enable the getvpn private extensions ([`crate::wire::private`]) for members that
     /// announce them.
@@ -75,29 +75,32 @@ pub struct Credentials {
     pub certificate: Option<CertificateCredentials>,
 }
 
-/// Registration settings derived from the key server's groups, which can be replaced at runtime.
+/// The proposals and limits for new registrations. These settings come from the group configuration
+/// and can change at runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdmissionSettings {
     /// The accepted IKE SA proposals. See [`Config::proposals`].
     pub proposals: Vec<IkeProposal>,
     /// The limit on concurrent registrations. See [`Limits::max_registrations`].
     pub max_registrations: usize,
-    /// The table usage at which new peers are rejected. See [`Limits::threshold_percent`].
+    /// The load limit for the IKE SA tables, as a percentage of their capacity. See
+    /// [`Limits::threshold_percent`].
     pub threshold_percent: u8,
 }
 
 /// Resource limits and timeouts that keep a key server responsive under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum number of concurrent registrations, counted from the first message until the
-    /// caller's decision.
+    /// Maximum number of concurrent registrations. A registration counts from its first message
+    /// until it is accepted or rejected.
     pub max_registrations: usize,
-    /// Percentage of `max_half_open` and `max_ike_sas` at which new peers are rejected.
+    /// The load limit, as a percentage of `max_half_open` and `max_ike_sas`. New peers are rejected
+    /// once either IKE SA table is this full.
     pub threshold_percent: u8,
-    /// Number of half-open IKE SAs at which all initiators must send a cookie (RFC 7296 §2.6).
-    /// Capped at half of `max_registrations`.
+    /// Half-open IKE SA count that makes cookies mandatory for all initiators (RFC 7296 §2.6). The
+    /// effective value is at most half of `max_registrations`.
     pub cookie_threshold: usize,
-    /// Number of half-open IKE SAs from one source at which that source must send a cookie. A
+    /// Per-source cookie threshold. A source with this many half-open IKE SAs must send a cookie. A
     /// source is an IPv4 address or an IPv6 /64.
     pub cookie_threshold_per_source: usize,
     /// Maximum number of half-open IKE SAs.
@@ -112,22 +115,22 @@ pub struct Limits {
     pub cookie_secret_lifetime: Duration,
     /// Maximum number of authenticated IKE SAs.
     pub max_ike_sas: usize,
-    /// Maximum number of authenticated IKE SAs per identity. Beyond it, a new SA evicts the oldest.
-    /// A member uses one IKE SA per group.
+    /// Maximum number of authenticated IKE SAs per identity. At the limit, a new SA evicts the
+    /// oldest one. A member uses one IKE SA per group.
     pub max_ike_sas_per_peer: usize,
     /// Idle time after which the key server deletes an authenticated IKE SA (RFC 9838 §2.3.3).
     pub idle_timeout: Duration,
-    /// Idle timeout for an IKE SA that a standard IKEv2 peer authenticated with childless IKE_AUTH.
+    /// Idle timeout for childless IKE SAs with standard IKEv2 peers.
     pub childless_idle_timeout: Duration,
-    /// Time that the caller has to accept or reject a registration before it fails with
-    /// REGISTRATION_FAILED.
+    /// Time limit for the caller to accept or reject a registration. On timeout, the member
+    /// receives REGISTRATION_FAILED.
     pub decision_timeout: Duration,
     /// Maximum number of INVALID_IKE_SPI responses per second.
     pub invalid_ike_spi_per_second: u32,
 }
 
 impl Limits {
-    /// Returns `threshold_percent` percent of `capacity`.
+    /// Returns `capacity * threshold_percent / 100`.
     pub(super) fn apply_threshold(&self, capacity: usize) -> usize {
         capacity.saturating_mul(usize::from(self.threshold_percent)) / 100
     }

@@ -29,10 +29,10 @@ pub enum RejectReason {
     #[error("too many IKE SAs")]
     IkeSaLimit,
     /// The limit on concurrent registrations has been reached.
-    #[error("too many registrations under way")]
+    #[error("too many concurrent registrations")]
     RegistrationLimit,
     /// The exchange is not allowed in the IKE SA's current state.
-    #[error("exchange {0} is not allowed in this state")]
+    #[error("exchange {0} is not allowed in the current IKE SA state")]
     State(ExchangeType),
     /// The peer failed authentication.
     #[error("authentication failed")]

@@ -10,8 +10,8 @@ use crate::wire::{
     GroupSecurityAssociation, Identification, NotifyType, Proposal, RekeySpi, Spi, WrappedKey,
 };
 
-/// Maximum number of nearly exhausted data SAs that one registration can report. No group has this
-/// many SAs in use.
+/// Maximum number of data SAs that a member can report as nearly exhausted. The limit exceeds the
+/// number of SAs in any group.
 pub(super) const MAX_USED_TRAFFIC_KEYS: usize = 64;
 
 /// A handle to a pending registration request. It becomes stale once the response is sent or the
@@ -36,17 +36,16 @@ pub struct IkeSaHandle(pub(super) u64);
 /// An event that the responder reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// An authenticated member requests to join a group. Respond with [`super::Responder::accept`]
-    /// or [`super::Responder::report_sa_rejection`]. Until then, retransmissions of the request are
-    /// ignored.
+    /// An authenticated member asks to join a group. Respond with [`super::Responder::accept`] or
+    /// [`super::Responder::reject`]. Until then, the member's retransmissions are ignored.
     Registration {
         /// The handle used to accept or reject the request.
         handle: RegistrationHandle,
         /// The member's identity and request parameters.
         request: Box<RegistrationRequest>,
     },
-    /// A member left the group or rejected its policy (RFC 9838 §2.3.2). The caller must remove the
-    /// member from the group. The IKE response is already queued.
+    /// A member left the group or rejected the group policy (RFC 9838 §2.3.2). The caller must
+    /// remove the member from the group. The responder has already queued the IKE response.
     Left {
         /// The IKE SA the member used.
         ike_sa: IkeSaHandle,
@@ -70,14 +69,14 @@ pub enum Event {
         /// The peer's source address.
         remote: SocketAddr,
     },
-    /// The member acknowledged the last [`super::Responder::rekey_inband`].
+    /// The member acknowledged the last rekey sent with [`super::Responder::send_inband_rekey`].
     InbandRekeyed {
         /// The member's IKE SA.
         ike_sa: IkeSaHandle,
         /// The member's identity.
         identity: Identification,
     },
-    /// An authenticated IKE SA was deleted by either side, or timed out.
+    /// An authenticated IKE SA timed out, or the peer or the key server deleted it.
     Closed {
         /// The closed IKE SA.
         ike_sa: IkeSaHandle,
@@ -103,7 +102,7 @@ pub struct RegistrationRequest {
     pub certificate: Option<PeerCertificate>,
     /// The requested group (IDg).
     pub group: Identification,
-    /// GM Supported Transforms (SAg, RFC 9838 §4.3), if sent.
+    /// The transforms that the member supports, if it sent an SAg payload (RFC 9838 §4.3).
     pub capabilities: Option<Vec<Proposal>>,
     /// The number of Sender-IDs requested in GROUP_SENDER, or `None` for a receive-only member. A
     /// request for zero counts as one.
@@ -113,7 +112,8 @@ pub struct RegistrationRequest {
     pub proposal: IkeProposal,
     /// The local address and port.
     pub local: SocketAddr,
-    /// The member's address and port, confirmed by the preceding round trips.
+    /// The member's address and port. The IKE handshake has confirmed that the member is reachable
+    /// there.
     pub remote: SocketAddr,
     /// Whether NAT detection found the member behind a NAT.
     pub behind_nat: bool,
@@ -124,7 +124,8 @@ pub struct RegistrationRequest {
     pub private_extensions: bool,
     /// Whether the member can acknowledge rekeys.
     pub supports_rekey_acks: bool,
-    /// Up to 64 data SAs on which the member is close to the policy's usage limit.
+    /// SPIs of the data SAs that the member has used almost up to the policy's limit. At most 64
+    /// entries.
     pub used_traffic_keys: Vec<Spi>,
     /// The key that authenticates this registration's rekey acknowledgements.
     pub acknowledgement_key: Secret,
@@ -160,26 +161,26 @@ pub struct Grant {
     pub registration_id: u64,
 }
 
-/// The keys of a [`Grant`]. Plaintext keys are wrapped with the IKE SA's GSK_w before they are
-/// sent.
+/// The keys in a [`RegistrationResponse`]. The responder encrypts any plaintext keys with the IKE
+/// SA's key-wrapping key (GSK_w).
 #[derive(Default)]
 pub struct GrantKeys {
     /// The Rekey SA's key, when `gsa` has a Rekey SA policy.
     pub rekey: Option<RekeyKeyGrant>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// LKH keys to be wrapped with GSK_w, as (Key ID, key) pairs. In practice this is the member's
-    /// leaf key.
+    /// Plaintext LKH keys and their Key IDs. The responder encrypts them with the IKE SA's
+    /// key-wrapping key. In practice, the only entry is the member's leaf key.
     pub plain_wrap_keys: Vec<(u32, Secret)>,
-    /// Tree keys already wrapped by other tree keys.
+    /// LKH keys that are already encrypted with other LKH keys.
     pub wrap_keys: Vec<WrappedKey>,
-    /// DER SubjectPublicKeyInfo that verifies GSA_REKEY signatures.
+    /// The public key for verifying GSA_REKEY signatures, as a DER SubjectPublicKeyInfo.
     pub auth_key: Option<Vec<u8>>,
     /// Sender-IDs for this member's exclusive use.
     pub sender_ids: Vec<u32>,
 }
 
-/// The key of the Rekey SA in a [`Grant`].
+/// The Rekey SA's SPI and key, as sent in a [`RegistrationResponse`].
 pub struct RekeyKeyGrant {
     /// The SPI of the Rekey SA.
     pub spi: RekeySpi,
@@ -187,9 +188,11 @@ pub struct RekeyKeyGrant {
     pub key: RekeyKey,
 }
 
-/// The Rekey SA's key for a registration, either unwrapped or wrapped with an LKH key.
+/// The Rekey SA key to send to a registering member. It is either plaintext or already encrypted
+/// with an LKH key.
 pub enum RekeyKey {
-    /// Keying material GSK_e ‖ GSK_w, to be wrapped with the IKE SA's GSK_w.
+    /// The Rekey SA's keying material (GSK_e ‖ GSK_w) in plaintext. The responder encrypts it with
+    /// the IKE SA's key-wrapping key.
     Plain(Secret),
     /// Keying material wrapped with an LKH key that is sent in the same message (RFC 9838 Appendix
     /// A).

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::Limits;
 
-/// Minimum age of a half-open IKE SA before a newer SA from the same source may evict it.
+/// Grace period for a new half-open IKE SA. During this time, requests from the same source cannot
+/// evict it.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Half-open IKE SAs and their creation times, grouped by source (an IPv4 address or an IPv6 /64).
@@ -37,8 +38,8 @@ pub enum HalfOpenCapacity<Name = u64> {
     Full,
 }
 
-/// Returns the source that `address` counts towards: the IPv4 address itself, or the IPv6 /64,
-/// because a host can use every address in its /64.
+/// Returns the key for per-source limits: the whole IPv4 address, or the IPv6 /64 prefix. One IPv6
+/// host can use every address in its /64.
 fn source_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
@@ -58,8 +59,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             .map_or(0, BTreeMap::len)
     }
 
-    /// Returns whether `source` must send a cookie before any state is allocated for it. Spoofed
-    /// requests can thus occupy at most half of the registration slots and never evict an SA.
+    /// Returns whether a request from `source` must include a cookie before the responder allocates
+    /// state.
+    ///
+    /// Cookies limit spoofed requests to half of the concurrent registration limit. They also keep
+    /// spoofed requests from evicting an SA.
     pub(super) fn requires_cookie(&self, source: IpAddr, limits: &Limits) -> bool {
         let limit = limits
             .apply_threshold(limits.max_half_open)
@@ -68,8 +72,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             || self.count_for_source(source) >= limits.cookie_threshold_per_source
     }
 
-    /// Returns the oldest SA of a source, other than `source`, that has more than `limit` half-open
-    /// SAs.
+    /// Finds a source address with more than `limit` half-open SAs and returns its oldest SA. Skips
+    /// `requester`.
     pub(super) fn oldest_of_source_over_limit(&self, limit: usize, source: IpAddr) -> Option<Name> {
         let prefix = source_prefix(source);
         let (_, sas) = self
@@ -79,9 +83,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         sas.first_key_value().map(|(oldest, _)| *oldest)
     }
 
-    /// Returns the oldest SA of the busiest other source, with its creation time. That source must
-    /// have at least twice as many SAs as `source` would after adding one, so that similarly loaded
-    /// sources do not evict each other.
+    /// Picks an SA to evict in favor of `requester`. Returns the SA and its creation time.
+    ///
+    /// The choice is the oldest SA of the busiest source address. That address must have at least
+    /// `2 * (n + 1)` SAs, where `n` is the requester's count. This keeps similarly loaded sources
+    /// from evicting each other.
     fn eviction_candidate(&self, source: IpAddr) -> Option<(Name, Instant)> {
         let (prefix, min_count) = (
             source_prefix(source),
@@ -93,7 +99,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         (busiest.len() >= min_count).then_some((*oldest, *created_at))
     }
 
-    /// Returns the [`Self::eviction_candidate`] if its grace period has expired.
+    /// Returns the SA chosen by [`Self::eviction_candidate`], but only if it is older than the
+    /// eviction grace period.
     pub(super) fn stalled_eviction_candidate(&self, now: Instant, source: IpAddr) -> Option<Name> {
         self.eviction_candidate(source)
             .filter(|(_, created_at)| now >= *created_at + EVICTION_GRACE_PERIOD)
@@ -102,11 +109,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
 
     /// Checks whether `source` may open another half-open IKE SA.
     ///
-    /// A source at its limit has its oldest SA evicted instead of being rejected, because
-    /// legitimate members may share an address with an attacker. That SA must be past its grace
-    /// period, so that many members behind one address do not evict each other.
+    /// If the source is at its limit, the new SA evicts the source's oldest SA. Rejecting the new
+    /// SA would lock out members that share an address with an attacker. A grace period protects
+    /// recent SAs, so that members behind one address do not evict each other.
     ///
-    /// If the table is full, an SA of the busiest source is evicted, so that a few addresses cannot
+    /// If the whole table is full, the busiest source loses an SA. A few addresses therefore cannot
     /// lock out all others.
     pub fn check_capacity(
         &self,

@@ -42,7 +42,8 @@ pub(super) struct PendingRegistration {
     pub(super) request: Header,
     /// The IDr, CERT and AUTH payloads that start a GSA_AUTH response.
     pub(super) auth_payloads: Vec<Payload>,
-    /// Whether the member acknowledges rekeys, and so needs the registration ID in the response.
+    /// Whether the member acknowledges rekeys. If so, the registration response must include a
+    /// registration ID.
     pub(super) supports_rekey_acks: bool,
 }
 
@@ -106,15 +107,16 @@ impl PeerInfo {
 struct CachedResponse {
     message_id: u32,
     datagrams: Vec<Vec<u8>>,
-    /// The same response in minimum-size fragments, or empty if it is already small enough.
+    /// A copy of this response in minimum-size fragments, for a low path MTU. Empty if the response
+    /// is already small enough.
     small_fragments: Vec<Vec<u8>>,
     /// The time of the last retransmission.
     retransmitted_at: Option<Instant>,
 }
 
 impl CachedResponse {
-    /// Returns the datagrams to retransmit, using the small fragments if the originals exceed
-    /// `size` bytes. Returns an empty list when rate-limited.
+    /// Returns the datagrams to retransmit, or an empty list if rate-limited. Switches to
+    /// minimum-size fragments if any datagram exceeds `size` bytes.
     fn retransmit(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
         if self
             .retransmitted_at
@@ -159,7 +161,7 @@ pub(super) struct IkeSa {
     pub(super) close_after_response: bool,
     /// The time at which the current state times out.
     pub(super) deadline: Instant,
-    /// The time until which the caller requested that the SA stay open, even if idle.
+    /// The earliest time at which the idle timeout may close this SA. Set at the caller's request.
     keep_open_until: Option<Instant>,
     /// The deadline currently registered in the responder's timer queue.
     pub(super) timer: Option<Instant>,
@@ -234,21 +236,22 @@ impl IkeSa {
         self.update_fragment_size(message, datagram);
     }
 
-    /// Lowers the response fragment size to that of an authentic request, because the peer may know
-    /// that the path drops larger packets.
+    /// Reduces the fragment size for responses if an authenticated request used smaller fragments.
+    /// The peer may have detected a low path MTU.
     fn update_fragment_size(&mut self, message: &Message<'_>, datagram: &[u8]) {
         if let Some(size) = protect::requested_fragment_size(message, datagram) {
             self.fragment_size = self.fragment_size.min(size);
         }
     }
 
-    /// Returns the cached response if `datagram` is a retransmission of the last request. A copy
-    /// that is not byte-identical must have a valid ICV.
+    /// Returns the cached response if `datagram` is a retransmission of the last request. The
+    /// datagram must be identical to the original or have a valid ICV.
     ///
-    /// An attacker can replay a request from any address, and responses are larger than requests.
-    /// To prevent amplification, retransmissions are rate-limited and only sent to the original IP
-    /// address. This also applies behind a NAT. Otherwise a peer could claim a NAT and have a
-    /// response for an authorized address resent to an unauthorized address.
+    /// Responses are larger than requests, so a replayed request could be used for amplification.
+    /// Repeated responses are therefore rate-limited and go only to the original IP address.
+    ///
+    /// Peers behind a NAT get no exception. Otherwise a peer could fake a NAT to receive the
+    /// response at an unauthorized address.
     pub(super) fn retransmit_response(
         &mut self,
         now: Instant,
@@ -273,8 +276,9 @@ impl IkeSa {
         }
     }
 
-    /// Returns the cached IKE_SA_INIT response if `datagram` retransmits that request and no later
-    /// request has arrived. The list is empty when rate-limited.
+    /// Returns the cached response to a retransmitted IKE_SA_INIT request, or an empty list if
+    /// rate-limited. Returns `None` if `datagram` is not a retransmission or the handshake has
+    /// moved on.
     pub(super) fn retransmit_sa_init_response(
         &mut self,
         now: Instant,
@@ -316,8 +320,8 @@ impl IkeSa {
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
         let is_short = |datagram: &Vec<u8>| datagram.len() <= MIN_FRAGMENT_SIZE;
         let small_fragments = if self.peer.fragmentation && !datagrams.iter().all(is_short) {
-            // Encrypt the small fragments now, because the keys may change and the plaintext is not
-            // kept.
+            // Also encrypt a copy in small fragments for retransmissions. Do it now, because the
+            // plaintext is discarded and the keys may change.
             self.schedule
                 .seal_small_fragments(&header, &chain, &datagrams)
         } else {

@@ -19,13 +19,14 @@ use super::{ExchangeContext, IkeSaHandle, Responder, SaDisposition};
 pub enum InbandRekey {
     /// New SAs.
     Keys {
-        /// The new SAs' policies, without attributes that are specific to registration or multicast
-        /// rekey (RFC 9838 §5).
+        /// The policies of the new SAs. They must not contain registration-only or multicast-only
+        /// attributes (RFC 9838 §5).
         gsa: GroupSecurityAssociation,
-        /// Keying material of the Rekey SA, if `gsa` has one. The responder wraps it with the IKE
-        /// SA's GSK_w.
+        /// Plaintext keying material of the new Rekey SA, if any. The responder encrypts it with
+        /// the IKE SA's key-wrapping key (GSK_w).
         rekey: Option<(RekeySpi, Secret)>,
-        /// Keying material of each data SA. The responder wraps it with the IKE SA's GSK_w.
+        /// Plaintext keying material of each data SA. The responder encrypts it with the IKE SA's
+        /// key-wrapping key (GSK_w).
         data: Vec<(Spi, Secret)>,
     },
     /// SAs to delete.
@@ -48,15 +49,15 @@ pub enum InbandError {
 }
 
 impl Responder {
-    /// Sends new keys or deletions to a member over its IKE SA. The message does not identify the
-    /// group, so the member must be registered with only one group on this SA.
+    /// Sends new keys or SA deletions over a member's IKE SA. The IKE SA must serve only one group,
+    /// because the message does not name a group.
     ///
-    /// [`super::Event::InbandRekeyed`] is emitted when the member responds, or
-    /// [`super::Event::Closed`] on timeout.
+    /// Emits [`super::Event::InbandRekeyed`] when the member responds, or [`super::Event::Closed`]
+    /// on timeout.
     ///
     /// # Errors
     ///
-    /// [`InbandError`], in which case nothing was sent.
+    /// [`InbandRekeyError`], in which case nothing was sent.
     pub fn rekey_inband(
         &mut self,
         now: Instant,
@@ -86,11 +87,12 @@ impl Responder {
     }
 }
 
-/// Builds the GSA and KD payloads, or the Delete payloads. Fails if a member would reject them.
+/// Builds the payloads of an in-band rekey: either GSA and KD, or Delete. Validates the content as
+/// a member would.
 fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError> {
     let (gsa, rekey, data) = match rekey {
         InbandRekey::Deletes(deletes) if deletes.is_empty() => {
-            return Err(InbandError::Content("nothing to delete"));
+            return Err(InbandError::Content("the list of SAs to delete is empty"));
         }
         InbandRekey::Deletes(deletes) => {
             return Ok(deletes.iter().cloned().map(Payload::Delete).collect());
@@ -113,7 +115,7 @@ fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, Inban
         }
         _ => {
             return Err(InbandError::Content(
-                "a Rekey SA needs one policy and one key bag",
+                "the Rekey SA's policy or key is missing, or their SPIs differ",
             ));
         }
     };

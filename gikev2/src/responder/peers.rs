@@ -17,8 +17,7 @@ impl<Name> Default for PeerSaTable<Name> {
     }
 }
 
-/// Lowercases FQDN and email identities, because keys and certificates match them
-/// case-insensitively.
+/// Lowercases FQDN and email identities, because authentication treats them as case-insensitive.
 fn normalize_identity(identity: &Identification) -> Identification {
     let mut peer = identity.clone();
     if matches!(peer.id_type, IdType::FQDN | IdType::RFC822_ADDRESS) {
@@ -28,8 +27,8 @@ fn normalize_identity(identity: &Identification) -> Identification {
 }
 
 impl<Name: Ord + Copy> PeerSaTable<Name> {
-    /// Adds an IKE SA for a peer. If the peer now exceeds `limit`, returns its oldest other SA for
-    /// eviction.
+    /// Adds an IKE SA for a peer. If the peer now has more than `limit` SAs, returns the oldest one
+    /// for eviction. Never returns the SA just added.
     pub fn insert(&mut self, identity: &Identification, id: Name, limit: usize) -> Option<Name> {
         let sas = self
             .by_identity

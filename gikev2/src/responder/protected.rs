@@ -133,7 +133,7 @@ impl Responder {
                 self.handle_informational(cx, sa, reply_path, header, &request)
             }
             _ => {
-                // Reject CREATE_CHILD_SA, because there are no Child SAs and the IKE SA is too
+                // Reject CREATE_CHILD_SA. Child SAs are not supported, and the IKE SA is too
                 // short-lived to need rekeying.
                 sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
                 let rejection = Payload::notification(NotifyType::NO_ADDITIONAL_SAS);
@@ -142,9 +142,9 @@ impl Responder {
         }
     }
 
-    /// Handles an authentic request that cannot be parsed. An unknown critical payload on an
-    /// established IKE SA only fails the request. Any other error closes the SA
-    /// (RFC 7296 §2.5, §2.21.3).
+    /// Sends an error response to an authenticated but malformed request, and closes the IKE SA
+    /// (RFC 7296 §2.5, §2.21.3). As an exception, an established SA stays open after an unknown
+    /// critical payload.
     fn handle_malformed(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -215,7 +215,8 @@ impl Responder {
             State::KeyExchange(_) | State::Authentication => return SaDisposition::Remove,
         }
         if sa.pending_exchange.is_some() {
-            // Only one request may be in flight, so defer the Delete for at most `REQUEST_TIMEOUT`.
+            // Postpone the Delete until the pending request completes, because only one request may
+            // be in flight. Wait at most `REQUEST_TIMEOUT`.
             if sa.close_after_response && cx.now >= sa.deadline {
                 return SaDisposition::Remove;
             }
@@ -263,8 +264,8 @@ impl Responder {
         let header = message.header;
         let pending = sa.pending_exchange.as_ref();
         let expected = pending.is_some_and(|pending| pending.matches_response(&header));
-        // Responses from the peer are always short, so ignore fragments. The SA's reassembly buffer
-        // is reserved for requests.
+        // Ignore unexpected and fragmented responses. Valid responses are always short, and the
+        // SA's reassembly buffer is reserved for requests.
         if !expected || !matches!(message.protected, Some(ProtectedPayload::Unfragmented(_))) {
             return SaDisposition::Keep;
         }
@@ -317,8 +318,8 @@ impl Responder {
             }
             State::Established => self.close(cx, sa),
             State::AwaitingDecision(_) => {
-                // The caller did not decide in time. Fail the registration so that the member can
-                // try another key server.
+                // Fail the registration, because the caller did not accept or reject it in time.
+                // The member can then try another key server.
                 self.reject_registration(cx, sa, RegistrationRejection::RegistrationFailed)
             }
         }

@@ -1,5 +1,5 @@
-//! Passes registration requests to the caller and sends its decisions to members
-//! (RFC 9838 §2.3.2, §2.3.3, §4.7).
+//! Registration handling (RFC 9838 §2.3.2, §2.3.3, §4.7). The responder reports each request as an
+//! event. It answers the member once the caller accepts or rejects the request.
 
 use std::time::Instant;
 
@@ -19,13 +19,14 @@ use super::{
 };
 
 impl Responder {
-    /// Accepts the registration identified by `handle`. The response is then available from
-    /// [`Self::poll_transmit`].
+    /// Accepts the registration identified by `handle`. Call [`Self::poll_transmit`] to get the
+    /// response datagrams.
     ///
     /// # Errors
     ///
-    /// [`RespondError::Stale`] if the request is no longer pending. [`RespondError::Encoding`] if
-    /// the grant cannot be encoded, in which case the member is sent REGISTRATION_FAILED.
+    /// * [`RespondError::Stale`] if the request is no longer pending.
+    /// * [`RespondError::Encoding`] if the policy or keys cannot be encoded. The member then
+    ///   receives REGISTRATION_FAILED.
     pub fn accept(
         &mut self,
         now: Instant,
@@ -137,11 +138,11 @@ impl Responder {
         self.emit_registration_request(cx, sa, header, request, Vec::new())
     }
 
-    /// Emits a registration event for the caller to decide on. The eventual response starts with
-    /// `auth_payloads`.
+    /// Emits an event that asks the caller to accept or reject a registration. Saves
+    /// `auth_payloads` for the start of the response.
     ///
-    /// The event carries the addresses that the response will use, because the source of a single
-    /// datagram can be spoofed.
+    /// The event reports the IKE SA's reply address instead of the datagram's source address, which
+    /// could be spoofed.
     pub(super) fn emit_registration_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -209,7 +210,8 @@ impl Responder {
     }
 }
 
-/// Encrypts the response that carries `grant`. Returns `None` if it cannot be encoded.
+/// Encrypts a registration response with the member's policy and keys. Returns `None` if encoding
+/// fails.
 fn seal_grant_response(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
     let State::AwaitingDecision(pending) = &sa.state else {
         return None;
@@ -227,7 +229,8 @@ fn seal_grant_response(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
     sa.seal_response(&request, &payloads).ok()
 }
 
-/// Wraps the keys of a grant under the IKE SA's GSK_w.
+/// Builds the Key Download (KD) payload of a registration response. Encrypts plaintext keys with
+/// the IKE SA's key-wrapping key (GSK_w).
 fn encode_keys(default_key: &Secret, keys: GrantKeys) -> Result<KeyDownload, WrapError> {
     let mut rekey = None;
     if let Some(grant) = keys.rekey {

@@ -1,9 +1,9 @@
 //! The key server's side of IKE_SA_INIT: cookies, proposal selection and the first key exchange
 //! (RFC 7296 §1.2, §2.6, §2.7).
 //!
-//! No state is allocated until a request is accepted, and a rejection is a single notification. A
-//! successful response can be larger than a crafted request, so its retransmissions are
-//! rate-limited to prevent amplification.
+//! A rejected request allocates no state and gets at most one notification in reply.
+//! Retransmissions of a successful response are rate-limited. This prevents amplification attacks,
+//! since the response can be larger than the request.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -25,9 +25,11 @@ use super::half_open::HalfOpenCapacity;
 use super::ike_sa::{IkeSa, PeerInfo};
 use super::{ExchangeContext, RejectReason, ReplyPath, Responder};
 
-/// Maximum size in bytes of an IKE_SA_INIT request, which is stored until the peer authenticates.
-/// This is more than twice the size of an ML-KEM-1024 key. RFC 7296 §2 recommends supporting 3,000
-/// bytes.
+/// Maximum size of an IKE_SA_INIT request, in bytes. The responder stores each request until the
+/// peer authenticates.
+///
+/// The limit is more than twice the size of an ML-KEM-1024 key. It also exceeds the 3,000 bytes
+/// that RFC 7296 §2 recommends.
 const MAX_SA_INIT_LEN: usize = 4096;
 
 impl Responder {
@@ -196,8 +198,8 @@ impl Responder {
         Ok(())
     }
 
-    /// Requires a valid cookie when under load. The response contains only the cookie, and no state
-    /// is allocated.
+    /// Checks the cookie in an IKE_SA_INIT request if the responder is under load. A request
+    /// without a valid cookie gets a stateless COOKIE challenge.
     fn check_cookie(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -220,12 +222,15 @@ impl Responder {
         Err(SaInitRejection::retry(NotifyType::COOKIE, &cookie))
     }
 
-    /// Checks whether another IKE SA can be admitted, and returns the SA to evict for it, if any.
+    /// Checks whether there is room for another IKE SA. Returns the SA that must be evicted first,
+    /// if any.
     ///
-    /// Without capacity the request is dropped silently, which is cheapest. A retransmission
-    /// succeeds once capacity is free. At the registration limit, a source that holds more than
-    /// half of the slots loses its oldest SA. Otherwise only stalled SAs are evicted, so that a
-    /// burst of legitimate members can still finish.
+    /// If there is no room, the request is dropped silently, which costs the least. The peer's
+    /// retransmission succeeds once there is room.
+    ///
+    /// At the concurrent registration limit, a source address that uses more than half of the limit
+    /// loses its oldest SA. Other sources only lose SAs that are older than the eviction grace
+    /// period. This lets a burst of legitimate registrations finish.
     fn check_capacity(
         &self,
         now: Instant,
@@ -286,8 +291,8 @@ impl Responder {
     }
 }
 
-/// The rejection of an IKE_SA_INIT request: an optional notification to send and an optional reason
-/// to report.
+/// The outcome of a rejected IKE_SA_INIT request. Holds an optional notification for the peer and
+/// an optional reason for the audit log.
 struct SaInitRejection {
     notify: Option<Notify>,
     reason: Option<RejectReason>,
@@ -308,7 +313,8 @@ impl SaInitRejection {
         )
     }
 
-    /// Creates a rejection that instructs the peer to retry. It is not reported to the caller.
+    /// Creates a rejection that asks the peer to retry IKE_SA_INIT. This kind of rejection emits no
+    /// event.
     fn retry(notify_type: NotifyType, data: &[u8]) -> Self {
         Self {
             notify: Some(Notify::new(notify_type, data)),

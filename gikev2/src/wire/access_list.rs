@@ -1,14 +1,16 @@
-//! A group's ordered access list, carried in the getvpn private GW policy attribute ACCESS_LIST.
+//! A group's ordered access list. It is sent in ACCESS_LIST, a getvpn-specific attribute of the
+//! group-wide policy.
 //!
-//! A GSA policy has only one source and one destination selector, but members need an ordered list
-//! of traffic to encrypt or leave unencrypted. Each entry is encoded as:
+//! Members need an ordered list of traffic to encrypt or leave unencrypted. A standard GSA policy
+//! cannot express this, because it has only one source and one destination selector. Each entry is
+//! encoded as:
 //!
 //! | bytes | field |
 //! |---|---|
 //! | 1 | action: 0 deny (leave unencrypted), 1 permit (encrypt) |
 //! | 1 | address family: 4 or 6 |
 //! | 1 | IP protocol, 0 for any |
-//! | 2 | association number to encrypt with, 0 for deny |
+//! | 2 | association number of the encrypting SA, 0 for deny |
 //! | 4+4 or 16+16 | source range |
 //! | 4+4 or 16+16 | destination range |
 //! | 2+2 | source ports |
@@ -27,9 +29,10 @@ pub const MAX_ENTRIES: usize = 2048;
 pub enum AccessAction {
     /// Leave the packet unencrypted.
     Deny,
-    /// Encrypt the packet with the SA whose ASSOCIATION attribute has this number.
+    /// Encrypt the packet with the selected data SA.
     Permit {
-        /// The association's number.
+        /// The number that selects the data SA. It matches the ASSOCIATION attribute in the SA's
+        /// policy.
         association: u16,
     },
 }

@@ -6,18 +6,18 @@ use super::reader::Reader;
 pub use super::writer::SHORT_FORM;
 use super::writer::Writer;
 
-/// A TV or TLV attribute. Each attribute type has a fixed form, which is preserved so that the
-/// caller can validate it.
+/// An IKE attribute in type-value (TV) or type-length-value (TLV) format. The caller checks that
+/// the format is correct for the attribute type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Attribute {
-    /// Type and 2-byte value ("TV", AF bit 1).
+    /// A type-value (TV) attribute with a 2-byte value. The Attribute Format bit is set.
     Short {
-        /// Attribute type, without the AF bit.
+        /// The attribute type, without the Attribute Format bit.
         attribute_type: u16,
         /// The attribute value.
         value: u16,
     },
-    /// Type, length, value ("TLV", AF bit 0).
+    /// A type-length-value (TLV) attribute. The Attribute Format bit is not set.
     Long {
         /// Attribute type.
         attribute_type: u16,
@@ -86,7 +86,7 @@ impl Attribute {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads a value preceded by a 2-byte length that excludes the length field itself.
+    /// Reads a 2-byte length, then that many bytes.
     ///
     /// # Errors
     /// [`ParseError::Truncated`] if the value extends past the enclosing structure.

@@ -8,7 +8,7 @@ use super::writer::{Writer, length_u8};
 /// An AUTH payload, which authenticates a peer or the origin of a GSA_REKEY.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Authentication {
-    /// Method 2: a MIC computed with a pre-shared key (RFC 7296 §2.15).
+    /// Method 2: a message integrity code computed with a pre-shared key (RFC 7296 §2.15).
     SharedKey(Vec<u8>),
     /// Method 14: a digital signature with an explicit algorithm identifier (RFC 7427 §3).
     Signature {

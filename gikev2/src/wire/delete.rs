@@ -16,14 +16,16 @@ pub enum Delete {
     IkeSa,
     /// Deletes Data-Security SAs. [`Spi::ZERO`] deletes all of them.
     Data {
-        /// ESP or AH.
+        /// The protocol of the SAs to delete: ESP or AH.
         protocol: ProtocolId,
-        /// At least one SPI.
+        /// The SPIs of the SAs to delete. Must not be empty.
         spis: Vec<Spi>,
     },
-    /// Deletes Rekey SAs. [`RekeySpi::ZERO`] excludes the receiver from the group.
+    /// Deletes Rekey SAs. The special SPI [`RekeySpi::ZERO`] removes the receiving member from the
+    /// group.
     Rekey(Vec<RekeySpi>),
-    /// Deletes the whole GSA (Protocol 0 with no SPIs). Accepted but never sent (RFC 9838 §4.6).
+    /// Deletes all SAs of the group (RFC 9838 §4.6). Encoded as protocol 0 with no SPIs. getvpn
+    /// accepts this form but never sends it.
     Everything,
 }
 
@@ -36,7 +38,7 @@ impl Delete {
         }
     }
 
-    /// Creates a Delete that excludes its receivers from the group.
+    /// Creates a Delete payload that removes the receiving members from the group.
     pub fn exclusion() -> Self {
         Self::Rekey(vec![RekeySpi::ZERO])
     }

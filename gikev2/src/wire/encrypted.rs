@@ -18,9 +18,10 @@ pub const ENCRYPTED_OVERHEAD: usize =
 pub struct EncryptedPayload<'a> {
     /// Type of the first inner payload.
     pub first_inner: PayloadType,
-    /// The critical and reserved bits as received, kept because a GSA_REKEY signature covers them.
+    /// The critical bit and reserved bits of the SK payload header. They are needed to verify a
+    /// GSA_REKEY signature.
     pub flags: u8,
-    /// The AEAD associated data, from the start of the IKE header to the end of the SK header.
+    /// The AEAD associated data: all message bytes up to and including the SK payload header.
     pub(crate) associated_data: &'a [u8],
     /// IV, ciphertext and ICV.
     pub(crate) body: &'a [u8],

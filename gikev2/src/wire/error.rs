@@ -1,7 +1,7 @@
-//! Parse and encode errors.
+//! Errors from parsing and encoding IKE messages.
 //!
-//! Error messages include the field, its offset, and the expected and actual values. They never
-//! include peer-controlled text.
+//! Error messages include the field name, its offset, and the expected and actual values. They
+//! never include text from the peer.
 
 use super::registry::PayloadType;
 
@@ -62,7 +62,7 @@ pub enum ParseError {
         offset: usize,
     },
     /// A list has more items than this implementation accepts.
-    #[error("{field} at offset {offset}: more than {limit}")]
+    #[error("{field} at offset {offset}: more than {limit} items")]
     TooMany {
         /// The name of the list.
         field: &'static str,
@@ -71,11 +71,11 @@ pub enum ParseError {
         /// The maximum number of items.
         limit: usize,
     },
-    /// A payload of unknown type has the critical bit set. The response must be
-    /// UNSUPPORTED_CRITICAL_PAYLOAD with this type (RFC 7296 §2.5).
-    #[error("payload type {payload_type} is critical and not supported")]
+    /// An unknown payload has the critical bit set. The receiver must respond with
+    /// UNSUPPORTED_CRITICAL_PAYLOAD (RFC 7296 §2.5).
+    #[error("unsupported critical payload type {payload_type}")]
     UnsupportedCriticalPayload {
-        /// The type to echo in the notification.
+        /// The unknown payload type. The UNSUPPORTED_CRITICAL_PAYLOAD notification must include it.
         payload_type: PayloadType,
     },
 }
@@ -90,7 +90,7 @@ pub struct Field {
 }
 
 impl Field {
-    /// Creates a reference to the field `name` at `offset`.
+    /// Creates a field location from a name and a byte offset.
     pub fn new(name: &'static str, offset: usize) -> Self {
         Self { name, offset }
     }

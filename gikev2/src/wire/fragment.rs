@@ -26,13 +26,14 @@ pub struct FragmentNumber {
 /// A received SKF payload that has not been decrypted yet.
 #[derive(Debug, Clone, Copy)]
 pub struct EncryptedFragment<'a> {
-    /// Type of the first inner payload in fragment 1, and [`PayloadType::NONE`] in later fragments.
+    /// The type of the first inner payload. It is [`PayloadType::NONE`] in every fragment except
+    /// the first.
     pub first_inner: PayloadType,
     /// Critical bit and reserved bits, as received.
     pub flags: u8,
     /// The fragment's number and the total fragment count.
     pub position: FragmentNumber,
-    /// The AEAD associated data, from the start of the IKE header to the end of Total Fragments.
+    /// The AEAD associated data: all message bytes up to and including the Total Fragments field.
     pub(crate) associated_data: &'a [u8],
     /// IV, ciphertext and ICV.
     pub(crate) body: &'a [u8],

@@ -35,9 +35,9 @@ pub struct GroupSecurityAssociation {
 /// The policy of one SA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SaPolicy {
-    /// The Rekey SA, GIKE_UPDATE.
+    /// The policy of the Rekey SA (protocol GIKE_UPDATE).
     Rekey(RekeySaPolicy),
-    /// A Data-Security SA, ESP or AH.
+    /// The policy of a data SA (protocol ESP or AH).
     Data(DataSaPolicy),
 }
 
@@ -167,8 +167,7 @@ fn strip_private_attributes(attributes: &mut Vec<Attribute>) {
     attributes.retain(|attribute| attribute.attribute_type() < FIRST_PRIVATE_ATTRIBUTE);
 }
 
-/// Checks that the sender-controlled SPI Size field equals the protocol's fixed SPI size
-/// (RFC 9838 §4.4.2).
+/// Checks that the received SPI Size field is correct for `protocol` (RFC 9838 §4.4.2).
 pub(crate) fn check_spi_size(
     protocol: ProtocolId,
     spi_size: u8,

@@ -15,8 +15,8 @@ pub const NON_ESP_MARKER: [u8; 4] = [0; 4];
 /// Version byte: major 2, minor 0.
 pub const VERSION: u8 = 0x20;
 
-/// Flags byte of the header. Unknown bits are kept as received, because a GSA_REKEY signature
-/// covers the byte as sent (RFC 9838 §2.4.1.1).
+/// The flags byte of the IKE header. Unknown bits are preserved, because a GSA_REKEY signature
+/// covers the whole byte (RFC 9838 §2.4.1.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Flags(pub u8);
 

@@ -69,7 +69,8 @@ impl Identification {
         matches!(self.id_type, IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS)
     }
 
-    /// Returns the group ID if the identity has the format that [`Identification::group`] creates.
+    /// Returns the numeric group ID, or `None` unless this is a 4-byte ID_KEY_ID. This is the
+    /// inverse of [`Identification::from_group_id`].
     pub fn group_id(&self) -> Option<u32> {
         if self.id_type != IdType::KEY_ID {
             return None;
@@ -77,8 +78,8 @@ impl Identification {
         Some(u32::from_be_bytes(self.data.as_slice().try_into().ok()?))
     }
 
-    /// Returns the payload body: the ID type, three zero bytes and the data. This is IDi' or IDr'
-    /// in RFC 7296 §2.15.
+    /// Encodes the ID payload body: the ID type, three zero bytes and the identity data. The AUTH
+    /// payload covers these bytes (RFC 7296 §2.15).
     pub fn body(&self) -> Vec<u8> {
         self.body_with_reserved([0; 3])
     }

@@ -5,8 +5,8 @@
 use super::id::Identification;
 use super::registry::IdType;
 
-/// Returns whether the identity is valid in IDg. RFC 5374 §4.1.3.3 requires 4 to 255 bytes for a
-/// KEY_ID, and RFC 9838 §4.2 does not expect the two ASN.1 types.
+/// Returns whether the identity is a valid group ID (IDg). A KEY_ID must have 4 to 255 bytes
+/// (RFC 5374 §4.1.3.3). ASN.1 identities are rejected (RFC 9838 §4.2).
 pub fn is_valid_group_id(identification: &Identification) -> bool {
     match identification.id_type {
         IdType::KEY_ID => (4..=255).contains(&identification.data.len()),

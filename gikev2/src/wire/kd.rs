@@ -11,10 +11,11 @@ use super::writer::Writer;
 
 /// Maximum number of key bags in a KD payload.
 pub const MAX_KEY_BAGS: usize = 512;
-/// Maximum number of attributes in a key bag. An LKH rekey needs one WRAP_KEY per subtree.
+/// Maximum number of attributes in one entry (key bag) of a Key Download payload. The limit is high
+/// because an LKH rekey carries one wrapped key per subtree.
 pub const MAX_KEYS_PER_BAG: usize = 4096;
-/// Valid lengths of a wrapped key in bytes: the RFC 5649 output for keys of up to 256 bytes
-/// (RFC 9838 §4.4.2.1.2).
+/// Valid lengths of a wrapped key, in bytes. The range covers AES key wrap (RFC 5649) of keys up to
+/// 256 bytes long (RFC 9838 §4.4.2.1.2).
 const WRAPPED_KEY_LEN_RANGE: std::ops::RangeInclusive<usize> = 16..=264;
 /// Maximum length of an AUTH_KEY in bytes. An 8192-bit RSA key needs about 1060.
 const MAX_AUTH_KEY_LEN: usize = 2048;
@@ -22,41 +23,42 @@ const MAX_AUTH_KEY_LEN: usize = 2048;
 /// The KD payload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyDownload {
-    /// The key bags.
+    /// The payload's entries. Each holds the keys for one SA or for the member.
     pub bags: Vec<KeyBag>,
 }
 
-/// A key bag.
+/// One entry of a Key Download payload. It holds the keys for one SA or for the member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyBag {
-    /// Group Key Bag of the Rekey SA.
+    /// The key of the Rekey SA.
     Rekey(RekeyKeyBag),
-    /// Group Key Bag of a data SA.
+    /// The key of a data SA.
     Data(DataKeyBag),
-    /// Member Key Bag.
+    /// The member's LKH keys, Sender-IDs and rekey verification key.
     Member(MemberKeyBag),
 }
 
-/// The Group Key Bag of a Rekey SA (RFC 9838 §4.5.2). All of its SA_KEYs wrap the same keying
-/// material.
+/// The Key Download entry (Group Key Bag) for a Rekey SA (RFC 9838 §4.5.2). It holds one or more
+/// encrypted copies of the same keying material.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RekeyKeyBag {
-    /// SPI of the policy the key belongs to.
+    /// The SPI of the Rekey SA.
     pub spi: RekeySpi,
-    /// One or more SA_KEY attributes, each with Key ID 0.
+    /// One or more encrypted copies of the Rekey SA key (SA_KEY attributes). Each has Key ID 0.
     pub sa_keys: Vec<WrappedKey>,
     /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 
-/// The Group Key Bag of a data SA (RFC 9838 §4.5.2).
+/// The Key Download entry (Group Key Bag) for a data SA (RFC 9838 §4.5.2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataKeyBag {
-    /// ESP or AH.
+    /// The SA's protocol: ESP or AH.
     pub protocol: ProtocolId,
-    /// SPI of the policy the key belongs to.
+    /// The SPI of the data SA.
     pub spi: Spi,
-    /// The SA_KEY attribute, with Key ID 0 and KWK ID 0.
+    /// The SA's key, encrypted with the default key-wrapping key (SA_KEY attribute). Both `key_id`
+    /// and `kwk_id` are 0.
     pub sa_key: WrappedKey,
     /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
@@ -67,7 +69,7 @@ pub struct DataKeyBag {
 pub struct MemberKeyBag {
     /// WRAP_KEY: LKH keys, each with a non-zero Key ID.
     pub wrap_keys: Vec<WrappedKey>,
-    /// AUTH_KEY: DER SubjectPublicKeyInfo that verifies GSA_REKEY messages.
+    /// AUTH_KEY: the public key for verifying GSA_REKEY signatures, as a DER SubjectPublicKeyInfo.
     pub auth_key: Option<Vec<u8>>,
     /// GM_SENDER_ID: Sender-IDs for this member's exclusive use.
     pub sender_ids: Vec<u32>,
@@ -80,8 +82,8 @@ pub struct MemberKeyBag {
 pub struct WrappedKey {
     /// The Key ID: 0 for SA keying material, otherwise the ID of an LKH key.
     pub key_id: u32,
-    /// The ID of the wrapping key, or 0 for the default KWK (GSK_w of the SA that carries the
-    /// message).
+    /// The ID of the key-wrapping key (KWK). Zero selects GSK_w, the default key of the IKE SA or
+    /// Rekey SA that delivers this key.
     pub kwk_id: u32,
     /// Output of the key wrap algorithm.
     pub encrypted: Vec<u8>,

@@ -46,8 +46,8 @@ impl<'a> Message<'a> {
                 PayloadType::ENCRYPTED => None,
                 PayloadType::ENCRYPTED_FRAGMENT => Some(parse_fragment_number(&mut raw.body)?),
                 _ => {
-                    // Unencrypted payloads have no private attributes, so the `PrivateUse` value
-                    // does not matter.
+                    // Pass an arbitrary `PrivateUseMode`, because unencrypted payloads have no
+                    // private attributes.
                     unencrypted.extend(Payload::parse(raw, PrivateUse::Getvpn)?);
                     return Ok(());
                 }

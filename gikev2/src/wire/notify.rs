@@ -59,8 +59,8 @@ impl Notify {
         Self::new(NotifyType::SIGNATURE_HASH_ALGORITHMS, &data)
     }
 
-    /// Returns the algorithms in a SIGNATURE_HASH_ALGORITHMS notification, or `None` for other
-    /// types or odd-length data.
+    /// Returns the algorithms listed in a SIGNATURE_HASH_ALGORITHMS notification. Returns `None` if
+    /// this is a different notification or the data has an odd length.
     pub fn hash_algorithms(&self) -> Option<Vec<HashAlgorithmId>> {
         let (hashes, rest) = self.data.as_chunks::<2>();
         let hashes = hashes.iter().copied().map(u16::from_be_bytes);
@@ -74,15 +74,15 @@ impl Notify {
         Self::new(NotifyType::GROUP_SENDER, &sender_ids.to_be_bytes())
     }
 
-    /// Creates the private GETVPN_TRAFFIC_KEYS_USED notification, which lists data SAs on which the
-    /// member is close to the policy's usage limit.
+    /// Creates the private GETVPN_TRAFFIC_KEYS_USED notification. It lists the data SAs that the
+    /// member has used almost up to the policy's limit.
     pub fn traffic_keys_used(spis: &[Spi]) -> Self {
         let data: Vec<u8> = spis.iter().flat_map(|spi| spi.0.to_be_bytes()).collect();
         Self::new(NotifyType::GETVPN_TRAFFIC_KEYS_USED, &data)
     }
 
-    /// Parses the data as a list of data SA SPIs. Returns `None` unless its length is a multiple of
-    /// four.
+    /// Parses the notification data as a list of 4-byte SPIs. Returns `None` if the length is not a
+    /// multiple of four.
     pub fn data_spis(&self) -> Option<Vec<Spi>> {
         let (spis, rest) = self.data.as_chunks::<4>();
         let spis = spis.iter().copied().map(u32::from_be_bytes);

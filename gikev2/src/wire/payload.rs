@@ -29,14 +29,15 @@ pub const PAYLOAD_HEADER_LENGTH: usize = 4;
 /// Maximum number of payloads in a chain.
 pub const MAX_PAYLOADS: usize = 128;
 
-/// Critical bit of the second byte of the generic header.
+/// Mask for the Critical bit, which is in the second byte of the payload header.
 const CRITICAL_BIT: u8 = 0x80;
 
-/// A supported payload. Unknown payloads are skipped, unless they are critical, in which case the
-/// message is rejected.
+/// A supported IKE payload. The parser skips unknown non-critical payloads. An unknown critical
+/// payload is an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
-    /// Security Association (SA), or SAg in GSA_AUTH and GSA_REGISTRATION.
+    /// Security Association (SA). In a registration request, it lists the member's supported
+    /// transforms (SAg).
     SecurityAssociation(SecurityAssociation),
     /// Key Exchange (KE).
     KeyExchange(KeyExchange),
@@ -117,7 +118,7 @@ impl PayloadChain {
         self.parse_with_private_use(PrivateUse::Getvpn)
     }
 
-    /// Parses the payloads, interpreting private-use numbers according to `private`.
+    /// Parses the payloads. `private` controls the decoding of IANA private-use values.
     ///
     /// # Errors
     /// [`ParseError`], as for [`Self::parse`].
@@ -130,8 +131,8 @@ impl PayloadChain {
         Ok(payloads)
     }
 
-    /// Returns the three reserved bytes of the given ID payload as they were sent. They have no
-    /// meaning, but AUTH covers them (RFC 7296 §2.15).
+    /// Returns the three reserved bytes of the given ID payload. AUTH verification needs their
+    /// exact values, although they carry no meaning (RFC 7296 §2.15).
     pub(crate) fn id_reserved_bytes(&self, identification: PayloadType) -> [u8; 3] {
         let mut found = [0; 3];
         // Ignore errors, because a malformed chain was already rejected during parsing.
@@ -146,9 +147,10 @@ impl PayloadChain {
         found
     }
 
-    /// Returns the byte range of the AUTH payload's signature, which is zeroed for signing and
-    /// verification (RFC 9838 §2.4.1.1). Returns `None` if there is no Digital Signature
-    /// (method 14) AUTH payload.
+    /// Returns the byte range of the signature in the AUTH payload. These bytes must be zero during
+    /// signing and verification (RFC 9838 §2.4.1.1).
+    ///
+    /// Returns `None` if no AUTH payload uses the Digital Signature method (14).
     ///
     /// # Errors
     /// [`ParseError`] if the chain is malformed or has two AUTH payloads.
@@ -322,7 +324,7 @@ impl Payload {
     }
 }
 
-/// Returns the type of the first payload, for the preceding Next Payload field.
+/// Returns the Next Payload value that points to the first of `payloads`.
 fn first_payload_type(payloads: &[Payload]) -> PayloadType {
     payloads
         .first()

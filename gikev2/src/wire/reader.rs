@@ -29,7 +29,7 @@ impl<'a> Reader<'a> {
         self.offset
     }
 
-    /// Returns a `Field` named `name` at the current offset, for error reporting.
+    /// Returns the location of the next field, for use in parse errors.
     pub fn field(&self, name: &'static str) -> Field {
         Field::new(name, self.offset)
     }
@@ -117,8 +117,9 @@ impl<'a> Reader<'a> {
         self.array(field).map(u32::from_be_bytes)
     }
 
-    /// Reads the 2-byte length of a payload, policy or key bag and returns a reader over its body.
-    /// The length includes the 4-byte header (RFC 7296 §3.2).
+    /// Reads a structure's 2-byte length field and returns a reader over the structure's body. The
+    /// length includes the 4-byte header (RFC 7296 §3.2). Payloads, policies and Key Download
+    /// entries use this layout.
     ///
     /// # Errors
     /// [`ParseError::Length`] if the length is less than 4, [`ParseError::Truncated`] if the body

@@ -347,7 +347,8 @@ impl NotifyType {
 }
 
 impl KeyWrapId {
-    /// Returns the key wrap key length in bytes (RFC 9838 §4.4.2.1.2), or `None` if it is unknown.
+    /// Returns the length of the wrapping key in bytes (RFC 9838 §4.4.2.1.2), or `None` if it is
+    /// unknown.
     pub fn key_length(self) -> Option<usize> {
         match self {
             Self::KW_5649_128 => Some(16),
@@ -359,8 +360,8 @@ impl KeyWrapId {
 }
 
 impl TransformType {
-    /// Returns the number (1 to 7) of an Additional Key Exchange type (RFC 9370), or `None` for
-    /// other types.
+    /// Returns 1 to 7 for the transform types ADDKE1 to ADDKE7 (Additional Key Exchange, RFC 9370).
+    /// Returns `None` for other types.
     pub fn additional_key_exchange(self) -> Option<u8> {
         match self.0 {
             6..=12 => self.0.checked_sub(5),

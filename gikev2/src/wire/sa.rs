@@ -16,9 +16,9 @@ pub const MAX_TRANSFORMS: usize = 64;
 /// Maximum number of attributes in a transform.
 const MAX_TRANSFORM_ATTRIBUTES: usize = 8;
 
-/// The Last Substruc value indicating that more proposals follow.
+/// The value of a proposal's first byte (`Last Substruc`) if more proposals follow.
 const MORE_PROPOSALS: u8 = 2;
-/// The Last Substruc value indicating that more transforms follow.
+/// The value of a transform's first byte (`Last Substruc`) if more transforms follow.
 const MORE_TRANSFORMS: u8 = 3;
 
 /// A Security Association payload: offered proposals, the selected proposal, or a member's
@@ -32,11 +32,13 @@ pub struct SecurityAssociation {
 /// A proposal in an SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// The proposal number. In SAg, proposals with the same number form a set (RFC 9838 §2.3.3).
+    /// The proposal number. When a member lists its supported transforms (SAg), proposals with the
+    /// same number belong together (RFC 9838 §2.3.3).
     pub number: u8,
     /// The security protocol.
     pub protocol: ProtocolId,
-    /// SPI: empty for the initial IKE SA and in SAg, 8 bytes when an IKE SA is rekeyed.
+    /// The proposal's SPI. It has 8 bytes when an IKE SA is rekeyed. It is empty in IKE_SA_INIT and
+    /// in registration requests.
     pub spi: Vec<u8>,
     /// The transforms. Multiple transforms of the same type are alternatives.
     pub transforms: Vec<Transform>,
@@ -129,7 +131,8 @@ impl Transform {
         Self::new(TransformType::KEY_WRAP, id.0)
     }
 
-    /// Creates a GCAUTH transform for implicit authentication (RFC 9838 §4.4.2.1.1).
+    /// Creates the transform that selects unsigned (implicitly authenticated) rekeys (GCAUTH,
+    /// RFC 9838 §4.4.2.1.1).
     pub fn implicit_authentication() -> Self {
         Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
@@ -137,8 +140,8 @@ impl Transform {
         )
     }
 
-    /// Creates a GCAUTH Digital Signature transform with the given DER AlgorithmIdentifier
-    /// (RFC 9838 §4.4.2.1.1).
+    /// Creates the transform that selects signed rekeys (GCAUTH, RFC 9838 §4.4.2.1.1).
+    /// `algorithm_identifier` is the DER-encoded signature algorithm.
     pub fn digital_signature(algorithm_identifier: &[u8]) -> Self {
         let mut transform = Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
@@ -214,8 +217,8 @@ impl Transform {
     }
 }
 
-/// Parses transforms until Last Substruc is zero. A GSA policy has no transform count, so only this
-/// terminator ends the list (RFC 9838 §4.4.2).
+/// Parses transforms until one is marked as the last. A GSA policy has no transform count to rely
+/// on (RFC 9838 §4.4.2).
 pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>, ParseError> {
     let mut transforms = Vec::new();
     loop {

@@ -29,7 +29,8 @@ impl fmt::Display for IkeSpi {
 pub struct RekeySpi(pub [u8; 16]);
 
 impl RekeySpi {
-    /// The SPI that, in a Delete payload, excludes the receiver from the group (RFC 9838 §2.4.3).
+    /// The all-zero SPI. In a Delete payload, it removes the receiving member from the group
+    /// (RFC 9838 §2.4.3).
     pub const ZERO: Self = Self([0; 16]);
 
     /// Concatenates the header's initiator and responder SPI fields.
@@ -66,7 +67,7 @@ impl fmt::Display for RekeySpi {
 pub struct Spi(pub u32);
 
 impl Spi {
-    /// The SPI that, in a Delete payload, refers to all data SAs (RFC 9838 §2.4.3).
+    /// The zero SPI. In a Delete payload, it means all data SAs (RFC 9838 §2.4.3).
     pub const ZERO: Self = Self(0);
 
     /// The lowest SPI that is not reserved (RFC 4303 §2.1).

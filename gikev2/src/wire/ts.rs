@@ -1,5 +1,5 @@
-//! Traffic selectors (RFC 7296 §3.13.1), used by GSA policies (RFC 9838 §4.4.2) and, in a more
-//! compact encoding, by the access list.
+//! Traffic selectors (RFC 7296 §3.13.1). GSA policies use the standard encoding (RFC 9838 §4.4.2).
+//! Access lists use a more compact one.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -30,8 +30,8 @@ impl Writer {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Reallocates the buffer manually, because `Vec` would free the old allocation without
-    /// zeroizing it.
+    /// Grows the buffer and zeroizes the old allocation. A plain `Vec` reallocation would leave the
+    /// old contents in freed memory.
     #[cold]
     fn grow(&mut self, additional: usize) {
         let needed = self.buffer.len().saturating_add(additional);
@@ -73,11 +73,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends a payload, policy or key bag: `head`, a 2-byte total length, and the body that
-    /// `content` writes (RFC 7296 §3.2).
+    /// Appends a structure with a 4-byte header, such as a payload, a policy or a Key Download
+    /// entry (RFC 7296 §3.2). The header is `head` followed by the 2-byte total length. The
+    /// `write_body` closure writes the rest.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] if the length does not fit, or any error from `content`.
+    /// [`WriteError::TooLong`] if the length does not fit, or any error from `write_body`.
     pub fn length_prefixed(
         &mut self,
         field: &'static str,

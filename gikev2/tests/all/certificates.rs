@@ -118,7 +118,7 @@ fn checks_validity_period_of_whole_chain() {
     ));
     assert_eq!(
         expired.to_string(),
-        "`CN=m-1` expired on 2030-01-01 at 00:00 UTC"
+        "certificate `CN=m-1` expired on 2030-01-01 at 00:00 UTC"
     );
     assert!(at(u64::MAX).is_err());
 }

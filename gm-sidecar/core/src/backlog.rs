@@ -1,8 +1,8 @@
 //! Fair queueing of packets read from the TUN device.
 //!
-//! The device is a FIFO, so a small request would wait behind everything that a bulk flow has
-//! queued. Large packets are therefore read ahead and sent round-robin by flow. Small packets of
-//! other flows bypass the queue.
+//! The TUN device is a FIFO, so a bulk transfer would delay small packets (head-of-line blocking).
+//! This module reads large packets early and sends them round-robin by flow. Small packets of other
+//! flows skip the queue.
 
 use std::collections::VecDeque;
 
@@ -12,8 +12,8 @@ use crate::ip::virtio;
 
 /// Size of a read buffer in bytes: the virtio header plus the largest GSO packet.
 const READ_BUFFER_LEN: usize = virtio::HEADER_LEN + 65_536;
-/// Minimum size in bytes of a bulk packet. Sealing such a packet takes long enough that other flows
-/// should not wait for it.
+/// Size in bytes from which a packet counts as bulk traffic. Bulk packets are queued, because
+/// encrypting them would delay other flows.
 const MIN_BULK_LEN: usize = 16_384;
 /// Maximum number of queued packets. Further packets stay in the TUN device.
 const MAX_QUEUED_PACKETS: usize = 64;
@@ -49,8 +49,11 @@ impl Backlog {
         self.free.last_mut().map(|buffer| &mut **buffer)
     }
 
-    /// Queues the packet of `length` bytes that was read into [`Self::read_buffer`]. If the packet
-    /// is small and its flow has nothing queued, returns it for immediate sending instead.
+    /// Queues the packet that was just read into [`Self::next_read_buffer`]. `length` is the packet
+    /// size in bytes.
+    ///
+    /// A small packet skips the queue if its flow has no queued packets. It is then returned for
+    /// immediate sending.
     pub fn enqueue(&mut self, length: usize) -> Option<&mut [u8]> {
         let is_bulk = length >= MIN_BULK_LEN;
         let packet = self.free.last()?.get(..length)?;

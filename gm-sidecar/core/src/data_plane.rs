@@ -1,8 +1,10 @@
-//! Immutable snapshot of the packet path's configuration, replaced atomically.
+//! An immutable snapshot of the data plane configuration.
 //!
-//! The member's state machine builds a [`DataPlane`] after every registration, rekey and deletion,
-//! so the packet threads never see a partial update. The packet path itself keeps the state that
-//! must survive an update (IV counters, replay windows, per-SA counters), indexed by SPI and key.
+//! The member builds a new [`DataPlane`] after every registration, rekey and SA deletion. The
+//! snapshot is replaced atomically, so the packet threads never see a partial update.
+//!
+//! IV counters, replay windows and per-SA counters must survive updates. The packet path stores
+//! them separately, indexed by SPI and key.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,9 +18,10 @@ use crate::spd::{Rule, Selector};
 pub struct DataPlane {
     /// Locally configured bypass selectors. They take precedence over the rules of every group.
     pub local_bypass: Vec<Selector>,
-    /// The groups, in order of precedence; a [`SecurityAssociation`] names its group by index.
+    /// The groups, in order of precedence. Each [`SecurityAssociation`] holds an index into this
+    /// list.
     pub groups: Vec<Group>,
-    /// The Data-Security SAs, current and staged, of all groups, in any order.
+    /// The data SAs of all groups, in any order. Includes SAs that are not active yet.
     pub associations: Vec<Arc<SecurityAssociation>>,
 }
 
@@ -31,14 +34,15 @@ pub struct Group {
     pub direction: Direction,
     /// The group's access list; the first matching rule decides.
     pub rules: Vec<Rule>,
-    /// During an access list transition, the old or new list that peers may have used instead of
-    /// `rules` to select a packet's SA.
+    /// A second access list, set while the group changes to a new one. It is the old or the new
+    /// list, whichever `rules` is not. Peers may have used either list to select the SA for a
+    /// packet.
     pub transition_rules: Option<Vec<Rule>>,
-    /// The group's pseudotime; required by SAs with a time window.
+    /// The group's shared clock. Required for time-based anti-replay.
     pub pseudotime: Option<Pseudotime>,
 }
 
-/// The directions in which this member uses a group's SAs.
+/// Whether this member both encrypts and decrypts a group's traffic, or only decrypts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Direction {
     #[default]
@@ -47,18 +51,18 @@ pub enum Direction {
     ReceiveOnly,
 }
 
-/// A group's pseudotime, in milliseconds, as known at one instant.
+/// A reading of the group's shared clock (pseudotime), paired with the local time of the reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pseudotime {
-    /// The local instant at which the pseudotime was `milliseconds`.
+    /// The local time when the group clock was read.
     pub at: Instant,
-    /// The pseudotime at the instant `at`.
+    /// The value of the group clock, in milliseconds.
     pub milliseconds: u64,
 }
 
 impl Pseudotime {
-    /// Returns the pseudotime at `now` in milliseconds. If `now` is before `at`, extrapolates
-    /// backwards and saturates at 0.
+    /// Converts the local time `now` to the group clock, in milliseconds. Also works for times
+    /// before this reading, but never goes below 0.
     pub fn milliseconds_at(&self, now: Instant) -> u64 {
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         match now.checked_duration_since(self.at) {
@@ -70,24 +74,28 @@ impl Pseudotime {
     }
 }
 
-/// One Data-Security SA: one TEK, one SPI, one address family (RFC 9838 §2.4.1.3).
+/// A data SA. It has one traffic encryption key, one SPI and one address family
+/// (RFC 9838 §2.4.1.3).
 #[derive(Debug)]
 pub struct SecurityAssociation {
     /// The SPI on the wire.
     pub spi: Spi,
     /// Index into [`DataPlane::groups`].
     pub group: usize,
-    /// The number by which rules refer to this SA ([`crate::spd::Action::Protect`]).
+    /// The number that identifies this SA in access list rules. See
+    /// [`crate::spd::Action::Protect`].
     pub association: u16,
     /// IP version of the inner packets.
     pub family: Family,
     /// Algorithm, key and salt.
     pub key: KeyMaterial,
-    /// Bits of the Sender-ID at the top of the IV: 8, 12, 16, 24 or 32.
+    /// The Sender-ID width in bits: 8, 12, 16, 24 or 32. The Sender-ID occupies the high-order bits
+    /// of the IV.
     pub sender_id_bits: u8,
     /// This member's Sender-IDs, one per send queue. Empty if the member may not send with this SA.
     pub sender_ids: Vec<SenderId>,
-    /// Maximum number of inner bytes that this member may send with the SA. `None` means unlimited.
+    /// Maximum number of plaintext bytes that this member may encrypt with the SA. `None` means
+    /// unlimited.
     pub byte_limit: Option<u64>,
     /// Time at which senders start using the SA.
     pub activate_at: Instant,
@@ -104,11 +112,12 @@ pub struct SecurityAssociation {
 /// Anti-replay settings of an SA. The time window and the per-sender window can be combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AntiReplay {
-    /// Maximum accepted difference between a packet's pseudotime and the local pseudotime, in whole
-    /// milliseconds. If set, every packet of the SA carries an IP-D3P header.
+    /// The time-based anti-replay window, in whole milliseconds. A packet's timestamp may differ
+    /// from the group clock by at most this much. If set, every packet carries a timestamp in an
+    /// IP-D3P (delay detection) header.
     pub time_window: Option<Duration>,
-    /// Whether to keep a sliding replay window per Sender-ID, based on the authenticated IV
-    /// counter.
+    /// Whether to keep a sliding replay window for each Sender-ID. The authenticated counter in the
+    /// IV serves as the sequence number.
     pub sender_window: bool,
 }
 
@@ -119,7 +128,7 @@ impl AntiReplay {
         sender_window: false,
     };
 
-    /// Returns settings that enable both the pseudotime window and the per-sender replay window.
+    /// Returns settings that enable both time-based and counter-based anti-replay.
     pub const fn with_time_window(window: Duration) -> Self {
         Self {
             time_window: Some(window),

@@ -1,9 +1,10 @@
 //! Scheduling of decrypted packets for delivery to the TUN device.
 //!
-//! A socket is a FIFO, so a small request would wait behind everything that a bulk flow has queued.
-//! Decrypting a packet is cheaper than delivering it. Packets of bulk flows are therefore decrypted
-//! early and queued here, while other packets bypass the queue. Replay windows still see packets in
-//! arrival order, and no flow is reordered.
+//! A socket is a FIFO, so a bulk transfer would delay small packets (head-of-line blocking).
+//! Decrypting a packet is cheaper than writing it to the TUN device. Bulk packets are therefore
+//! decrypted early and queued here. Other packets skip the queue.
+//!
+//! Replay checks still run in arrival order. Packets within a flow are never reordered.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,8 +24,8 @@ const MAX_QUEUED_BUFFERS: usize = 48;
 /// Number of flow hash buckets. Flows that collide are queued together.
 const FLOW_BUCKETS: usize = 1024;
 
-/// Buffer in which datagrams are received back to back and decrypted in place. It holds two full
-/// bursts, which are delivered as one coalesced packet.
+/// A buffer for consecutive received datagrams, which are decrypted in place. It has room for two
+/// full GRO batches. These are written to the TUN device as one coalesced packet.
 pub struct ReceiveBuffer {
     pub buffer: Box<[u8]>,
     /// Number of bytes of `buffer` in use.
@@ -42,7 +43,7 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Returns whether the buffer may lack space for another receive call.
+    /// Returns whether the buffer is too full for another maximum-size read from the socket.
     pub fn is_full(&self) -> bool {
         self.used > MAX_RECEIVE_LEN || self.inner.len() >= MAX_PACKETS
     }
@@ -58,16 +59,16 @@ impl ReceiveBuffer {
 pub struct DeliveryQueue {
     full: VecDeque<ReceiveBuffer>,
     current: ReceiveBuffer,
-    /// Number of queued packets at the start of `current`. Later packets have not been classified
-    /// yet.
+    /// Number of packets in the `current` buffer that are already queued. Any packets after them
+    /// are new and may still skip the queue.
     queued: usize,
-    /// Whether the queue has overflowed. Decrypting ahead would then only waste CPU cache, so it is
-    /// disabled until the socket is drained.
+    /// Whether the queue has overflowed. If so, queueing is off until the socket is empty. Under
+    /// overload, decrypting packets early would only waste CPU cache.
     overrun: bool,
     /// Number of queued buffers delivered so far.
     delivered: u64,
-    /// For each flow bucket, the value that `delivered` reaches once the flow's last queued packet
-    /// has been delivered.
+    /// The sequence number of the last queued buffer for each flow hash bucket. A flow has queued
+    /// packets while its entry is greater than `delivered`.
     drained_after: Box<[u64]>,
     bypassing: Vec<Range<usize>>,
     free: Vec<ReceiveBuffer>,
@@ -94,15 +95,15 @@ impl DeliveryQueue {
         self.queued == 0 && self.full.is_empty()
     }
 
-    /// Returns the buffer to receive the next packets into. After an overflow, returns `None` until
-    /// the queue has drained.
+    /// Returns the buffer for the next socket read. If the queue has overflowed, returns `None`
+    /// until the queue is empty.
     pub fn receive_buffer(&mut self) -> Option<&mut ReceiveBuffer> {
         self.overrun |= self.full.len() >= MAX_QUEUED_BUFFERS;
         (!self.overrun || self.is_empty()).then_some(&mut self.current)
     }
 
-    /// Queues the bulk packets that were added to [`Self::receive_buffer`] and delivers the rest
-    /// immediately. `more` indicates that the socket may hold more datagrams.
+    /// Processes the new packets in [`Self::next_receive_buffer`]. Queues bulk packets and delivers
+    /// the others immediately. `socket_has_more` is true if more datagrams may be waiting.
     pub fn enqueue(&mut self, more: bool, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
         if self.is_empty() && (!more || self.overrun) {
             self.overrun &= more;

@@ -28,8 +28,8 @@ drop_reasons! {
     OutboundMalformed = "outbound_malformed",
     /// Outbound: no rule of the access list matches.
     NoPolicy = "no_policy",
-    /// Outbound: the packet matches a plaintext rule, but this path never sends unencrypted
-    /// traffic.
+    /// Outbound: the policy says to leave the packet unencrypted, but the ESP data path only sends
+    /// encrypted packets.
     PolicyPlaintext = "policy_clear",
     /// Outbound: the policy requires encryption, but the group is receive-only.
     ReceiveOnly = "receive_only",
@@ -41,7 +41,7 @@ drop_reasons! {
     /// Outbound: the key has reached its volume limit (`lifetimeKilobytes`) and no other key is
     /// available.
     VolumeExhausted = "volume_exhausted",
-    /// Outbound: the SA needs pseudotime and the group has none.
+    /// Outbound: the SA uses time-based anti-replay, but the group clock (pseudotime) is unknown.
     NoPseudotime = "no_pseudotime",
     /// Outbound: the packet exceeds the path MTU and must not be fragmented. The sender is notified
     /// by ICMP.
@@ -53,7 +53,7 @@ drop_reasons! {
     EspMalformed = "esp_malformed",
     /// Inbound: larger than the receive buffer.
     ReceiveTruncated = "receive_truncated",
-    /// Inbound: an IKE datagram on the ESP port that has no local handler.
+    /// Inbound: an IKE datagram arrived on the ESP port, but no IKE handler is available.
     IkeDatagram = "ike_datagram",
     /// Inbound: no SA has this SPI.
     UnknownSpi = "unknown_spi",
@@ -65,9 +65,9 @@ drop_reasons! {
     Replayed = "replayed",
     /// Inbound: ICV verification failed.
     AuthenticationFailed = "authentication_failed",
-    /// Inbound: the timestamp is outside the pseudotime window, in either direction.
+    /// Inbound: the packet's timestamp is too old or too new for the time-based anti-replay window.
     OutsideTimeWindow = "outside_time_window",
-    /// Inbound: the pseudotime header is missing, unexpected or malformed.
+    /// Inbound: the anti-replay timestamp header is missing, unexpected or malformed.
     DelayHeader = "delay_header",
     /// Inbound: the ESP trailer is not well formed.
     BadPadding = "bad_padding",

@@ -35,6 +35,7 @@ impl std::fmt::Display for Spi {
     }
 }
 
-/// A Sender-ID granted by the key server (RFC 9838 §2.5), right-aligned.
+/// A Sender-ID, which makes a member's IVs unique (RFC 9838 §2.5). The key server assigns it. The
+/// value occupies the low-order bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SenderId(pub u32);

@@ -1,7 +1,9 @@
-//! The receiving side of the operator's feed ([`crds::feed`]).
+//! The client side of the feed, the operator's stream of group member and Service updates
+//! ([`crds::feed`]).
 //!
-//! A [`Replica`] holds a member's copy of one group's state. [`Translations`] derives Service DNAT
-//! entries from replicas. A [`Relay`] forwards one stream to all members on a node.
+//! * A [`GroupReplica`] holds a member's copy of one group's state.
+//! * A [`DnatTable`] derives Service DNAT entries from that state.
+//! * A [`Relay`] forwards one stream to all members on a node.
 
 mod observations;
 mod relay;

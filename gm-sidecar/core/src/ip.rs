@@ -62,7 +62,7 @@ pub mod protocol {
     pub const NO_NEXT_HEADER: u8 = 59;
     /// SCTP.
     pub const SCTP: u8 = 132;
-    /// Reserved for experiments (RFC 3692). Used as the ESP Next Header value for the IP-D3P
-    /// header.
+    /// The protocol number reserved for experiments (RFC 3692). As an ESP Next Header value, it
+    /// marks the anti-replay timestamp (IP-D3P) header.
     pub const EXPERIMENT: u8 = 253;
 }

@@ -4,7 +4,7 @@
 //! (`sad`, `spd`, `esp`, `ip`) works in caller-provided buffers and reports every dropped packet
 //! with a [`DropReason`].
 
-// No I/O and no clocks: see `clippy.toml`.
+// Forbid I/O and clock access outside of tests. `clippy.toml` lists the forbidden APIs.
 #![cfg_attr(
     not(test),
     forbid(

@@ -1,13 +1,13 @@
-//! The group member's control side: registration, keys over time, merged policy.
+//! The group member's control plane: registration, key lifecycle and policy merging.
 //!
-//! Everything here is a function of events, `now` and lent randomness. Sockets, kernel rules and
-//! routes belong to the process around it.
+//! This module performs no I/O. The caller supplies events, the current time and randomness. The
+//! caller also manages sockets, firewall rules and routes.
 //!
-//! * [`group_member`] is the whole member, [`membership`] one group of it,
-//! * [`traffic_plan`] and [`crate::DataPlane`] are what comes out: one for the kernel, one for the
-//!   packet path,
-//! * [`event`] and [`GroupReport`] are what people see,
-//! * [`jitter`] spreads what would otherwise happen everywhere at once.
+//! * [`group_member`] manages all of a member's groups. [`membership`] manages one group.
+//! * [`traffic_plan`] is the resulting kernel configuration. [`crate::DataPlane`] is the resulting
+//!   ESP configuration.
+//! * [`event`] and [`GroupReport`] supply logs, metrics and status.
+//! * [`jitter`] randomizes timers so that members do not all act at once.
 
 mod active_list;
 mod capabilities;

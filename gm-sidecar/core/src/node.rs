@@ -1,7 +1,7 @@
 //! State machines for the member processes that a node agent supervises.
 //!
-//! [`Lifecycle`] decides when one process is started, restarted and stopped. [`Takeover`] paces the
-//! replacement of a previous agent's processes.
+//! [`Lifecycle`] decides when to start, restart and stop one process. [`Takeover`] limits how many
+//! processes are replaced at once when a new agent replaces an old one.
 
 use std::time::Duration;
 
@@ -11,5 +11,6 @@ mod takeover;
 pub use lifecycle::{Lifecycle, StartAction, StopAction};
 pub use takeover::Takeover;
 
-/// Maximum time that a new pod, or a whole takeover, waits for keys.
+/// Timeout for a new pod's member to receive its keys. When the node agent is replaced, all
+/// restarted members share one such timeout.
 pub const KEYS_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,7 +13,7 @@ pub const MAX_OFFENDERS_PER_GROUP: usize = 50;
 /// Maximum number of sources recorded across all groups.
 const MAX_OFFENDERS: usize = 4 * MAX_OFFENDERS_PER_GROUP;
 
-/// The reason that an offender's packet was dropped.
+/// The reason why an inbound packet was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Offence {
     /// The packet's pseudotime is before the time window.
@@ -38,7 +38,7 @@ impl Offence {
     }
 }
 
-/// A source of packets that were dropped for one reason.
+/// Drop statistics for one source address and one drop reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offender {
     /// ID of the group that the dropped packets belong to.
@@ -68,7 +68,8 @@ impl Offender {
     }
 }
 
-/// The most recent offenders, at most [`MAX_OFFENDERS_PER_GROUP`] per group.
+/// Table of the sources of recently dropped packets. It holds at most [`MAX_OFFENDERS_PER_GROUP`]
+/// entries per group.
 #[derive(Debug)]
 pub struct Offenders(Vec<Offender>);
 
@@ -107,14 +108,14 @@ impl Offenders {
         }
     }
 
-    /// Returns all offenders in no particular order.
+    /// Returns all recorded sources of dropped packets, in no particular order.
     pub fn as_slice(&self) -> &[Offender] {
         &self.0
     }
 }
 
-/// Returns a group's offenders from `all`, most recent first. Merges duplicate records from
-/// different tables.
+/// Returns the drop records that belong to one group, most recent first. Records with the same
+/// source and drop reason are merged.
 pub fn recent_offenders(group_id: u32, all: &[Offender]) -> Vec<Offender> {
     let mut last: Vec<Offender> = Vec::new();
     for offender in all.iter().filter(|offender| offender.group_id == group_id) {

@@ -1,8 +1,8 @@
 //! The Security Association Database of the packet path.
 //!
-//! [`InstalledPlane`] is a [`crate::DataPlane`] prepared for the packet threads. [`Outbound`] and
-//! [`Inbound`] hold the state of a sending and a receiving thread. State that must survive a data
-//! plane update lives in [`CounterRegistry`] and [`ReplayWindows`].
+//! [`InstalledDataPlane`] is a [`crate::DataPlane`] prepared for the packet threads. [`Outbound`]
+//! and [`Inbound`] hold the state of a sending and a receiving thread. State that must survive a
+//! data plane update lives in [`CounterRegistry`] and [`ReplayWindows`].
 
 mod black_hole;
 mod burst;

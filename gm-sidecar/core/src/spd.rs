@@ -1,9 +1,10 @@
 //! The Security Policy Database: an ordered access list in which the first match wins.
 //!
-//! The list consists of the member's local bypass selectors followed by each group's rules. Packets
-//! that match no rule are dropped. Non-initial fragments have no ports, so they match port-specific
-//! rules that encrypt but not those that allow plaintext. An ambiguous packet is thus never sent
-//! unencrypted (RFC 4301 §7).
+//! The member's local bypass selectors come first, followed by each group's rules. Packets that
+//! match no rule are dropped.
+//!
+//! Non-initial fragments have no ports. They match a port-specific rule only if that rule encrypts.
+//! An ambiguous packet is thus never sent unencrypted (RFC 4301 §7).
 
 use std::ops::RangeInclusive;
 
@@ -27,8 +28,8 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Returns whether the rule matches traffic between the pods of its group ([`MEMBERS`]). The
-    /// kernel checks the roster.
+    /// Returns whether this selector is the placeholder for member-to-member traffic ([`MEMBERS`]).
+    /// The kernel matches such traffic against the set of member pod addresses.
     pub fn is_between_members(&self) -> bool {
         self.source == self.destination
             && MEMBERS
@@ -40,12 +41,12 @@ impl Selector {
 /// The action for packets that match a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Do not encrypt. The kernel routes such packets around the packet path. Any that still reach
-    /// the packet path are dropped.
+    /// Do not encrypt. The kernel normally keeps such packets out of the TUN device. If one arrives
+    /// there anyway, it is dropped.
     Clear,
-    /// Encrypt with an SA of the given association.
+    /// Encrypt the packet.
     Protect {
-        /// Number of the association.
+        /// The ID that links this rule to its SAs.
         association: u16,
     },
 }
@@ -66,7 +67,7 @@ pub enum Verdict {
     Protect {
         /// Index of the group whose rule matched.
         group: u16,
-        /// Number of the association.
+        /// The ID that links the matching rule to its SAs.
         association: u16,
     },
 }
@@ -87,7 +88,8 @@ struct CompiledRule {
     /// Index of the rule's group, or `None` for a local bypass rule.
     group: Option<u16>,
     action: Action,
-    /// Whether this is a member-to-member rule. Its ranges then contain all addresses.
+    /// Whether this is a member-to-member rule. If so, `source` and `destination` match all
+    /// addresses.
     between_members: bool,
 }
 
@@ -212,9 +214,9 @@ impl AccessList {
 
 /// Returns the verdict of the first matching rule.
 ///
-/// As an exception, the next address-based rule overrides a member-to-member rule if it also
-/// encrypts. The packet path has no roster, and the peer may be a gateway that only applies the
-/// address-based rule.
+/// There is one exception. If the first match is a member-to-member rule, the next address-based
+/// match is checked too. The address-based rule wins if it encrypts. The peer might be a gateway,
+/// which ignores member-to-member rules, and this code cannot tell gateways from member pods.
 fn first_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;

@@ -8,7 +8,8 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
-/// Expands `entries` into one selector per IP family and pair of port ranges.
+/// Converts configured flows to traffic selectors. Each combination of IP family, source port range
+/// and destination port range yields one selector.
 pub(crate) fn selectors(entries: &[FlowEntry]) -> Vec<Selector> {
     entries.iter().flat_map(expand_entry).collect()
 }

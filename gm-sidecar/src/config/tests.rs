@@ -187,7 +187,7 @@ fn invalid_value_errors_include_field_and_remedy() {
         (
             "protocol: TCP, sourcePorts",
             "sourcePorts",
-            "m.yaml: allowClear[0]: ports need `protocol: TCP`, `UDP` or `SCTP`",
+            "m.yaml: allowClear[0]: ports can only be set with `protocol: TCP`, `UDP` or `SCTP`",
         ),
         (
             "name: m-1\n",

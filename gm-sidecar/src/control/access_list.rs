@@ -1,4 +1,5 @@
-//! Status report of the merged access list, including the origin of each entry.
+//! The access list section of the status report. Each entry shows whether it is local or comes from
+//! a group.
 
 pub use crds::member_report::AccessEntryReport;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};

@@ -1,12 +1,12 @@
-//! Status report of the senders whose packets the member dropped most recently.
+//! The section of the status report that lists the sources of recently dropped packets.
 
 use std::time::Instant;
 
 use gm_core::member::OffenderReport;
 use gm_core::offenders::{Offender, recent_offenders};
 
-/// Returns the senders of dropped packets in one group, most recent first. `all` holds the records
-/// of the data path and the firewall.
+/// Builds one group's report of dropped packets by source, most recent first. Pass the drop records
+/// from both the data path and the firewall in `all`.
 pub fn for_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderReport> {
     let report = |last: &Offender| OffenderReport {
         source: last.source.to_string(),

@@ -1,4 +1,4 @@
-//! The state of a member as people and programs read it. It holds no key.
+//! The member's status report, for both text and JSON output. It contains no key material.
 
 pub use crds::member_report::{
     DeviceReport, FirewallReport, GroupReport, PacketReport, ReplayWindowReport, Report,

@@ -29,10 +29,10 @@ impl Backend {
         }
     }
 
-    /// Returns the backend that seals and opens AES-256-GCM faster on this CPU.
+    /// Benchmarks AES-256-GCM on both crypto backends and returns the faster one.
     ///
-    /// The backends run in alternating rounds. Only the fastest round of each is compared, because
-    /// other load on the CPU can only slow a round down.
+    /// The backends take turns over several rounds. Only each backend's best time counts, because
+    /// background load can only make a round slower.
     pub(super) fn fastest() -> Self {
         let Ok(material) = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x5a; 36]) else {
             return Self::Ring;

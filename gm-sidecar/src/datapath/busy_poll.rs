@@ -1,14 +1,14 @@
 //! Busy polling and receive coalescing for the packet threads.
 //!
-//! Waking a sleeping thread, and often its CPU, costs more than decrypting a burst of packets. In a
-//! steady flow the next packet arrives sooner than that, so a thread busy-polls briefly before it
-//! sleeps. The thread yields between polls, and a budget limits unsuccessful polling to a small
-//! share of its time. An idle thread uses no CPU.
+//! Waking a sleeping thread (and often its CPU) costs more than decrypting a burst of packets. In a
+//! steady flow, the gap between packets is shorter than a wakeup. A thread therefore busy-polls
+//! briefly before it sleeps, and yields between polls. A time budget limits unsuccessful polling.
+//! An idle thread uses no CPU.
 //!
-//! The kernel delivers raw ESP (IP protocol 50) one packet at a time. If the thread read each
-//! packet immediately, the sender would pay for a wakeup per packet and no segments could be
-//! coalesced for the application. At high packet rates the thread therefore sleeps briefly between
-//! reads, like interrupt coalescing in a NIC.
+//! The kernel delivers raw ESP (IP protocol 50) one packet at a time. Reading each packet
+//! immediately would cost the sender one wakeup per packet. It would also prevent segment
+//! coalescing. At high packet rates, the thread therefore sleeps briefly between reads, like
+//! interrupt coalescing in a NIC.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,13 +18,13 @@ use nix::poll::{PollFd, PollTimeout, poll};
 /// How long a thread busy-polls before it sleeps. Longer polling starves applications on small
 /// hosts: with two CPUs, one TCP stream was 20% slower at 200 µs than at 60 µs.
 const SPIN_DURATION: Duration = Duration::from_micros(60);
-/// Limit on unsuccessful busy polling: at most `1 / BUDGET_DIVISOR` of a thread's time.
+/// Limit on unsuccessful busy polling: at most `1 / POLL_BUDGET_DIVISOR` of a thread's time.
 const BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
 const MAX_BUDGET: Duration = Duration::from_millis(5);
 
-/// Number of arrivals per [`RATE_WINDOW`] at which receive coalescing starts. Request/response
-/// traffic and GRO batches stay below this rate.
+/// Packet rate that enables receive coalescing, in packets per [`RATE_WINDOW`]. A GRO batch counts
+/// as one packet. Request/response traffic and GRO traffic stay below this rate.
 const HIGH_RATE_THRESHOLD: u32 = 32;
 const RATE_WINDOW: Duration = Duration::from_millis(1);
 /// How long the thread sleeps at high packet rates to let packets accumulate.
@@ -32,7 +32,8 @@ const COALESCE_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
 const TIMER_SLACK: libc::c_ulong = 1_000;
 
-/// Minimum gap between packets for traffic to count as sparse, as request/response traffic is.
+/// Minimum gap between packets for traffic to count as sparse. Request/response traffic is a
+/// typical example.
 const MIN_SPARSE_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const MAX_SINGLE_PACKET_LEN: u64 = 2048;
@@ -57,7 +58,7 @@ impl ArrivalRate {
         }
     }
 
-    /// Records the number of arrivals since the last call.
+    /// Updates the rate estimate with the number of packets received since the last call.
     fn record(&mut self, now: Instant, arrivals: u32) {
         self.arrivals = self.arrivals.saturating_add(arrivals);
         let elapsed = now.saturating_duration_since(self.window_start);
@@ -72,7 +73,7 @@ impl ArrivalRate {
     }
 }
 
-/// Time that a thread may still spend on unsuccessful busy polling.
+/// A thread's remaining time budget for busy polls that find no packet.
 #[derive(Debug)]
 struct PollBudget {
     remaining: Duration,
@@ -87,7 +88,7 @@ impl PollBudget {
         }
     }
 
-    /// Refills the budget and returns whether it covers one round of busy polling.
+    /// Refills the busy-poll time budget. Returns whether at least `SPIN_DURATION` is available.
     fn has_poll_budget(&mut self, now: Instant) -> bool {
         let earned = now.saturating_duration_since(self.refilled_at) / BUDGET_DIVISOR;
         self.remaining = self.remaining.saturating_add(earned).min(MAX_BUDGET);
@@ -134,27 +135,31 @@ impl BusyPoll {
         }
     }
 
-    /// Records how many datagrams or GRO batches the last read returned. `more` means that packets
-    /// are still queued in the kernel.
+    /// Records how many datagrams or GRO batches the last read returned. Set `more` if packets are
+    /// still queued in the kernel.
     pub(super) fn record_arrivals(&mut self, now: Instant, arrivals: u32, more: bool) {
         self.rate.record(now, arrivals);
         self.backlogged = more;
     }
 
-    /// Records the number of packets (or GSO/GRO batches) and bytes read after the last wait.
+    /// Records how many packets and bytes the thread read after it last woke up. A GSO or GRO batch
+    /// counts as one packet.
     pub(super) fn record_read(&mut self, packets: u32, bytes: u64) {
         self.last_read_single = packets == 1 && bytes <= MAX_SINGLE_PACKET_LEN;
     }
 
-    /// Returns whether packets are arriving one at a time. The thread should then forward each
-    /// packet immediately, because a second read would find nothing.
+    /// Returns whether packets are arriving one at a time. If so, the caller should forward each
+    /// packet immediately instead of trying to read a batch.
     pub(super) fn is_sparse(&self) -> bool {
         self.last_read_single && self.last_wait_long
     }
 
-    /// Waits until one of `sources` is ready. With `holds_memory`, returns `false` after
-    /// [`BUFFER_IDLE_TIMEOUT_MS`] so that the caller can free its bulk-transfer buffers. Errors:
-    /// Returns the error from `poll`. Callers can treat `EINTR` as a spurious wakeup.
+    /// Waits until one of `sources` is ready.
+    ///
+    /// If `holds_memory` is set, the wait times out after [`BUFFER_IDLE_TIMEOUT_MS`] and returns
+    /// `false`. The caller can then free its bulk-transfer buffers.
+    ///
+    /// Fails if `poll` fails. Callers can treat `EINTR` as a spurious wakeup.
     pub(super) fn wait(
         &mut self,
         sources: &mut [PollFd<'_>],

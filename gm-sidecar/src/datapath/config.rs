@@ -14,8 +14,8 @@ pub struct Config {
     pub interfaces: Vec<String>,
     /// Name of the TUN device to create.
     pub tun_name: String,
-    /// MTU of the outer interface, in bytes. Each install derives the TUN MTU from this value and
-    /// the overhead of the installed SAs.
+    /// MTU of the outer interface, in bytes. Whenever SAs are installed, the TUN MTU is recomputed
+    /// from this value and their ESP overhead.
     pub link_mtu: u16,
     /// `SO_MARK` value for all sockets, or 0 for none. Policy routing keeps marked packets out of
     /// the TUN device.
@@ -24,16 +24,16 @@ pub struct Config {
     pub udp_port: u16,
     /// Whether to open UDP sockets.
     pub udp: bool,
-    /// Whether to open raw ESP (protocol 50) sockets if the process has permission. Check the
-    /// result with [`super::Handle::supports`].
+    /// Whether to try to open raw ESP (protocol 50) sockets. The process might lack permission, so
+    /// check [`super::Handle::supports_encapsulation`] after startup.
     pub raw: bool,
-    /// Number of additional UDP source ports to spread inner flows over. With 0, all packets are
-    /// sent from `udp_port`.
+    /// Number of additional UDP source ports for load-balancing flows. If 0, all packets are sent
+    /// from `udp_port`.
     pub extra_source_ports: u8,
     /// Interface index for outgoing multicast, or 0 to use the routing table.
     pub multicast_interface: u32,
-    /// Whether this host forwards traffic for other hosts. Routers then address ICMP path MTU
-    /// errors to those hosts, so the data path has to capture the errors.
+    /// Whether this host is a gateway for other hosts. If so, the data path must capture ICMP path
+    /// MTU errors, because routers address them to the hosts behind the gateway.
     pub forwards: bool,
     /// Number of queues on the TUN device and the ESP port. Each queue has a send and a receive
     /// thread. Multiple queues help only with more than two CPUs.

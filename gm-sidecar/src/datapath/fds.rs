@@ -1,9 +1,8 @@
-//! File descriptors of the data path (TUN queues and sockets), either newly opened or inherited
-//! from the previous process.
+//! File descriptors of the data path: TUN queues and sockets. They are either newly opened or
+//! received from the member process that is being replaced.
 //!
-//! During a handover each descriptor is sent with a one-byte tag that identifies its kind. For each
-//! queue, the TUN descriptor comes first, followed by the sockets. A tag without a descriptor ends
-//! the list.
+//! The old process sends each descriptor with a one-byte type tag. For each queue, it sends the TUN
+//! descriptor first and then the sockets. A tag without a descriptor ends the list.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};

@@ -15,8 +15,8 @@ pub(super) const LOAD_32_BITS_INDEXED: u32 = libc::BPF_LD | libc::BPF_W | libc::
 /// Opcode that falls through if the accumulator equals the operand, and jumps otherwise.
 pub(super) const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
 
-/// Builds a filter from `instructions`, followed by an accept instruction and a final drop
-/// instruction.
+/// Builds a BPF filter from `instructions` and appends two return instructions. The first accepts
+/// the packet, and the second drops it.
 pub(super) fn build_filter(instructions: &[Instruction]) -> Vec<SockFilter> {
     const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
     instructions

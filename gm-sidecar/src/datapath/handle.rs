@@ -232,7 +232,8 @@ impl Handle {
         if associations.any(|sa| sa.encapsulation == Encapsulation::Raw) {
             self.fast_path.remove_stale_rules();
         }
-        // The registry lock also serializes concurrent installs.
+        // Hold this lock until the function returns, so that concurrent `install` calls are
+        // serialized.
         let mut registry = lock(&self.registry);
         let generation = self.shared.installed.load().generation() + 1;
         let installed = InstalledPlane::new(
@@ -272,8 +273,8 @@ impl Handle {
         Some(source.socket.as_raw_fd())
     }
 
-    /// Sets the receivers for unicast copies of multicast packets, per group. Listing a group also
-    /// enables accepting such copies from other members.
+    /// Sets which groups replicate multicast as unicast, and to which destinations. If any group is
+    /// listed, the data path also accepts replicated packets from other members.
     pub fn set_multicast_copies(&self, copies: MulticastCopies) {
         self.shared.copies.store(Arc::new(copies));
     }
@@ -308,8 +309,8 @@ impl Handle {
         }
     }
 
-    /// Returns each queue's records of the senders whose packets most recently failed anti-replay
-    /// checks. See [`gm_core::offenders::recent_offenders`].
+    /// Returns the senders that recently failed anti-replay checks. A sender can appear in several
+    /// queues. Use [`gm_core::offenders::recent_offenders`] to merge the duplicates.
     pub fn offenders(&self) -> Vec<Offender> {
         self.shared.all_offenders()
     }
@@ -363,9 +364,9 @@ impl Handle {
         lock(&self.ike).take()
     }
 
-    /// Returns a sender for IKE messages from the ESP port, whose socket the data path owns.
+    /// Returns a handle for sending IKE messages through the data path's ESP-in-UDP socket.
     pub fn ike_sender(&self) -> IkeSender {
-        // There is at least one queue.
+        // Indexing cannot panic, because there is always at least one queue.
         IkeSender(Arc::clone(&self.fds.sockets[0]))
     }
 

@@ -1,12 +1,12 @@
-//! Send fast path that lets raw ESP bypass the IP stack.
+//! Transmit fast path that lets raw ESP bypass the IP stack.
 //!
-//! A raw socket passes each packet through routing, firewall rules and neighbour lookup, which
-//! costs more than encryption. This module captures a frame that the kernel sent, caches its
-//! interface and destination MAC address, and sends later packets there through a packet socket. An
-//! entry expires after a second, or when netlink reports a change.
+//! A raw socket passes each packet through routing, firewall rules and neighbour lookup. That costs
+//! more than encryption. This module therefore captures one outgoing frame and caches its interface
+//! and destination MAC address. Later packets go directly to that next hop through a packet socket.
+//! A cache entry expires after one second, or when netlink reports a network change.
 //!
-//! IPv6, multicast, packets without DF, packets rewritten by NAT and non-Ethernet links always use
-//! the stack.
+//! The following always use the IP stack: IPv6, multicast, packets without DF, NATed packets, and
+//! non-Ethernet links.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,8 +29,8 @@ use super::sys;
 /// Lifetime of a cached next hop. Changes to neighbours, the path MTU and third-party firewall
 /// rules take effect within this time.
 const ENTRY_TTL: Duration = Duration::from_secs(1);
-/// Lifetime of a negative cache entry, created when no frame was captured (for example during ARP
-/// resolution).
+/// Lifetime of a negative cache entry. Such an entry means that the next hop could not be learned,
+/// for example because ARP was still pending.
 const NEGATIVE_ENTRY_TTL: Duration = Duration::from_millis(50);
 /// Maximum number of cached next hops.
 const MAX_ENTRIES: usize = 4096;
@@ -88,8 +88,8 @@ fn cache_key(route: &Route) -> Option<(Ipv4Addr, Ipv4Addr)> {
 }
 
 impl NextHopCache {
-    /// Sends a burst directly to the cached next hop, if there is one. Passes any unsent remainder
-    /// to `through_stack`.
+    /// Sends a batch of ESP packets directly to the cached next hop. Packets that cannot be sent
+    /// this way are passed to the fallback closure `through_stack`.
     pub(super) fn send(
         &mut self,
         route: &Route,
@@ -185,8 +185,8 @@ impl Sockets {
     fn captured_next_hop(&self, route: &Route) -> Option<libc::sockaddr_ll> {
         let mut seen = None;
         while let Some((frame, link)) = next_frame(self.capture.as_raw_fd()) {
-            // Keep the first match. With stacked devices, the upper device's frame is captured
-            // first.
+            // Keep the first match. If devices are stacked (for example a VLAN on a NIC), this
+            // selects the upper device.
             seen = seen.or_else(|| next_hop(route, &frame, &link));
         }
         seen
@@ -200,8 +200,8 @@ fn next_frame(socket: RawFd) -> Option<([u8; ETHERNET_HEADER_LEN + IPV4_HEADER_L
     Some((frame, link?))
 }
 
-/// Returns the link-layer destination of an Ethernet `frame` if its IP header matches the header
-/// that the fast path would build for `route`.
+/// Extracts the next hop's link-layer address from a captured Ethernet frame. Returns `None` if the
+/// frame's IP header does not match `route`.
 fn next_hop(
     route: &Route,
     frame: &[u8; ETHERNET_HEADER_LEN + IPV4_HEADER_LEN],

@@ -41,8 +41,8 @@ impl PmtuListener {
                 Type::DGRAM,
                 Some(Protocol::from(i32::from(ethertype))),
             )?;
-            // Unrelated packets queued before the filter is attached are harmless: the parser
-            // ignores them.
+            // Unrelated packets can arrive before this filter is attached. That is harmless,
+            // because the ICMP parser ignores them.
             socket.attach_filter(&filter)?;
             socket.set_nonblocking(true)?;
             Ok(socket)
@@ -53,8 +53,8 @@ impl PmtuListener {
 
     /// Captures ICMP errors until the data path is stopped.
     pub(super) fn run(&self) {
-        // Poll the first receive thread's eventfd to be woken on shutdown. This thread never reads
-        // the eventfd, so it does not consume the wakeup.
+        // Also poll the eventfd of receive thread 0, which signals shutdown. Never read that
+        // eventfd here, or the receive thread would miss its wakeup.
         let wake = self.shared.wake_fd(0, ThreadRole::In).as_fd();
         let mut sources: Vec<PollFd<'_>> = self
             .sockets

@@ -1,12 +1,12 @@
 //! Receive fast path that lets raw ESP bypass the IP stack.
 //!
-//! Routing, firewall rules and a raw socket cost more per packet than decryption. Once an
-//! authenticated packet of a flow has arrived through the stack, an nftables ingress rule marks the
-//! flow's later packets. Our packet sockets receive the marked packets and the stack drops them.
-//! The mark alone selects the path, so no packet is duplicated or lost.
+//! Routing, firewall rules and a raw socket cost more per packet than decryption. A new flow first
+//! uses the IP stack. Once one of its packets has been authenticated, an nftables ingress rule
+//! marks all later packets. Our packet sockets receive the marked packets, and the IP stack drops
+//! them. Only the mark selects the path, so no packet is duplicated or lost.
 //!
-//! After a minute the flow's entry expires and its packets use the stack again. Fragments, packets
-//! longer than [`MAX_PACKET_LEN`], IPv6 and multicast always use the stack.
+//! Each flow returns to the IP stack after one minute. Fragments, IPv6, multicast and packets
+//! longer than [`MAX_PACKET_LEN`] always use the IP stack.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -27,11 +27,12 @@ use crate::firewall::{
 
 /// Maximum length of a packet on the fast path, in bytes.
 pub(super) const MAX_PACKET_LEN: usize = 2047;
-/// How long new flows are collected into one nftables update.
+/// Time to wait for more flows, so that one nftables update can add them all.
 const BATCH_WINDOW: Duration = Duration::from_millis(500);
-/// Minimum interval between two submissions of the same flow to the fast path.
+/// Minimum time before the same flow is added to the fast path again.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of flows queued for the worker, and of flows tracked by each receive thread.
+/// Maximum number of flows waiting to be added to nftables. Also limits how many flows each receive
+/// thread remembers.
 const MAX_PENDING_FLOWS: usize = 1024;
 
 /// An ESP flow, identified by source, destination and SPI.
@@ -58,8 +59,8 @@ impl Flow {
     }
 }
 
-/// The fast path's nftables rules and the worker thread that updates them. The worker starts with
-/// the first flow.
+/// The nftables rules of the receive fast path, and the thread that updates them. The thread is
+/// spawned when the first flow is added.
 pub(super) struct RxFastPath {
     rules: Rules,
     sockets: Vec<Arc<Sockets>>,
@@ -84,8 +85,8 @@ struct Rules {
 pub(super) struct SubmittedFlows(HashMap<Flow, Instant>);
 
 impl SubmittedFlows {
-    /// Returns whether `flow` should be submitted to the fast path now, and records the submission
-    /// if so.
+    /// Returns whether `flow` should be added to the fast path now. If so, remembers the flow to
+    /// rate-limit repeated requests.
     pub(super) fn should_submit(&mut self, flow: Flow, now: Instant) -> bool {
         let fresh = |submitted_at: &Instant| {
             now.saturating_duration_since(*submitted_at) < RESUBMIT_INTERVAL
@@ -125,9 +126,10 @@ impl RxFastPath {
         }
     }
 
-    /// Removes the rules left by a previous process, because no socket would receive the packets
-    /// that they mark. Must be called before the first raw ESP SA is installed. Later calls do
-    /// nothing.
+    /// Removes fast path rules left behind by a previous process. Stale rules would divert packets
+    /// to a socket that no longer exists.
+    ///
+    /// Call this before installing the first raw ESP SA. Only the first call has an effect.
     pub(super) fn remove_stale_rules(&self) {
         self.stale_rules_removed.call_once(|| {
             if !self.rules.interfaces.is_empty()
@@ -155,12 +157,12 @@ impl RxFastPath {
                 .map(|thread| Worker { flows, thread });
         }
         if let Some(worker) = &*worker {
-            // If the queue is full, the receive thread submits the flow again later.
+            // Ignore a full channel, because the receive thread submits the flow again later.
             let _ = worker.flows.try_send(flow);
         }
     }
 
-    /// Stops the worker and blocks until it has removed the rules.
+    /// Stops the nftables update thread. Blocks until that thread has removed the fast path rules.
     pub(super) fn shutdown(&self) {
         let worker = lock(&self.worker).take();
         if let Some(Worker { flows, thread }) = worker {

@@ -17,8 +17,8 @@ use super::wire::Transmitter;
 /// Maximum number of TUN reads before a flush, so that a steady stream of small packets is not
 /// delayed.
 const MAX_READS_PER_BATCH: u32 = 64;
-/// Number of large packets to read before sending one. Reading ahead outpaces new arrivals, so the
-/// TUN queue drains quickly.
+/// Number of large packets to read from the TUN device for each large packet sent. Favouring reads
+/// drains the TUN queue faster than new packets arrive.
 const READ_AHEAD_PACKETS: u32 = 4;
 /// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
 /// busy loop.
@@ -83,9 +83,8 @@ impl Sender {
         }
     }
 
-    /// Reads from the TUN device until it is empty, at most `max_reads` times, and sends the
-    /// packets. Large packets may remain in `backlog`. Returns the number of successful reads and
-    /// the bytes sent.
+    /// Reads up to `max_reads` packets from the TUN device, then encrypts and sends them. Large
+    /// packets can stay queued in `backlog`. Returns `(successful reads, bytes sent)`.
     fn send_batch(
         &self,
         max_reads: u32,
@@ -118,15 +117,15 @@ impl Sender {
                         }
                     }
                     Err(Errno::EINTR) => {}
-                    // The TUN queue is empty.
+                    // Stop reading, because the TUN queue is empty.
                     Err(Errno::EAGAIN) => break,
-                    // The device is down or going away; wait for a change.
+                    // Stop reading and back off, because the TUN device is down or being removed.
                     Err(_) => failed = true,
                 }
             }
             if skipped_backlog && !backlog.is_empty() {
-                // Flush now, so that packets that skipped the backlog do not wait for a bulk flow's
-                // burst.
+                // Flush now, so that the packets just encrypted do not wait behind the bulk traffic
+                // in the backlog.
                 outbound.flush(now, wire);
             }
             let Some(packet) = backlog.pop() else { break };

@@ -15,14 +15,14 @@ use runtime::lock;
 /// Maximum number of path MTU reports queued for a send thread.
 const MAX_PENDING_PMTU_REPORTS: usize = 64;
 
-/// Receivers of unicast copies of multicast packets, by group ID, for networks without multicast.
-/// Groups that are not listed use native multicast.
+/// Unicast destinations for multicast traffic, by group ID. On a network without multicast, the
+/// member sends one copy of each packet to each destination. Unlisted groups use native multicast.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MulticastCopies(pub BTreeMap<u32, Vec<IpAddr>>);
 
 impl MulticastCopies {
-    /// Returns the group's receivers of unicast copies, or `None` if the group uses native
-    /// multicast.
+    /// Returns the unicast destinations for the group's multicast traffic, or `None` if the group
+    /// uses native multicast.
     pub(super) fn receivers(&self, group_id: u32) -> Option<&[IpAddr]> {
         self.0.get(&group_id).map(Vec::as_slice)
     }
@@ -107,7 +107,7 @@ impl Shared {
     /// copies of expired keys.
     #[cold]
     pub(super) fn handle_wake(&self, queue: usize, role: ThreadRole) {
-        // The read fails only if the counter is already zero.
+        // Reset the eventfd and ignore errors. The read fails only if the eventfd is already reset.
         let _ = self.wake_fd(queue, role).read();
         runtime::memory::erase_stack();
     }
@@ -125,8 +125,8 @@ impl Shared {
         } in &self.queues
         {
             let mut reports = lock(&paths.reports);
-            // Dropping a report is safe, because the router sends another for each oversized
-            // packet.
+            // Drop the path MTU report if too many are pending. The router sends a new ICMP error
+            // for each oversized packet.
             if reports.len() < MAX_PENDING_PMTU_REPORTS {
                 reports.push(report);
                 paths.has_reports.store(true, Ordering::Release);
@@ -154,8 +154,10 @@ impl Shared {
             .collect()
     }
 
-    /// Records the sender of a dropped packet. Called only by the receive thread of `queue`. Never
-    /// blocks: while a reader holds the lock, the drop is counted but its sender is not recorded.
+    /// Records the sender of a dropped packet. Only the receive thread of `queue` calls this.
+    ///
+    /// Never blocks. If another thread holds the lock, the sender is not recorded. The drop
+    /// counters are not affected.
     pub(super) fn record_offender(&self, queue: usize, offender: Offender) {
         if let Ok(mut offenders) = self.queues[queue].offenders.try_lock() {
             offenders.add(offender);
@@ -189,8 +191,8 @@ impl Shared {
     /// Wakes every packet thread.
     pub(super) fn wake_all(&self) {
         for wake in self.queues.iter().flat_map(|queue| &queue.wake_fds) {
-            // The write fails only if the eventfd counter is full, in which case a wakeup is
-            // already pending.
+            // Ignore errors. The write fails only if the eventfd counter is full, which means that
+            // a wakeup is already pending.
             let _ = wake.write(1);
         }
     }

@@ -40,8 +40,8 @@ fn family_index(family: Family) -> usize {
     }
 }
 
-/// Kind of socket. The discriminants are exchanged between versions during a handover and must not
-/// change.
+/// Kind of socket. Do not change the discriminants. During an upgrade, the old process sends them
+/// to the new process along with the sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SocketKind {
     UdpV4 = 2,
@@ -145,8 +145,8 @@ impl Sockets {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Returns the socket to send a burst on. Falls back to the family's first UDP socket if
-    /// `port_index` is out of range.
+    /// Returns the socket for sending ESP packets. If `port_index` is out of range, returns the
+    /// first UDP socket of the address family.
     pub(super) fn sender(
         &self,
         family: Family,
@@ -282,9 +282,10 @@ fn open_raw(config: &Config, family: Family) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Opens the packet socket for ESP packets that the fast path's ingress rule has marked.
+/// Opens the packet socket of the receive fast path. The socket receives only ESP packets marked by
+/// the nftables ingress rule.
 fn open_fast_path(config: &Config) -> io::Result<Socket> {
-    // A packet socket with protocol 0 receives nothing until it is bound to a protocol.
+    // Use protocol 0, so that the socket receives nothing until `enable_fast_path` binds it.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
     socket.attach_filter(&steering::mark_filter(fast_path_mark(config.mark)))?;
     set_receive_buffer(&socket)?;

@@ -1,10 +1,11 @@
 //! BPF socket filters that steer inbound packets to queues.
 //!
-//! All packets of a sender must reach the same thread, to preserve their order and keep their
-//! replay window on that thread ([`Queues::of`]). The filters read the Sender-ID from the high bits
-//! of the IV (RFC 9838 §2.5). For UDP, `SO_ATTACH_REUSEPORT_CBPF` selects one of the port's
-//! sockets. Multicast and raw ESP reach every socket, so each socket also filters for its own queue
-//! with `SO_ATTACH_FILTER`.
+//! All packets from one sender must reach the same thread ([`QueueCount::queue_for_sender`]). This
+//! preserves packet order and keeps the sender's replay window on one thread. The filters read the
+//! Sender-ID from the high bits of the IV (RFC 9838 §2.5).
+//!
+//! For UDP, `SO_ATTACH_REUSEPORT_CBPF` selects the socket. Multicast and raw ESP reach every
+//! socket, so each socket also uses `SO_ATTACH_FILTER` to drop packets meant for other queues.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -36,8 +37,8 @@ const UDP_HEADER_LEN: u32 = 8;
 /// BPF ancillary data offset of the packet mark.
 const MARK_OFFSET: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_MARK).cast_unsigned();
 
-/// Attaches filters so that a socket receives only the packets of its queue. All sockets of the
-/// port must already be bound, in queue order.
+/// Attaches BPF filters so that the socket receives only the packets for `queue`. All sockets in
+/// the `SO_REUSEPORT` group must already be bound, in queue order.
 pub(super) fn steer(
     source: &RxSocket<'_>,
     fast_path_mark: u32,
@@ -50,11 +51,11 @@ pub(super) fn steer(
         is_fast_path,
     } = *source;
     let to_queue = queue_index_instructions(queues, sender_id_bits);
-    // If a packet is too short for the load, the reuseport program selects the first queue and the
-    // socket filters drop the packet. No ESP or IKE packet is that short.
+    // Load the first four bytes of the IV. If a packet is too short, it goes to the first queue and
+    // the socket filter drops it. Valid ESP and IKE packets are always long enough.
     let mut instructions = match (encapsulation, family) {
         (Encapsulation::Udp, _) => vec![(LOAD_32_BITS, UDP_HEADER_LEN + IV_OFFSET, 0)],
-        // IPv4 sockets see the IP header.
+        // Skip the IP header, which raw IPv4 sockets include in the packet.
         (Encapsulation::Raw, Family::V4) => {
             vec![
                 (LOAD_IPV4_HEADER_LEN, 0, 0),
@@ -66,8 +67,8 @@ pub(super) fn steer(
     instructions.extend(to_queue);
     instructions.push((EQUAL, u32::try_from(queue).map_err(io::Error::other)?, 1));
     if is_fast_path {
-        // Unmarked packets jump to the final drop instruction. The program is short, so the offset
-        // fits in a `u8`.
+        // Drop packets without the fast path mark by jumping to the last instruction. The program
+        // is short, so the jump offset fits in a `u8`.
         let is_marked = (EQUAL, fast_path_mark, (instructions.len() + 1) as u8);
         instructions.splice(..0, [(LOAD_32_BITS, MARK_OFFSET, 0), is_marked]);
     }
@@ -100,8 +101,8 @@ pub(super) fn mark_filter(mark: u32) -> Vec<SockFilter> {
     build_filter(&[(LOAD_32_BITS, MARK_OFFSET, 0), (EQUAL, mark, 1)])
 }
 
-/// Returns the instructions that map the first four bytes of the IV to a queue index. Must match
-/// [`Queues::of`].
+/// Returns the BPF instructions that map the first four bytes of the IV to a queue index. The
+/// mapping must match [`QueueCount::queue_for_sender`].
 fn queue_index_instructions(queues: Queues, sender_id_bits: u8) -> [Instruction; 2] {
     let unused = 32_u32.saturating_sub(sender_id_bits.into());
     let mask = u32::from(queues.count()) - 1;

@@ -23,8 +23,8 @@ pub(super) use send::{SendOptions, send, send_each, send_frames};
 pub(crate) use source_multicast::join_source;
 pub(super) use tun::{bring_up, enable_offloads, open_tun, set_mtu};
 
-/// Size of the control message buffer, in bytes. More than enough for two `pktinfo` structures and
-/// three integers.
+/// Size of the control message (cmsg) buffer, in bytes. It has ample room for two `pktinfo`
+/// structures and three integers.
 const CMSG_BUFFER_LEN: usize = 256;
 
 /// Control message buffer, aligned for `cmsghdr` as the kernel requires.

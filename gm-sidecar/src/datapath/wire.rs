@@ -16,8 +16,9 @@ use super::shared::Shared;
 use super::sockets::Sockets;
 use super::sys::{self, SendOptions};
 
-/// Hop limit of unicast copies of multicast packets. The inner hop limit, often 1, scopes multicast
-/// routing and may be too low for a copy to reach its receiver.
+/// Outer hop limit for multicast packets that are replicated as unicast. The inner hop limit is not
+/// copied. It only sets the multicast scope and is often 1, which can be too low to reach the
+/// destination.
 const COPY_HOP_LIMIT: u8 = 64;
 
 pub(super) struct Transmitter<'a> {
@@ -91,9 +92,9 @@ impl<'a> Transmitter<'a> {
         if burst.len() <= segment_size {
             return sys::send(socket, to, &options, burst);
         }
-        // Do not use GSO for multicast. A GSO batch crosses network namespaces unsegmented, and
-        // Linux multicast forwarding silently drops it if its total length exceeds the next link's
-        // MTU.
+        // Do not use GSO for multicast. The kernel does not segment a GSO batch that crosses
+        // network namespaces. Multicast forwarding then silently drops any batch larger than the
+        // next link's MTU.
         if multicast || !self.gso_enabled.get() {
             return sys::send_each(socket, to, &options, burst, segment_size);
         }
@@ -135,8 +136,8 @@ impl<'a> Transmitter<'a> {
         Ok(())
     }
 
-    /// Sends one outer packet and lets the kernel fragment it. Used only for IPv6 packets within
-    /// the minimum MTU, which must always get through.
+    /// Sends one ESP packet and lets the kernel fragment it. Used only for inner IPv6 packets of at
+    /// most 1280 bytes, which IPv6 requires every link to carry.
     fn send_in_fragments(
         &self,
         socket: RawFd,
@@ -154,7 +155,7 @@ impl<'a> Transmitter<'a> {
 }
 
 impl Transmitter<'_> {
-    /// Sends a burst to one destination.
+    /// Sends a batch of ESP packets to one destination.
     fn send_burst(&self, route: &Route, burst: &[u8], segment_size: usize) -> SendOutcome {
         match self.try_send(route, burst, segment_size) {
             Ok(()) => SendOutcome::Sent,
@@ -166,8 +167,11 @@ impl Transmitter<'_> {
         }
     }
 
-    /// Sends a unicast copy of a multicast burst to each receiver of the same IP version. Reusing
-    /// the ciphertext is safe, because the copies are identical and each receiver accepts only one.
+    /// Sends a batch of multicast packets as unicast to each address in `to`. Skips addresses of
+    /// the other IP version.
+    ///
+    /// Reusing the ciphertext is safe, because all copies are identical and each receiver accepts
+    /// only one.
     fn send_copies(
         &self,
         route: &Route,
@@ -192,8 +196,8 @@ impl Transmitter<'_> {
     }
 }
 
-/// Combines the outcomes of two sends. `TooBig` with the smaller MTU takes precedence, followed by
-/// any other failure.
+/// Returns the worse of two send results. `TooBig` is the worst, then `Failed`, then `Sent`. If
+/// both are `TooBig`, returns the smaller MTU.
 fn worst_outcome(one: SendOutcome, other: SendOutcome) -> SendOutcome {
     match (one, other) {
         (SendOutcome::TooBig(one), SendOutcome::TooBig(other)) => {

@@ -94,8 +94,8 @@ impl RuleEvents {
     }
 }
 
-/// Merges two changes. The latest change to the member's table takes precedence over a new NAT
-/// chain.
+/// Merges two ruleset changes into one. The later change wins, except that `NatChainAdded` never
+/// replaces a change to the member's table.
 fn merge_changes(
     first: Option<RulesetChange>,
     later: Option<RulesetChange>,
@@ -121,7 +121,7 @@ fn last_change(mut bytes: &[u8], table: &str) -> Option<RulesetChange> {
                 classify_message(c_int::from(message_type), message.payload(), table),
             );
         }
-        // Netlink messages are aligned to four bytes.
+        // Advance to the next netlink message, which starts at a four-byte boundary.
         let length = usize::try_from(message.length()).unwrap_or(usize::MAX);
         let next = length.checked_next_multiple_of(4).unwrap_or(usize::MAX);
         bytes = bytes.get(next.max(4)..).unwrap_or_default();
@@ -129,8 +129,10 @@ fn last_change(mut bytes: &[u8], table: &str) -> Option<RulesetChange> {
     last
 }
 
-/// Classifies one nftables message with respect to `table`. Ignores set element updates, which
-/// packets trigger. Does not parse rule expressions, because each update may have thousands.
+/// Returns how one nftables event affects `table`, if at all.
+///
+/// Set element updates are ignored, because ordinary traffic causes them. Rule expressions are not
+/// parsed, because one ruleset update can contain thousands.
 fn classify_message(message_type: c_int, payload: &[u8], table: &str) -> Option<RulesetChange> {
     if !RULESET_MESSAGE_TYPES.contains(&message_type) {
         return None;

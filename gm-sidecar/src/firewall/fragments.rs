@@ -23,8 +23,8 @@ pub(crate) fn fast_path_mark(own_mark: u32) -> u32 {
     mark(mark(own_mark))
 }
 
-/// Returns whether `plan` needs fragment marking, which is the case if an encrypting entry matches
-/// on ports.
+/// Returns whether IP fragments need a firewall mark for routing. They do if any encryption rule
+/// matches on ports.
 pub(crate) fn are_marked(plan: &TrafficPlan) -> bool {
     let mut encrypted = plan.outbound().filter(|(protect, _)| *protect);
     encrypted.any(|(_, selector)| has_ports(selector))
@@ -49,7 +49,8 @@ pub(super) fn rules(plan: &TrafficPlan, own_mark: u32) -> Vec<String> {
         let conditions = selector_match(&entry.selector);
         let encrypts = matches!(entry.treatment, Treatment::Protect { outbound: true, .. });
         if !encrypts || !has_ports(&entry.selector) {
-            // No mark is needed, because routing handles this entry without seeing ports.
+            // Leave these fragments unmarked, because policy routing handles this access list entry
+            // without looking at ports.
             rules.push(format!("{conditions} return"));
             continue;
         }

@@ -23,9 +23,11 @@ const ICMP_ERROR_MATCHES: [&str; 2] = [
     "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
 ];
 
-/// Bit offsets of the quoted packet's fields, from the start of the 8-byte ICMP header. If the
-/// quoted packet has IP options or extension headers, the port offsets are wrong and other bytes
-/// are compared as its ports.
+/// Bit offsets of the original packet's fields inside an ICMP error. They count from the start of
+/// the 8-byte ICMP header.
+///
+/// The port offsets assume no IP options or extension headers. If there are any, the rules compare
+/// the wrong bytes.
 struct QuotedOffsets {
     address_bits: u32,
     source: u32,
@@ -55,8 +57,8 @@ const IPV6_OFFSETS: QuotedOffsets = QuotedOffsets {
     destination_port: 400,
 };
 
-/// Returns the rules that jump to `CHAIN` for ICMP errors. Returns no rules if `plan` encrypts
-/// nothing.
+/// Returns the rules that send ICMP errors to `QUOTED_PACKET_CHAIN`. Returns no rules if `plan`
+/// encrypts nothing.
 pub(super) fn jumps(plan: &TrafficPlan) -> Vec<String> {
     if !plan.outbound().any(|(encrypted, _)| encrypted) {
         return Vec::new();
@@ -66,8 +68,10 @@ pub(super) fn jumps(plan: &TrafficPlan) -> Vec<String> {
         .to_vec()
 }
 
-/// Returns the rules of `CHAIN`. The quoted packet is matched as inbound traffic, and is assumed to
-/// have been encrypted if its entry encrypts outbound traffic.
+/// Returns rules that drop an ICMP error if it quotes a protected packet.
+///
+/// The quoted packet is matched against the inbound access list. It counts as protected if the
+/// matching entry encrypts outbound traffic.
 pub(super) fn rules(plan: &TrafficPlan) -> Vec<String> {
     let rule = |(selector, entry): &(Selector, &PlanEntry)| {
         let verdict = match entry.treatment {
@@ -89,8 +93,9 @@ fn quoted_packet_match(selector: &Selector) -> String {
         Family::V6 => ("ipv6", IPV6_OFFSETS),
     };
     let mut parts = vec![format!("meta nfproto {version}")];
-    // An ICMP error is addressed to the quoted packet's source, so the error has the roster mark if
-    // that source is a member.
+    // For a member-to-member rule, match on `MEMBER_TRAFFIC_MARK` instead of addresses. An ICMP
+    // error goes to the original packet's sender, so it carries this mark if that sender is a
+    // member.
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
     for (offset, range) in [

@@ -6,8 +6,8 @@ use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::spd::{AddressRange, Selector};
 
-/// Mark of packets to or from addresses on the roster. The value can be fixed because only pods
-/// have a roster, and pods always use the default socket mark.
+/// Firewall mark for packets to or from the group's member pods. A fixed value is safe, because
+/// only pods use this mark and they always have the default socket mark.
 pub(crate) const ROSTER_MARK: u32 = 0x4b;
 
 /// Returns a match expression for non-initial fragments.

@@ -1,11 +1,12 @@
-//! Encrypts forwarded packets whose source becomes a protected address only through NAT, such as
-//! those of containers.
+//! Encryption of forwarded packets that match the policy only after source NAT, such as container
+//! traffic.
 //!
-//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. The check
-//! after NAT drops the first one and remembers its source and the translated address. Later packets
-//! of that source get a mark, are routed like this host's own packets, and receive the same address
-//! on their way into the TUN device. Replies to a connection that arrived through destination NAT
-//! get the mark at once.
+//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. A rule
+//! after NAT drops the first packet and records its original and translated source addresses. Later
+//! packets from that source are marked and routed like this host's own packets. They are translated
+//! to the recorded address as they enter the TUN device.
+//!
+//! Replies on a DNATed connection are marked from the first packet.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +31,9 @@ pub(crate) fn mark(own: u32) -> u32 {
     fast_path_mark(own).checked_add(1).unwrap_or(1)
 }
 
-/// Declares the set of NATed sources and the map to their translated addresses. Older kernels
-/// cannot test whether a map contains a key, so the set duplicates the map's keys.
+/// Returns the `nft` declarations for tracking source NAT. A map holds the translated address of
+/// each original source address. A set duplicates the map's keys, because older kernels cannot test
+/// whether a map contains a key.
 pub(super) fn sets() -> String {
     let limits = format!("size {MAX_SOURCES}; flags dynamic; timeout 24h;");
     let declare = |family| {
@@ -43,7 +45,8 @@ pub(super) fn sets() -> String {
     ["ipv4", "ipv6"].map(declare).concat()
 }
 
-/// Returns the names and rules of the chains.
+/// Returns the nftables chains that route NATed traffic into the TUN device, as `(name, rules)`
+/// pairs.
 pub(super) fn chains(
     plan: &TrafficPlan,
     device: &str,
@@ -51,10 +54,10 @@ pub(super) fn chains(
 ) -> [(&'static str, Vec<String>); 4] {
     let mark = mark(own_mark);
     let mut drops = Vec::new();
-    // Priority -90 runs after destination NAT and before routing.
+    // Use priority -90, so that this chain runs after destination NAT and before routing.
     let mut routes = vec!["type filter hook prerouting priority -90; policy accept;".to_owned()];
-    // Priority 98 runs before the host's own source NAT rules, which would pick an address for the
-    // TUN device.
+    // Use priority 98, so that this chain runs before the host's source NAT rules. Those rules
+    // would choose the source address based on the TUN device.
     let mut translates = vec!["type nat hook postrouting priority 98; policy accept;".to_owned()];
     for (ip, family) in [Family::V4, Family::V6].map(family_keywords) {
         let original = format!("ct original {ip} saddr");
@@ -81,8 +84,9 @@ pub(super) fn chains(
     ]
 }
 
-/// Returns rules that mark packets to protected destinations. Packets whose source already matches
-/// a policy rule are not marked and keep their address.
+/// Returns rules that mark NATed packets bound for a protected destination. A packet is skipped if
+/// its untranslated source address already matches the policy. That packet keeps its source
+/// address.
 fn mark_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let (mut covered, mut marked) = (BTreeSet::new(), BTreeSet::new());
     for (_, selector) in plan.outbound().filter(|(protect, _)| *protect) {

@@ -1,8 +1,8 @@
 //! Tracks hosts that send protected traffic in plaintext.
 //!
-//! The kernel drops such packets and records their source addresses in per-group sets with a
-//! timeout. Only dropped packets incur the set lookup, and they are dropped even if the set is
-//! full. The sets are read together with the rules.
+//! The kernel drops such packets and records each source address in a per-group nftables set with a
+//! timeout. Accepted packets never touch these sets. A full set does not prevent the drop. The
+//! member reads the sets when it lists its firewall rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -62,8 +62,10 @@ pub(super) fn sets(plan: &TrafficPlan) -> String {
     text
 }
 
-/// Returns the name and rules of each group's drop chain. `drop` is a separate rule, because a
-/// failed update of a full set aborts the rest of its rule.
+/// Returns each group's drop chain as `(name, rules)`.
+///
+/// Recording the source address and dropping the packet are separate rules. In a combined rule,
+/// nftables would skip the `drop` whenever the address set is full.
 pub(super) fn chains(plan: &TrafficPlan) -> impl Iterator<Item = (String, [String; 3])> {
     enforcing_groups(plan).into_iter().map(|group_id| {
         let name = chain_name(group_id);
@@ -137,11 +139,12 @@ pub struct PlaintextSources {
 }
 
 impl PlaintextSources {
-    /// Updates the records from the current contents of the kernel's sets.
+    /// Updates the list of plaintext senders from the current contents of the nftables sets.
     pub fn update(&mut self, now: Instant, sources: &[PlaintextSource]) {
         let mut before = std::mem::take(&mut self.last_counts);
-        // The sets are read only after new packets, so the previously counted entries may have
-        // expired since.
+        // Discard the previous counts if they are older than `SOURCE_TIMEOUT`, because their set
+        // elements might have expired. Updates can be far apart, since only new packets trigger
+        // them.
         let last = self.updated_at.replace(now);
         if last.is_some_and(|last| now.saturating_duration_since(last) > SOURCE_TIMEOUT) {
             before.clear();
@@ -149,8 +152,8 @@ impl PlaintextSources {
         for seen in sources {
             let key = (seen.group_id, seen.source);
             self.last_counts.insert(key, seen.packets);
-            // A lower count means that the entry expired and was re-added, so all of its packets
-            // are new.
+            // Ignore the previous count if the kernel's count has decreased. The set element must
+            // have expired and been added again, so all of its packets are new.
             let known = before.get(&key).filter(|known| **known <= seen.packets);
             let packets = seen.packets - known.copied().unwrap_or(0);
             if packets > 0 {

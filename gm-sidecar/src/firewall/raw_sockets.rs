@@ -1,10 +1,13 @@
-//! Rules for pods whose containers may have `NET_RAW`, which most container runtimes grant by
-//! default.
+//! Firewall rules for pods whose containers might have `NET_RAW`. Most container runtimes grant
+//! this capability by default.
 //!
-//! Such a container can bypass IP-level rules in two ways. It can forge our mark, which
-//! [`Firewall::restrict_mark_to_ports`] handles. It can also use a packet socket to write plaintext
-//! frames to an interface, or to bypass NetworkPolicies through the TUN device. Unlike packets from
-//! the IP stack, those frames have no route attached, and these rules drop them on that basis.
+//! Such a container can bypass IP-level rules in two ways. First, it can forge our socket mark.
+//! [`Firewall::restrict_mark_to_ports`] handles that case. Second, it can write frames with a
+//! packet socket. This lets it send plaintext on an interface, or bypass NetworkPolicies through
+//! the TUN device.
+//!
+//! Unlike packets from the IP stack, such frames have no route attached. The rules in this module
+//! therefore drop frames without a route.
 
 use super::{Firewall, FirewallError, commit, delete_table_commands, table_name};
 use crate::messages;
@@ -29,7 +32,8 @@ pub(crate) fn block_frames_to_device(firewall: &Firewall) {
 
 fn install(table: &str, devices: &[String], allowed: &[&str]) {
     let devices: Vec<String> = devices.iter().map(|name| format!("{name:?}")).collect();
-    // `rtclassid >= 0` matches exactly the packets that have a route attached.
+    // Allow packets from the IP stack. Only they have a route attached, which is what
+    // `rtclassid >= 0` tests.
     let allowed = ["meta rtclassid >= 0"].iter().chain(allowed);
     let allowed: Vec<String> = allowed.map(|it| format!("\t\t{it} accept\n")).collect();
     let text = format!(
@@ -52,7 +56,8 @@ pub(super) fn remove(member: &str) -> Result<(), FirewallError> {
         .map(|table| delete_table_commands("netdev", &table))
         .concat();
     match commit(&text) {
-        // A kernel without the netdev family rejects the command, and has no rules to remove.
+        // Treat a rejected command as success. A kernel without the nftables netdev family rejects
+        // it, and such a kernel has no rules to remove.
         Err(FirewallError::Rejected(_)) => Ok(()),
         other => other,
     }

@@ -1,4 +1,4 @@
-//! Order in which the firewall evaluates a traffic plan's entries in each direction.
+//! Evaluation order of the access list entries in the firewall's inbound and outbound chains.
 
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan};
 use gm_core::spd::Selector;
@@ -37,8 +37,8 @@ pub(super) fn ordered_entries(
     let mirrored = group
         .iter()
         .map(|entry| (entry.selector.mirrored(), *entry))
-        // Skip mirrored selectors that are already in the list, because the earlier entry matches
-        // first.
+        // Skip a mirrored selector (source and destination swapped) if the list already contains
+        // it. The existing entry would match first.
         .filter(|(mirrored, _)| !group.iter().any(|other| other.selector == *mirrored));
     local.chain(written).chain(mirrored).collect()
 }

@@ -1,11 +1,11 @@
 //! Generates the `nft` ruleset: one table with a policy chain for each direction.
 //!
-//! Outbound packets are matched against the access list as written. Inbound packets come from
-//! members with the same group list, so group entries also apply as written. Local entries are
-//! written from this member's point of view and are mirrored for inbound packets.
+//! Outbound packets are matched against the access list unchanged. Group entries also apply
+//! unchanged to inbound packets, because all members share them. Local bypass entries describe
+//! outbound traffic. For inbound packets they are *mirrored*: source and destination are swapped.
 //!
-//! Packets that match nothing are then matched against the mirrored group list. An asymmetric rule
-//! thus also protects replies, so that no connection is encrypted in only one direction.
+//! If no entry matches, the group entries are checked again in mirrored form. A one-way rule thus
+//! also protects replies, so no connection is encrypted in only one direction.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -39,12 +39,12 @@ const MAX_UNMATCHED_SAMPLES: usize = 16;
 /// Position of a policy chain relative to NAT.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CheckStage {
-    /// The only check, on a host without NAT.
+    /// The host has no NAT, so the policy is checked only once.
     Only,
-    /// The last check, on a host with NAT.
+    /// The final policy check, which sees the addresses after NAT.
     AfterNat,
-    /// An additional check of the addresses before NAT. It counts only drops, so that no packet is
-    /// counted twice.
+    /// An extra policy check that sees the addresses before NAT. It counts only dropped packets,
+    /// because the final check counts the rest.
     BeforeNat,
 }
 
@@ -69,8 +69,8 @@ impl Firewall {
             );
         }
         text.push_str(&plaintext::sets(plan));
-        // In the fail-close state only locally configured flows are allowed, and those use pre-NAT
-        // addresses.
+        // Skip NAT handling while failing closed. Only locally configured flows are allowed then,
+        // and they are specified with pre-NAT addresses.
         let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
             text.push_str(&nat_forwarding::sets());
@@ -173,9 +173,9 @@ impl Firewall {
     /// Returns the rules of the outbound base chain. The chain hooks postrouting, because Service
     /// DNAT in the output hook can change a packet's destination and route.
     fn output_rules(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
-        // In the fail-close state, blocked traffic is also routed into the TUN device, so that it
-        // cannot leak if these rules are deleted. Filter that device too, so that senders get an
-        // error and the drops are counted.
+        // While failing closed, also filter the TUN device, so that senders get an error and drops
+        // are counted. Blocked traffic is routed to that device, so it cannot leak even if the
+        // firewall rules are deleted.
         let exempt = match (plan.closed, self.interfaces.is_empty()) {
             (false, _) => self.interface_matches().1,
             (true, true) => interface_set(&["lo"]),
@@ -206,8 +206,8 @@ impl Firewall {
         rules
     }
 
-    /// Returns the match expressions that identify the member's own packets in addition to the
-    /// mark. Each non-empty expression ends with a space.
+    /// Returns extra `nft` conditions for the member's own packets. A packet is exempt if it has
+    /// our socket mark and meets one of the conditions. Each non-empty condition ends with a space.
     fn own_packet_matches(&self) -> Vec<String> {
         let Some(key_server_ports) = &self.restrict_mark_to_ports else {
             return vec![String::new()];
@@ -226,14 +226,14 @@ impl Firewall {
         let mut rules = vec![
             hook,
             format!("iifname {unprotected} accept"),
-            // ESP reaches only our sockets, and is matched first because it is nearly all of the
-            // traffic. No packet is accepted on its source address alone, because an attacker can
-            // spoof a key server's address.
+            // Accept ESP first, because it is nearly all of the traffic. This is safe, since ESP
+            // reaches only our sockets. Never accept a packet by source address alone, because an
+            // attacker can spoof a key server's address.
             "meta l4proto esp accept".to_owned(),
             "udp dport 4500 accept".to_owned(),
             format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"),
             "meta l4proto igmp accept".to_owned(),
-            // Path MTU discovery needs these ICMP errors. Only the MTU in them is used.
+            // Accept the ICMP errors that path MTU discovery needs. Only their MTU field is used.
             "icmp type destination-unreachable icmp code frag-needed accept".to_owned(),
             "icmpv6 type packet-too-big accept".to_owned(),
         ];
@@ -241,8 +241,8 @@ impl Firewall {
             rules.push(format!("udp dport {port} accept"));
         }
         if let Some(operator) = self.operator {
-            // Accept the operator's packets except initial SYNs. Only sockets with our mark can
-            // open a connection to the operator.
+            // Accept TCP replies from the operator, but no new connections. Only sockets with our
+            // mark can connect to the operator.
             rules.push(format!(
                 "{} tcp sport {} tcp flags & (syn | ack) != syn accept",
                 address_match("saddr", operator.ip()),
@@ -289,9 +289,11 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
     rules
 }
 
-/// Returns rules that count and sample packets that match a permit rule's destination but no permit
-/// rule's source. Such packets are never encrypted: they either leave in plaintext or are routed
-/// into the TUN device and dropped.
+/// Returns rules that count and sample unmatched packets. Such a packet has a protected
+/// destination, but no permit rule covers its source address.
+///
+/// Unmatched packets are never encrypted. They either leave as plaintext or are dropped after
+/// entering the TUN device.
 fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
     let mut sources: BTreeMap<(Family, String), Option<Vec<String>>> = BTreeMap::new();
     let group = plan.entries.iter();
@@ -333,8 +335,8 @@ fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
         .collect()
 }
 
-/// Returns the rules that apply `entry` to packets matching `selector`, which is the entry's
-/// selector or its mirror.
+/// Returns the nftables rules for one access list entry. `selector` is the entry's selector,
+/// possibly with source and destination swapped.
 fn entry_rules(
     selector: &Selector,
     entry: &PlanEntry,
@@ -369,8 +371,8 @@ fn entry_rules(
     };
     let verdict = format!("counter name clear_{} {drop_action}", direction.name());
     let mut rules = vec![format!("{conditions} {verdict}")];
-    // Non-initial fragments of a forwarded packet have no ports, so drop all such plaintext
-    // fragments between these addresses.
+    // Also drop all non-initial plaintext fragments between the selector's addresses. Forwarded
+    // fragments of this kind have no ports to match on.
     if has_ports(selector) {
         let fragment = non_initial_fragment_match(selector.family());
         let portless_conditions = selector_match(&without_ports(selector));

@@ -1,9 +1,11 @@
 //! Exempts ESP packets from the host's source NAT.
 //!
-//! Gateways often masquerade all traffic on their uplink, but receivers drop ESP packets whose
-//! source address was rewritten. An earlier NAT chain therefore maps our packets to their own
-//! address, which works because the kernel chooses a translation only once per connection. The
-//! chain requires conntrack, so it is installed only if the host already uses NAT.
+//! Gateways often masquerade all traffic on their uplink. Receivers, however, drop an ESP packet if
+//! its source address was rewritten. This module adds a NAT chain that runs first and applies a
+//! no-op SNAT to our packets. The kernel translates each connection only once, so the host's rules
+//! then have no effect.
+//!
+//! The chain requires conntrack, so it is installed only if the host already uses NAT.
 
 use std::{fs, io};
 

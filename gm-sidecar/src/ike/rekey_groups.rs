@@ -22,11 +22,11 @@ pub struct RekeyGroup {
     pub sources: BTreeSet<IpAddr>,
 }
 
-/// Membership of a multicast rekey group.
+/// A subscription to a multicast group that carries rekeys.
 pub(super) enum GroupMembership {
-    /// Joined on the main IKE socket, which uses the same port.
+    /// The main IKE socket joined the multicast group, because both use the same port.
     Shared,
-    /// Joined on a dedicated socket, which this task reads.
+    /// A dedicated socket joined the multicast group. Holds the task that reads from that socket.
     Dedicated(JoinHandle<()>),
 }
 
@@ -39,8 +39,8 @@ impl Drop for GroupMembership {
 }
 
 impl RekeyGroup {
-    /// Merges the groups' `(address, sources)` pairs into one entry per multicast address. Ignores
-    /// sources of the other IP version.
+    /// Merges `(multicast address, allowed sources)` pairs into one entry per address. A source is
+    /// ignored if its IP version differs from the multicast address's.
     pub fn merge(desired: impl Iterator<Item = (SocketAddr, Vec<IpAddr>)>) -> Vec<Self> {
         let mut groups: BTreeMap<SocketAddr, BTreeSet<IpAddr>> = BTreeMap::new();
         for (address, mut sources) in desired {
@@ -59,8 +59,8 @@ impl RekeyGroup {
 }
 
 impl IkeSockets {
-    /// Joins the `desired` multicast rekey groups on the given interface indices and leaves all
-    /// other groups.
+    /// Joins the multicast groups in `desired` and leaves all others. `interfaces` lists the
+    /// indices of the interfaces to use.
     pub fn set_rekey_groups(&mut self, desired: &[RekeyGroup], interfaces: &[u32]) {
         let stale: Vec<RekeyGroup> = self
             .groups

@@ -20,7 +20,8 @@ pub(crate) struct ConntrackTuple {
     pub(crate) destination: Option<IpAddr>,
     pub(crate) source_port: Option<u16>,
     pub(crate) destination_port: Option<u16>,
-    /// Whether the kernel has seen a packet of this direction. Set only for replies.
+    /// Whether conntrack has seen a reply packet (`IPS_SEEN_REPLY`). Always `false` in the tuple
+    /// for the original direction.
     pub(crate) seen: bool,
 }
 
@@ -70,7 +71,7 @@ pub(crate) fn delete_matching(
         let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original)]);
         send(&socket, family(source), delete, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
-            // The entry has already expired since the dump.
+            // Ignore `NotFound`, which means that the conntrack entry expired after it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }

@@ -1,7 +1,7 @@
 //! Reads and changes the elements of nftables sets and maps.
 //!
-//! Running `nft` takes milliseconds, and longer the more elements a table has. So small changes go
-//! to the kernel over netlink.
+//! Small changes go to the kernel directly over netlink. Running `nft` would take milliseconds, and
+//! it gets slower as the table grows.
 
 use std::fmt::{self, Write as _};
 use std::io;
@@ -30,11 +30,11 @@ pub(crate) enum Field {
     Address(IpAddr),
     Protocol(u8),
     Port(u16),
-    /// A number from `numgen`.
+    /// An index produced by the nftables `numgen` (number generator) expression.
     Index(u32),
 }
 
-/// The value of an element.
+/// The value of an nftables map element.
 pub(crate) enum Value {
     /// No value, because the element belongs to a set rather than a map.
     None,
@@ -46,7 +46,7 @@ pub(crate) enum Value {
 struct Operation {
     set: String,
     key: Vec<Field>,
-    /// `None` deletes the element.
+    /// The value to store, or `None` to delete the element.
     value: Option<Value>,
 }
 
@@ -81,7 +81,7 @@ impl Batch {
         }
     }
 
-    /// Returns the additions as commands for `nft`.
+    /// Formats the batch as `nft` `add element` commands. Deletions are omitted.
     pub(crate) fn commands(mut self, table: &str) -> String {
         self.0.sort_by(|a, b| a.set.cmp(&b.set));
         let mut text = String::new();
@@ -186,12 +186,14 @@ impl Writer {
             } else {
                 0
             };
-            // The kernel reports every error before it acknowledges the last message.
+            // Request an acknowledgement only for the last message. The kernel reports all errors
+            // before it sends that acknowledgement.
             let ack = if index == last { NLM_F_ACK } else { 0 };
             bytes.extend(netlink::encode(operation.message(table), create | ack));
         }
         bytes.extend(control(ControlMessage::BatchEnd));
-        // After an error the socket is dropped, along with any further responses.
+        // Take the cached socket and put it back only on success. Closing it after an error
+        // discards any unread responses.
         let socket = self.0.take().map_or_else(super::connect, Ok)?;
         socket.send(&bytes, 0)?;
         netlink::receive::<NetfilterMessage>(&socket, drop)?;
@@ -199,8 +201,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the key of each element of a set with timeouts, and the time until the element
-    /// expires.
+    /// Lists the elements of an nftables set as `(key, time until expiry)` pairs. Elements without
+    /// a timeout are omitted.
     pub(crate) fn list(
         &mut self,
         table: &str,

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::conntrack::{ConntrackTuple, family};
 use crate::netlink::receive;
 
-// From `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
+// Conntrack constants from `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
 const CTA_NAT_SRC: u16 = 6;
 const CTA_NAT_DST: u16 = 13;
 const CTA_NAT_V4_MINIP: u16 = 1;
@@ -31,7 +31,7 @@ const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 /// The kernel's default timeout for an established connection.
 const TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
 
-/// The addresses of the packets in one direction of a TCP connection.
+/// Source and destination socket addresses for one direction of a TCP connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Connection {
     pub(crate) source: SocketAddr,
@@ -91,7 +91,7 @@ impl Entry {
         self.status.contains(Status::SeenReply)
     }
 
-    /// Returns whether the handshake is complete, and at least one end can still send.
+    /// Returns whether the TCP connection is established or half-closed.
     pub(crate) fn is_open(&self) -> bool {
         (TCP_CONNTRACK_ESTABLISHED..=TCP_CONNTRACK_CLOSE_WAIT).contains(&self.state)
     }
@@ -151,8 +151,8 @@ impl ConntrackTable {
         .map(drop)
     }
 
-    /// Inserts an established entry that translates `original` to `translated`. If the two differ,
-    /// the entry must not already exist.
+    /// Inserts a conntrack entry for an established TCP connection. `original` and `translated` are
+    /// the addresses before and after NAT. If they differ, the connection must not be tracked yet.
     pub(crate) fn insert(&self, original: Connection, translated: Connection) -> io::Result<()> {
         let mut attributes = vec![
             Attribute::CtaTupleReply(original.reversed().encode()),
@@ -198,7 +198,8 @@ impl ConntrackTable {
 }
 
 fn be_liberal_attribute(state: Option<u8>) -> Attribute {
-    // Each attribute has the flags and their mask.
+    // Write the `BE_LIBERAL` bit twice, because a conntrack TCP flags attribute is a
+    // `(flags, mask)` pair.
     let flags =
         |kind| ProtoInfoTCP::Other(DefaultNla::new(kind, vec![IP_CT_TCP_FLAG_BE_LIBERAL; 2]));
     let mut fields = vec![

@@ -1,10 +1,11 @@
 //! Compacts long lists of routing rules into routing tables.
 //!
-//! The kernel evaluates routing rules linearly: once for each packet without a cached route, and
-//! twice for each inbound packet because of source validation. A table lookup does not slow down
-//! with the number of networks. Consecutive rules that match only the destination therefore become
-//! one rule and a table, in which the longest prefix gives the same result as the first matching
-//! rule.
+//! The kernel scans routing rules linearly for each packet that has no cached route. It scans them
+//! twice for an inbound packet, because of source validation. A table lookup stays fast as the
+//! number of networks grows.
+//!
+//! This module therefore replaces consecutive destination-only rules with one rule and one table.
+//! The table's longest-prefix match gives the same result as the original rules.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -15,8 +16,8 @@ use ipnet::IpNet;
 use super::known_sources;
 use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, default_prefix};
 
-/// Parity of the routing table IDs that a plan uses. Successive plans alternate, so a table is
-/// never modified while in use.
+/// Whether the even or the odd routing table IDs are in use. Routing updates alternate between the
+/// two sets, so a table is never modified while in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TableParity {
     #[default]
@@ -34,9 +35,13 @@ impl TableParity {
 }
 
 impl RoutingPlan {
-    /// Replaces long runs of rules with routing tables. `tunnel` is the table that routes into the
-    /// TUN device. `tunnel + 1` is reserved, and new tables get higher IDs. `has_later_rules` means
-    /// that third-party rules follow ours, so packets for the main table must not fall through.
+    /// Merges consecutive routing rules into routing tables.
+    ///
+    /// `tunnel_table` is the ID of the table that routes into the TUN device. The next ID is
+    /// reserved, and new tables get higher IDs.
+    ///
+    /// `has_later_rules` means that third-party rules follow ours. Plaintext destinations then keep
+    /// an explicit rule that selects the main table.
     pub(super) fn compact(
         mut self,
         tunnel: u32,
@@ -57,8 +62,8 @@ impl RoutingPlan {
                 self.compact_rules(list, tunnel, &mut tables, has_later_rules)
             };
             let known = compact_family(&by_source);
-            // If there is a list for known sources, packets with a source never reach the other
-            // list, so omit that list's source rules.
+            // Omit rules that match on the source if `by_source` has rules. Packets with a source
+            // address then use only `by_source`.
             let is_reachable = |rule: &&Rule| known.is_empty() || rule.source.is_none();
             let list: Vec<Rule> = list.iter().filter(is_reachable).cloned().collect();
             let unknown = compact_family(&list);
@@ -76,8 +81,8 @@ impl RoutingPlan {
         self
     }
 
-    /// Compacts the rules of one IP version. Each run of rules that match only addresses and share
-    /// a source becomes a table.
+    /// Merges the rules of one IP version into routing tables. Consecutive rules share a table if
+    /// they have the same source and match only on addresses.
     fn compact_rules(
         &mut self,
         mut list: Vec<Rule>,
@@ -85,8 +90,9 @@ impl RoutingPlan {
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
     ) -> Vec<Rule> {
-        // Adjacent rules with the same table can be reordered. Rules that continue the previous run
-        // go first. Other mergeable rules go last, where the following rules may extend their run.
+        // Group the rules by source, so that more of them can be merged. Reordering is safe among
+        // adjacent rules that select the same table. Rules that can merge with the preceding rule
+        // go first. Other mergeable rules go last, where they may merge with the following rules.
         let mut previous_source = None;
         let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
@@ -101,7 +107,7 @@ impl RoutingPlan {
                 let count = source.and_then(|source| same_source.get(&source).copied());
                 let rank = match count {
                     Some(_) if source == previous_source => 0,
-                    // No rules follow, so put the most common source first.
+                    // In the last group of rules, sort the most common source prefix first.
                     _ if remaining == 0 => 1 + all - count.unwrap_or(0),
                     _ => 1 + count.unwrap_or(0),
                 };
@@ -135,9 +141,11 @@ impl RoutingPlan {
         compacted
     }
 
-    /// Converts the rules in `run` into routes in `table` and returns the rules that are still
-    /// needed. Plaintext destinations fall through with a `throw` route, and keep their own rule
-    /// only if a later rule could capture them.
+    /// Converts consecutive rules into the routes of one table. Returns the rules that are still
+    /// needed.
+    ///
+    /// A plaintext destination gets a `throw` route. The destination also keeps its original rule
+    /// if a later rule could match its packets.
     fn merge_into_table(
         &mut self,
         run: &[Rule],
@@ -191,8 +199,9 @@ impl RoutingPlan {
 }
 
 impl Rule {
-    /// Returns the rule's source if the rule can be merged into a table. Such a rule matches only
-    /// addresses and selects the `tunnel` or the main table.
+    /// Returns the rule's source prefix, or `None` if the rule cannot be merged into a table. A
+    /// mergeable rule matches only on addresses and selects either `tunnel_table` or the main
+    /// table.
     fn merge_key(&self, tunnel: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,

@@ -1,8 +1,8 @@
-//! Summarizes which prefixes the main table routes through protected and unprotected interfaces.
+//! Maps destination prefixes to the kind of egress interface, protected or unprotected, according
+//! to the main routing table.
 //!
-//! A gateway may have a full Internet table in which nearly all routes use the same interface. The
-//! summary therefore keeps only prefixes that are classified differently from their enclosing
-//! prefix.
+//! A gateway may have a full Internet table in which nearly all routes use the same interface. To
+//! stay small, the map omits a prefix if the enclosing prefix uses the same kind of interface.
 
 use ipnet::IpNet;
 
@@ -16,8 +16,8 @@ pub(super) struct EgressRoute {
     pub(super) unprotected: bool,
 }
 
-/// Prefixes at which egress switches between protected and unprotected interfaces. Each prefix
-/// precedes its subnets.
+/// Map from destination prefix to whether the egress interface is unprotected. Stores a prefix only
+/// if its value differs from that of the enclosing prefix. Each prefix precedes its subnets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct EgressMap {
     boundaries: Vec<(IpNet, bool)>,
@@ -25,7 +25,7 @@ pub(super) struct EgressMap {
 
 impl EgressMap {
     pub(super) fn new(mut routes: Vec<EgressRoute>) -> Self {
-        // Sorting puts each prefix before its subnets.
+        // Sort the routes so that each prefix precedes its subnets.
         routes.sort_unstable_by_key(|route| (route.network, route.metric));
         routes.dedup_by_key(|route| route.network);
         let mut enclosing: Vec<EgressRoute> = Vec::new();
@@ -45,8 +45,9 @@ impl EgressMap {
         Self { boundaries }
     }
 
-    /// Returns `network`, followed by its subnets whose egress differs. Each prefix is paired with
-    /// whether its egress interface is unprotected.
+    /// Splits `network` by whether the egress interface is unprotected. Yields
+    /// `(prefix, is_unprotected)` for `network` itself, then for each subnet where the value
+    /// changes.
     pub(super) fn classify(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
         let enclosing = |(other, _): &&(IpNet, bool)| other.contains(&network);
         let whole = self.boundaries.iter().rfind(enclosing);

@@ -17,8 +17,8 @@ pub enum NetworkError {
     #[error("interfaces: there is no interface `{0}`; specify an interface listed by `ip link`")]
     NoInterface(String),
     #[error(
-        "interfaces: `{interface}` is a tunnel that encrypts by itself ({kind}), and its packets \
-         would be encrypted twice; specify the underlying interface instead"
+        "interfaces: `{interface}` is an encrypted tunnel ({kind}), so packets would be encrypted \
+         twice; specify the underlying interface instead"
     )]
     EncryptingTunnel {
         interface: String,
@@ -26,13 +26,13 @@ pub enum NetworkError {
         kind: String,
     },
     #[error(
-        "interfaces: the IP traffic of `{lower}` belongs to `{upper}`, so rules for `{lower}` would protect nothing; \
-         name `{upper}` instead"
+        "interfaces: cannot protect `{lower}`, because its upper device `{upper}` handles the IP \
+         traffic; specify `{upper}` instead"
     )]
     Stacked { lower: String, upper: String },
     #[error(
-        "interfaces: none of {0} has an address or a route, so no traffic is protected; specify \
-         the interface that `ip route get` shows for another member"
+        "interfaces: none of the configured interfaces ({0}) has an address or a route, so no \
+         traffic is protected; specify the interface that `ip route get` shows for another member"
     )]
     Unused(String),
     /// `localInterface` has no address of the key server's IP version.
@@ -46,11 +46,11 @@ pub enum NetworkError {
         remote: std::net::IpAddr,
     },
     #[error(
-        "the device `{0}` was deleted while the member ran; nothing is encrypted until the member starts again"
+        "the device `{0}` was deleted while the member was running; restart the member to resume encryption"
     )]
     DeviceGone(String),
     #[error(
-        "routing: the policy needs {0} routing rules, more than {RULES_PER_BANK}; summarise its networks"
+        "routing: the policy needs {0} routing rules, but the limit is {RULES_PER_BANK}; aggregate the policy's networks into fewer prefixes"
     )]
     TooManyRules(usize),
 }

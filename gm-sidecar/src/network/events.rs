@@ -12,8 +12,8 @@ use crate::netlink;
 /// (`RTNLGRP_*` in `linux/rtnetlink.h`).
 const RTNETLINK_GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 
-/// Rate limit under constant route churn, as with a full Internet table: network checks use at most
-/// `1 / CPU_SHARE_DIVISOR` of the time.
+/// CPU limit for rechecking the network configuration: 20 means at most 1/20 of the time. The limit
+/// matters under constant route churn, as with a full Internet table.
 const CPU_SHARE_DIVISOR: u32 = 20;
 /// Burst allowance of the rate limit, so that a few changes in quick succession are handled without
 /// delay.
@@ -24,7 +24,7 @@ pub struct NetworkEvents {
     socket: TokioSocket,
     /// Scheduled time of the next check, if an event is pending.
     check_at: Option<Instant>,
-    /// Time at which the rate limit's budget is fully replenished.
+    /// Time at which the rate limiter's token bucket is full again.
     replenished_at: Instant,
 }
 
@@ -54,7 +54,7 @@ impl NetworkEvents {
         Ok(())
     }
 
-    /// Charges the CPU time of a check to the rate limit.
+    /// Records the CPU time spent rechecking the network configuration, for rate limiting.
     pub fn record_check(&mut self, cpu_time: Duration) {
         self.replenished_at =
             self.replenished_at.max(Instant::now()) + cpu_time.saturating_mul(CPU_SHARE_DIVISOR);

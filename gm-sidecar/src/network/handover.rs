@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::Network;
 use super::destination_tables::TableParity;
 
-/// The rule preference range and table parity in use. The serialized form is exchanged between
-/// versions during a handover.
+/// The `ip rule` preference range and the routing table IDs (even or odd) that a member process
+/// uses. It is serialized for the replacement process, which may run a different version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RoutingSlots {
@@ -22,8 +22,9 @@ impl Network {
         }
     }
 
-    /// Takes over routing from the previous process. The first update uses the other preference
-    /// range and tables, then removes the previous process's entries.
+    /// Takes over routing from the previous member process. The first update avoids the rule
+    /// preferences and table IDs in `previous`. It installs the new rules and routes, then removes
+    /// the old ones.
     pub fn take_over(&mut self, previous: RoutingSlots) {
         self.first_preference = previous.first_preference;
         self.table_parity = if previous.odd_tables {

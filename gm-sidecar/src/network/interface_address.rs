@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 
-/// Flags that make an address less suitable for registration, worst first.
+/// Address flags to avoid when selecting the source address for registration, worst first.
 ///
-/// A tentative address may be a duplicate and cannot send until duplicate address detection
-/// succeeds (RFC 4862 §5.4). A deprecated address (§5.5.4) is often a virtual address that moves
-/// between gateways. A temporary address (RFC 8981) would cause a re-registration at each rotation.
-/// The kernel uses one flag for temporary IPv6 and secondary IPv4 addresses.
+/// A tentative address cannot send until duplicate address detection succeeds (RFC 4862 §5.4). A
+/// deprecated address (§5.5.4) is often a virtual address that moves between gateways. A temporary
+/// address (RFC 8981) changes regularly, and each change causes a re-registration. The kernel uses
+/// the same flag for temporary IPv6 addresses and secondary IPv4 addresses.
 const AVOIDED_FLAGS: [AddressHeaderFlags; 3] = [
     AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed),
     AddressHeaderFlags::Deprecated,

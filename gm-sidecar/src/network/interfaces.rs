@@ -42,9 +42,13 @@ impl Network {
         Ok(without)
     }
 
-    /// Returns the source address for reaching `remote`: an address of the interface `from` if
-    /// given, otherwise the address that normal routing selects. Errors: Returns a [`NetworkError`]
-    /// if the interface is missing or has no suitable address, or if there is no route.
+    /// Returns the source address for reaching `remote`. If `from` names an interface, selects one
+    /// of its addresses. Otherwise, uses a route lookup.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`NetworkError`] if the interface is missing or has no suitable address, or if
+    /// there is no route.
     pub async fn source_address_for(
         &self,
         remote: IpAddr,

@@ -1,8 +1,9 @@
-//! Keeps separate routing rule lists for packets with a known source and for unbound sockets.
+//! Keeps two lists of routing rules: one for route lookups with a source address, and one for
+//! lookups without. `goto` rules select the list.
 //!
-//! An unbound socket is routed by destination alone and gets the route's preferred source address.
-//! Forwarded packets and packets from bound sockets must also match the entry's source. `goto`
-//! rules select between the two lists.
+//! An unbound socket has no source address yet. It is routed by destination alone and gets the
+//! route's preferred source address. Forwarded packets and packets from bound sockets must also
+//! match the source of the access list entry.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -12,9 +13,11 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::routing_plan::{MAIN_TABLE, Rule};
 
-/// Joins the rule lists for unknown and known sources of one IP version. Packets with
-/// `translated_mark` use the list for unknown sources, because NAT will give them an address of
-/// this host.
+/// Combines two routing rule lists with `goto` rules. Route lookups with a source address use
+/// `known`, and all others use `unknown`.
+///
+/// Packets marked with `translated_mark` also use `unknown`, because NAT will replace their source
+/// with a local address.
 pub(super) fn join(
     family: Family,
     unknown: Vec<Rule>,
@@ -30,13 +33,13 @@ pub(super) fn join(
         ..Rule::new(family, MAIN_TABLE)
     };
     let mut joined = match family {
-        // In IPv4, a lookup without a source uses the address 0.0.0.0.
+        // Detect an IPv4 route lookup that has no source address by matching 0.0.0.0.
         Family::V4 => vec![
             goto(Some(Ipv4Net::from(Ipv4Addr::UNSPECIFIED).into()), 2),
             goto(None, unknown.len() + 2),
         ],
-        // In IPv6, a lookup without a source matches no rule that has a source. Every other lookup
-        // matches one of these two `/1` prefixes.
+        // Detect an IPv6 route lookup that has a source address by matching `::/1` and `8000::/1`.
+        // A lookup without a source address matches neither prefix.
         Family::V6 => [(0, 3), (0x8000, 2)]
             .map(|(first, offset)| {
                 let half = Ipv6Net::new(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0), 1);

@@ -1,8 +1,9 @@
-//! Mirrors memberships of protected multicast groups between interfaces.
+//! Mirrors memberships of protected multicast groups between the TUN device and the protected
+//! interfaces.
 //!
-//! An application joins a protected group on the TUN device, where the route points, or on a
-//! protected interface that it selects explicitly. Encrypted packets arrive on the protected
-//! interface and decrypted packets on the TUN device, so both need the membership. This module
+//! An application joins a group on only one device. That is the TUN device, unless the application
+//! explicitly selects a protected interface. Both devices need the membership: encrypted packets
+//! arrive on the protected interface, and decrypted packets arrive on the TUN device. This module
 //! reads the kernel's membership lists and keeps the devices in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +14,8 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::AddressRange;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
-/// Maximum size of a rule's multicast range for its groups to be joined eagerly, before any
-/// application joins them.
+/// Largest multicast range that the member joins eagerly, in addresses. Groups in larger ranges are
+/// joined only when an application joins them.
 const MAX_EAGER_JOIN_GROUPS: u128 = 16;
 
 /// One membership: group and interface index.
@@ -48,8 +49,8 @@ impl MulticastMirror {
             .collect();
     }
 
-    /// Reads the kernel's memberships, then joins or leaves groups so that all mirrored devices
-    /// match.
+    /// Joins or leaves protected multicast groups, so that the TUN device and the protected
+    /// interfaces have the same memberships.
     pub fn update(&mut self) {
         if self.ranges.is_empty() && self.joined.is_empty() {
             return;

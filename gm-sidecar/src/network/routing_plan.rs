@@ -28,8 +28,8 @@ pub(super) const LOCAL_TABLE: u32 = 255;
 /// Protocols whose ports routing rules can match: TCP, UDP, DCCP and SCTP.
 const PROTOCOLS_WITH_PORTS: [u8; 4] = [6, 17, 33, 132];
 
-/// Maximum total number of extra rules from splitting prefixes. Exceeding the overall rule limit
-/// would prevent any routes from being installed.
+/// Maximum number of routing rules added by splitting networks into smaller prefixes. Without this
+/// cap, splitting could exceed `MAX_ROUTING_RULES` and make the whole routing update fail.
 const MAX_SPLIT_RULES: usize = 256;
 
 /// A policy routing rule. Its position in the list determines its preference.
@@ -64,12 +64,13 @@ pub(super) enum RouteKind {
     Tunnel,
     /// IPv6 multicast route into the TUN device. The kernel requires it to be in the local table.
     TunnelMulticast,
-    /// Local delivery for another host's address, used to intercept ESP on a gateway.
+    /// A `local` route. A gateway uses it to intercept ESP packets that are addressed to other
+    /// hosts.
     Local,
     /// A `throw` route: the lookup continues with the next rule.
     Throw,
-    /// A `prohibit` route that applies when no route into the TUN device exists. It outlives the
-    /// process and the device, so protection does not depend on the firewall alone.
+    /// A `prohibit` route that rejects protected traffic once the TUN device is gone. The route
+    /// outlives the member process, so protection does not depend on the firewall alone.
     Prohibit,
     /// Route through a next hop copied from the main table.
     Via(NextHop),
@@ -98,10 +99,10 @@ pub(super) struct HostNetwork {
     pub(super) forwarding_families: Vec<Family>,
     /// Whether third-party routing rules exist between ours and the main table's rule.
     pub(super) has_later_rules: bool,
-    /// Map of which prefixes are routed through protected and unprotected interfaces.
+    /// Map from destination prefix to the kind of egress interface, protected or unprotected.
     pub(super) egress: EgressMap,
-    /// Routes of the main table. Read only if the plan has a member-to-member rule, because a
-    /// gateway's table can be very large.
+    /// Routes of the main table. Left empty unless the policy has a member-to-member rule, because
+    /// a gateway's table can be very large.
     pub(super) main_routes: Vec<Route>,
 }
 
@@ -115,9 +116,10 @@ pub(super) struct RoutingParams {
 }
 
 impl HostNetwork {
-    /// Returns the tunnel table's routes for a protected `network`. Parts routed through
-    /// unprotected interfaces get `throw` routes, because some packets reach this table before any
-    /// rule has excluded those parts.
+    /// Builds the routes that send a protected network into the TUN device.
+    ///
+    /// Subnets behind unprotected interfaces get `throw` routes instead. Routing rules also exclude
+    /// those subnets, but some packets reach the table before those rules apply.
     fn tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
         let whole = self
             .unprotected_networks
@@ -143,12 +145,12 @@ impl RoutingParams {
         self.table.saturating_add(1)
     }
 
-    /// Returns the ID of the table that holds a copy of the main table for the member's own
-    /// packets.
+    /// Returns the ID of the routing table for the member's own packets. This table is a copy of
+    /// the main table.
     ///
-    /// A socket that sends to a member on the roster uses a route in the main table, and caches the
-    /// TUN device's smaller MTU on that route. ESP packets must not share the route, or the inner
-    /// and outer MTUs would keep shrinking each other.
+    /// When an application sends to another member, the kernel caches the TUN device's smaller MTU
+    /// on a route in the main table. If ESP packets shared that route, the inner and outer MTUs
+    /// would shrink in a feedback loop.
     fn own_table(&self) -> u32 {
         self.table.saturating_sub(1)
     }
@@ -158,7 +160,8 @@ impl RoutingParams {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RoutingPlan {
     pub(super) rules: Vec<Rule>,
-    /// Variant of `rules` for packets with a known source. Empty if the source makes no difference.
+    /// Routing rules for packets that already have a source address. Empty if `rules` is correct
+    /// for all packets.
     pub(super) by_source: Vec<Rule>,
     /// Mark of forwarded packets that are source-NATed to an address of this host.
     pub(super) translated_mark: Option<u32>,
@@ -248,8 +251,8 @@ impl RoutingPlan {
             for (network, kind) in host.tunnel_routes(destination) {
                 add(params.table, network, kind);
             }
-            // The local table is consulted before all other rules and has an ff00::/8 route per
-            // interface. Override those routes with a longer prefix in the same table.
+            // Also add IPv6 multicast routes to the local table, which the kernel consults first.
+            // Their longer prefixes override the kernel's per-interface ff00::/8 routes.
             if let IpNet::V6(network) = destination
                 && network.addr().is_multicast()
                 && network.prefix_len() > 8
@@ -260,8 +263,8 @@ impl RoutingPlan {
     }
 }
 
-/// Builds the rule list for one IP version. With `match_source`, builds the variant for packets
-/// with a known source.
+/// Builds the routing rules for one IP version. Set `match_source` to get the rules for packets
+/// that already have a source address.
 fn build_rules(
     plan: &TrafficPlan,
     params: &RoutingParams,
@@ -277,7 +280,7 @@ fn build_rules(
         });
     }
     rules.extend([
-        // Our own ESP packets, and decrypted packets from the TUN device, use the main table.
+        // Route our own ESP packets and decrypted packets through the main table.
         Rule {
             mark: Some(params.mark),
             ..Rule::new(family, MAIN_TABLE)
@@ -322,8 +325,8 @@ fn build_rules(
     rules
 }
 
-/// Returns `selector` as routing rules match it. A member-to-member selector gets wildcard
-/// addresses, because its rules match the roster mark instead.
+/// Adapts a traffic selector for use in routing rules. A member-to-member selector gets wildcard
+/// addresses, because that traffic is matched by fwmark.
 fn routing_selector(selector: &Selector) -> Selector {
     let mut routed = selector.clone();
     if selector.is_between_members() {
@@ -333,7 +336,8 @@ fn routing_selector(selector: &Selector) -> Selector {
     routed
 }
 
-/// Returns the routing rules for one access list entry, for packets from `sources`.
+/// Builds the routing rules for one access list entry: one rule per pair of source and destination
+/// prefixes.
 pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpNet>]) -> Vec<Rule> {
     let has_ports = selector
         .protocol
@@ -357,11 +361,11 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
     rules
 }
 
-/// Returns the source prefixes for an entry's routing rules. A single `None` means any source. An
-/// empty list means that this host routes no packets from the entry's source.
+/// Returns the source prefixes that routing rules must match for `selector`. `[None]` means any
+/// source. An empty list means that this host routes no matching packets.
 ///
-/// An unbound socket is routed without a source address and would miss a rule that has one. The
-/// source is therefore omitted if it covers a local address, unless `match_source` is set.
+/// If the selector's source includes a local address, returns `[None]` unless `match_source` is
+/// set. An unbound socket has no source address yet, so it would match no source prefix.
 pub(super) fn rule_sources(
     selector: &Selector,
     host: &HostNetwork,
@@ -381,8 +385,9 @@ pub(super) fn rule_sources(
     selector.source.networks().into_iter().map(Some).collect()
 }
 
-/// Returns whether packets with a known source need their own rule list. They do if omitting an
-/// entry's source would wrongly match forwarded packets or packets from another local address.
+/// Returns whether a second list of routing rules is needed to match on the source address. It is
+/// needed if destination-only rules would wrongly match forwarded packets or packets from another
+/// local address.
 fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound().any(|(_, selector)| {
@@ -409,8 +414,8 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Removes more specific `protected` prefixes from the `unprotected` networks, mirroring the main
-/// table's longest-prefix match. A network is left whole if splitting it would need too many rules.
+/// Removes protected subnets from the unprotected networks, as longest-prefix matching does. Leaves
+/// a network unchanged if splitting it would need too many routing rules.
 pub(super) fn subtract_protected(unprotected: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
     let mut budget = MAX_SPLIT_RULES;
     let split = |network: &IpNet| {
@@ -426,8 +431,8 @@ pub(super) fn subtract_protected(unprotected: &[IpNet], protected: &[IpNet]) -> 
     unprotected.iter().flat_map(split).collect()
 }
 
-/// Returns the prefixes that remain after removing the more specific prefixes in `others` from
-/// `network`.
+/// Subtracts `others` from `network` and returns the remaining prefixes. Only proper subnets of
+/// `network` are subtracted.
 fn subtract_subnets(network: IpNet, others: &[IpNet]) -> Vec<IpNet> {
     let inside: Vec<IpNet> = others
         .iter()

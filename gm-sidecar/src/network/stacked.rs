@@ -1,8 +1,7 @@
-//! Finds interfaces whose IP traffic belongs to another interface: ports of a bridge or bond, and
-//! parents of a VLAN.
+//! Finds interfaces that sit below an upper device: bridge ports, bond ports and VLAN parents.
 //!
-//! Firewall rules and routes see only the interface that has the addresses. Rules for the lower one
-//! would protect nothing.
+//! Firewall rules and routes see only the upper device, which has the IP addresses. Rules for the
+//! lower device would protect nothing.
 
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
 
@@ -22,8 +21,8 @@ impl From<StackedInterface> for NetworkError {
     }
 }
 
-/// Returns the protected `interfaces` whose topmost upper devices are all unprotected. `addressed`
-/// holds the indices of the interfaces that have an address.
+/// Finds protected interfaces whose IP traffic is handled only by unprotected upper devices, such
+/// as bridges. `with_addresses` lists the indices of the interfaces that have an IP address.
 pub(super) fn find(
     links: &[LinkMessage],
     addressed: &[u32],
@@ -70,7 +69,8 @@ fn upper_devices<'a>(
         let is_child = other.attributes.contains(&LinkAttribute::Link(index))
             && !attributes.any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
         match kind(other) {
-            // Interfaces in a VRF keep their own addresses.
+            // Do not treat a VRF as an upper device, because interfaces in a VRF keep their own
+            // addresses.
             Some(InfoKind::Vrf) => false,
             Some(InfoKind::Vlan | InfoKind::MacVlan | InfoKind::IpVlan) => {
                 is_child && !addressed.contains(&index)

@@ -1,8 +1,8 @@
 //! Detects other tunnel devices on this host.
 //!
-//! A fail-close member drops their traffic on protected interfaces until it has registered, so it
-//! warns about them at startup. A tunnel that encrypts cannot be a protected interface, because its
-//! packets would be encrypted twice.
+//! The member warns about these tunnels at startup, because fail-close mode drops their traffic on
+//! protected interfaces until registration succeeds. An encrypted tunnel cannot be a protected
+//! interface, because packets would be encrypted twice.
 
 use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
@@ -126,8 +126,7 @@ mod tests {
         assert_eq!(error_for(&["eth0", "gre1", "tap0"]), None);
         for (name, kind) in [("wg0", "wireguard"), ("ipsec0", "xfrm")] {
             let error = error_for(&["eth0", name]).expect("a conflict");
-            let expected =
-                format!("interfaces: `{name}` is a tunnel that encrypts by itself ({kind})");
+            let expected = format!("interfaces: `{name}` is an encrypted tunnel ({kind})");
             assert!(error.starts_with(&expected), "{error}");
         }
     }

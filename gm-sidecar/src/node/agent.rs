@@ -29,20 +29,22 @@ use crate::netfilter::tcp_conntrack::Connection;
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum time between installations, because another CNI plugin may undo each one.
+/// Minimum interval between installations of the CNI plugin. Prevents a busy loop if another CNI
+/// plugin keeps undoing the installation.
 const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for which the next agent may be unreachable before this one restarts to replace it.
+/// Timeout for reaching the replacement agent. When it expires, this agent restarts and takes its
+/// members back.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State shared by the agent's threads.
 struct Agent {
     members: Members,
     installer: Installer,
-    /// This lock is also held while the plugin is being installed or removed.
+    /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
-    /// Whether the next agent has sent [`Request::HandOver`].
+    /// Whether a replacement agent has taken over by sending [`Request::HandOver`].
     is_replaced: AtomicBool,
     /// The agent's exit result. Setting it begins the shutdown.
     exit: OnceLock<Result<(), Arc<NodeError>>>,
@@ -79,7 +81,8 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
     agent.members.stop_all();
     if uninstall::is_uninstalled(|| agent.is_replaced.load(Ordering::Relaxed)) {
         tracing::info!("getvpn was uninstalled; removing the CNI plugin from this node");
-        // Wait for an installation in progress. None follows, because `members` is closed.
+        // Take the lock to wait for any CNI plugin installation in progress. No new installation
+        // starts during shutdown.
         let _readiness = lock(&agent.readiness);
         agent.installer.remove()?;
         state::remove_all();
@@ -112,7 +115,8 @@ impl Agent {
             })
         });
 
-        // During a rollout, the previous agent runs until this one is ready.
+        // Ask the previous agent, if any, to hand over its members. During a rollout, it keeps
+        // running until the new agent is ready.
         let has_predecessor = agent_api::call::<()>(&Request::HandOver, READ_TIMEOUT)
             .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
             .is_ok();
@@ -136,8 +140,8 @@ impl Agent {
         self.spawn_critical("members", move |agent| {
             agent.members.take_over(has_predecessor);
             agent.spawn_critical("installer", |agent| {
-                // Exiting would interrupt the members' traffic without fixing inotify, so the
-                // agent only becomes unready.
+                // On an inotify error, report not ready but keep running. Exiting would interrupt
+                // the members' traffic and would not fix the error.
                 if let Err(error) = agent.keep_plugin_installed() {
                     lock(&agent.readiness).record_install(Err(error));
                 }
@@ -181,8 +185,9 @@ impl Agent {
         readiness.check(self.installer.is_configured(), Instant::now())
     }
 
-    /// Installs the plugin, and again after every change in the configuration directory, because
-    /// other CNI plugins rewrite their files at any time. Fails if the directory cannot be watched.
+    /// Installs the CNI plugin, and reinstalls it whenever the CNI configuration directory changes.
+    /// Other CNI plugins may rewrite their files at any time. Fails if the directory cannot be
+    /// watched.
     fn keep_plugin_installed(&self) -> Result<(), NodeError> {
         let directory = &self.installer.config_directory;
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC).and_then(|inotify| {
@@ -210,8 +215,8 @@ impl Agent {
         }
     }
 
-    /// Shuts down once the next agent is gone, as when an upgrade is rolled back halfway. The
-    /// kubelet then restarts this agent, which takes the members back.
+    /// Shuts this agent down if the replacement agent disappears, for example in a rollback. The
+    /// kubelet then restarts this agent, which takes over the members again.
     fn watch_successor(&self) {
         let mut last_seen = Instant::now();
         while last_seen.elapsed() < SUCCESSOR_TIMEOUT {
@@ -280,7 +285,8 @@ fn accept_loop(listener: &UnixListener, handle: impl Fn(UnixStream) -> io::Resul
 
 fn respond(stream: &UnixStream, result: Result<impl Serialize, NodeError>) {
     if let Err(error) = agent_api::write_message(stream, &Response::from(result)) {
-        // This is routine: the previous agent connects only to check that this one is running.
+        // Log at debug level only. The previous agent routinely connects as a liveness check and
+        // never reads the response.
         tracing::debug!(%error, "cannot send a response");
     }
 }

@@ -1,6 +1,6 @@
 //! Messages and error codes of the CNI specification, version 1.1.0.
 //!
-//! Every pod on the node passes through these types, so their input fields are all optional.
+//! All input fields are optional, because a parse error would affect every pod on the node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +15,7 @@ use crate::agent_api::RequestError;
 
 /// The plugin's `type`, which is also the name of its binary.
 pub(super) const PLUGIN_NAME: &str = "getvpn";
-/// The capability for which containerd and CRI-O pass a pod's annotations in `runtimeConfig`.
+/// CNI capability that makes containerd and CRI-O include the pod's annotations in `runtimeConfig`.
 pub(super) const POD_ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 pub(super) const LATEST_VERSION: &str = "1.1.0";
 /// Versions of the specification in which `prevResult` can be passed through unchanged.
@@ -133,7 +133,7 @@ pub(super) enum CniError {
     DecodeConfig(#[source] serde_json::Error),
     #[error("cannot decode the annotation `{ANNOTATION}`: {0}")]
     DecodeAnnotation(#[source] serde_json::Error),
-    #[error("the configuration has no prevResult; chain this plugin after another one")]
+    #[error("the configuration has no prevResult; chain this plugin after another CNI plugin")]
     NotChained,
     #[error(transparent)]
     Agent(#[from] RequestError),

@@ -27,7 +27,7 @@ pub(crate) enum NodeError {
         "another program keeps removing getvpn's CNI configuration; with Cilium, set `cni.exclusive=false`"
     )]
     CniConfigRemoved,
-    #[error("the node agent is still taking over the node's members")]
+    #[error("the node agent is still taking over the members from the previous agent")]
     TakingOver,
     #[error("the node agent is being replaced")]
     Closed,
@@ -37,7 +37,7 @@ pub(crate) enum NodeError {
     InvalidRequest(#[source] io::Error),
     #[error("invalid sandbox ID `{0}`")]
     InvalidSandboxId(String),
-    /// The reason is text from the member's log or readiness probe.
+    /// The member has no keys. `reason` comes from the member's log or readiness probe.
     #[error("the pod's member has no keys: {reason}")]
     NoKeys { reason: String },
     #[error("the pod with UID {uid} has no member on this node, or is still being created")]
@@ -46,7 +46,7 @@ pub(crate) enum NodeError {
     NetnsNotFound(&'static str),
     #[error("several network namespaces have the pod's addresses; restart the pod")]
     NetnsAmbiguous,
-    #[error("stopped before the member was ready")]
+    #[error("interrupted while waiting for the member to become ready")]
     Interrupted,
     #[error(transparent)]
     Privileges(#[from] PrivilegeError),
@@ -82,16 +82,20 @@ impl NodeError {
 pub(crate) enum CniConfigError {
     #[error("no network plugin is configured yet")]
     NotFound,
-    #[error("the file sorts before {0}; give it a later name")]
+    #[error(
+        "this CNI configuration sorts before {0} and overrides it; rename the file so that it sorts later"
+    )]
     SortsBefore(&'static str),
     #[error("invalid JSON: {0}")]
     Json(#[from] serde_json::Error),
     #[error("the configuration has neither `type` nor `plugins`")]
     NoPlugins,
-    #[error("Multus is not supported, because it would delegate to getvpn's copy; use sidecars")]
+    #[error(
+        "Multus is not supported, because it would delegate to getvpn's copy of the CNI configuration; use sidecars instead of the node agent"
+    )]
     Multus,
     #[error(
-        "plugin `{0}` is not in the directory `nodeAgent.networkPlugins`; set that to the runtime's CNI directory"
+        "cannot find the CNI plugin `{0}`; set `nodeAgent.networkPlugins` to the container runtime's CNI binary directory"
     )]
     MissingBinary(String),
 }

@@ -1,4 +1,5 @@
-//! Relays the operator's feeds to the members on this node, with one subscription per group.
+//! Relays the operator's feed, a stream of member address and Service updates, to the members on
+//! this node. The agent subscribes once per group.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +18,7 @@ use tokio::task::JoinSet;
 use crate::pod::feed::reconnect;
 use crate::pod::operator::OperatorClient;
 
-/// A relay with the queues of its streams.
+/// The relay state of one group, and the send queues to the operator and to each member.
 #[derive(Default)]
 struct Streams {
     relay: Relay,
@@ -25,15 +26,15 @@ struct Streams {
     members: BTreeMap<u64, json_lines::Sender>,
 }
 
-/// The relay of one group. The members' tasks own it, so the subscription is closed when the last
-/// member disconnects.
+/// A running relay of the operator's updates for one group. Each member connection holds a
+/// reference, so the subscription ends when the last member disconnects.
 struct Group {
     streams: Arc<Mutex<Streams>>,
     _tasks: JoinSet<()>,
 }
 
-/// Applies `change` and queues the relay's output. A stream whose queue is full is closed, which
-/// makes its peer reconnect.
+/// Applies `change` to the relay state and queues the resulting messages. If a send queue is full,
+/// closes that connection so that the peer reconnects.
 fn update(streams: &Mutex<Streams>, change: impl FnOnce(&mut Streams)) {
     let mut streams = lock(streams);
     change(&mut streams);

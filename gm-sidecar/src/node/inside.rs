@@ -10,9 +10,10 @@ use super::error::NodeError;
 use super::{netns, state};
 use crate::agent_api::Sandbox;
 
-/// Re-executes this binary with `arguments` for the pod with this UID. Returns only on failure.
+/// Re-executes this binary in the network namespace of the given pod. Returns only on failure.
 ///
-/// An argument that is the path of a sidecar's control socket is replaced with that of the member.
+/// If `arguments` contains the sidecar's control socket path, substitutes the path that the member
+/// uses in node mode.
 pub(crate) fn run(uid: &str, arguments: &[String]) -> Result<(), NodeError> {
     let sandbox = newest_sandbox(uid).ok_or_else(|| NodeError::MemberNotFound {
         uid: uid.to_owned(),
@@ -31,7 +32,8 @@ pub(crate) fn run(uid: &str, arguments: &[String]) -> Result<(), NodeError> {
     Err(NodeError::io("execute the command")(error))
 }
 
-/// Returns the pod's newest sandbox. It has several if the container runtime recreated it.
+/// Returns the pod's newest sandbox. A pod can have several sandboxes if the container runtime
+/// recreated one.
 fn newest_sandbox(uid: &str) -> Option<Sandbox> {
     state::sandboxes()
         .filter(|sandbox| sandbox.pod.uid == uid)

@@ -1,8 +1,9 @@
-//! Installs the plugin's binary and a CNI configuration that sorts before the node's own.
+//! Installs the CNI plugin's binary and configuration file.
 //!
-//! The configuration is a copy of the node's primary one with this plugin appended. Editing the
-//! primary file would not work: many CNI plugins rewrite it at boot, before the agent runs, so the
-//! entry would be missing just when pods start.
+//! The file is a copy of the node's primary CNI configuration, with getvpn appended to the plugin
+//! chain. Its name sorts first, so the container runtime uses it. Editing the primary file would
+//! not work, because many CNI plugins rewrite that file at boot. Pods could then start before the
+//! agent restores the getvpn entry.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +15,8 @@ use super::cni::{PLUGIN_NAME, POD_ANNOTATIONS};
 use super::error::{CniConfigError, NodeError};
 use super::state::remove_file;
 
-/// Extensions of the files that container runtimes load. They use the first such file by name.
+/// File extensions of CNI configurations. Container runtimes load the first matching file in
+/// alphabetical order.
 const CONFIG_EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
 const CONFIG_FILE: &str = "00-getvpn.conflist";
 
@@ -37,8 +39,8 @@ impl Installer {
             "copyOf": runtime::tls::fingerprint(&json),
         });
         let copy = self.config_directory.join(CONFIG_FILE);
-        // Keep an up-to-date copy, because service meshes and others may have added plugins to it.
-        // A missing or invalid copy is rewritten.
+        // Rewrite our CNI configuration only if it is missing, invalid or outdated. Other software,
+        // such as a service mesh, may have added plugins to it.
         let installed = fs::read(&copy)
             .ok()
             .and_then(|json| split_config(&json).ok());
@@ -61,9 +63,9 @@ impl Installer {
         if types().any(|name| name.starts_with("multus")) {
             return Err(CniConfigError::Multus);
         }
-        // If the other binaries are missing, the runtime uses another directory. It would not find
-        // this plugin, and no pod would start. Symbolic links are not followed, because their
-        // targets may be outside this container's mounts.
+        // Check that the other CNI plugins are in `binary_directory`. If not, the container runtime
+        // uses a different directory and would fail to start any pod after our installation. Do not
+        // follow symlinks, because their targets may not be mounted in this container.
         match types().find(|name| fs::symlink_metadata(self.binary_directory.join(name)).is_err()) {
             Some(name) => Err(CniConfigError::MissingBinary(name.to_owned())),
             None => Ok(()),
@@ -80,7 +82,7 @@ impl Installer {
         write_atomically(&path, &binary, 0o755)
     }
 
-    /// Returns whether the installed configuration exists.
+    /// Returns whether getvpn's CNI configuration file exists.
     pub(super) fn is_configured(&self) -> bool {
         self.config_directory.join(CONFIG_FILE).exists()
     }
@@ -127,7 +129,7 @@ fn split_config(json: &[u8]) -> Result<(Value, Vec<Value>), CniConfigError> {
 
 /// Replaces a file so that readers never see partial content, even after a power failure.
 fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), NodeError> {
-    // Container runtimes ignore files with this extension.
+    // Write to a `.new` file first. Container runtimes ignore that extension.
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
     fs::write(&temporary, bytes)
@@ -240,7 +242,7 @@ mod tests {
                 "nodeAgent.networkPlugins",
             ),
             ("00-multus.conf", json!({ "type": "multus-shim" }), "Multus"),
-            ("00-a.conf", json!({ "type": "ptp" }), "a later name"),
+            ("00-a.conf", json!({ "type": "ptp" }), "sorts later"),
         ] {
             node.write(name, &content);
             let error = node

@@ -36,7 +36,7 @@ pub(super) struct Supervisor {
 pub(super) struct Member {
     sandbox: Sandbox,
     state: Mutex<State>,
-    /// Interrupts the restart backoff.
+    /// Condition variable that ends the restart backoff early when restarts are disabled.
     retired: Condvar,
 }
 
@@ -45,7 +45,7 @@ struct State {
     lifecycle: Lifecycle,
     /// The error that made the supervisor give up before it spawned a process.
     setup_error: Option<Arc<NodeError>>,
-    /// The latest [`LogLine::problem`].
+    /// The most recent problem that the member logged ([`LogLine::problem`]).
     last_problem: Option<String>,
 }
 
@@ -80,7 +80,8 @@ impl Supervisor {
         let pod = &self.member.sandbox.pod;
         self.member.retire();
         loop {
-            // Signal under the lock, so that the process is not reaped and its PID reused first.
+            // Hold the lock while sending the signal. Otherwise, the process could be reaped and
+            // its PID reused.
             let mut state = lock(&self.member.state);
             let (pid, signal) = match state.lifecycle.poll_stop(Instant::now()) {
                 StopAction::Terminate(pid) => (pid, Signal::SIGTERM),
@@ -110,11 +111,13 @@ impl Member {
         self.retired.notify_all();
     }
 
-    /// Blocks until the member has keys. After `deadline`, fails with the reason why it has none.
+    /// Blocks until the member has keys. If `deadline` passes first, returns an error that explains
+    /// why the keys are missing.
     pub(super) fn wait_for_keys(&self, deadline: Instant) -> Result<(), NodeError> {
         let socket = control_socket(&self.sandbox.id);
         loop {
-            // The previous agent's member may still be listening on the socket.
+            // Check that our child process owns the control socket. A member started by the
+            // previous agent may still be listening.
             let is_ours = client::listener_pid(&socket)
                 .is_some_and(|pid| lock(&self.state).lifecycle.owns(pid));
             let reason = match is_ours.then(|| probe::run(Probe::Ready, &socket)) {
@@ -146,7 +149,8 @@ impl Member {
         false
     }
 
-    /// Runs and restarts `command` until the member is retired and its process has exited.
+    /// Runs the member process and restarts it whenever it exits. Returns once restarts are
+    /// disabled and the process has exited.
     fn supervise(&self, command: impl Fn(&Sandbox) -> Command) {
         loop {
             // Spawn under the lock, so that `Supervisor::stop` cannot miss a new process.
@@ -170,7 +174,7 @@ impl Member {
         }
     }
 
-    /// Reaps an exited process. Until then it is a zombie, so its PID cannot be reused.
+    /// Reaps the exited member process, which frees its PID for reuse.
     fn reap(&self, mut child: Child) {
         let mut state = lock(&self.state);
         let status = child.wait();
@@ -208,7 +212,7 @@ pub(super) fn check_keys(id: &str) -> Result<(), NodeError> {
 
 fn drop_privileges() -> Result<(), NodeError> {
     privileges::drop_unneeded()?;
-    // Without `no_new_privs`, `execve` would restore the dropped capabilities.
+    // Set `no_new_privs`, so that `execve` does not restore the dropped capabilities.
     prctl::set_no_new_privs().map_err(NodeError::io("set no_new_privs"))
 }
 

@@ -1,4 +1,4 @@
-//! The set of members on a node, including their takeover from a previous agent.
+//! Manages the member processes on a node, and takes them over from the previous node agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,14 +26,15 @@ pub(super) struct Members(Mutex<Inner>);
 struct Inner {
     /// Supervisors by sandbox ID.
     supervisors: BTreeMap<String, Supervisor>,
-    /// Whether starts are disabled, because the agent is stopping or has been replaced.
+    /// Whether starting members is disabled, because the agent is stopping or has been replaced.
     is_closed: bool,
 }
 
 impl Members {
     /// Returns the member of a sandbox, starting it if necessary.
     pub(super) fn add(&self, sandbox: Sandbox) -> Result<Arc<Member>, NodeError> {
-        // Save the sandbox under the lock, so that the next agent finds every member after `close`.
+        // Hold the lock until the sandbox is saved to disk. Otherwise, a concurrent handover to a
+        // new agent could miss this member.
         let mut inner = lock(&self.0);
         if inner.is_closed {
             return Err(NodeError::Closed);
@@ -87,8 +88,8 @@ impl Members {
         }
     }
 
-    /// Starts a member for each sandbox of the previous agent. If that agent is still running,
-    /// blocks until its members are replaced or the takeover times out.
+    /// Starts a member for each sandbox that the previous agent recorded. If the previous agent is
+    /// still running, blocks until the new members have keys or the takeover times out.
     pub(super) fn take_over(&self, has_predecessor: bool) {
         self.remove_orphans();
         let mut takeover = Takeover::<Arc<Member>>::new(Instant::now(), has_predecessor);
@@ -112,7 +113,7 @@ impl Members {
         }
     }
 
-    /// Disables starts and restarts. Running members keep running.
+    /// Prevents members from being started or restarted. Running members are not stopped.
     pub(super) fn close(&self) {
         let mut inner = lock(&self.0);
         inner.is_closed = true;
@@ -137,7 +138,9 @@ impl Members {
     }
 }
 
-/// Runs [`open_connections::adopt`] for a pod, whose member cannot read the node's conntrack table.
+/// Moves the NAT entries of a pod's Service connections from the node into the pod
+/// ([`open_connections::take_over_node_nat`]). The agent does this because the member cannot read
+/// the node's conntrack table.
 pub(super) fn adopt_connections(
     uid: &str,
     services: &BTreeSet<SocketAddr>,

@@ -28,7 +28,7 @@ pub(super) fn sandbox_id(path: &Path) -> Option<String> {
     state::is_valid_id(name).then(|| name.to_owned())
 }
 
-/// Moves this thread into a network namespace. Threads and processes that it spawns inherit it.
+/// Moves this thread into a network namespace. Child threads and processes inherit the namespace.
 pub(super) fn enter(path: &Path) -> Result<(), NodeError> {
     let file = File::open(path).map_err(NodeError::file(path))?;
     setns(file, CloneFlags::CLONE_NEWNET).map_err(NodeError::file(path))
@@ -73,10 +73,10 @@ fn local_addresses() -> Result<Vec<IpAddr>, NodeError> {
     Ok(addresses.collect())
 }
 
-/// Finds the network namespace of pod `uid` by the `addresses` that the API server reports.
+/// Finds a pod's network namespace by the IP addresses that the API server reports.
 ///
-/// The addresses may be stale and belong to another pod by now. A namespace with another recorded
-/// owner therefore never matches, and several matches are an error.
+/// The addresses may have been reassigned, so namespaces known to belong to other pods are skipped.
+/// Returns an error if several namespaces match.
 pub(super) fn find_for_pod<'a>(
     namespaces: &'a [Netns],
     uid: &str,

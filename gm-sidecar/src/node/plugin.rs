@@ -1,7 +1,7 @@
-//! The CNI plugin, which is chained after the node's own plugins.
+//! The getvpn CNI plugin, which is chained after the node's other CNI plugins.
 //!
-//! A pod with the webhook's annotation starts once its member has keys. Other pods start regardless
-//! of the agent and its state files.
+//! The admission webhook annotates member pods. The plugin delays the start of such a pod until its
+//! member has keys. Other pods do not depend on the node agent or its state files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -115,11 +115,11 @@ fn dispatch(
             }
         }
         CniCommand::Del => delete(environment),
-        // GC lists the valid attachments by container ID, which the state files do not record. The
-        // agent itself removes members whose network namespace is gone.
+        // Ignore GC, because it identifies attachments by container ID and we do not record that
+        // ID. Instead, the agent removes a member once its network namespace is gone.
         CniCommand::Gc => {}
-        // The plugin can always add pods that are not members. Failing while the agent is down
-        // would mark the whole node's network as not ready, and block those pods too.
+        // Always report ready, even if the agent is down. An error would mark the node's network as
+        // not ready and block non-member pods too.
         CniCommand::Status => {}
     }
     Ok(None)
@@ -127,7 +127,8 @@ fn dispatch(
 
 fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, CniError> {
     let result = config.prev_result.take().ok_or(CniError::NotChained)?;
-    // The owner is needed if this pod joins later, or if a pod joins that once had its address.
+    // Record which pod owns the sandbox, even for a non-member. If a running pod joins a group
+    // later, its IP address alone may match the wrong sandbox.
     if let (Some(id), Ok(uid)) = (
         environment.sandbox_id(),
         environment.argument("K8S_POD_UID"),

@@ -13,11 +13,12 @@ use crate::agent_api::{Response, read_message};
 use crate::messages;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The agent is not ready while its CNI configuration was removed twice within this time.
+/// Time window for detecting repeated removal of getvpn's CNI configuration. Two removals within
+/// the window make the agent not ready.
 const REMOVAL_WINDOW: Duration = Duration::from_secs(60);
 
-/// Returns the address of the probe socket. During an upgrade, two agents share the node's network
-/// namespace but not a PID namespace.
+/// Returns the abstract socket address for the readiness probe. The name includes the PID
+/// namespace, because two agents share the node's network namespace during an upgrade.
 pub(super) fn probe_address() -> io::Result<SocketAddr> {
     let namespace = fs::read_link("/proc/self/ns/pid")?;
     SocketAddr::from_abstract_name(format!("getvpn-node-agent-{}", namespace.display()))
@@ -37,7 +38,8 @@ pub(crate) fn probe() -> Result<(), NodeError> {
 
 /// The installation state of the plugin.
 pub(super) struct Readiness {
-    /// Result of the latest installation. The first one runs after the takeover.
+    /// Result of the latest CNI plugin installation. Holds an error until the agent has taken over
+    /// the existing members and installed the plugin.
     installed: Result<(), Arc<NodeError>>,
     /// The last two times that another program removed the CNI configuration, latest first.
     removals: [Option<Instant>; 2],
@@ -51,7 +53,8 @@ impl Readiness {
         }
     }
 
-    /// Checks that the agent is ready. `is_configured` is whether its CNI configuration exists.
+    /// Checks that the agent is ready. Set `is_configured` if getvpn's CNI configuration file
+    /// exists.
     pub(super) fn check(&self, is_configured: bool, now: Instant) -> Result<(), NodeError> {
         self.installed.clone()?;
         if self.is_removed_repeatedly(now) || !is_configured {
@@ -71,7 +74,8 @@ impl Readiness {
         self.installed = result.map_err(Arc::new);
     }
 
-    /// Records that the CNI configuration is missing, which is a removal if it was installed.
+    /// Records that another program removed getvpn's CNI configuration. Does nothing unless the
+    /// last installation succeeded.
     pub(super) fn record_missing_config(&mut self, now: Instant) {
         if self.installed.is_err() {
             return;

@@ -15,13 +15,13 @@ use crate::agent_api::Sandbox;
 use crate::messages;
 use crate::pod::operator::OperatorClient;
 
-/// Minimum time between requests.
+/// Minimum interval between long-poll requests to the operator.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between requests after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Long-polls the operator for changes until `members` is closed. No pod joins or leaves while the
-/// operator is unreachable.
+/// Long-polls the operator for pods that join or leave a group, until this agent stops or is
+/// replaced. No pod joins or leaves while the operator is unreachable.
 pub(super) fn sync(members: &Members) -> Result<(), NodeError> {
     let executor = crate::build_runtime().map_err(NodeError::io("create an async runtime"))?;
     let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
@@ -60,7 +60,8 @@ fn apply(members: &Members, mut changes: Changes) -> Vec<String> {
             Err(error) => errors.push(format!("{pod}: {error}")),
         }
     }
-    // The CNI plugin has usually added these pods since the request was sent.
+    // Skip pods that already have a member. The CNI plugin may have added them during the long
+    // poll.
     let running: Vec<_> = state::sandboxes().map(|sandbox| sandbox.pod).collect();
     changes
         .join

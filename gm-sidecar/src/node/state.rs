@@ -35,9 +35,10 @@ pub(super) fn control_socket(id: &str) -> PathBuf {
     member_directory(id).join(crds::pod::CONTROL_SOCKET_FILE)
 }
 
-/// Returns the sandboxes that have a member, or had one when the previous agent exited.
+/// Returns the sandboxes of member pods, including those recorded by the previous agent.
 ///
-/// Each file is read lazily, so a slow caller skips sandboxes that were removed in the meantime.
+/// The iterator reads the state files lazily, so it skips sandboxes that are removed during
+/// iteration.
 pub(super) fn sandboxes() -> impl Iterator<Item = Sandbox> {
     list_directory(&members_directory())
         .into_iter()
@@ -46,7 +47,7 @@ pub(super) fn sandboxes() -> impl Iterator<Item = Sandbox> {
 
 fn load_sandbox(directory: &Path) -> Option<Sandbox> {
     let path = directory.join(SANDBOX_FILE);
-    // The file is briefly empty while it is being written.
+    // Ignore an empty file, which is still being written.
     let json = ok_or_log(&path, fs::read(&path)).filter(|json| !json.is_empty())?;
     ok_or_log(
         &path,

@@ -26,10 +26,11 @@ use crate::messages;
 
 /// Directory with the pod's credentials for the API server.
 const CREDENTIALS: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Time for which inconclusive responses are retried. An uninstall deletes objects one by one.
+/// How long to keep asking the API server whether the DaemonSet exists. Responses can be
+/// inconclusive for a while, because an uninstall deletes objects one by one.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for each of the TCP connection, the TLS handshake and the request.
+/// Timeout for each step of an API server query: TCP connect, TLS handshake and HTTP request.
 const IO_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
@@ -38,10 +39,10 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 enum DaemonSetState {
     Present,
     Deleted,
-    /// The token was rejected. Either its service account was deleted, or only this pod was, in
-    /// which case another agent will start.
+    /// The API server rejected the token, because the service account or this pod was deleted. If
+    /// only the pod was deleted, another agent will start.
     Unauthorized,
-    /// A retry may give a different response.
+    /// The response does not show whether the DaemonSet exists. A retry may succeed.
     Inconclusive,
 }
 
@@ -75,9 +76,10 @@ enum QueryError {
     Timeout(#[from] tokio::time::error::Elapsed),
 }
 
-/// Returns whether the agents' DaemonSet was deleted and no other agent has replaced this one.
+/// Returns whether the node agent DaemonSet was deleted and no replacement agent has taken over.
 ///
-/// When in doubt it returns `false`, because without the plugin pods would start without members.
+/// Returns `false` when in doubt. Wrongly removing the CNI plugin would let pods start without
+/// members.
 pub(super) fn is_uninstalled(is_replaced: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     poll_until(deadline, is_replaced, || {
@@ -146,7 +148,7 @@ fn build_request(
     let bearer = Zeroizing::new(format!("Bearer {}", token.trim()));
     let mut authorization = HeaderValue::from_str(&bearer)?;
     authorization.set_sensitive(true);
-    // The DaemonSet has the same name as its service account.
+    // Look up the DaemonSet by the service account's name, because the two names are the same.
     Request::get(format!(
         "/apis/apps/v1/namespaces/{namespace}/daemonsets/{SERVICE_ACCOUNT}"
     ))
@@ -164,7 +166,8 @@ async fn send(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(io::Error::other)?;
-    // Connection errors are reported through the response or its body.
+    // Drive the connection in the background and ignore its result. Any error also surfaces when
+    // reading the response.
     tokio::spawn(connection);
     let response = sender
         .send_request(request)
@@ -182,7 +185,8 @@ async fn send(
                 None => DaemonSetState::Present,
             }
         }
-        // This includes 403, because the role is deleted before the service account.
+        // Treat any other status as inconclusive. An uninstall can cause a 403, because it deletes
+        // the RBAC role before the service account.
         _ => DaemonSetState::Inconclusive,
     })
 }

@@ -1,6 +1,7 @@
-//! The init container of a pod whose member runs on the node. It exits once that member is ready.
+//! The init container for node mode, which waits until the pod's member is ready.
 //!
-//! The CNI plugin normally delays the pod's start, but a container runtime may silently skip it.
+//! Normally the CNI plugin already delays the pod's start. This container is a safeguard, because a
+//! container runtime may silently skip the plugin.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -19,11 +20,12 @@ const MAX_RESPONSE_BYTES: u64 = 4096;
 
 /// Blocks until the member in this network namespace is ready. Fails on SIGTERM or SIGINT.
 pub(crate) fn run() -> Result<(), NodeError> {
-    // A pod that has left its groups runs its init containers again when its node restarts.
+    // Exit immediately if the pod has left all groups. Such a pod still reruns its init containers
+    // after a node restart.
     if std::env::var_os(WAIT_VARIABLE).is_some_and(|member| member.is_empty()) {
         return Ok(());
     }
-    // PID 1 of a container ignores signals that it does not handle.
+    // Handle SIGTERM and SIGINT explicitly, because PID 1 of a container ignores them by default.
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals
         .thread_block()

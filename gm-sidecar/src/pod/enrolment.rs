@@ -33,10 +33,11 @@ const MAX_STARTUP_BACKOFF: Duration = Duration::from_secs(2);
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay before a changed status report is sent to the operator.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum age of a certificate before a key server's rejection triggers its renewal.
+/// Minimum certificate age for an early renewal. The member renews early if a key server rejects
+/// the certificate.
 const MIN_AGE_FOR_EARLY_RENEWAL: Duration = Duration::from_secs(60);
-/// How long to wait for the groups' feeds before applying a configuration. Longer than the
-/// operator's leader election takes.
+/// Timeout for receiving each group's member addresses and Services from the operator. It is long
+/// enough to cover a leader election of the operator.
 const FEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error from one enrolment attempt. The error is only logged, and the attempt is retried.
@@ -51,7 +52,8 @@ pub(super) struct Enrolment {
     key: KeyPair,
     csr_pem: String,
     revision: String,
-    /// Origins of the configured groups, used to detect that a group was recreated.
+    /// An opaque identifier for each configured group, which changes if the group is deleted and
+    /// recreated.
     origins: Vec<GroupOrigin>,
     renew_at: Option<Instant>,
     enrolled_at: Instant,
@@ -114,7 +116,8 @@ impl Enrolment {
         }
     }
 
-    /// Waits for every group's roster and Services. Returns `false` on timeout.
+    /// Waits until the operator has sent the member addresses and Services of every group. Returns
+    /// `false` on timeout.
     async fn wait_for_feeds(&self) -> bool {
         let synchronized = self.subscriptions.wait_for_sync();
         tokio::time::timeout(FEED_TIMEOUT, synchronized)
@@ -166,7 +169,8 @@ impl Enrolment {
             .update(response.feed.as_ref(), &self.operator);
         self.revision.clone_from(&response.revision);
         let recreated_groups = self.recreated_groups(response);
-        // Older operators send no origins, so keep the known origins in that case.
+        // Keep the stored values if `origins` is empty, because older operator versions do not send
+        // this field.
         if !response.origins.is_empty() {
             self.origins.clone_from(&response.origins);
         }
@@ -177,8 +181,8 @@ impl Enrolment {
         })
     }
 
-    /// Returns the IDs of the groups whose origin in `response` has changed, meaning that they were
-    /// deleted and recreated.
+    /// Returns the IDs of the groups that were deleted and recreated since the previous response.
+    /// Such a group has a different `origin` value.
     fn recreated_groups(&self, response: &WatchResponse) -> Vec<u32> {
         let differs = |now: &&GroupOrigin| {
             let mut known = self.origins.iter();
@@ -294,8 +298,8 @@ impl Enrolment {
             group_id: group.group_id,
             registered: group.registered && report.ready,
             reason: group.reason.clone().unwrap_or_default(),
-            // A member that has registered with a group at least once never sends that group's
-            // traffic in plaintext.
+            // Report a group's traffic as unprotected only before the first registration.
+            // Afterwards, the member never sends that traffic in plaintext.
             exposed: report.guard.exposed && group.key_server.is_none(),
         });
         MemberReport {

@@ -1,5 +1,6 @@
-//! A pod's subscriptions to the feeds of its groups. A sidecar connects to the operator, and a
-//! member on a node to its agent.
+//! Subscribes to each group's feed, which is the operator's stream of member address and Service
+//! updates. A sidecar connects directly to the operator. In node mode, the member connects to the
+//! node agent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,13 +23,13 @@ use crate::tables::Tables;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Returns the path of the socket on which the node agent relays the feeds. A member first sends a
-/// line with the group name.
+/// Returns the path of the Unix socket on which the node agent relays the operator's updates. A
+/// member subscribes by sending the group name as the first line.
 pub(crate) fn agent_socket() -> PathBuf {
     PathBuf::from(crate::NODE_DIRECTORY).join("feed.sock")
 }
 
-/// Calls `follow` in a loop with exponential backoff. Logs an error only if it differs from the
+/// Calls `connect` in a loop with exponential backoff. Logs an error only if it differs from the
 /// previous error.
 pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
     group: &str,
@@ -58,7 +59,7 @@ pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
     }
 }
 
-/// The running feed subscriptions, which are cancelled on drop.
+/// The active subscriptions to the operator's updates, one per group. They are cancelled on drop.
 pub(super) struct Subscriptions {
     tables: Tables,
     on_node: Option<NodePlacement>,
@@ -99,7 +100,7 @@ impl Subscriptions {
         while self.tasks.try_join_next().is_some() {}
     }
 
-    /// Waits until every group has sent a snapshot.
+    /// Waits until the operator has sent the initial state of every group.
     pub(super) async fn wait_for_sync(&self) {
         self.tables.wait_for_sync().await;
     }
@@ -160,14 +161,15 @@ impl Subscription {
                 Ok(())
             },
         );
-        // The operator relies on a pod's acknowledgements once it has joined. Join only after
-        // updates from this stream are being applied to the kernel.
+        // Send `Join` only once updates from this stream reach the kernel. After `Join`, the
+        // operator assumes that an acknowledged update is in effect.
         let join = async {
             acknowledged.notified().await;
             self.tables.wait_until_started().await;
             let confirmed = self.tables.is_confirmed(group_id);
             send(&Request::Join(Join { confirmed, ..join }))?;
-            // Resend the report, because reports sent before the join were ignored.
+            // Resend the status report, because the operator ignores reports that arrive before
+            // `Join`.
             *lock(&last_report) = None;
             loop {
                 send_report()?;

@@ -1,4 +1,5 @@
-//! Handover socket between the members that an old and a new node agent run for the same pod.
+//! The Unix socket over which a pod's old member process hands over to the new one when the node
+//! agent is replaced.
 
 use runtime::shutdown::Trigger;
 use tokio::net::UnixListener;
@@ -11,8 +12,10 @@ use crate::runner::{HandoverState, RunOptions};
 /// Name of the handover socket in the state directory, which only its owner can access.
 const SOCKET_FILE: &str = "successor.sock";
 
-/// Requests the previous process's state, if that process is running, and listens for a successor.
-/// A successor's connection fires `shutdown`. Requires a tokio runtime.
+/// Sets up handover between member processes. Requires a tokio runtime.
+///
+/// If a previous process is running, requests its state. Then listens for the next process, and
+/// triggers `shutdown` when one connects.
 pub(super) fn prepare(
     pod_env: &PodEnvironment,
     config: &Config,

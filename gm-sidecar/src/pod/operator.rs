@@ -34,15 +34,14 @@ use crate::network;
 
 /// Timeout for the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a response, in addition to the requested long-poll duration.
+/// Timeout for the operator's response. For a long poll, the poll duration is added.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Idle time before TCP keepalive probes start. The probes detect a dead operator node during long
 /// polls, which can last minutes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Maximum size of a response body.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
-/// Maximum number of consecutive connections to try in order to reach the leader among the
-/// operator's replicas.
+/// Maximum number of attempts to connect to the operator's leader replica.
 const LEADER_ATTEMPTS: usize = 12;
 
 /// Client for the enrolment endpoint. Rereads its files for every request, because the kubelet
@@ -52,7 +51,7 @@ pub struct OperatorClient {
     directory: PathBuf,
     mark: u32,
     trust: Arc<Mutex<OperatorTrust>>,
-    /// Pod on whose behalf requests are made with the node agent's token.
+    /// In node mode, the pod that this client represents. Requests then use the node agent's token.
     on_node: Option<NodePlacement>,
     /// Endpoint address of the last connection attempt.
     address: watch::Sender<Option<SocketAddr>>,
@@ -86,12 +85,14 @@ impl OperatorClient {
         }
     }
 
-    /// Returns the client of a node agent, which trusts the files in `directory`.
+    /// Creates a client for the node agent. It uses the CA bundle and server name in `directory`,
+    /// without pinning.
     pub fn for_agent(directory: &Path) -> Self {
         Self::new(directory, 0, OperatorTrust::default())
     }
 
-    /// Makes requests on behalf of a pod, authenticated with the token of its node's agent.
+    /// Sets the pod that this client represents in node mode. Requests are authenticated with the
+    /// node agent's token.
     pub fn on_behalf_of(self, on_node: Option<NodePlacement>) -> Self {
         Self { on_node, ..self }
     }
@@ -102,9 +103,11 @@ impl OperatorClient {
         lock(&self.trust).update_pins(ca_fingerprints)
     }
 
-    /// Subscribes to the endpoint's address, which is `None` before the first request. Reinstalling
-    /// the operator changes the address. The firewall must then be updated, because it accepts
-    /// responses from only one address.
+    /// Returns a watch channel for the operator's address, which is `None` before the first
+    /// request.
+    ///
+    /// Reinstalling the operator changes the address. The caller must then update the firewall,
+    /// which accepts responses from only one address.
     pub(super) fn watch_address(&self) -> watch::Receiver<Option<SocketAddr>> {
         self.address.subscribe()
     }
@@ -142,7 +145,7 @@ impl OperatorClient {
         timeout(wait.saturating_add(RESPONSE_TIMEOUT), exchange).await
     }
 
-    /// Opens the feed of a group.
+    /// Subscribes to the operator's stream of member address and Service updates for a group.
     pub async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, OperatorError> {
         let subscribe = async {
             for _ in 0..LEADER_ATTEMPTS {
@@ -192,7 +195,8 @@ impl OperatorClient {
             .header(header::AUTHORIZATION, authorization)
             .body(Full::new(Bytes::from(body)))
             .map_err(request_error)?;
-        // The connection task exits after the response. Its errors surface through `send_request`.
+        // Drive the connection in a background task, which exits after the response. Ignore its
+        // result, because `send_request` reports connection errors.
         tokio::spawn(connection.with_upgrades());
         sender.send_request(request).await.map_err(request_error)
     }
@@ -271,8 +275,8 @@ fn marked_socket(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
-/// Builds a TLS client configuration that trusts the CAs in the PEM `ca_bundle` that match the pins
-/// in `trust`.
+/// Builds a TLS client configuration from a PEM CA bundle. If `trust` pins CA fingerprints, only
+/// the matching CAs are trusted.
 fn tls_config(ca_bundle: &str, trust: &OperatorTrust) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
     let mut roots = pem::certificates(ca_bundle.as_bytes(), pod_layout::TRUST_FILE)?;
     roots.retain(|certificate| trust.trusts_ca(certificate));

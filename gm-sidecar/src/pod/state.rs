@@ -12,7 +12,7 @@ use crds::pod as pod_layout;
 use super::PodError;
 use crate::create_private_dir;
 
-/// File with the CA fingerprints that the operator last reported, one per line.
+/// Name of the file that stores the operator's latest CA fingerprints, one per line.
 pub(super) const CA_PINS_FILE: &str = "operator-authorities";
 
 /// Saves the CA fingerprints that the operator reported.
@@ -30,8 +30,8 @@ pub(super) fn write_certificates(
 ) -> Result<(), PodError> {
     for certificate in certificates {
         let group = directory.join(&certificate.group);
-        // Defence in depth against path traversal. The API server already rejects names that
-        // contain a path.
+        // Reject group names that would allow path traversal. This is defence in depth, because the
+        // API server already rejects such names.
         if Path::new(&certificate.group).components().count() != 1 || certificate.group == ".." {
             return Err(PodError::file(&group, "is not a valid group name"));
         }

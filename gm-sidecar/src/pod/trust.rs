@@ -1,9 +1,8 @@
-//! Pins the operator's identity, and the protection settings that no later configuration may
-//! weaken.
+//! Pins the operator's identity and the pod's minimum protection settings.
 //!
-//! The pins come from environment variables that the webhook injected, which are immutable for the
-//! pod's lifetime. The files next to the token are less trusted, because they come from a ConfigMap
-//! that many accounts may edit.
+//! The pinned values come from environment variables, which the webhook injects and which cannot
+//! change during the pod's lifetime. The files in the enrolment directory are less trusted, because
+//! many accounts can edit their ConfigMap.
 
 use std::path::Path;
 
@@ -18,14 +17,15 @@ pub struct OperatorTrust {
     /// Expected name in the operator's certificate. If `None`, the name is read from
     /// [`pod_layout::SERVER_NAME_FILE`].
     pub name: Option<String>,
-    /// Fingerprints of the CAs that may issue the operator's certificate. If empty, all CAs in
-    /// [`pod_layout::TRUST_FILE`] are trusted.
+    /// Pinned fingerprints of the operator's CAs. If empty, all CAs in [`pod_layout::TRUST_FILE`]
+    /// are trusted.
     pub ca_fingerprints: Vec<String>,
 }
 
 impl OperatorTrust {
-    /// Parses the values of [`pod_layout::OPERATOR_NAME`] and [`pod_layout::OPERATOR_CA_FINGERPRINTS`].
-    /// Containers from older versions or custom manifests set neither.
+    /// Parses the values of [`pod_layout::OPERATOR_NAME`] and
+    /// [`pod_layout::OPERATOR_CA_FINGERPRINTS`]. Containers from older versions or custom manifests
+    /// set neither.
     pub(super) fn new(
         name: Option<String>,
         ca_fingerprints: Option<&str>,
@@ -53,8 +53,9 @@ impl OperatorTrust {
                 .contains(&runtime::tls::fingerprint(ca_der))
     }
 
-    /// Replaces the pins with the fingerprints from an authenticated operator, to follow CA
-    /// rotation. Returns whether the pins changed. A member without pins stays unpinned.
+    /// Replaces the pinned CA fingerprints after a CA rotation, and returns whether they changed.
+    /// The new fingerprints must come from an authenticated operator. Does nothing if no CA is
+    /// pinned.
     pub(super) fn update_pins(&mut self, ca_fingerprints: &[String]) -> bool {
         let usable =
             !ca_fingerprints.is_empty() && ca_fingerprints.iter().all(|it| is_fingerprint(it));
@@ -81,8 +82,9 @@ pub(super) fn load_saved_pins(state: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Prevents `config` from weakening the protection set in the container's environment. Protected
-/// `interfaces` stay protected, and a fail-close pod stays fail-close.
+/// Adjusts `config` so that it protects at least what the container's environment variables
+/// require. Adds any missing protected interface, and keeps a fail-close pod from becoming
+/// fail-open.
 pub(super) fn enforce_minimum_protection(
     config: &mut Config,
     interfaces: &[String],
@@ -90,7 +92,7 @@ pub(super) fn enforce_minimum_protection(
 ) {
     if mode == FailureMode::FailClosed && config.failure_mode == FailureMode::FailOpen {
         tracing::warn!(
-            "`failureMode` stays 'FailClosed', as when the pod was created; recreate the pod to change it"
+            "ignoring the new `failureMode`, because the pod was created with 'FailClosed'; recreate the pod to apply the change"
         );
         config.failure_mode = FailureMode::FailClosed;
     }
@@ -98,7 +100,7 @@ pub(super) fn enforce_minimum_protection(
         if !config.interfaces.contains(interface) {
             tracing::warn!(
                 interface,
-                "this interface stays protected, as when the pod was created; recreate the pod to leave it unencrypted"
+                "cannot stop protecting an interface that was protected when the pod was created; recreate the pod to apply the change"
             );
             config.interfaces.push(interface.clone());
         }

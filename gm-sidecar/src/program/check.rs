@@ -29,7 +29,7 @@ pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
     {
         if error.is_validity_period_error() {
             return Err(format!(
-                "group {group}: {error}; renew the certificate, or set the clock of this host"
+                "group {group}: {error}; renew the certificate, or correct this host's clock"
             ));
         }
         let hint = match error {
@@ -49,12 +49,12 @@ pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
 pub(super) async fn interfaces(config: &Config) -> Result<(), String> {
     match check_interfaces(&config.interfaces).await {
         Err(missing @ NetworkError::NoInterface(_)) => Err(format!(
-            "{missing}; `gm-sidecar check --files-only` checks a configuration for another host"
+            "{missing}; if this configuration is for another host, use `gm-sidecar check --files-only`"
         )),
         Err(
             unsuitable @ (NetworkError::Stacked { .. } | NetworkError::EncryptingTunnel { .. }),
         ) => Err(unsuitable.to_string()),
-        // A failed request to the kernel does not make the configuration wrong.
+        // Ignore netlink errors, because they do not mean that the configuration is invalid.
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -74,7 +74,8 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     found
 }
 
-/// Returns one sentence for each condition that would stop `run` from starting on this host.
+/// Returns the problems that would prevent `gm-sidecar run` from starting on this host, one
+/// sentence each.
 pub(super) fn startup_blockers(config: &Config) -> Vec<String> {
     let mut found = Vec::new();
     if !privileges::has_net_admin() {
@@ -120,8 +121,8 @@ fn is_on_path(program: &str) -> bool {
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
-/// Returns a message for each required port that another process uses. `table` reads a socket table
-/// from `/proc/net`.
+/// Returns a message for each required port that is already in use. The `read_table` callback
+/// returns the contents of a file in `/proc/net`.
 fn port_conflicts(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
     let taken = |names: [&str; 2], port: u16, state: Option<&str>| {
         names.iter().any(|name| has_port(&table(name), port, state))

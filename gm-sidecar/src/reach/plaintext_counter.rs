@@ -1,8 +1,8 @@
-//! Counts the packets of a reachability probe that bypass the TUN device.
+//! Counts the plaintext packets of a reachability probe, meaning those that bypass the TUN device.
 //!
-//! A packet of the probe's flow was plaintext on the wire if it left on another device after
-//! passing the firewall, or arrived on another device, even if it was then dropped. Other flows
-//! between the two hosts are not counted, because the policy may allow them in plaintext.
+//! An outbound packet counts only if it passes the firewall. An inbound packet counts even if the
+//! firewall drops it. Other traffic between the two hosts is not counted, because the policy may
+//! allow it in plaintext.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ impl PlaintextCounter {
 
 impl Drop for PlaintextCounter {
     fn drop(&mut self) {
-        // A failure is harmless: leftover rules only count packets, and the next probe removes
+        // Only log a failure. The leftover rules just count packets, and the next probe removes
         // them.
         if let Err(error) = remove_table(TableFamily::Inet, &self.table) {
             tracing::debug!(%error, "cannot remove the rules that count packets");
@@ -51,7 +51,8 @@ impl Drop for PlaintextCounter {
     }
 }
 
-/// Returns the counter tables in `listing` whose process is no longer running.
+/// Returns the nftables counter tables that dead processes left behind. `listing` is the output of
+/// `nft list tables`.
 fn orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec<&str> {
     let tables = listing
         .lines()
@@ -71,7 +72,8 @@ fn rules(table: &str, probe: &ReachProbe, device: &str) -> String {
         IpAddr::V4(_) => ("ip", "icmp"),
         IpAddr::V6(_) => ("ip6", "icmpv6"),
     };
-    // `theirs` and `ours` are the `nft` field names for the remote and the local port.
+    // Render the nftables match for one direction of the probe. Each argument is `sport` or
+    // `dport`.
     let flow = |theirs: &str, ours: &str| {
         let protocol = match probe.kind {
             ProbeKind::Tcp => "tcp",

@@ -19,27 +19,28 @@ use crate::firewall::{
 use crate::messages;
 use crate::network::{MulticastMirror, Network, NetworkError};
 
-/// Name of the readiness blocker for firewall rules.
+/// Name of the readiness check that fails if the firewall rules cannot be installed.
 const FIREWALL_BLOCKER: &str = "guard";
-/// Name of the readiness blocker for firewall rules that could not be verified.
+/// Name of the readiness check that fails if the firewall rules cannot be verified.
 const UNVERIFIED_BLOCKER: &str = "guard verification";
-/// Name of the readiness blocker for protected interfaces that carry no IP traffic.
+/// Name of the readiness check that fails if the protected interfaces carry no IP traffic.
 const INTERFACES_BLOCKER: &str = "interfaces";
-/// Name of the readiness blocker for routes.
+/// Name of the readiness check that fails if the routes cannot be installed.
 const ROUTES_BLOCKER: &str = "routes";
 
 /// Maximum number of times the firewall rules are restored between two periodic checks. Stops a
 /// process that keeps changing them from starving the event loop.
 const MAX_RESTORES_PER_CHECK: u32 = 100;
 
-/// Maximum number of unmatched address pairs to store. Each stored pair is logged once.
+/// Maximum number of sample flows to keep for traffic whose source matches no permit rule. Each
+/// sample is logged once.
 const MAX_UNMATCHED_SAMPLES: usize = 64;
 
 pub(super) struct Enforcement {
     firewall: Firewall,
-    /// The plan whose firewall rules are installed.
+    /// The traffic policy that the firewall currently enforces.
     installed_plan: Option<TrafficPlan>,
-    /// The plan that should be installed.
+    /// The traffic policy that the firewall should enforce.
     desired_plan: TrafficPlan,
     /// Indices of the protected interfaces.
     pub(super) interfaces: Vec<u32>,
@@ -54,7 +55,8 @@ pub(super) struct Enforcement {
     pub(super) firewall_stale: bool,
     /// Number of times the rules were restored since the last periodic check.
     restore_count: u32,
-    /// Whether checking the rules or the host's NAT failed, which forces a full check next time.
+    /// Whether the last attempt to inspect the firewall or the host's NAT failed. If so, the next
+    /// periodic check compares all rules.
     unverified: bool,
     /// The addresses of the protected interfaces.
     addresses: Vec<IpAddr>,
@@ -62,7 +64,8 @@ pub(super) struct Enforcement {
     previous_counts: BTreeMap<String, u64>,
     /// Packet counts of the installed ruleset, as last read.
     current_counts: BTreeMap<String, u64>,
-    /// Address pairs of packets that match a permit rule's destination but no permit rule's source.
+    /// Sample `(source, destination)` pairs of traffic that the policy does not cover. The
+    /// destination matches a permit rule, but the source matches none.
     unmatched: BTreeSet<(IpAddr, IpAddr)>,
     /// Hosts that sent protected traffic in plaintext.
     plaintext_sources: PlaintextSources,
@@ -73,7 +76,7 @@ pub(super) struct Enforcement {
 }
 
 impl Enforcement {
-    /// Takes over `firewall`, which is expected to have the rules for `plan` installed.
+    /// Creates the enforcer. The firewall rules for `plan` should already be installed.
     pub(super) fn new(
         firewall: Firewall,
         plan: TrafficPlan,
@@ -102,8 +105,8 @@ impl Enforcement {
             device_gone: None,
         };
         if !enforcement.inspect_firewall() {
-            // The rules are from a previous process or were removed. Force a reinstall with the
-            // first plan.
+            // Force a reinstall at the first update, because the firewall rules are missing or
+            // belong to a previous process.
             enforcement.installed_plan = None;
         }
         enforcement.sync_nat();
@@ -166,7 +169,8 @@ impl Enforcement {
         }
     }
 
-    /// Sets the key server ports that marked packets may reach, if the mark is restricted.
+    /// Updates the key server ports that the firewall allows for packets with our fwmark. Does
+    /// nothing if the fwmark is allowed on all ports.
     pub(super) fn set_key_servers(&mut self, key_servers: &[SocketAddr]) {
         let ports = key_servers.iter().map(SocketAddr::port).collect();
         if let Some(known) = &mut self.firewall.restrict_mark_to_ports
@@ -177,8 +181,8 @@ impl Enforcement {
         }
     }
 
-    /// Sets the operator address whose responses the firewall accepts, effective with the next rule
-    /// update.
+    /// Sets the operator's address. The firewall accepts responses from this address after the next
+    /// rule update.
     pub(super) fn set_operator(&mut self, operator: Option<SocketAddr>) {
         if self.firewall.operator != operator {
             self.firewall.operator = operator;
@@ -186,20 +190,21 @@ impl Enforcement {
         }
     }
 
-    /// Returns whether the installed rules already block everything that `plan` would block, so
-    /// that the update can be deferred.
+    /// Returns whether the firewall update for a new policy can wait. It can if the installed rules
+    /// already block everything that the new policy blocks.
     pub(super) fn can_defer(&self, plan: &TrafficPlan) -> bool {
         let installed = self.installed_plan.as_ref();
         installed.is_some_and(|installed| installed.can_delay_switch_to(plan))
     }
 
-    /// Returns whether `plan` allows plaintext for flows that are currently encrypted.
+    /// Returns whether the new policy switches any encrypted flow to plaintext.
     pub(super) fn loosens(&self, plan: &TrafficPlan) -> bool {
         self.desired_plan.is_loosened_by(plan)
     }
 
-    /// Reads the firewall counters, and lists the full table only if its sets may have new source
-    /// addresses. Returns `false` if the rules are found missing or modified.
+    /// Reads the firewall counters. If they suggest that the firewall has recorded new source
+    /// addresses, also lists the whole nftables table. Returns `false` if it detects missing or
+    /// modified rules.
     pub(super) fn refresh_counters(&mut self) -> bool {
         let counted = match self.firewall.counters() {
             Ok(counted) => counted,
@@ -233,8 +238,8 @@ impl Enforcement {
                     .update(clock::now(), &snapshot.plaintext_sources);
                 match &self.listing {
                     Some(known) => *known == snapshot.rules,
-                    // Another process may have flushed the table since it was installed. Do not use
-                    // such a listing as the baseline.
+                    // Reject the listing as a baseline if it has the wrong number of rules. Another
+                    // process may have flushed the table after we installed it.
                     None if snapshot.verdict_count
                         != self.firewall.verdict_count(&self.desired_plan) =>
                     {
@@ -263,7 +268,7 @@ impl Enforcement {
         self.health.block(UNVERIFIED_BLOCKER, reason);
     }
 
-    /// Replaces the firewall rules when the plan or the rekey groups changed.
+    /// Replaces the firewall rules if the traffic policy or the multicast rekey addresses changed.
     pub(super) fn update_firewall(&mut self, plan: TrafficPlan, rekey_groups: &[SocketAddr]) {
         let unchanged = self.installed_plan.as_ref() == Some(&plan);
         self.desired_plan = plan;
@@ -275,9 +280,10 @@ impl Enforcement {
         self.install_firewall();
     }
 
-    /// Restores the firewall rules if another process changed them. Skips the inspection if
-    /// `change` reports a deleted table, because only routes block plaintext until the rules are
-    /// back.
+    /// Restores the firewall rules if another process changed them.
+    ///
+    /// If the nftables table was deleted, reinstalls it immediately without inspecting it. Until
+    /// then, only the routes block plaintext.
     pub(super) fn restore_firewall(&mut self, change: Option<RulesetChange>) {
         if change != Some(RulesetChange::NatChainAdded) {
             if self.restore_count >= MAX_RESTORES_PER_CHECK {
@@ -290,8 +296,8 @@ impl Enforcement {
                 self.install_firewall();
             }
         }
-        // Always recheck NAT, because one event can cover both a change to our rules and a new NAT
-        // chain.
+        // Recheck the host's NAT for every kind of event. An event that reports a change to our
+        // rules can also hide a new NAT chain.
         self.sync_nat();
     }
 
@@ -306,9 +312,10 @@ impl Enforcement {
         }
     }
 
-    /// Marks the member unready if its protected interfaces do not carry IP traffic themselves. An
-    /// upper device that took over the traffic, such as a bridge, is added to the firewall so that
-    /// it cannot leak protected traffic.
+    /// Reports the member as not ready if the protected interfaces carry no IP traffic.
+    ///
+    /// An upper device, such as a bridge, may have taken over the traffic. In that case, the
+    /// firewall is extended to the upper device to prevent leaks.
     pub(super) async fn verify_interfaces(&mut self, network: &Network) {
         let checked = network.stacked_interfaces().await.and_then(|mut stacked| {
             for stacked in &stacked {
@@ -329,8 +336,8 @@ impl Enforcement {
         }
     }
 
-    /// Installs the firewall rules. Refresh the counters first, because installing resets them. The
-    /// resulting nftables event triggers an inspection of the new rules.
+    /// Installs the firewall rules. This resets the counters, so call `refresh_counters` first. The
+    /// new rules are inspected when the kernel reports the nftables change.
     fn install_firewall(&mut self) {
         match self.firewall.install(&self.desired_plan) {
             Ok(()) => {
@@ -366,7 +373,8 @@ impl Enforcement {
         }
         if self.routes_applied && self.addresses != network.addresses() {
             self.addresses = network.addresses().to_vec();
-            // Reinstall the rules to clear the recorded NAT addresses, which may now be outdated.
+            // Reinstall the firewall rules, because the host's addresses changed. This clears the
+            // NAT addresses that the firewall has recorded.
             self.firewall_stale |= self.firewall.host_has_nat;
         }
         self.multicast.update();

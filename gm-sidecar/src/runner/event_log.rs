@@ -17,8 +17,8 @@ use crate::messages;
 pub(super) struct EventLog {
     /// Start time and reason of each registration attempt in progress, by group ID.
     attempts: BTreeMap<u32, (Instant, RegistrationReason)>,
-    /// Log rate limiters for rejected rekeys, which any host can trigger. Keyed by group and label,
-    /// so that a flood of one kind cannot hide another.
+    /// Log rate limiters for rejected rekeys, because any host can send invalid ones. There is one
+    /// limiter per group ID and rejection reason, so a flood cannot hide other rejections.
     rekey_rejections: BTreeMap<(u32, &'static str), LogRateLimiter>,
     send_failures: LogRateLimiter,
 }
@@ -98,7 +98,7 @@ impl EventLog {
         }
     }
 
-    /// Records the span of a finished registration attempt with `group`.
+    /// Records a tracing span for a finished registration attempt.
     fn trace_registration(
         &mut self,
         now: Instant,
@@ -107,7 +107,8 @@ impl EventLog {
         describe: impl FnOnce(&Span<'_>),
     ) {
         let attempt = self.attempts.remove(&group);
-        // There is no recorded attempt if the key server was skipped for lack of a route.
+        // Start the span now if no start time was recorded. That happens when there is no route to
+        // the key server.
         let started_at = attempt.map_or(now, |(started_at, _)| started_at);
         traces::record("registration", started_at, |span| {
             span.set("getvpn.group_id", i64::from(group));

@@ -1,14 +1,14 @@
 //! Hands a member over from one process to the next without packet loss.
 //!
 //! ```text
-//!  successor                                   predecessor
+//!  new process                                 old process
 //!  enrols, connects ─────────────────────────▶ closes IKE, control and metrics sockets; keeps forwarding
-//!                   ◀───────────────────────── TUN device, ESP sockets, routing slots
+//!                   ◀───────────────────────── TUN device, ESP sockets, routing IDs in use
 //!  registers, reads packets, closes its end ─▶ stops reading packets, exits
 //!  replaces firewall rules and routes
 //! ```
 //!
-//! No keys are transferred. The successor registers and gets its own Sender-ID.
+//! No keys are transferred. The new process registers and gets its own Sender-ID.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
@@ -23,15 +23,16 @@ use super::{Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
 use crate::network::RoutingSlots;
 
-/// How long a successor tries to register while the previous process handles packets. It then takes
-/// over without keys, because the previous process no longer receives rekeys or evictions and must
-/// stop.
+/// Timeout for the new process to register during a handover.
+///
+/// After the timeout, the new process takes over without keys. The old process must stop, because
+/// it no longer receives rekeys or evictions.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read timeout on the handover socket, for both processes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Connection to the previous process, which handles packets until this connection is shut down or
-/// dropped.
+/// Connection to the previous member process. Closing it tells that process to stop handling
+/// packets.
 pub(super) struct Predecessor(UnixStream);
 
 /// File descriptors and routing state received from the previous process.
@@ -42,8 +43,11 @@ pub struct HandoverState {
 }
 
 impl HandoverState {
-    /// Requests a handover from the member listening on `socket`, whose ESP sockets have `mark`. If
-    /// its TUN device has a different number of `queues`, waits for it to exit and returns `None`.
+    /// Requests a handover from the previous member process. `mark` is the fwmark of the ESP
+    /// sockets.
+    ///
+    /// If the existing TUN device has the wrong number of queues, waits for the previous process to
+    /// exit and returns `None`.
     pub fn request(socket: &Path, mark: u32, queues: usize) -> io::Result<Option<Self>> {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
@@ -73,8 +77,10 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Sends the TUN device and ESP sockets to the successor and handles packets until it takes
-    /// over. All other sockets must already be closed, because the successor binds their addresses.
+    /// Sends the TUN device and the ESP sockets to the new member process. Keeps handling packets
+    /// until that process takes over.
+    ///
+    /// Close all other sockets first, because the new process binds the same addresses.
     pub fn finish(self) -> io::Result<()> {
         let mut successor = self.successor;
         successor.set_nonblocking(false)?;

@@ -21,7 +21,8 @@ const POLL_TICKS: u64 = 5;
 /// Number of ticks between full checks, which catch changes that produced no netlink event.
 const FULL_CHECK_TICKS: u64 = 300;
 
-/// Number of remaining IVs, under any key, below which a Sender-ID is replaced.
+/// Threshold for IV exhaustion. The member replaces its Sender-ID when any SA has fewer IVs left
+/// than this.
 const MIN_REMAINING_IVS: u64 = 1 << 24;
 
 /// Netlink event subscriptions. A field is `None` if its subscription failed.
@@ -138,14 +139,15 @@ impl Runner {
         self.latest.set(self.report());
     }
 
-    /// Passes each membership the current source address for reaching its key server.
+    /// Looks up the source address for each group's key server, and reports the address to that
+    /// group's state machine.
     pub(super) async fn check_source_address(&mut self) {
         let from = self.config.local_interface.as_deref();
         for membership in self.member.memberships_mut() {
             let Some(key_server) = membership.registered_key_server() else {
                 continue;
             };
-            // If there is no route, there is no new source address to report.
+            // Skip this group if there is no route to its key server.
             if let Ok(found) = self.network.source_address_for(key_server.ip(), from).await {
                 membership.handle_local_address(clock::now(), found, &mut entropy::fill);
             }

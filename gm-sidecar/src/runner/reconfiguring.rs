@@ -8,9 +8,10 @@ use super::{ConfigUpdate, Runner};
 use crate::config::Config;
 use crate::network_policies;
 
-/// Name of the readiness blocker for NetworkPolicies.
+/// Name of the readiness check that fails if the NetworkPolicy rules cannot be installed.
 const NETWORK_POLICIES_BLOCKER: &str = "network_policies";
-/// Name of the readiness blocker for new interfaces that stay unprotected until a restart.
+/// Name of the readiness check that fails if the member must restart to protect newly configured
+/// interfaces.
 const RESTART_BLOCKER: &str = "restart";
 
 impl Runner {
@@ -48,7 +49,7 @@ impl Runner {
         } else {
             self.health.unblock(RESTART_BLOCKER);
         }
-        // The member name and the TUN device cannot change at run time.
+        // Keep the current member name and TUN device, because they cannot change at run time.
         config.name.clone_from(&self.config.name);
         config.tun_device.clone_from(&self.config.tun_device);
         self.data_path
@@ -80,8 +81,8 @@ impl Runner {
         self.join_rekey_groups();
     }
 
-    /// Reinstalls the roster, Service and NetworkPolicy tables if they are outdated or were
-    /// removed.
+    /// Reinstalls any outdated or missing nftables tables for member addresses, Services and
+    /// NetworkPolicies.
     pub(super) fn update_tables(&mut self) {
         self.tables.verify();
         let MemberConfig {

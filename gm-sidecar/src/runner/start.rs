@@ -92,8 +92,8 @@ async fn block_with_routes(config: &Config, plan: &TrafficPlan) {
     };
     match closed.await {
         Ok(()) => tracing::warn!(
-            "no firewall rules can be installed; routes block all traffic that is not allowed \
-             unencrypted, until the member starts or `gm-sidecar cleanup` removes them"
+            "cannot install the firewall rules; routes now block all traffic except allowed \
+             plaintext flows; start the member or run `gm-sidecar cleanup` to remove the routes"
         ),
         Err(error) => tracing::error!(%error, "no firewall rules are active"),
     }
@@ -125,11 +125,14 @@ pub async fn install_fallback_firewall(path: &Path) -> Result<(), RunError> {
     }
 }
 
-/// Keeps a previous process's rules if there are any, because they reflect a working configuration.
-/// Otherwise installs `plan`, on all interfaces if the configured interfaces are invalid.
+/// Ensures that firewall rules are active after a failed start.
+///
+/// Keeps existing rules, because they come from a working configuration. If there are none,
+/// installs the rules for `plan`. These cover every interface if the configured interfaces are
+/// invalid.
 async fn ensure_fallback_rules(firewall: &Firewall, plan: &TrafficPlan) -> Result<(), RunError> {
     if firewall.is_active()? {
-        tracing::warn!("the previous firewall rules stay active");
+        tracing::warn!("cannot apply this configuration; the previous firewall rules stay active");
         return Ok(());
     }
     let mut firewall = firewall.clone();

@@ -1,8 +1,9 @@
-//! Records a pod's plaintext flows in sets in the roster table, and rejects outsiders if
-//! configured.
+//! Records a pod's plaintext flows in nftables sets. Optionally rejects inbound flows from
+//! non-members.
 //!
-//! The chains run after the firewall rules and so see only accepted packets. Each reason and
-//! direction has its own set, so that many outsiders cannot crowd out a flow between members.
+//! These chains run after the firewall, so they see only accepted packets. There is one set per
+//! direction and `ExposureReason`. Traffic from non-members therefore cannot fill the sets for
+//! flows between members.
 
 use std::fmt::Write as _;
 use std::io;
@@ -23,10 +24,10 @@ use crate::netfilter::elements::Writer;
 /// Maximum number of elements in each flow set.
 const SET_CAPACITY: usize = 512;
 
-/// Time after its last packet at which a flow expires from its set.
+/// Idle timeout of a recorded flow.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Inputs from which the roster table's rules are generated.
+/// Parameters of the nftables rules that mark member traffic and record plaintext flows.
 #[derive(Clone, PartialEq)]
 pub(super) struct RuleInputs {
     pub(super) plan: TrafficPlan,
@@ -96,8 +97,7 @@ pub(super) fn chains(rules: &RuleInputs) -> String {
                 );
             }
         }
-        // If a set is full, its update rule does not match and the packet falls through to this
-        // rule.
+        // Record an overflow. A packet reaches this rule if the nftables set for its flow is full.
         let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
     }
     let RuleInputs {
@@ -111,7 +111,7 @@ pub(super) fn chains(rules: &RuleInputs) -> String {
         .iter()
         .flat_map(|port| [", ".to_owned(), port.to_string()])
         .collect();
-    // Each rule costs time for every packet, so the most frequent cases come first.
+    // Match the most frequent traffic first, because each evaluated rule adds per-packet cost.
     for (direction, hook, frequent, local) in [
         (
             Inbound,
@@ -141,7 +141,7 @@ pub(super) fn chains(rules: &RuleInputs) -> String {
     text
 }
 
-/// Returns the rules that determine the `ExposureReason` of a client's plaintext packet.
+/// Renders the nftables rules that classify plaintext client packets by `ExposureReason`.
 fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
     let (mut exceptions, mut outsiders, mut members) =
         (String::new(), String::new(), String::new());
@@ -157,8 +157,8 @@ fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
         };
         let chain = chain_name(direction, reason);
         if selector.is_between_members() {
-            // Match only protocol and ports, because packets between migrating members do not have
-            // the roster mark.
+            // Match only the protocol and ports. During a migration, packets between members lack
+            // the member-to-member fwmark.
             let version = family_keywords(selector.family()).1;
             let _ = writeln!(
                 members,
@@ -183,8 +183,8 @@ fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
     )
 }
 
-/// Returns whether an exception matches a source port but no destination port. Such an exception is
-/// meant for replies, because a client can choose any source port.
+/// Returns whether a plaintext (bypass) selector is meant for replies. Such a selector restricts
+/// only the source port, which a client could choose freely.
 fn is_for_replies(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }
@@ -222,8 +222,8 @@ impl FlowReader<'_> {
         Ok(flows)
     }
 
-    /// Returns the members that the pod exchanged packets with while its migration step was below
-    /// `Bidirectional`.
+    /// Returns the members that this pod communicated with during its migration to encryption,
+    /// before the `Bidirectional` step.
     pub(super) fn peers(&mut self) -> io::Result<Vec<IpAddr>> {
         Ok(self
             .read_both_families("peers")?

@@ -21,7 +21,8 @@ use crate::open_connections::{self, TcpSockets};
 
 /// Interval between probes, and between reports during a migration.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of ticks between reads of the flow sets outside a migration. New flows trigger a report.
+/// Interval for reading the recorded plaintext flows when no migration is in progress, in ticks. A
+/// new flow triggers a report to the operator.
 const READ_TICKS: u32 = 5;
 /// Maximum time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -57,7 +58,8 @@ impl Tables {
         .await;
     }
 
-    /// Returns whether every roster lists the pod at the step `InboundOnly`.
+    /// Returns whether this pod is at the `InboundOnly` migration step in every group, and
+    /// therefore sends plaintext.
     pub(crate) fn sends_unencrypted(&self) -> bool {
         let state = self.state();
         let own = state.settings.as_ref().and_then(|it| it.addresses.first());
@@ -85,8 +87,8 @@ impl Tables {
                     if !self.state().exchanges_probes() {
                         socket = None;
                     } else if socket.is_none() {
-                        // Binding can fail while the previous process still holds the port. The
-                        // next tick retries.
+                        // If the bind fails, retry on the next tick. The previous member process
+                        // may still hold the port.
                         let bound = ProbeSocket::bind().await;
                         socket = bound.inspect_err(|error| tracing::debug!(%error, "cannot open the socket for probes")).ok();
                     }
@@ -100,7 +102,8 @@ impl Tables {
 }
 
 impl State {
-    /// Returns whether the pod can encrypt, and any member's step is lower than `Bidirectional`.
+    /// Returns whether to exchange probes with other members. This pod must be able to encrypt, and
+    /// at least one member must still be migrating.
     fn exchanges_probes(&self) -> bool {
         self.can_send
             && self
@@ -122,8 +125,8 @@ impl State {
         own.map(|it| self.step_of(it)).min().unwrap_or_default()
     }
 
-    /// Returns the migration step that applies between the pod and `address`, or `None` for an
-    /// outsider.
+    /// Returns the lower of this pod's migration step and the peer's step. Returns `None` if the
+    /// peer is not a member.
     fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
         let mut active = self
             .roster_groups
@@ -189,8 +192,8 @@ impl State {
         Ok(peers)
     }
 
-    /// Requests that the node agent adapt the conntrack entries of the pod's open connections to
-    /// the current Services and migration steps.
+    /// Asks the node agent to update the conntrack entries of the pod's open connections. Call this
+    /// after Services or migration steps change.
     pub(super) fn adopt_connections(&mut self) {
         match self.try_adopt() {
             Ok(not_adopted) => self.monitor.not_adopted = not_adopted,
@@ -231,8 +234,8 @@ impl State {
         }))
     }
 
-    /// Replaces the report if its flows or problems changed, `REPORT_INTERVAL` has passed, or
-    /// `force` is set.
+    /// Rebuilds the status report for the operator. If the flows and problems are unchanged, keeps
+    /// the old report for up to `REPORT_INTERVAL`, unless `force` is set.
     pub(super) fn update_report(&mut self, force: bool) {
         let now = clock::now();
         let report = match self.build_report(now) {

@@ -1,7 +1,8 @@
-//! Hello and probe datagrams between members. Both are encrypted at every step of a migration.
+//! Control datagrams between members. They are always encrypted, even during a migration.
 //!
-//! A hello is empty and gets no response. A probe fills the MTU, and the peer responds with a
-//! datagram of the same size.
+//! A hello is an empty datagram that announces the sender's address. It gets no response. A probe
+//! is an MTU-sized datagram that tests the encrypted path. The peer responds with a datagram of the
+//! same size.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -19,7 +20,7 @@ pub(super) struct ProbeSocket {
 
 impl ProbeSocket {
     pub(super) async fn bind() -> io::Result<Self> {
-        // The second address is for kernels without IPv6.
+        // Bind a dual-stack IPv6 socket, or fall back to IPv4 if the kernel has no IPv6.
         let addresses = [
             (Ipv6Addr::UNSPECIFIED, HELLO_PORT).into(),
             (Ipv4Addr::UNSPECIFIED, HELLO_PORT).into(),
@@ -43,8 +44,8 @@ impl ProbeSocket {
         }
     }
 
-    /// Responds to members' probe requests until a probe response arrives, then returns that
-    /// response's source.
+    /// Waits for the next probe response and returns the sender's address. Meanwhile, responds to
+    /// probe requests from other members.
     pub(super) async fn next_response(
         &mut self,
         is_member: impl Fn(IpAddr) -> bool,
@@ -62,8 +63,8 @@ impl ProbeSocket {
     }
 }
 
-/// Sends an empty datagram to each address. The addresses are on the roster, so the datagrams are
-/// encrypted.
+/// Announces this pod to the given members by sending each an empty datagram. Like other
+/// member-to-member traffic, the datagrams are encrypted.
 pub(super) fn send_hellos(addresses: &[IpAddr]) {
     for same in addresses.chunk_by(|a, b| a.is_ipv4() == b.is_ipv4()) {
         let local: IpAddr = match same.first() {

@@ -1,10 +1,11 @@
-//! Marks packets to and from the addresses on the roster.
+//! Sets an fwmark on packets to and from group members. The list of member addresses is called the
+//! roster.
 //!
-//! For a member-to-member rule, routing and firewall rules match [`ROSTER_MARK`] instead of
-//! addresses. When a pod starts or stops, each member therefore updates only one set element.
+//! Routing and firewall rules match member-to-member traffic by [`ROSTER_MARK`] instead of by
+//! address. When a pod starts or stops, each member therefore updates only one nftables set
+//! element.
 //!
-//! During a migration, a packet is not marked if its source or destination is at a step that allows
-//! plaintext.
+//! A packet is not marked while the migration step of its sender or receiver allows plaintext.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -24,8 +25,8 @@ use crate::netfilter::elements::{Batch, Writer};
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
 const MAX_LEARNED: usize = 16_384;
 
-/// Name of the set of addresses at migration step `InboundOnly`. `ACCEPTS_PLAIN` also includes the
-/// addresses at `InboundOptional`.
+/// Name of the nftables set of members that still send plaintext (migration step `InboundOnly`).
+/// `ACCEPTS_PLAINTEXT_SET` holds these members and those at `InboundOptional`.
 const SENDS_PLAIN: &str = "sends_plain";
 const ACCEPTS_PLAIN: &str = "accepts_plain";
 
@@ -33,7 +34,7 @@ pub(super) fn table_name(member: &str) -> String {
     format!("getvpn_{member}_roster")
 }
 
-/// A member's nftables table for the roster.
+/// The nftables table that holds the addresses of the group members (the roster).
 pub(super) struct RosterTable {
     pub(super) name: String,
     /// Inputs of the installed rules. `None` if there is no table or a previous process installed
@@ -59,7 +60,7 @@ impl RosterTable {
         has_table(TableFamily::Inet, &self.name)
     }
 
-    /// Writes the `changes` of the `active` groups to the kernel. Returns whether any migration
+    /// Writes changed member addresses to the nftables sets. Returns whether any member's migration
     /// step changed.
     pub(super) fn update(
         &mut self,
@@ -92,8 +93,8 @@ impl RosterTable {
         Ok(old_steps != self.steps)
     }
 
-    /// Replaces the roster sets and, if `self.rules` is set, the chains. Keeps learned addresses
-    /// and recorded flows.
+    /// Rewrites the nftables sets of member addresses. Also rewrites the chains if `self.rules` is
+    /// set. Keeps the addresses and flows that the kernel learned from traffic.
     fn install(&self, active: &[&Replica]) -> Result<(), FirewallError> {
         let (table, seconds) = (&self.name, LEARNED_TIMEOUT.as_secs());
         let (mut sets, mut commands) = (flows::sets(), String::new());
@@ -149,8 +150,11 @@ fn change_steps(
     }
 }
 
-/// Returns rules that mark packets whose `peer` field is a member's address, unless either endpoint
-/// is in the set `plain`. Appends the helper chains to `chains`.
+/// Renders the nftables rules that mark member-to-member packets in one direction. Appends helper
+/// chains to `chains`.
+///
+/// `own_field` and `peer_field` are `saddr` or `daddr`. A packet stays unmarked if its source or
+/// destination is in `plaintext_set`.
 fn mark_rules(chains: &mut String, own: &str, peer: &str, plain: &str) -> String {
     let (mark, mut rules) = (
         format!("meta mark set {ROSTER_MARK:#x} accept"),
@@ -189,7 +193,7 @@ fn chains(
             format!("{ip} saddr @members_{version}"),
             format!("update @learned_{version} {{ {ip} saddr }}"),
         );
-        // The mark lets probes pass NetworkPolicies.
+        // Mark probes from other members, so that the NetworkPolicy rules accept them.
         for field in ["saddr", "daddr"] {
             let _ = writeln!(
                 hellos,
@@ -209,8 +213,9 @@ fn chains(
     let mut marking = String::new();
     let outbound = mark_rules(&mut marking, "saddr", "daddr", SENDS_PLAIN);
     let inbound = mark_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAIN);
-    // The `route` chain runs after Service DNAT. The `leaving` chain runs just before the firewall,
-    // and covers forwarded packets and packets whose mark other rules changed.
+    // Mark outbound packets in two chains. The `route` chain runs after Service DNAT. The `leaving`
+    // chain runs just before the firewall. It marks forwarded packets and restores marks that other
+    // rules overwrote.
     format!(
         "{marking}chain outbound {{\n\
          meta mark {own_mark:#x} udp dport 4500 accept\nmeta mark {own_mark:#x} meta l4proto esp accept\n{outbound}}}\n\

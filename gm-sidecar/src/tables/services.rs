@@ -1,13 +1,13 @@
-//! DNATs Service addresses inside the pod, before encryption, because the node cannot DNAT
-//! encrypted packets (ADR 8).
+//! Applies Service DNAT inside the pod, before encryption. The node cannot apply DNAT to encrypted
+//! packets (ADR 8).
 //!
-//! The rules are independent of the Services. A verdict map dispatches on address, protocol and
-//! port to a chain, which draws a random index and looks up the endpoint in a second map. Endpoint
-//! changes therefore update only map elements.
+//! A verdict map selects a chain by address, protocol and port. The chain draws a random index and
+//! looks up the endpoint in a second map. An endpoint change therefore updates only map elements
+//! and leaves the rules unchanged.
 //!
-//! There is one chain per power of two rather than per endpoint count. With five endpoints,
-//! `pick_3` draws from 0 to 7 until the index exists. After [`MAX_PICK_ATTEMPTS`] misses it draws
-//! from 0 to 3.
+//! Endpoint counts are rounded up to a power of two, with one chain per power. For example, a
+//! Service with five endpoints uses `pick_3`. That chain draws an index from 0 to 7, and retries if
+//! there is no such endpoint. After [`MAX_PICK_ATTEMPTS`] misses, it draws from 0 to 3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -25,22 +25,22 @@ use crate::firewall::{
 };
 use crate::netfilter::elements::{Batch, Field, Value, Writer};
 
-/// Maximum number of random draws when picking an endpoint. Each draw succeeds with probability
-/// above one half, so the load is skewed by less than 0.1%.
+/// Maximum number of attempts to draw a valid random endpoint index. Each attempt succeeds more
+/// than half the time, so this limit skews load balancing by less than 0.1%.
 const MAX_PICK_ATTEMPTS: usize = 10;
 
-/// The table always has chains for up to 2^4 endpoints, so that most Services can grow without new
-/// rules.
+/// Minimum endpoint capacity of the load-balancing chains, as a power of two. With room for 16
+/// endpoints, most Services can grow without new rules.
 const MIN_LEVEL: u32 = 4;
 
-/// IP version of a target, and whether the target is a node port. Each kind has its own maps and
+/// Kind of Service address: `(IP version, is_node_port)`. Each kind has its own nftables maps and
 /// chains.
 type TargetKind = (Family, bool);
 
 /// Inputs from which the Service table's rules are generated.
 #[derive(Clone, Default, PartialEq)]
 struct RuleInputs {
-    /// Base-2 logarithm of the maximum number of endpoints per target, for each target kind in use.
+    /// Endpoint capacity (log2) of the load-balancing chains for each kind of Service address.
     levels: BTreeMap<TargetKind, u32>,
     service_networks: BTreeSet<IpNet>,
 }
@@ -82,8 +82,8 @@ impl ServiceTable {
             self.rules == RuleInputs::default() || has_table(TableFamily::Inet, &self.name);
     }
 
-    /// Writes the `changes` of `sources` to the kernel. After an error, the next call writes the
-    /// whole table. Returns whether there are new targets.
+    /// Writes Service changes to nftables. Returns whether any Service address or port was added.
+    /// After an error, the next call rewrites the whole table.
     pub(super) fn update(
         &mut self,
         writer: &mut Writer,
@@ -124,7 +124,8 @@ impl ServiceTable {
         Ok(changed.iter().any(|it| it.before.is_none()))
     }
 
-    /// Returns the endpoints for new TCP connections to `address`, if the pod translates it.
+    /// Returns the TCP endpoints of a Service address, or `None` if the pod does not apply DNAT to
+    /// that address.
     pub(super) fn tcp_endpoints(&self, address: SocketAddr) -> Option<&[SocketAddr]> {
         self.translations.tcp_endpoints(address, &self.nodes)
     }
@@ -132,7 +133,7 @@ impl ServiceTable {
     fn update_addresses(&mut self, sources: &[&Items], batch: &mut Batch) {
         let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
         let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
-        // Leave a Service to the node only if none of its endpoints is a member of any group.
+        // Let the node handle a Service's DNAT only if no group has a member among the endpoints.
         let passed = complete().take(1).flat_map(|it| &it.passed).copied();
         let passed = passed.filter(|address| complete().all(|it| it.passed.contains(address)));
         for (set, old, new) in [
@@ -242,7 +243,7 @@ fn kind(target: Target) -> TargetKind {
     (target.family, target.address.is_none())
 }
 
-/// Returns the name prefix of a target kind's maps and chains.
+/// Returns the prefix for nftables map and chain names, such as `service_ipv4`.
 fn prefix((family, is_node_port): TargetKind) -> String {
     let scope = if is_node_port { "node" } else { "service" };
     format!("{scope}_{}", family_keywords(family).1)
@@ -252,7 +253,7 @@ fn level(endpoints: &[SocketAddr]) -> u32 {
     endpoints.len().next_power_of_two().ilog2()
 }
 
-/// Appends the operations that change the endpoints of `target` from `before` to `after`.
+/// Adds the nftables map updates that replace a Service port's endpoints to `batch`.
 fn replace_endpoints(
     batch: &mut Batch,
     target: Target,

@@ -44,7 +44,7 @@ pub enum AuditEvent {
     /// All keys of a group were replaced, because the stored state may have come from an old
     /// snapshot.
     KeysReset { group: String },
-    /// This key server evicts an identity again, because the other key servers lost the eviction.
+    /// This key server repeated an eviction that was missing from the other key servers' state.
     EvictionReapplied { group: String, identity: String },
     /// A member's pseudotime is ahead of this key server's. A rekey follows to resynchronise all
     /// members.
@@ -200,12 +200,13 @@ pub enum RejectionCause {
     Rules,
     #[error("the group has no keys yet")]
     NoKeys,
-    #[error("the member registers too often")]
+    #[error("the member exceeded the registration rate limit")]
     RateLimited,
     #[error("no quorum of key servers can be reached")]
     NoQuorum,
-    /// The Sender-IDs of this epoch are exhausted. A new epoch starts shortly.
-    #[error("the Sender-IDs of this epoch are used up")]
+    /// The group's Sender-IDs are exhausted. The key server will shortly replace all keys, which
+    /// makes the IDs reusable.
+    #[error("the group's Sender-IDs are exhausted")]
     SenderIdsExhausted,
     /// The group has reached its maximum number of members.
     #[error("the group is full")]

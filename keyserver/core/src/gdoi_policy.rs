@@ -47,8 +47,8 @@ fn esp_transform(encryption: EspEncryption) -> EspTransform {
     use AesKeyLength::{Aes128, Aes256};
     use HashAlgorithm::{Sha1, Sha256};
     match encryption {
-        // ChaCha20-Poly1305 never occurs in a GDOI group's policy, because GDOI defines no
-        // transform for it.
+        // Map ChaCha20-Poly1305 arbitrarily. A GDOI group never uses this cipher, because GDOI
+        // defines no transform for it.
         EspEncryption::Aes256Gcm | EspEncryption::ChaCha20Poly1305 => EspTransform::AesGcm(Aes256),
         EspEncryption::Aes128Gcm => EspTransform::AesGcm(Aes128),
         EspEncryption::Aes256CbcSha256 => EspTransform::AesCbc(Aes256, Sha256),
@@ -63,10 +63,10 @@ pub fn signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> Option<Sign
     SigningKey::from_der(key.private_key.as_bytes(), signature_form(policy)).ok()
 }
 
-/// Returns the SPI of the GDOI KEK that is paired with a Rekey SA.
+/// Derives the SPI of the GDOI KEK from the SPI of the G-IKEv2 Rekey SA.
 ///
-/// The two SPIs must differ. With multicast rekeys, routers also receive the G-IKEv2 messages and
-/// must not mistake them for messages under their KEK.
+/// The two SPIs must differ. GDOI routers also receive multicast G-IKEv2 rekeys, and must not
+/// mistake them for GDOI rekeys.
 pub fn kek_spi(spi: RekeySaSpi) -> RekeySpi {
     RekeySpi(spi.0.map(|byte| !byte))
 }
@@ -78,8 +78,7 @@ pub fn kek(sa: &RekeySa) -> Option<Kek> {
 }
 
 impl GdoiPayloads {
-    /// Adds the GDOI KEK of the Rekey SA `sa` and the public key that verifies its rekeys, using
-    /// the settings in `group`.
+    /// Adds the GDOI KEK, its policy and the public key for verifying rekeys.
     pub fn add_kek(
         &mut self,
         group: &policy::GroupPolicy,

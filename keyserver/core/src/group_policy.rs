@@ -14,8 +14,8 @@ use crate::state::rekey_sa::RekeySa;
 use crate::state::traffic_key::{Association, Associations, TrafficKey};
 use crate::wire_policy;
 
-/// Key wrap algorithm of all Rekey SAs, the same as for IKE SAs. No supported cipher has a longer
-/// key (RFC 9838 §3.1).
+/// Key wrap algorithm of all Rekey SAs. IKE SAs use the same algorithm. Its 256-bit key is at least
+/// as long as the key of any supported cipher (RFC 9838 §3.1).
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
 
 /// UDP port of G-IKEv2.
@@ -33,8 +33,8 @@ pub struct TrafficKeyEntry<'a> {
     pub key: &'a TrafficKey,
 }
 
-/// Returns the keys that a member must hold at `time`: the current key and all staged keys of every
-/// active key chain.
+/// Returns the traffic keys that a member needs at `time`. For each active SA, these are the
+/// current key and any keys that activate later.
 pub fn current_and_staged_keys(
     associations: &Associations,
     time: LogTime,
@@ -99,8 +99,8 @@ pub(crate) fn rekey_destination(group: &GroupPolicy) -> (IpAddr, u16) {
 
 /// Builds the GSA policy of a Rekey SA at `time`.
 ///
-/// `signature` is the DER AlgorithmIdentifier of the rekey signatures. It is present at
-/// registration and absent in rekeys (RFC 9838 §4.4.2.1.1).
+/// `signature` is the rekey signature algorithm, as a DER AlgorithmIdentifier. Pass it for a
+/// registration response, and pass `None` for a rekey (RFC 9838 §4.4.2.1.1).
 pub fn rekey_policy(
     sa: &RekeySa,
     group: &GroupPolicy,
@@ -138,16 +138,16 @@ pub fn rekey_policy(
 /// Inputs for building the group-wide policy of a GSA payload.
 #[derive(Clone, Copy)]
 pub struct GroupWideParams<'a> {
-    /// The policy that is active once the message is applied.
+    /// The group policy that takes effect with this GSA payload.
     pub policy: &'a GroupPolicy,
     pub revision: u64,
-    /// The transport that carries the message, if the message is a rekey.
+    /// Whether this GSA payload is sent by unicast or multicast, if it is part of a rekey.
     pub transport: &'a RekeyTransport,
     pub associations: &'a Associations,
     pub pseudotime_ms: u64,
     /// Whether the recipient is assigned Sender-IDs. True only when a sender registers.
     pub assigns_sender_ids: bool,
-    /// Whether the message includes the access list and the traffic direction.
+    /// Whether the GSA payload includes the access list and the traffic direction.
     pub include_access_list: bool,
     /// Public key of the next rekey signing key, while that key is being announced to members.
     pub next_signing_key: Option<&'a [u8]>,

@@ -8,17 +8,18 @@ use gikev2::crypto::PeerCertificate;
 use gikev2::wire::{IdType, Identification};
 use serde::{Deserialize, Serialize};
 
-/// Private-use ID type (RFC 7296 §3.5) of a marker that holds a certificate's expiry time.
+/// Private-use ID type (RFC 7296 §3.5) for a pseudo-identity that holds a certificate's expiry
+/// time.
 ///
-/// The marker is stored in the list of the certificate's names, so that key servers of every
-/// release preserve it. No member can authenticate with this ID type.
+/// The pseudo-identity is stored with the certificate's real names, so that every key server
+/// release preserves it. No member can authenticate with this ID type.
 const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
-/// Private-use ID type of the marker for a member that registered over GDOI.
+/// Private-use ID type for a pseudo-identity that acts as a flag: the member registered over GDOI.
 const ID_TYPE_GDOI: u8 = 202;
 
-/// Private-use ID type of the marker for a G-IKEv2 member whose credentials would also work for
-/// GDOI.
+/// Private-use ID type for a pseudo-identity that acts as a flag: this G-IKEv2 member's credentials
+/// would also work for GDOI.
 const ID_TYPE_GDOI_CAPABLE: u8 = 203;
 
 /// An authenticated IKE identity, compared by ID type and exact bytes. An FQDN is stored in lower
@@ -78,9 +79,10 @@ impl MemberIdentity {
         }
     }
 
-    /// Parses an identity in the `kind:value` format of [`Self::to_exact_string`]: `FQDN:m-1`,
-    /// `KeyID:m-1`, `Address:192.0.2.1`, or `DistinguishedName:0x30…` with a DER-encoded
-    /// certificate subject.
+    /// Parses the `kind:value` format that [`Self::to_exact_string`] produces.
+    ///
+    /// Examples are `FQDN:m-1`, `KeyID:m-1`, `Address:192.0.2.1` and `DistinguishedName:0x30…`. A
+    /// distinguished name is the DER certificate subject in hex.
     pub fn parse_exact(name: &str) -> Option<Self> {
         let (kind, value) = name.split_once(':')?;
         let bytes = value
@@ -109,8 +111,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Creates a marker that stores a certificate's expiry time in the list of the certificate's
-    /// names. `not_after` is in UNIX seconds.
+    /// Encodes a certificate's expiry time as a pseudo-identity, so that it can be stored with the
+    /// certificate's names. `not_after` is in UNIX seconds.
     pub fn certificate_expiry_marker(not_after: i64) -> Self {
         let seconds = u64::try_from(not_after).unwrap_or(0);
         Self {
@@ -120,15 +122,15 @@ impl MemberIdentity {
         }
     }
 
-    /// Returns the time stored by [`Self::certificate_expiry_marker`] in UNIX milliseconds, or
-    /// `None` for any other identity.
+    /// Returns the certificate expiry time in UNIX milliseconds. Returns `None` unless this value
+    /// was created by [`Self::from_certificate_expiry`].
     pub(crate) fn certificate_expiry_ms(&self) -> Option<u64> {
         let bytes = self.bytes.as_slice().try_into().ok()?;
         (self.id_type == ID_TYPE_CERTIFICATE_EXPIRY)
             .then(|| u64::from_be_bytes(bytes).saturating_mul(1_000))
     }
 
-    /// Creates the marker for a member that registered over GDOI.
+    /// Creates the pseudo-identity that flags a member as registered over GDOI.
     pub(crate) fn gdoi_marker() -> Self {
         Self {
             id_type: ID_TYPE_GDOI,
@@ -137,8 +139,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Creates the marker for a member that could have registered over GDOI earlier and may
-    /// therefore know the GDOI KEK.
+    /// Creates the pseudo-identity that flags a member as GDOI-capable. Such a member might know
+    /// the GDOI KEK from an earlier GDOI registration.
     pub(crate) fn gdoi_capable_marker() -> Self {
         Self {
             id_type: ID_TYPE_GDOI_CAPABLE,
@@ -146,8 +148,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Returns the names in `certificate` other than this identity, followed by the certificate's
-    /// expiry marker.
+    /// Returns the certificate's names, excluding `self`. Appends a pseudo-identity that holds the
+    /// certificate's expiry time.
     pub(crate) fn other_names_and_expiry(
         &self,
         certificate: Option<&PeerCertificate>,
@@ -157,7 +159,8 @@ impl MemberIdentity {
         names.filter(|name| name != self).chain(expiry).collect()
     }
 
-    /// Returns whether this identity is the [`Self::gdoi_marker`].
+    /// Returns whether this is the pseudo-identity that flags a GDOI member
+    /// ([`Self::new_gdoi_flag`]).
     pub(crate) fn is_gdoi_marker(&self) -> bool {
         self.id_type == ID_TYPE_GDOI
     }

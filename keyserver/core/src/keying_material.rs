@@ -22,7 +22,8 @@ pub const REKEY_KEYING_MATERIAL_LEN: usize = 36 + 32;
 /// Length in bytes of a GDOI KEK: the IV and key for AES-256-CBC.
 const GDOI_KEK_LEN: usize = 16 + 32;
 
-/// Generates keying material under `policy` for the Rekey SA that replaces `previous`.
+/// Generates the keying material for a new Rekey SA. If GDOI is enabled, appends the previous SA's
+/// GDOI KEK.
 pub fn generate(
     policy: &GroupPolicy,
     previous: Option<&RekeySa>,

@@ -18,13 +18,13 @@ pub struct LeaderCandidate {
     pub caught_up: bool,
 }
 
-/// The decision of a newly elected Raft leader on whether to transfer leadership.
+/// Whether a newly elected Raft leader keeps or transfers leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderDecision {
     Keep,
     /// Transfer leadership to the node with this ID.
     TransferTo(u64),
-    /// Wait for a preferred key server that has not caught up yet.
+    /// Wait until a more preferred key server has caught up with the Raft log.
     Wait,
 }
 
@@ -38,10 +38,11 @@ fn rank_voters(candidates: &[LeaderCandidate]) -> Vec<&LeaderCandidate> {
     voters
 }
 
-/// Decides whether the newly elected leader `own_node` transfers leadership.
+/// Decides whether this node, just elected leader, should transfer leadership to a more preferred
+/// key server.
 ///
-/// With `wait_for_preferred`, the leader waits for a preferred key server to catch up. Otherwise
-/// only key servers that have caught up are considered.
+/// If that key server's Raft log lags, the leader waits when `wait_for_preferred` is set.
+/// Otherwise, it considers the next candidate.
 pub fn decide_leader_transfer(
     candidates: &[LeaderCandidate],
     own_node: u64,
@@ -61,7 +62,7 @@ pub fn decide_leader_transfer(
     LeaderDecision::Keep
 }
 
-/// Returns the node that should take over when the primary `own_node` steps down or shuts down.
+/// Returns the node that should become primary when this node steps down or shuts down.
 pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option<u64> {
     let is_eligible =
         |candidate: &&LeaderCandidate| candidate.caught_up && candidate.node != own_node;
@@ -71,8 +72,7 @@ pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option
         .map(|candidate| candidate.node)
 }
 
-/// Returns whether a subset of `witnesses` nodes overlaps every majority of a cluster with `voters`
-/// nodes.
+/// Returns whether a set of nodes is large enough to overlap every Raft majority.
 pub const fn intersects_every_majority(witnesses: usize, voters: usize) -> bool {
     witnesses * 2 >= voters
 }

@@ -52,8 +52,8 @@ impl LogTime {
 /// [`Tick`](crate::state::command::Action::Tick) at this interval.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Maximum plausible age of the primary's latest command, given that the primary proposes a command
-/// every [`TICK_INTERVAL`].
+/// Maximum plausible age of the primary's latest Raft command. The primary proposes a command at
+/// least every [`TICK_INTERVAL`].
 const MAX_COMMAND_AGE_MS: u64 = 5_000;
 
 /// One key server's estimate of replicated time.
@@ -65,20 +65,20 @@ const MAX_COMMAND_AGE_MS: u64 = 5_000;
 pub struct LogClock {
     anchor: LogTime,
     anchored_at: Instant,
-    /// Whether this key server is a secondary whose `anchor` comes from the current primary's
-    /// commands.
+    /// Whether this secondary has set its clock from a Raft command of the current primary.
     synced_to_primary: bool,
-    /// Whether no Raft role has been reported since startup. Commands applied during this phase are
-    /// replayed from disk.
+    /// Whether the key server is still replaying its Raft log from disk. This phase ends when Raft
+    /// first reports a role.
     starting: bool,
-    /// An estimate based only on command timestamps, with the instant at which it was taken. It may
-    /// lag replicated time but is never ahead.
+    /// Lower bound on replicated time, and the `Instant` at which it was computed. It is derived
+    /// from Raft command timestamps and ignores the local wall clock.
     lower_bound: (LogTime, Instant),
 }
 
 impl LogClock {
-    /// Creates a clock from the timestamp `applied` of the last applied command, which was proposed
-    /// at UNIX time `applied_unix_ms`. Adds the wall-clock time that has elapsed since then.
+    /// Creates a clock that resumes from the last applied Raft command. `applied` and
+    /// `applied_unix_ms` are that command's replicated time and UNIX time. The clock advances by
+    /// the wall-clock time elapsed since the command.
     pub fn new(now: Instant, unix_ms: u64, applied: LogTime, applied_unix_ms: u64) -> Self {
         let anchor = if applied == LogTime::ZERO {
             LogTime(unix_ms)
@@ -99,21 +99,22 @@ impl LogClock {
         extrapolate(self.anchor, self.anchored_at, now)
     }
 
-    /// Returns the instant at which the estimate reaches `at`, or `now` if `at` is in the past.
+    /// Converts a replicated timestamp to a local `Instant`. Returns `now` for a timestamp in the
+    /// past.
     pub fn instant_of(&self, now: Instant, at: LogTime) -> Instant {
         now + Duration::from_millis(at.millis_since(self.read(now)))
     }
 
-    /// Updates the estimate from the timestamp of a command that was just applied. `from_primary`
-    /// is set if another key server is the primary and proposed the command. `age_ms` is the
-    /// command's age according to the two key servers' wall clocks.
+    /// Updates the clock from the timestamp of a newly applied Raft command.
     ///
-    /// Commands replayed at startup are corrected by `age_ms`. Commands that arrive late after a
-    /// partition do not move the estimate back, because that would lose the time elapsed since.
+    /// `from_primary` means that a remote primary proposed the command. `age_ms` is the local
+    /// wall-clock time minus the proposer's wall-clock timestamp.
     ///
-    /// The first command from a new primary is also corrected by `age_ms`. If that age is
-    /// implausible, it is ignored, and the estimate lags by at most [`TICK_INTERVAL`] until the
-    /// next command.
+    /// `age_ms` is added for commands replayed at startup, and for the first command from a new
+    /// primary. In the second case, an implausible age is ignored. The clock then lags by at most
+    /// [`TICK_INTERVAL`] until the next command.
+    ///
+    /// Other commands never move the clock back, because a network partition may have delayed them.
     pub fn observe(
         &mut self,
         now: Instant,
@@ -123,8 +124,8 @@ impl LogClock {
     ) {
         let first_from_primary = from_primary && !self.synced_to_primary;
         self.anchor = if self.starting {
-            // Re-anchor on every replayed command, so that the most recent command on disk wins.
-            // Wall clock jumps before that command then have no effect.
+            // Reset the clock for every replayed command, so that the newest command on disk
+            // determines the time. Earlier wall-clock jumps then have no effect.
             applied.plus_millis(age_ms.unwrap_or(0))
         } else if first_from_primary {
             applied.plus_millis(age_ms.filter(|age| *age <= MAX_COMMAND_AGE_MS).unwrap_or(0))
@@ -137,14 +138,15 @@ impl LogClock {
         self.lower_bound = (extrapolate(time, since, now).max(applied), now);
     }
 
-    /// Records that the primary changed or was lost. The estimate continues from its current value
-    /// until the first command from a remote primary arrives.
+    /// Records that the primary changed or was lost. The clock keeps running, and resynchronises on
+    /// the first Raft command from a remote primary.
     pub fn handle_primary_change(&mut self) {
         self.synced_to_primary = false;
         self.starting = false;
     }
 
-    /// Returns whether no Raft role has been reported since startup.
+    /// Returns whether the key server is still starting, meaning that Raft has not yet reported a
+    /// role.
     pub fn is_starting(&self) -> bool {
         self.starting
     }
@@ -154,8 +156,8 @@ impl LogClock {
         self.synced_to_primary
     }
 
-    /// Synchronises the clock to the last applied command. That command must come from the current
-    /// primary and must not have been replayed from disk.
+    /// Synchronises the clock to the last applied Raft command. Call this only if the current
+    /// primary sent the command. A command replayed from disk does not qualify.
     pub fn sync_to_primary(&mut self, now: Instant) {
         let (time, since) = self.lower_bound;
         self.anchor = extrapolate(time, since, now);
@@ -163,11 +165,10 @@ impl LogClock {
         self.synced_to_primary = true;
     }
 
-    /// Returns the time that a key server other than the primary may send to members or write into
-    /// a command.
+    /// Returns the time for a secondary key server to use in messages and Raft commands.
     ///
-    /// The result is based on command timestamps. Otherwise a wrong local wall clock could advance
-    /// the time of the whole cluster.
+    /// The result is based on Raft command timestamps. This keeps a wrong local wall clock from
+    /// advancing the whole cluster's time.
     pub fn follower_time(&self, now: Instant) -> LogTime {
         if self.synced_to_primary {
             self.read(now)
@@ -178,7 +179,7 @@ impl LogClock {
     }
 }
 
-/// Advances `time`, which was read at `since`, by the monotonic time elapsed until `now`.
+/// Returns `time + (now - since)`.
 fn extrapolate(time: LogTime, since: Instant, now: Instant) -> LogTime {
     let elapsed = now.saturating_duration_since(since).as_millis();
     time.plus_millis(u64::try_from(elapsed).unwrap_or(u64::MAX))

@@ -15,7 +15,7 @@ pub enum Outcome {
     /// A member was admitted.
     Registered {
         registration_id: u64,
-        /// ID of the same identity's previous registration, which this registration replaces.
+        /// ID of the member's previous registration, if this registration replaces one.
         replaced: Option<u64>,
     },
     Rekeyed {
@@ -24,10 +24,10 @@ pub enum Outcome {
         /// Per-group sequence number of the rekey, or `None` if no message is sent to members.
         number: Option<u64>,
     },
-    /// `count` Sender-IDs, starting at `first`, were reserved.
+    /// A contiguous range of Sender-IDs was reserved.
     SenderIdsSetAside { first: u32, count: u32 },
-    /// The command was planned against an outdated state. Nothing changed, and the proposer should
-    /// plan it again.
+    /// The command was based on outdated state and had no effect. The proposer should rebuild it
+    /// from the current state.
     Superseded,
     /// The command was rejected, and nothing changed.
     Refused(CommandError),
@@ -42,16 +42,17 @@ pub enum CommandError {
     #[error("another group already has this group ID")]
     GroupIdTaken,
     /// The command would change the ID of an existing group.
-    #[error("the group ID of a group cannot change")]
+    #[error("cannot change the ID of an existing group")]
     GroupIdImmutable,
     /// A different signing key with the same label already exists.
-    #[error("a different signing key is in use; approve the overwrite to replace it")]
+    #[error("a different signing key is in use; to replace that key, approve the overwrite")]
     SigningKeyConflict,
     /// The group has no keys yet, because it is waiting for its signing key.
     #[error("the group has no keys yet")]
     NoKeys,
-    /// Every Sender-ID of the epoch was granted.
-    #[error("the Sender-IDs of this epoch are used up")]
+    /// All Sender-IDs have been assigned. They cannot be reused until the group's keys are
+    /// replaced.
+    #[error("the group's Sender-IDs are exhausted")]
     SenderIdsExhausted,
     /// The key tree has no free leaf.
     #[error("the group is full")]
@@ -61,7 +62,7 @@ pub enum CommandError {
     /// An SPI in the command is in use or was used before.
     #[error("an SPI of the rekey is already allocated")]
     SpiTaken,
-    /// The command contradicts itself or the state.
+    /// The command is malformed or inconsistent with the replicated state.
     #[error("the command is malformed or inconsistent with the replicated state")]
     Inconsistent,
     /// The member registered again before this registration was committed.

@@ -42,8 +42,8 @@ pub fn authorise(
     }
     let mut accepted = group.policy.registration.proposals.iter();
     if !accepted.any(|proposal| ike_proposal(*proposal) == request.proposal) {
-        // The IKE proposal was negotiated because another group on this key server accepts it. That
-        // group's weaker algorithms must not give access to this group.
+        // Reject an IKE proposal that only another group on this key server accepts. Weaker
+        // algorithms of that group must not give access to this group.
         return Err(RejectionCause::Proposal);
     }
     if let Some(capabilities) = &request.capabilities
@@ -95,8 +95,8 @@ fn check_access(
     address: IpAddr,
 ) -> Result<(), RejectionCause> {
     let authorization = &group.policy.authorization;
-    // The wildcard address pattern exists for routers with a pre-shared key. It must not admit a
-    // member whose certificate contains an IP address.
+    // Ignore the wildcard address pattern for members with a certificate, even if the certificate
+    // names an IP address. The wildcard is meant only for routers with a pre-shared key.
     let is_psk_wildcard = |pattern: &IdentityPattern| {
         group.policy.registration.gdoi.is_some()
             && (pattern.kind, pattern.value.as_str()) == (IdentityKind::Address, "*")
@@ -108,8 +108,8 @@ fn check_access(
             .filter(|pattern| certificate.is_none() || !is_psk_wildcard(pattern))
             .any(|pattern| pattern.matches(kind, identity.value()))
     };
-    // A key server with several groups may accept certificates for one group and pre-shared keys
-    // for another.
+    // Match `FqdnByPreSharedKey` patterns only if the member used a pre-shared key. The same key
+    // server may accept certificates for other groups.
     let is_psk_fqdn = identity.kind() == Some(IdentityKind::Fqdn) && certificate.is_none();
     let admitted = authorization.identities.is_empty()
         || identity.kind().is_some_and(matches_pattern)
@@ -268,9 +268,10 @@ fn check_third_party_compatible(policy: &GroupPolicy) -> Result<(), RejectionCau
     }
 }
 
-/// Returns whether a member's capabilities (SAg, RFC 9838 §4.3) support the group's policy. One set
-/// of proposals with the same number must include the cipher of every data SA and the algorithms of
-/// the Rekey SA.
+/// Returns whether a member's capabilities (SAg, RFC 9838 §4.3) support the group's policy.
+///
+/// Proposals are grouped by proposal number. At least one such set must support all data SA ciphers
+/// and the Rekey SA's algorithms.
 fn supports_policy(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
     let numbers: BTreeSet<u8> = capabilities.iter().map(|it| it.number).collect();
     numbers.into_iter().any(|number| {
@@ -283,7 +284,7 @@ fn supports_policy(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
             proposals_for(ProtocolId::ESP)
                 .any(|proposal| can_encrypt(proposal, association.encryption))
         });
-        // A member that sends no GIKE_UPDATE proposal does not restrict the rekey algorithms.
+        // Accept any rekey algorithms if the member sent no GIKE_UPDATE proposal.
         let mut rekey = proposals_for(ProtocolId::GIKE_UPDATE).peekable();
         supports_ciphers
             && (rekey.peek().is_none() || rekey.any(|it| can_rekey(it, policy.rekey.signature)))
@@ -310,8 +311,8 @@ fn has_transform(proposal: &Proposal, required: &Transform) -> bool {
         .any(|transform| transform == required)
 }
 
-/// Returns whether the proposal lists the `required` transform, or imposes no restriction because
-/// it lists no transform of that type.
+/// Returns whether the proposal allows the given transform. A proposal that omits a transform type
+/// allows every transform of that type.
 fn allows_transform(proposal: &Proposal, required: &Transform) -> bool {
     proposal
         .transforms_of_type(required.transform_type)

@@ -56,9 +56,11 @@ use crate::state::State;
 pub struct Config {
     /// Name of this key server, unique within the Raft cluster.
     pub name: String,
-    /// Local addresses of this key server. A rekey is sent from the address that the member
-    /// registered at, or else from the first address of the member's family. With an unspecified
-    /// address, the routing table selects the source.
+    /// Local addresses of this key server.
+    ///
+    /// A rekey is sent from the address that received the member's registration. The fallback is
+    /// the first address with the member's IP version. If the address is unspecified, the routing
+    /// table selects the source.
     pub addresses: Vec<IpAddr>,
     /// UDP port of G-IKEv2, usually 848.
     pub port: u16,
@@ -80,17 +82,17 @@ pub struct KeyServer {
     clock_resyncs: ClockResyncs,
     role: Role,
     term: u64,
-    /// Whether the local state is known not to come from a stale snapshot. See
-    /// [`Self::is_current`].
+    /// Whether the local state is confirmed to be up to date, rather than restored from a stale
+    /// snapshot. See [`Self::is_current`].
     state_is_current: bool,
     reset: Option<KeyReset>,
     lost_evictions: LostEvictions,
     applied_index: u64,
-    /// Highest log index that all other reachable key servers are known to have.
+    /// Highest Raft log index that is known to be replicated to all reachable key servers.
     replicated_index: u64,
     applied_at: Instant,
-    /// Creation time of the latest applied command that this key server proposed. This is the last
-    /// time update that the other key servers got from it.
+    /// Creation time of this key server's most recently applied Raft proposal. The other key
+    /// servers synchronise their clocks from these proposals.
     last_own_command_at: Instant,
     /// Name of the key server that proposed the last applied command. Commands replayed before the
     /// first role update are ignored.
@@ -296,7 +298,7 @@ pub enum Role {
         /// Name of the primary, if known.
         primary: Option<String>,
     },
-    /// No Raft leader is reachable. Nothing can be committed, so members only receive keys and
-    /// Sender-IDs that are already committed.
+    /// No Raft leader is reachable, so nothing new can be committed. Members can still receive
+    /// previously committed keys and Sender-IDs.
     NoQuorum,
 }

@@ -32,8 +32,8 @@ use crate::state::command::{Action, Command, CommandKey, Rekey};
 /// Format version, stored in the first byte of a snapshot.
 const FORMAT_VERSION: u8 = 6;
 
-/// Maximum amount by which one command advances replicated time: 30 days, in milliseconds. After a
-/// longer outage, replicated time lags behind but never runs ahead.
+/// Maximum step of the cluster-wide clock per command: 30 days, in milliseconds. After a longer
+/// outage, the clock is behind real time. It is never ahead of real time.
 const MAX_TIME_STEP_MS: u64 = 30 * 86_400_000;
 
 /// The replicated state of a key server cluster.
@@ -84,12 +84,13 @@ impl State {
             .map(|(id, group)| (*id, group))
     }
 
-    /// Returns the replicated time as of the last applied command.
+    /// Returns the cluster-wide time as of the last applied command.
     pub fn time(&self) -> LogTime {
         self.time
     }
 
-    /// Returns the wall clock of the last command's proposer, in UNIX milliseconds.
+    /// Returns the wall-clock timestamp of the latest command, in UNIX milliseconds. The timestamp
+    /// comes from the key server that proposed the command.
     pub fn unix_ms(&self) -> u64 {
         self.unix_ms
     }
@@ -162,8 +163,8 @@ impl State {
         outcome
     }
 
-    /// Removes expired traffic keys from the `changed` group, or from all groups once the cached
-    /// earliest expiry has passed.
+    /// Removes expired traffic keys. Checks all groups if the cached earliest expiry time has
+    /// passed. Otherwise checks only the group that was just changed.
     fn prune(&mut self, changed: Option<u32>) {
         let time = self.time;
         let cached = self.first_end.0.filter(|expiry| *expiry > time);

@@ -24,8 +24,8 @@ pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
         EspEncryption::ChaCha20Poly1305 => {
             Transform::encryption(EncryptionId::CHACHA20_POLY1305, None)
         }
-        // Groups with a CBC cipher are GDOI-only, so these transforms are never sent. No G-IKEv2
-        // member would accept them.
+        // Return AES-CBC only for completeness. Groups with a CBC cipher are GDOI-only, so these
+        // transforms are never sent. No G-IKEv2 member would accept them.
         EspEncryption::Aes256CbcSha256 | EspEncryption::Aes256CbcSha1 => {
             Transform::encryption(EncryptionId::AES_CBC, Some(256))
         }
@@ -64,10 +64,11 @@ pub fn selectors(
     )
 }
 
-/// Returns whether [`selectors`] cover no more traffic than the Permit rules.
+/// Returns whether the traffic selectors cover no more traffic than the Permit rules. See
+/// [`build_traffic_selectors`].
 ///
-/// A member without the access list encrypts everything that the selectors cover. Other members
-/// drop such packets unless they match a rule.
+/// Wider selectors cause packet loss. A member without the access list encrypts everything that the
+/// selectors cover. Members with the list drop the packets that match no rule.
 pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     [4, 6].into_iter().all(|family| {
         let mut permits = permit_rules(policy, family);
@@ -77,8 +78,8 @@ pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     })
 }
 
-/// Builds the ordered access list that determines which traffic members encrypt and which stays in
-/// plaintext. Permit rules are skipped if their SA is not in `associations`.
+/// Builds the ordered access list, which tells members what to encrypt and what to send in
+/// plaintext. Skips a Permit rule if its SA is not in `associations`.
 pub fn access_list(policy: &GroupPolicy, associations: &Associations) -> AccessList {
     let mut ordered: Vec<_> = policy.security_associations.iter().collect();
     ordered.sort_by_key(|association| association.order);
@@ -161,8 +162,8 @@ pub fn unspecified_address(family: u8) -> IpAddr {
     }
 }
 
-/// Returns how many milliseconds after its creation a rekey may still be sent over `transport`.
-/// This is twice the time for all retransmissions, because a new primary restarts the delivery.
+/// Returns the maximum age of a rekey that is still being sent, in milliseconds. This is twice the
+/// total retransmission time, because a new primary restarts the delivery.
 pub fn rekey_span_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
     let retransmissions = u32::from(policy.retransmit_attempts);
     let delivery_ms = match transport {

@@ -27,8 +27,8 @@ pub(super) async fn remove_peer(
     Path(name): Path<String>,
 ) -> ApiResult<()> {
     let mut links = runner.call(|_, links| links.clone()).await?;
-    // This node may have just taken over from the key server being removed, so wait until its
-    // leadership is confirmed.
+    // Wait until this node's Raft leadership is confirmed. The key server to remove may have only
+    // just handed over leadership.
     if links.raft.is_leader() {
         let confirmed = links
             .role

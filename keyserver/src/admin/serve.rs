@@ -17,7 +17,9 @@ pub const ENDPOINT: Endpoint = Endpoint {
 
 /// Failure to bind the admin API listener.
 #[derive(Debug, thiserror::Error)]
-#[error("admin.listen {address}: {cause}; the address is in use or does not belong to this host")]
+#[error(
+    "cannot bind admin.listen {address}: {cause}; the address is in use or does not belong to this host"
+)]
 pub struct AdminError {
     address: SocketAddr,
     cause: String,

@@ -38,7 +38,8 @@ pub(super) async fn authorize_and_audit(
     request: Request,
     next: Next,
 ) -> Response {
-    // GET responses never contain keys, so they need neither authorization nor auditing.
+    // Skip authorization and audit logging for GET and HEAD requests. Their responses never contain
+    // keys.
     if matches!(*request.method(), Method::GET | Method::HEAD) {
         return next.run(request).await;
     }

@@ -2,17 +2,19 @@
 
 use crds::identity::{IdentityKind, IdentityPattern};
 
-/// Subject attribute that makes a client read-only, unless the client is listed as an
-/// administrator.
+/// Certificate subject attribute that marks an admin API client as read-only. An entry in
+/// `admin.administrators` overrides it.
 const READERS_OU: &str = "ou=readers";
 
-/// Access rules of the admin API, as certificate subject patterns in RFC 4514 format.
+/// Access rules of the admin API. Each rule is a certificate subject pattern in RFC 4514 format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessRules {
-    /// Clients that may only read. Case, spaces and the order of the attributes do not matter.
+    /// Certificate subject patterns of read-only clients. Matching ignores case, spaces and
+    /// attribute order.
     pub readers: Vec<String>,
-    /// Clients that may make changes. If the list is not empty, all other clients are read-only.
-    /// These patterns are matched without normalization.
+    /// Certificate subject patterns of clients with write access. If the list is not empty, all
+    /// other clients are read-only. Case, spaces and attribute order are not normalized before
+    /// matching.
     pub administrators: Vec<String>,
 }
 
@@ -39,22 +41,24 @@ fn matches(pattern: &str, subject: &str) -> bool {
     IdentityPattern { kind, value }.matches(kind, subject)
 }
 
-/// Returns whether `subject` matches `pattern` in any order and case. OpenSSL shows the attributes
-/// in the opposite order of RFC 4514.
+/// Returns whether a certificate subject matches `pattern`, ignoring case and attribute order. The
+/// order is ignored because OpenSSL and RFC 4514 list attributes in opposite orders.
 fn matches_loosely(pattern: &str, subject: &str) -> bool {
     let (expected, mut actual) = (attributes(pattern), attributes(subject));
     let is_present = |expected: &String| actual.iter().any(|actual| matches(expected, actual));
     if expected.len() == actual.len() && expected.iter().all(is_present) {
         return true;
     }
-    // A `*` may also match several attributes.
+    // Also match the subject as one string, in both attribute orders, because a `*` may span
+    // several attributes.
     let forwards = actual.join(",");
     actual.reverse();
     let loose = expected.join(",");
     matches(pattern, subject) || matches(&loose, &forwards) || matches(&loose, &actual.join(","))
 }
 
-/// Splits a subject into `type=value`, in lower case. Values never contain an unescaped `,` or `+`.
+/// Splits a certificate subject into lower-case `type=value` strings. Splitting at `,` and `+` is
+/// safe, because values contain these characters only in escaped form.
 fn attributes(subject: &str) -> Vec<String> {
     let separator: &[char] = if subject.starts_with('/') {
         &['/']

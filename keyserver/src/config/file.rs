@@ -31,8 +31,8 @@ pub(super) struct ResolvedSettings {
     pub(super) initial_members: Vec<InitialMember>,
 }
 
-/// Validates the constraints that deserialization cannot enforce, and fills in missing values from
-/// the environment.
+/// Validates the deserialized configuration, and fills in missing values from environment
+/// variables.
 pub(super) fn resolve(
     file: &KeyServerConfig,
     environment: &Environment,

@@ -24,9 +24,9 @@ pub struct ResultLabel {
 /// The outcome of a rekey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RekeyResult {
-    /// Every member that supports acknowledgements acknowledged the rekey.
+    /// All expected acknowledgements of the rekey arrived.
     Acknowledged,
-    /// At least one member that supports acknowledgements did not acknowledge the rekey.
+    /// At least one expected acknowledgement of the rekey did not arrive.
     SilentMembers,
     /// The rekey could not be created.
     Failed,

@@ -51,8 +51,8 @@ fn check_tls(config: &Config) -> Result<Option<String>, ProcessError> {
         tls::check_own_certificate(files, host_name(address))
             .map_err(|source| ProcessError::Tls { field, source })
     };
-    // Ignore warnings for the admin certificate, because clients may trust a CA other than the one
-    // that issued their certificates.
+    // Ignore warnings about the admin API's server certificate. The check uses the client CA
+    // bundle, but clients may verify the server with a different CA.
     verify("admin.tls", &config.admin.tls, &config.admin.address)?;
     let (files, address) = (
         &config.cooperative.tls,

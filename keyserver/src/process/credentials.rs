@@ -54,7 +54,8 @@ fn load_admin_tls(config: &Config) -> Result<rustls::ServerConfig, ProcessError>
     })
 }
 
-/// The certificate expiry and renewal metrics, and the setting that determines the renewal time.
+/// Inputs for updating the certificate metrics: the metrics handle and the configured renewal lead
+/// time.
 pub(super) struct CertificateMetrics {
     pub(super) metrics: Metrics,
     /// Current value of [`Config::certificate_renew_before_seconds`].

@@ -57,7 +57,7 @@ fn apply_config(config: Config, running: &Config, roster: &watch::Sender<Roster>
     }
     if !config.eq_ignoring_reloadable(running) {
         tracing::warn!(
-            "only changes of cooperative.initialMembers, cooperative.domain, admin.address, priority and metrics.certificateRenewBeforeSeconds take effect now; restart to apply the other changes"
+            "some configuration changes require a restart; only cooperative.initialMembers, cooperative.domain, admin.address, priority and metrics.certificateRenewBeforeSeconds are reloaded at runtime"
         );
     }
 }

@@ -1,9 +1,10 @@
 //! One-time bootstrap of the Raft cluster.
 //!
-//! The first configured key server bootstraps the cluster once all peers have responded, have no
-//! state and agree that it is first. If a cluster already exists, a key server with an empty data
-//! directory requests to join and waits. An empty directory alone does not show that no cluster
-//! exists.
+//! The first key server in the configuration bootstraps the cluster. Before that, every peer must
+//! report that it has no state and that its configuration lists the same server first. An empty
+//! local data directory alone does not prove that no cluster exists.
+//!
+//! If a cluster already exists, a key server with an empty data directory asks to join and waits.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,7 @@ impl<A: Application> MembershipManager<A> {
             .existing_cluster(runtime::clock::now())
         {
             self.set_wait_reason(Some(format!(
-                "this data directory is empty, but a key server of incarnation {incarnation} contacted this one: waiting for the primary to add this key server"
+                "this data directory is empty, but a key server of Raft cluster {incarnation} contacted this one: waiting for the primary to add this key server"
             )));
             return;
         }
@@ -63,7 +64,7 @@ impl<A: Application> MembershipManager<A> {
         let stored = self.handle.store.identity().incarnation;
         let incarnation = stored.unwrap_or_else(|| Incarnation(runtime::entropy::bytes()));
         if let Err(error) = self.handle.store.set_incarnation(incarnation).await {
-            tracing::warn!(%error, "cannot store the incarnation");
+            tracing::warn!(%error, "cannot store the Raft cluster ID");
             return;
         }
         // Choose the initial voters in configuration order. The leader adds the remaining key
@@ -85,8 +86,8 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// Decides whether the key server `own_name`, whose log is empty, bootstraps the cluster, given the
-/// hello responses of all peers.
+/// Decides whether this key server should bootstrap the cluster, based on the status that each peer
+/// reported. Called only while the local Raft log is empty.
 fn decide_bootstrap<'a>(
     own_name: &str,
     bootstrap_node: &str,

@@ -1,8 +1,9 @@
-//! Delays elections on a key server that has just started, until it has compared its log with its
-//! peers' logs (ADR 16).
+//! Delays elections after startup, until this key server has compared Raft logs with its peers
+//! (ADR 16).
 //!
-//! Two of three key servers restored from snapshots form a majority. Without this delay they could
-//! elect a leader and discard entries that only the third key server still holds.
+//! Suppose that two of three key servers are restored from snapshots. They form a majority, so
+//! without the delay they could elect a leader. Entries that only the third key server still holds
+//! would then be lost.
 
 use std::time::Duration;
 
@@ -24,15 +25,15 @@ const SILENT_VOTER_TIMEOUT_FACTOR: u32 = 3;
 struct PreVoteSummary {
     /// Whether a majority would vote for this node.
     electable: bool,
-    /// Whether a voter has a newer log.
+    /// Whether any voter has a newer Raft log than this node.
     voter_ahead: bool,
     voter_silent: bool,
-    /// Whether any key server, learners included, has a newer log or did not respond.
+    /// Whether any voter or learner failed to respond, or has a newer Raft log than this node.
     may_diverge: bool,
 }
 
-/// Enables elections when they are safe, or when waiting longer would not help. Returns once this
-/// node has a leader.
+/// Keeps elections disabled after startup until no other voter can have a newer Raft log, or until
+/// the wait times out. Returns once a leader is known.
 pub(super) async fn control_elections<A: Application>(handle: RaftHandle<A>) {
     let RaftHandle { raft, timing, .. } = &handle;
     let started = runtime::clock::now();
@@ -42,8 +43,8 @@ pub(super) async fn control_elections<A: Application>(handle: RaftHandle<A>) {
         let survey = collect_pre_votes(&handle, last_log_id).await;
         let waited = runtime::clock::now().duration_since(started);
         let timeout = match survey {
-            // Wait for the voter with the newer log, which wins the election unless it cannot reach
-            // a majority.
+            // Wait, because another voter has a newer log. That voter will win the election if it
+            // can reach a majority.
             PreVoteSummary {
                 voter_ahead: true, ..
             } => timing.voter_replacement,
@@ -69,8 +70,8 @@ async fn collect_pre_votes<A: Application>(
 ) -> PreVoteSummary {
     let own_id = handle.store.node_id();
     let membership = handle.membership();
-    // With the highest term, the response depends only on the peer's log and on whether it has a
-    // leader.
+    // Send the pre-vote with the maximum term. A peer then rejects it only if the peer has a newer
+    // log or a leader.
     let request =
         || PeerRequest::PreVote(VoteRequest::new(Vote::new(u64::MAX, own_id), last_log_id));
     let (mut survey, mut votes) = (PreVoteSummary::default(), 1);
@@ -98,9 +99,11 @@ async fn collect_pre_votes<A: Application>(
     survey
 }
 
-/// Raises the term to the Unix time in seconds, which exceeds any term that this node may have lost
-/// in a restore. New entries then cannot share a term and index with conflicting entries on another
-/// key server, so the conflict is detectable.
+/// Raises the Raft term to the current Unix time in seconds. This value exceeds any term that a
+/// snapshot restore may have erased from this node.
+///
+/// New entries then never reuse the term and index of a different entry on another key server.
+/// Conflicting logs therefore stay detectable.
 async fn raise_term<A: Application>(handle: &RaftHandle<A>, last_log_id: Option<LogId>) -> bool {
     let current = handle.raft.metrics().borrow_watched().current_term;
     let term = runtime::clock::since_epoch().as_secs();

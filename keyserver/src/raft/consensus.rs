@@ -29,9 +29,9 @@ use crate::storage::Store;
 
 /// Number of new log entries that triggers a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 1000;
-/// Log growth in bytes that triggers a snapshot before `SNAPSHOT_ENTRIES` is reached.
+/// Log growth that triggers a snapshot regardless of the number of entries, in bytes.
 const SNAPSHOT_BYTES: usize = 16 << 20;
-/// Interval between checks of the log size against `SNAPSHOT_BYTES`.
+/// Interval for checking whether the log has grown by more than `SNAPSHOT_THRESHOLD_BYTES`.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of log entries retained after a snapshot, so that slightly lagging followers can catch up
 /// from the log.
@@ -39,7 +39,8 @@ const RETAINED_LOG_ENTRIES: u64 = 500;
 
 /// Parameters for starting a Raft node.
 pub struct ConsensusSettings {
-    /// This node's information and the configured key servers, updated on configuration reload.
+    /// The configured key servers, and this node's own name, addresses and priority. Updated when
+    /// the configuration is reloaded.
     pub roster: watch::Receiver<Roster>,
     /// Listen address for Raft connections.
     pub listen: SocketAddr,
@@ -62,7 +63,7 @@ pub struct ConsensusSettings {
 pub enum ConsensusError {
     /// The listen address is in use or is not local.
     #[error(
-        "cooperative.listen {address}: {cause}; the address is in use or does not belong to this host"
+        "cannot bind cooperative.listen {address}: {cause}; the address is in use or does not belong to this host"
     )]
     Listen {
         address: SocketAddr,
@@ -158,15 +159,15 @@ impl<A: Application> Consensus<A> {
     /// Transfers leadership, if held, and stops the Raft node.
     pub async fn shutdown(mut self) {
         self.handle.transfer_leadership().await;
-        // An error here only means that the Raft task has already exited.
+        // Ignore an error, which only means that the Raft task has already exited.
         let _ = self.handle.raft.shutdown().await;
         self.handle.peers.close();
         self.tasks.shutdown().await;
     }
 }
 
-/// Triggers a snapshot when the log has grown by more than `SNAPSHOT_BYTES`, regardless of the
-/// number of entries.
+/// Triggers a snapshot when the log has grown by more than `SNAPSHOT_THRESHOLD_BYTES`, regardless
+/// of the number of entries.
 async fn limit_log_size<A: Application>(RaftHandle { raft, store, .. }: RaftHandle<A>) {
     loop {
         tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL).await;
@@ -191,15 +192,16 @@ fn openraft_config(timing: &Timing) -> Result<Config, ConsensusError> {
         max_in_snapshot_log_to_keep: RETAINED_LOG_ENTRIES,
         replication_lag_threshold: SNAPSHOT_ENTRIES + RETAINED_LOG_ENTRIES,
         backoff: "50ms 100ms 200ms ..500ms".to_owned(),
-        // Pre-vote keeps a node that cannot win an election from disrupting the leader.
+        // Enable pre-vote, so that a node cannot disrupt the leader with elections that it would
+        // lose.
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election, because its applied state may be stale.
+        // Require a new election after the leader restarts, because its applied state may be stale.
         enable_leader_restore: Some(false),
-        // A leader that lost its quorum pauses its heartbeats, so that a connected majority can
-        // elect a new leader.
+        // Pause the leader's heartbeats when it loses its quorum. A majority that is still
+        // connected can then elect a new leader.
         quorum_loss_probe_interval: Some(election_maximum.saturating_mul(2)),
-        // Resend missing entries to a key server restored from a snapshot. That key server does not
-        // count as a witness until it has caught up.
+        // Resend missing entries to a key server that was restored from a snapshot. Its state is
+        // not trusted as up to date until it has caught up.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

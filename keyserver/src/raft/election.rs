@@ -1,4 +1,5 @@
-//! Records which voters of the last election were witnesses (ADR 16).
+//! Records which voters in the last election had up-to-date state (ADR 16). Such a voter is called
+//! a witness.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +15,17 @@ pub struct Witnesses(pub(super) watch::Sender<Election>);
 #[derive(Default)]
 pub(super) struct Election {
     pub(super) term: u64,
-    /// Whether each voter is a witness (known to have current state). A voter is added when its
-    /// vote request completes or fails.
+    /// For each voter, whether it granted its vote and is known to have up-to-date state. An entry
+    /// is added when the vote request completes or fails.
     pub(super) voters: BTreeMap<NodeId, bool>,
-    /// ID and term of the leader that transferred leadership to this node. That leader had
-    /// replicated its whole log first.
+    /// ID and term of the previous leader, if it transferred leadership to this node. A leader
+    /// replicates its whole log before a transfer.
     pub(super) transfer: Option<(NodeId, u64)>,
 }
 
 impl Witnesses {
-    /// Records how `voter` responded to the vote request for `term`; `None` if it did not.
+    /// Records a voter's response to this node's vote request. `response` is `None` if the voter
+    /// did not respond.
     pub(super) fn record(&self, term: u64, voter: NodeId, response: Option<&VoteResponse<Types>>) {
         let witness = response.is_some_and(|it| it.vote_granted && it.last_log_id.is_some());
         self.0.send_modify(|election| {
@@ -37,7 +39,8 @@ impl Witnesses {
         });
     }
 
-    /// Records that the leader of `term` transfers its leadership.
+    /// Records that the given leader is transferring its leadership. `term` is that leader's Raft
+    /// term.
     pub(super) fn record_transfer(&self, leader: NodeId, term: u64) {
         self.0
             .send_modify(|election| election.transfer = Some((leader, term)));

@@ -1,8 +1,8 @@
-//! Tracks key servers that were rejected because they are not configured or hold the state of
-//! another Raft cluster.
+//! Tracks rejected key servers. A key server is rejected if it is missing from the configuration or
+//! belongs to another Raft cluster.
 //!
-//! Such state comes from another group's volume or from a restored backup, and contains a different
-//! rekey signing key.
+//! The second case occurs when a key server starts from another group's volume or from a restored
+//! backup. Its rekey signing key then differs from this cluster's key.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,13 +17,14 @@ const ENTRY_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of rejected peers that are tracked.
 const MAX_ENTRIES: usize = 16;
 
-/// Self-reported details of a rejected key server. Its certificate was issued by the group's CA.
+/// Details that a rejected key server reported about itself. The key server authenticated with a
+/// certificate from the group's CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignPeer {
     pub name: String,
     pub address: String,
-    /// ID of the other cluster that the peer belongs to, or `None` if the peer was rejected because
-    /// it is not configured.
+    /// ID of the peer's Raft cluster. `None` if the peer was rejected for not being in the
+    /// configuration.
     pub incarnation: Option<Incarnation>,
     /// The rekey signing keys in the peer's state.
     pub signing_keys: SigningKeys,
@@ -37,8 +38,8 @@ pub struct ForeignPeers {
 }
 
 impl ForeignPeers {
-    /// Records that `foreign_peer` was rejected at `now`. Returns whether the peer is new or its
-    /// incarnation changed.
+    /// Records that a peer was rejected. Returns `true` if the peer is new or reports a different
+    /// cluster ID than before.
     pub(super) fn record(&self, now: Instant, foreign_peer: ForeignPeer) -> bool {
         let mut rejected = lock(&self.rejected);
         rejected.retain(|_, (at, _)| is_fresh(now, *at));

@@ -19,7 +19,8 @@ use crate::raft_types::{KeyServerNode, NodeId};
 use crate::storage::Store;
 use tokio::sync::oneshot;
 
-/// Maximum time to wait for a removal before reporting it as unfinished.
+/// Timeout for removing a key server from the Raft cluster. After the timeout, the removal is
+/// reported as unfinished.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Raft intervals and timeouts.
@@ -29,8 +30,8 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// Minimum election timeout.
     pub election_minimum: Duration,
-    /// Maximum election timeout. This is also the leader lease: how long a leader stays leader
-    /// without responses from a majority.
+    /// Maximum election timeout. This is also the duration of the leader lease, which expires if a
+    /// majority stops responding.
     pub election_maximum: Duration,
     /// Time after which an unresponsive voter is replaced by a learner.
     pub voter_replacement: Duration,
@@ -65,8 +66,8 @@ pub struct RaftHandle<A: Application> {
     pub foreign_peers: Arc<ForeignPeers>,
     /// Human-readable reason why this key server has no primary, if known.
     pub wait_reason: watch::Sender<Option<String>>,
-    /// Becomes true when a leader contradicts an entry that was committed here. This node must then
-    /// discard its log.
+    /// Whether the leader's log conflicts with an entry that this node has committed. If so, this
+    /// node must discard its log.
     pub diverged: watch::Sender<bool>,
     pub(super) application: A,
     pub(super) witnesses: Witnesses,
@@ -86,8 +87,8 @@ impl<A: Application> RaftHandle<A> {
 }
 
 impl<A: Application> RaftHandle<A> {
-    /// Demotes and removes the key server `name`, and records its node ID so that it cannot rejoin
-    /// with the same data directory. Fails unless this node is the leader.
+    /// Demotes the named key server and removes it from the Raft cluster. Its node ID is recorded,
+    /// so it cannot rejoin with the same data directory. Fails unless this node is the leader.
     pub async fn remove_peer(&self, name: &str) -> Result<(), RemovalError> {
         let (reply, response) = oneshot::channel();
         let removal = RemovalRequest {

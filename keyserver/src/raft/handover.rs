@@ -10,18 +10,19 @@ use super::state_machine::Application;
 use crate::raft_types::{KeyServerNode, Metrics, NodeId};
 
 impl<A: Application> RaftHandle<A> {
-    /// Transfers leadership to the up-to-date voter with the highest priority, or to a learner if
-    /// this node is the only voter, and waits for the transfer to complete.
+    /// Transfers leadership and waits for the transfer to complete. The target is the up-to-date
+    /// voter with the highest priority. If this node is the only voter, the target is a learner.
     ///
     /// Returns the new leader. Returns `None` if this node is not the leader, there is no
-    /// candidate, or the transfer takes more than three times the maximum election timeout.
+    /// candidate, or the transfer times out. The timeout is three times the maximum election
+    /// timeout.
     pub async fn transfer_leadership(&self) -> Option<KeyServerNode> {
         let timeout = self.timing.election_maximum * 3;
         let (id, needs_vote) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            // A cluster of two key servers has a single voter, so the learner must be promoted
-            // before it can lead.
+            // Promote the learner first if this node is the only voter, as in a cluster of two key
+            // servers. A learner cannot become leader.
             let needs_vote = metrics.membership_config.voter_ids().eq([metrics.id]);
             let mut servers = leader_candidates(&metrics, timeout);
             for server in &mut servers {

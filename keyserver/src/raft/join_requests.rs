@@ -1,7 +1,7 @@
 //! Tracks join requests from key servers with an empty data directory.
 //!
 //! When a StatefulSet scales up, a new replica starts before all existing replicas have reloaded
-//! the configuration. They learn about the new replica from its join request.
+//! the configuration. The join request tells the existing replicas about the new one.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,8 +13,8 @@ use crate::raft_types::{Incarnation, KeyServerNode};
 
 /// How long a join request is kept. A joining key server repeats its request about twice a second.
 const REQUEST_TTL: Duration = Duration::from_secs(10);
-/// How long a cluster is assumed to exist after it last contacted this key server. A running
-/// primary makes contact continuously.
+/// How long this key server remembers that a Raft cluster exists, counted from the cluster's last
+/// message. A running primary sends messages continuously.
 const EXISTING_CLUSTER_TTL: Duration = Duration::from_secs(300);
 /// Maximum number of join requests kept. A cluster has at most eight key servers.
 const MAX_REQUESTS: usize = 16;
@@ -29,8 +29,8 @@ pub(crate) struct JoinRequests {
 struct Inner {
     /// Time of the last request and name of the sender, by Raft address.
     requests: BTreeMap<String, (Instant, String)>,
-    /// Last contact time and ID of an existing cluster that contacted this key server while its
-    /// data directory was empty.
+    /// Time and cluster ID of the last message from an existing Raft cluster. Recorded only while
+    /// this key server's data directory is empty.
     existing_cluster: Option<(Instant, Incarnation)>,
 }
 
@@ -56,13 +56,15 @@ impl JoinRequests {
             .collect()
     }
 
-    /// Records a hello request from a member of an existing cluster.
+    /// Records that a node of an existing Raft cluster has contacted this key server.
     pub(crate) fn record_existing_cluster(&self, now: Instant, incarnation: Incarnation) {
         lock(&self.inner).existing_cluster = Some((now, incarnation));
     }
 
-    /// Returns the ID of the cluster that recently contacted this key server, if any. The record
-    /// expires so that a cluster whose volumes were all deleted does not block a new bootstrap.
+    /// Returns the ID of the Raft cluster that recently contacted this key server, if any.
+    ///
+    /// The record expires. Otherwise it would block a new bootstrap after all of the old cluster's
+    /// volumes were deleted.
     pub(crate) fn existing_cluster(&self, now: Instant) -> Option<Incarnation> {
         let (at, incarnation) = lock(&self.inner).existing_cluster?;
         (now.saturating_duration_since(at) < EXISTING_CLUSTER_TTL).then_some(incarnation)

@@ -13,10 +13,11 @@ use super::handles::RaftHandle;
 use super::state_machine::Application;
 use crate::raft_types::{KeyServerNode, Metrics, replication_lag, responded_within};
 
-/// Maximum replication lag, in log entries, of the target of a leadership transfer.
+/// Maximum replication lag for a node to take over leadership, in log entries.
 const MAX_CANDIDATE_LAG: u64 = 10;
-/// How long the first leader after startup waits for a higher-priority key server, as a multiple of
-/// the maximum election timeout. Key servers that start together may come up seconds apart.
+/// Startup grace period, as a multiple of the maximum election timeout. During this period, the
+/// first leader waits for a key server with a higher priority. Key servers that start together may
+/// come up seconds apart.
 const STARTUP_GRACE_FACTOR: u32 = 5;
 
 /// Builds the list of leadership candidates from the leader's `metrics`. A node that has not
@@ -44,8 +45,8 @@ fn tie_break_address(node: &KeyServerNode) -> std::net::IpAddr {
     highest.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// Checks after each election that this node wins whether another node should lead. Runs until Raft
-/// stops.
+/// Enforces the leader priorities until Raft stops. Whenever this node wins an election, checks
+/// whether another node should lead instead.
 pub(super) async fn watch_elections<A: Application>(handle: RaftHandle<A>) {
     let mut metrics = handle.raft.metrics();
     let mut handled_term = None;
@@ -67,15 +68,17 @@ pub(super) async fn watch_elections<A: Application>(handle: RaftHandle<A>) {
     }
 }
 
-/// Transfers the leadership of `term` to a preferred key server, if one becomes available in time.
+/// Transfers leadership to a higher-priority key server, if one becomes available within a grace
+/// period. Stops once this node is no longer the leader for `term`.
 async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term: u64) {
     let RaftHandle { raft, timing, .. } = handle;
-    // The last contact identifies the previous leader, if this process has seen one.
+    // Identify the previous leader from its last message. This is `None` if no leader has contacted
+    // this node since startup.
     let last_contact = *handle.leader_contact.borrow();
     let elected_at = runtime::clock::now();
     let grace_period = match last_contact {
-        // An election this soon after a message from the leader must be a deliberate transfer, so
-        // respect that choice.
+        // Keep the leadership if the previous leader sent a message just before the election. In
+        // that case it handed over deliberately.
         Some(contact) if elected_at.duration_since(contact.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
         None => timing.election_maximum * STARTUP_GRACE_FACTOR,
@@ -88,7 +91,7 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
                 return;
             }
             let mut servers = leader_candidates(&metrics, timing.election_maximum);
-            // Exclude the failed leader so that it cannot preempt its successor, even if it returns
+            // Do not hand leadership back to the leader that just failed, even if it recovers
             // quickly.
             servers
                 .retain(|server| last_contact.is_none_or(|contact| contact.leader != server.node));
@@ -101,7 +104,8 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
                 tracing::info!(
                     "transferring leadership to the key server with the highest priority"
                 );
-                // The transfer fails only if Raft is stopping, which is reported elsewhere.
+                // Ignore an error. The call fails only if Raft is stopping, and another task
+                // reports that.
                 let _ = raft.trigger().transfer_leader(node).await;
                 return;
             }

@@ -21,14 +21,20 @@ use super::transport::persistent_connection::{CREDENTIAL_GRACE_PERIOD, wait_for_
 use crate::raft::state_machine::Application;
 use crate::{certificates, messages};
 
-/// Maximum number of authenticated connections. At the limit, a new connection evicts a connection
-/// from an IP address that has more connections than the new connection's address.
+/// Maximum number of authenticated connections.
+///
+/// At the limit, a new client displaces one connection of a busier IP address. Busier means that
+/// the address has more open connections than the client's address.
 const MAX_CONNECTIONS: usize = 128;
-/// Maximum number of concurrent TLS handshakes. Any host can start a handshake, so at the limit a
-/// new handshake evicts another handshake and never an authenticated connection.
+/// Maximum number of concurrent TLS handshakes.
+///
+/// At the limit, a new handshake aborts a pending one. It never displaces an authenticated
+/// connection, because any host can start a handshake.
 const MAX_PENDING_HANDSHAKES: usize = 64;
-/// Maximum total size of partially received frames across all connections. Above the limit, the IP
-/// address that uses the most memory loses its largest frame.
+/// Memory limit for partially received frames, across all connections.
+///
+/// Above the limit, the listener finds the IP address that uses the most memory and drops that
+/// address's largest frame.
 const MAX_BUFFERED_BYTES: usize = 2 * frame::MAX_FRAME_LEN;
 const MAX_REQUESTS_PER_CONNECTION: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,8 +45,8 @@ const CLIENT_ONLY_CERTIFICATE_ERROR: &str = "the peer's certificate is client-on
 struct AuthenticatedStream {
     stream: TlsStream<TcpStream>,
     peer: SocketAddr,
-    /// Receiver of the TLS configuration. The version used for the handshake is marked as seen, so
-    /// later changes can be detected.
+    /// Watch channel for the TLS configuration. It reports any change made after this connection's
+    /// handshake began.
     tls: watch::Receiver<Arc<ServerConfig>>,
 }
 
@@ -87,7 +93,8 @@ pub(super) async fn serve<A: Application>(
                 continue;
             }
         };
-        // This always frees a slot, because any pending handshake can be evicted.
+        // Make room for the new handshake. This always succeeds, because any pending handshake can
+        // be aborted.
         handshake_limiter.admit(peer.ip());
         let task = handshakes.spawn(handshake(stream, peer, tls.clone(), service.clone()));
         handshake_limiter.register(peer.ip(), Arc::default(), task);
@@ -143,8 +150,9 @@ async fn handshake<A: Application>(
     let acceptor = TlsAcceptor::from(tls.borrow_and_update().clone());
     configure_socket(&stream);
     let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        // Raft access allows writing the group's keys, which administrators must not know, so
-        // reject their client-only certificates.
+        // Require the `serverAuth` key usage, which administrator certificates lack. Raft access
+        // would let an administrator write the group's keys, and administrators must not know these
+        // keys.
         Ok(Ok(stream))
             if certificates::allows_server_auth(stream.get_ref().1.peer_certificates()) =>
         {
@@ -198,7 +206,7 @@ async fn serve_connection<A: Application>(
                 match frame::encode(&frame) {
                     Ok(bytes) => {
                         service.record_traffic(sender, length, bytes.len());
-                        // The send fails only if the connection has closed, in which case the
+                        // Ignore a send error. It means that the connection has closed, so the
                         // response is not needed.
                         drop(responses.send(bytes).await);
                     }
@@ -223,8 +231,8 @@ async fn serve_connection<A: Application>(
         async {
             let frame = Frame::new(service.handle.store.identity(), ANY_NODE, 0, Body::Renew);
             if let Ok(bytes) = frame::encode(&frame) {
-                // The send fails only if the connection has closed, in which case the peer reconnects
-                // anyway.
+                // Ignore a send error. It means that the connection has closed, so the peer
+                // reconnects anyway.
                 drop(responses.send(bytes).await);
             }
         },
@@ -236,12 +244,13 @@ async fn serve_connection<A: Application>(
     }
 }
 
-/// Waits until a new connection must be closed: after `lifetime`, when the peer's certificate
-/// expires, or `grace_period` after the local credentials change.
+/// Waits until it is time to close a connection. That is the earliest of three times: the end of
+/// `lifetime`, the expiry of the peer's certificate, and `grace_period` after the local credentials
+/// change.
 ///
-/// Runs `request_renewal` well before `lifetime` ends, or immediately when the credentials change.
-/// Expiry of the peer's certificate does not trigger a request, because the peer reconnects by
-/// itself once it has a new certificate.
+/// `request_renewal` asks the peer to reconnect. It runs well before `lifetime` ends, or as soon as
+/// the local credentials change. It does not run for an expiring peer certificate, because a peer
+/// with a new certificate reconnects by itself.
 async fn wait_for_expiry<T>(
     lifetime: Duration,
     grace_period: Duration,

@@ -1,8 +1,8 @@
 //! Reconciles the Raft membership with the configured key servers.
 //!
 //! A key server with an empty log bootstraps the cluster or waits to be added
-//! ([`super::bootstrap`]). After that only the leader changes the membership, one step of
-//! [`super::plan`] at a time.
+//! ([`super::bootstrap`]). After that, only the leader changes the membership. It makes one change
+//! at a time, as chosen by [`super::membership_changes`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ const MAX_REPLICATION_LAG: u64 = 100;
 
 pub(super) struct MembershipManager<A: Application> {
     pub(super) handle: RaftHandle<A>,
-    /// The configured key servers, as of the start of the current reconcile pass.
+    /// The configured key servers. This copy is refreshed at the start of each reconciliation.
     pub(super) roster: Roster,
     signing_keys: watch::Receiver<SigningKeys>,
     removals: mpsc::Receiver<RemovalRequest>,
@@ -76,14 +76,15 @@ impl<A: Application> MembershipManager<A> {
             };
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
-                // The channel never closes, because `RaftHandle` holds the sender.
+                // Queue a request to remove a key server. The channel never closes, because
+                // `RaftHandle` holds the sender.
                 Some(removal) = self.removals.recv() => self.pending_removals.push_back(removal),
             }
         }
     }
 
-    /// Runs one reconcile pass in an initialized cluster. Returns whether the next pass should
-    /// start immediately.
+    /// Reconciles the membership of an initialized cluster once. Returns whether to reconcile again
+    /// immediately.
     async fn reconcile(&mut self) -> bool {
         self.update_introduction(false);
         let role = self.handle.role.borrow().clone();
@@ -104,8 +105,8 @@ impl<A: Application> MembershipManager<A> {
         false
     }
 
-    /// Sets the node information sent in hello requests. `wants_to_join` marks them as join
-    /// requests.
+    /// Updates the details that this node sends about itself when it probes its peers. If
+    /// `wants_to_join` is set, each probe also asks to join the cluster.
     pub(super) fn update_introduction(&self, wants_to_join: bool) {
         self.handle.peers.set_introduction(Introduction {
             node: self.roster.local_node.clone(),
@@ -138,7 +139,8 @@ impl<A: Application> MembershipManager<A> {
             let removed: BTreeSet<&str> = retired_nodes(&membership)
                 .map(|retired| retired.name.as_str())
                 .collect();
-            // A removed key server may rejoin only if the configuration lists it.
+            // Skip join requests from removed key servers, unless the configuration lists those
+            // servers.
             let recent = self.handle.join_requests.recent(runtime::clock::now());
             addresses.extend(recent.into_iter().filter_map(|(address, name)| {
                 (self.roster.contains(&name) || !removed.contains(name.as_str())).then_some(address)
@@ -148,7 +150,8 @@ impl<A: Application> MembershipManager<A> {
         addresses
     }
 
-    /// Sends a hello request to each of `addresses`, and closes the connections to all other peers.
+    /// Queries the identity and cluster state of the peers at the given addresses. Also closes the
+    /// connections to all other peers.
     async fn probe_peers(
         &self,
         addresses: &BTreeSet<String>,
@@ -175,14 +178,14 @@ impl<A: Application> MembershipManager<A> {
                 Ok(_) => {}
             }
         }
-        // If all peers respond, there is nothing to report: an election is in progress or this key
-        // server is catching up.
+        // Report the peers that did not respond. If all responded, report nothing: an election is
+        // in progress, or this key server is catching up.
         self.set_wait_reason(
             (!silent.is_empty()).then(|| format!("no answer from {}", silent.join(", "))),
         );
     }
 
-    /// Runs one reconcile pass on the leader. Returns whether the next pass should start
+    /// Reconciles the Raft membership once, on the leader. Returns whether to reconcile again
     /// immediately.
     async fn reconcile_as_leader(&mut self) -> bool {
         let membership = self.membership();
@@ -212,8 +215,8 @@ impl<A: Application> MembershipManager<A> {
         false
     }
 
-    /// Returns whether the peer may be a cluster member. Existing members stay until an
-    /// administrator removes them. New members must be allowed by the configuration.
+    /// Returns whether a peer is allowed in the Raft cluster. Existing nodes are allowed until an
+    /// administrator removes them. New nodes must be allowed by the configuration.
     fn is_allowed_member(&self, membership: &Membership, hello: &HelloResponse) -> bool {
         let known = |(id, node): (&NodeId, &KeyServerNode)| {
             *id == hello.node_id || node.name == hello.node.name
@@ -329,8 +332,8 @@ impl<A: Application> MembershipManager<A> {
                 .await
             }
         };
-        // The change can fail if leadership is lost. The next leader then plans again from the
-        // current state.
+        // Only log a failure, which can happen when leadership is lost. The next leader works out
+        // the required change again.
         if let Err(error) = &result {
             tracing::info!(%error, "Raft membership change failed; retrying");
         }
@@ -338,8 +341,8 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// Returns the node records to update so that only the leader's record holds the list of removed
-/// nodes.
+/// Builds node metadata updates that store the list of removed nodes on the leader and clear it on
+/// all other nodes.
 fn nodes_with_retired_list(
     view: &ClusterView,
     retired: Vec<RetiredNode>,

@@ -1,9 +1,11 @@
-//! Plans Raft membership changes. One, three or five key servers are voters, and the rest are
+//! Decides on Raft membership changes. One, three or five key servers are voters, and the rest are
 //! learners.
 //!
-//! The leader plans one step at a time from its latest observations, and only steps that the
-//! current voters can commit. A key server that lost its data directory returns with a new node ID
-//! and replaces the old node of the same name.
+//! The leader chooses one change at a time, based on its latest probe of the peers. It chooses only
+//! changes that the current voters can commit.
+//!
+//! A key server that lost its data directory returns with a new node ID. It then replaces the old
+//! node of the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,9 +26,10 @@ pub struct ClusterView {
     pub nodes: BTreeMap<NodeId, KeyServerNode>,
     /// Whether the cluster is in joint consensus, that is, a voter change is incomplete.
     pub joint: bool,
-    /// Hello responses from the latest probe, including an entry for the leader itself.
+    /// The identity and cluster state of each peer that responded to the latest probe. Includes the
+    /// leader itself.
     pub responses: Vec<HelloResponse>,
-    /// Members whose log is nearly as long as the leader's.
+    /// Nodes that have replicated all or nearly all of the leader's Raft log.
     pub caught_up: BTreeSet<NodeId>,
     /// How long each unreachable node has failed to respond.
     pub unreachable_for: BTreeMap<NodeId, Duration>,
@@ -43,7 +46,8 @@ impl ClusterView {
 
     /// Returns all nodes that an administrator removed, oldest first.
     fn retired(&self) -> Vec<RetiredNode> {
-        // Start with this node's own list, which is the most complete and is already ordered.
+        // Merge all lists of removed nodes. Start with this node's list, because it is the most
+        // complete and is already ordered.
         let own = self.nodes.get(&self.own_id).into_iter();
         let others = self.nodes.iter().filter(|(id, _)| **id != self.own_id);
         let mut all: Vec<RetiredNode> = Vec::new();
@@ -69,7 +73,8 @@ impl ClusterView {
         self.nodes.values().map(|node| node.name.as_str()).collect()
     }
 
-    /// Returns the nodes that responded, or `None` if they do not include a majority of the voters.
+    /// Returns the nodes that responded to the latest probe. Returns `None` unless a majority of
+    /// the voters responded.
     fn responding_if_quorum(&self) -> Option<BTreeSet<NodeId>> {
         let responding: BTreeSet<NodeId> =
             self.responses.iter().map(|hello| hello.node_id).collect();
@@ -98,8 +103,8 @@ pub enum MembershipStep {
     SetVoters(BTreeSet<NodeId>),
     /// Update a node's metadata, such as its addresses and priority.
     UpdateNode(NodeId, KeyServerNode),
-    /// Store the list of removed nodes in the leader's node record, and clear it from all other
-    /// records.
+    /// Store the list of removed nodes in the leader's Raft metadata. Clear the list in the
+    /// metadata of all other nodes.
     Retire(Vec<RetiredNode>),
 }
 
@@ -112,7 +117,7 @@ pub enum RemovalBlocker {
     NoMajority,
 }
 
-/// Returns the number of voters for a cluster of `members` key servers.
+/// Returns how many voters a cluster of the given size should have.
 pub const fn desired_voters(members: usize) -> usize {
     match members {
         0..=2 => 1,
@@ -134,8 +139,8 @@ pub fn next_step(view: &ClusterView) -> Option<MembershipStep> {
         .or_else(|| plan_voter_replacement(view, &responding))
 }
 
-/// Returns the next step in removing the key server `name`, or `None` once it is no longer a
-/// member.
+/// Returns the next membership change needed to remove the named key server. Returns `None` once
+/// the removal is complete.
 pub fn removal_step(
     view: &ClusterView,
     name: &str,
@@ -170,8 +175,8 @@ pub fn removal_step(
     Ok(Some(MembershipStep::Remove(id)))
 }
 
-/// Chooses an odd number of voters that excludes `name`. The leader is always included, and
-/// responding voters are preferred.
+/// Chooses a new voter set without the named key server. The set has an odd size and always
+/// includes the leader. Reachable voters are preferred.
 fn voters_without(
     view: &ClusterView,
     responding: &BTreeSet<NodeId>,
@@ -201,8 +206,8 @@ fn voters_without(
     voters
 }
 
-/// Plans to move the list of removed nodes into the leader's record, so that the list is not lost
-/// when the node holding it is removed.
+/// Returns the change that moves the list of removed nodes into the leader's Raft metadata. A list
+/// in another node's metadata would be lost if that node were removed.
 fn plan_retired_list_move(view: &ClusterView) -> Option<MembershipStep> {
     view.nodes
         .iter()
@@ -226,8 +231,8 @@ fn plan_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<Member
             .filter(|id| *id != hello.node_id)
             .collect();
         if previous_ids.iter().any(|id| responding.contains(id)) {
-            // Two live nodes with the same name indicate a misconfiguration rather than a lost
-            // volume, so replace neither.
+            // Skip this node if another live node has the same name. That indicates a
+            // misconfiguration, not a node that returned after losing its volume.
             continue;
         }
         if !view.nodes.contains_key(&hello.node_id) {
@@ -260,8 +265,8 @@ fn plan_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<Member
 fn plan_node_update(view: &ClusterView) -> Option<MembershipStep> {
     view.responses.iter().find_map(|hello| {
         let known = view.nodes.get(&hello.node_id)?;
-        // The Raft address may be updated too, because a node that moved has just responded at its
-        // new address.
+        // Update the node's metadata if it changed. A new Raft address is safe to store, because
+        // the node has just responded there.
         (!known.eq_ignoring_retired(&hello.node) && known.name == hello.node.name).then(|| {
             let node = KeyServerNode {
                 retired: known.retired.clone(),

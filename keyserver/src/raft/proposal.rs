@@ -22,7 +22,7 @@ pub enum ProposeError {
     NoPrimary,
     /// The command may have been committed or may still be committed. Retry only if the command has
     /// a unique ID that makes it idempotent.
-    #[error("it is not known whether the command took effect: {0}")]
+    #[error("the outcome of the command is unknown: {0}")]
     Unknown(String),
 }
 
@@ -81,8 +81,8 @@ impl<A: Application> RaftHandle<A> {
         }
     }
 
-    /// Proposes a command created by a secondary. Fails with `NotLeader` until this node has
-    /// finished becoming the primary.
+    /// Proposes a command on behalf of a secondary. Fails with `NotLeader` until this node is ready
+    /// to act as the primary.
     pub(super) async fn write_if_accepted(
         &self,
         command: CommandBytes,

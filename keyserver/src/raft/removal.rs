@@ -9,7 +9,7 @@ pub enum RemovalError {
     #[error("this key server is not the primary")]
     NotPrimary,
     #[error(
-        "there is no key server {0:?} in the group; see the status for the list of key servers"
+        "there is no key server {0:?} in the group; the key server status lists the valid names"
     )]
     NotFound(String),
     /// The leader cannot remove itself.

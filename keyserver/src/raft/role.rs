@@ -17,10 +17,10 @@ pub enum Role {
     Primary {
         /// Raft term in which this node is the leader.
         term: u64,
-        /// Log index up to which this node had applied all entries when it became primary.
+        /// The applied Raft log index at the time this node became primary.
         index: u64,
-        /// Whether this node is known to hold every committed entry, even if other key servers were
-        /// restored from snapshots.
+        /// Whether enough up-to-date voters confirmed that this node has every committed entry. If
+        /// not, a snapshot restore may have lost entries.
         witnessed: bool,
     },
     /// A non-primary key server, which serves members from the committed state.

@@ -38,8 +38,8 @@ pub(super) async fn watch_role<A: Application>(
         }
         let is_sole_voter = raft.voter_ids().count() == 1;
         let role = if is_leader {
-            // A joining node always passes through the replica role, even if it is elected
-            // immediately.
+            // Publish the `Replica` role first. A node never goes straight from `Joining` to
+            // `Primary`, even if it is elected immediately.
             let replica = Role::Replica { primary: None };
             role_tx.send_if_modified(|role| *role == Role::Joining && update_role(role, replica));
             if confirmed.is_none_or(|(confirmed_term, ..)| confirmed_term != term) {
@@ -52,9 +52,9 @@ pub(super) async fn watch_role<A: Application>(
                     confirmed = Some((term, index, witnessed));
                 }
             }
-            // Raft itself rejects proposals once the lease expires. This check only affects the
-            // reported role, so it allows twice the lease to avoid mistaking a busy host for a lost
-            // quorum.
+            // Keep reporting the primary role for twice the leader lease, so that a busy host is
+            // not mistaken for a lost quorum. This is safe, because Raft itself rejects proposals
+            // once the lease expires.
             let acknowledged = metrics.borrow_watched().last_quorum_acked;
             let has_lease =
                 is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
@@ -71,9 +71,11 @@ pub(super) async fn watch_role<A: Application>(
             }
         } else {
             confirmed = None;
-            // After a restart the applied state may be older than what this node served before, so
-            // wait for recovery. Test for an empty log instead of calling `is_initialized`, which
-            // updates the Raft metrics and would make this loop spin.
+            // Wait for Raft recovery, because the applied state may be older than it was before the
+            // restart.
+            //
+            // Skip the wait if the log is empty. Do not use `is_initialized` for this check: it
+            // updates the Raft metrics, which would make this loop spin.
             if !recovered && !empty {
                 recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
             }

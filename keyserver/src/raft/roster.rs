@@ -40,27 +40,32 @@ impl Roster {
             .any(|member| member.name == name)
     }
 
-    /// Returns whether a key server with this name and Raft address may join: it is either
-    /// configured or a replica of the same StatefulSet. During a scale-up, new replicas start
-    /// before the updated configuration reaches all key servers.
+    /// Returns whether a key server with this name and Raft address is allowed to join. It must be
+    /// in the configuration or in this node's StatefulSet.
+    ///
+    /// The second case covers a scale-up, in which new replicas start before all key servers have
+    /// the new configuration.
     pub fn allows_peer(&self, name: &str, address: &str) -> bool {
         self.contains(name)
             || name == self.local_node.name
             || self.is_sibling_replica(name, address)
     }
 
-    /// Returns whether a peer claiming `name` may be contacted at its advertised `address`. A
-    /// configured key server must use its configured address, so that no other peer can impersonate
-    /// it while it is down.
+    /// Returns whether a peer's advertised address is acceptable for its claimed name.
+    ///
+    /// A configured key server must use its configured address. This prevents other peers from
+    /// impersonating a key server that is down.
     pub(super) fn allows_address(&self, name: &str, address: &str) -> bool {
         let named = |member: &InitialMember| member.name == name && member.address == address;
         self.initial_members.iter().any(named)
             || (!self.contains(name) && self.is_sibling_replica(name, address))
     }
 
-    /// Returns whether `name` and `address` belong to the same StatefulSet as this node, such as
-    /// `wan-ks-3` at `wan-ks-3.DOMAIN:PORT` for `wan-ks-0`. Only the StatefulSet's pods can have
-    /// such a DNS name.
+    /// Returns whether a peer is a pod of this node's StatefulSet, based on the peer's name and
+    /// address.
+    ///
+    /// For example, `wan-ks-0` accepts the name `wan-ks-3` with the address `wan-ks-3.DOMAIN:PORT`.
+    /// Only the StatefulSet's pods can have such a DNS name.
     fn is_sibling_replica(&self, name: &str, address: &str) -> bool {
         let set = |name: &str| {
             let (set, ordinal) = name.rsplit_once('-')?;

@@ -46,8 +46,8 @@ struct SnapshotTransfer {
 }
 
 impl<A: Application> RaftService<A> {
-    /// Creates a service that publishes leader messages to `leader_contact` and counts rejections
-    /// in `peers_rejected`.
+    /// Creates the request handler. It publishes the time and sender of the leader's latest message
+    /// on `leader_contact`. It increments `peers_rejected` whenever it rejects a peer.
     pub(crate) fn new(
         handle: RaftHandle<A>,
         leader_contact: watch::Sender<Option<LeaderContact>>,
@@ -62,8 +62,8 @@ impl<A: Application> RaftService<A> {
         }
     }
 
-    /// Records a rejected key server and the ID of its cluster. Returns whether the peer is new or
-    /// its cluster ID changed.
+    /// Records a rejected key server and its cluster ID. Returns `true` if that key server is new
+    /// or reports a different cluster ID than before.
     fn record_foreign_peer(
         &self,
         foreign: &Introduction,
@@ -102,8 +102,8 @@ impl<A: Application> RaftService<A> {
         }
     }
 
-    /// Counts a request of `received` bytes and its response of `sent` bytes, if the sender is a
-    /// cluster member.
+    /// Adds one request and its response to the sender's traffic counters. The sizes are in bytes.
+    /// Ignores senders that are not in the Raft cluster.
     pub(super) fn record_traffic(&self, sender: NodeId, received: usize, sent: usize) {
         let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -161,8 +161,8 @@ impl<A: Application> RaftService<A> {
             return Err(PeerRejection::OtherNode(identity.node_id));
         }
         let incarnation = frame.incarnation.ok_or(PeerRejection::NoIncarnation)?;
-        // A node without state joins the first cluster that sends it a Raft request. The transport
-        // has already authenticated the sender.
+        // Adopt the sender's cluster ID if this node has none yet. This is safe, because the
+        // transport has already authenticated the sender.
         let adopted = self.handle.store.set_incarnation(incarnation).await;
         adopted.map_err(|error| PeerRejection::Store(error.to_string()))?;
         self.dispatch(frame.sender, *request).await
@@ -213,9 +213,12 @@ impl<A: Application> RaftService<A> {
         })
     }
 
-    /// Returns whether a legitimate leader has an entry of a later term at an index that is already
-    /// committed here. This can happen only if the key servers that elected the leader were
-    /// restored from snapshots.
+    /// Returns whether the leader's log conflicts with an entry that this node has committed. A
+    /// conflict is an entry with the same index but a later term. Requests from outdated leaders
+    /// are ignored.
+    ///
+    /// A conflict is possible only if the leader was elected by key servers that were restored from
+    /// snapshots.
     fn contradicts_committed(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let Some(committed) = self.handle.store.committed() else {
             return false;

@@ -28,7 +28,7 @@ pub enum ApplicationError {
     /// A committed command could not be decoded. Skipping it would make this node's state diverge
     /// from its peers.
     #[error(
-        "the committed command {index} cannot be read: {cause}; run the version that wrote this data directory"
+        "cannot decode the command at Raft log index {index}: {cause}; run the key server version that wrote this data directory"
     )]
     Command { index: u64, cause: String },
     /// The application cannot read a snapshot.
@@ -46,8 +46,8 @@ pub trait Application: Clone + Send + Sync + 'static {
         command: &CommandBytes,
     ) -> impl Future<Output = Result<OutcomeBytes, ApplicationError>> + Send;
 
-    /// Returns whether the application has seen the state of a working primary since this process
-    /// started.
+    /// Returns whether the local state is known to be up to date. This is the case once this
+    /// process has synchronised with a working primary.
     fn is_current(&self) -> bool;
 
     /// Returns whether the application is the primary for `term` and accepts commands forwarded by

@@ -1,10 +1,12 @@
-//! Determines whether a new leader is known to hold every committed entry (ADR 16).
+//! Checks that a new leader has every committed entry (ADR 16).
 //!
-//! Raft guarantees this only if no voter's disk was rolled back. A witness is a voter that knows
-//! its state is current. A key server that has just started cannot rule out a rollback, so it votes
-//! but is not a witness. It signals this by omitting its last log ID, which Raft does not need,
-//! from its vote response. The leader holds every committed entry if every majority contains a
-//! witness.
+//! Raft guarantees this only if no voter's disk was rolled back. A voter that can rule out a
+//! rollback of its own state is called a witness. The leader has every committed entry if every
+//! possible majority contains a witness.
+//!
+//! A key server that has just started cannot rule out a rollback. It still votes, but omits its
+//! last log ID from the vote response to show that it is not a witness. Raft does not need this
+//! field.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +22,8 @@ use super::transport::{Channel, PeerRequest, PeerResponse};
 use crate::raft_types::{NodeId, StoredMembership, Vote};
 
 impl<A: Application> RaftHandle<A> {
-    /// Returns whether enough witnesses (voters known to have current state) voted for this node in
-    /// `term`. Waits briefly for votes that arrive after the election was won.
+    /// Returns whether enough up-to-date voters elected this node in `term` to rule out a state
+    /// rollback. Waits briefly for late votes.
     pub(super) async fn is_elected_by_witnesses(&self, term: u64) -> bool {
         let voters = self.voter_sets();
         let own_id = self.store.node_id();
@@ -44,12 +46,15 @@ impl<A: Application> RaftHandle<A> {
         matches!(decided, Ok(Ok(election)) if enough(&election))
     }
 
-    /// Returns whether enough witnesses (voters known to have current state) still follow this node
-    /// after it lost and regained its majority within `term`. Voters restored from snapshots may
-    /// have no record of a leader that they elected in between.
+    /// Returns whether enough up-to-date voters still follow this leader. Called when the leader
+    /// loses and regains its majority within one term.
+    ///
+    /// The voters may have elected another leader in the meantime. A voter that was restored from a
+    /// snapshot might not remember that election.
     pub(super) async fn is_followed_by_witnesses(&self, term: u64) -> bool {
         let own_id = self.store.node_id();
-        // A follower rejects this request without changing anything.
+        // Send a vote request only to read each peer's current vote. A follower rejects the request
+        // and changes no state.
         let request = || PeerRequest::Vote(VoteRequest::new(Vote::new(term, own_id), None));
         let responses = self.broadcast(&self.membership(), request).await;
         let witnesses = responses.into_iter().filter_map(|(id, response)| {
@@ -63,8 +68,8 @@ impl<A: Application> RaftHandle<A> {
         self.has_witnesses(&self.voter_sets(), |id| witnesses.contains(&id))
     }
 
-    /// Sends a request to every other node in `membership`. The response is `None` for a node whose
-    /// request fails or times out.
+    /// Sends a request to all nodes in `membership` except this one. A node's response is `None` if
+    /// the request fails or times out.
     pub(super) async fn broadcast(
         &self,
         membership: &StoredMembership,

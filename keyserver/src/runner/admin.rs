@@ -26,7 +26,8 @@ type ChangeResult = Result<AdminResponse, ErrorBody>;
 pub(super) type PendingChanges = BTreeMap<AdminTicket, oneshot::Sender<ChangeResult>>;
 
 impl RunnerHandle {
-    /// Creates a handle and the event loop's receiver.
+    /// Creates the channel for admin requests. Returns the sending handle for the admin API and the
+    /// receiver for the event loop.
     pub fn channel() -> (Self, mpsc::Receiver<AdminCall>) {
         let (sender, receiver) = mpsc::channel(64);
         (Self { sender }, receiver)

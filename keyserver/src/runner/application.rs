@@ -14,12 +14,13 @@ use crate::raft_types::{CommandBytes, OutcomeBytes, SnapshotBytes};
 /// were sent.
 pub type StateMachineCall = Box<dyn FnOnce(&mut KeyServer) + Send>;
 
-/// Event loop state that Raft can read without waiting for the event loop.
+/// Status flags that the event loop publishes, so that Raft can read them without blocking.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ApplicationStatus {
-    /// See [`KeyServer::is_current`].
+    /// Whether the local state is known to be up to date. See [`KeyServer::is_state_up_to_date`].
     pub(super) current: bool,
-    /// The term in which [`KeyServer::accepts_commands`] is true.
+    /// The Raft term in which this key server is the primary and accepts forwarded commands, if it
+    /// currently does. See [`KeyServer::accepts_commands`].
     pub(super) accepting_term: Option<u64>,
 }
 
@@ -31,7 +32,8 @@ pub struct RunnerApplication {
 }
 
 impl RunnerApplication {
-    /// Creates the application for Raft and the event loop's receiver.
+    /// Creates the channel from Raft to the event loop. Returns the state machine adapter for Raft
+    /// and the receiver for the event loop.
     pub fn channel(runner: &Runner) -> (Self, mpsc::Receiver<StateMachineCall>) {
         let (sender, receiver) = mpsc::channel(256);
         let status = runner.application_status.subscribe();

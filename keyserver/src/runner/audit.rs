@@ -1,4 +1,5 @@
-//! Turns the core's audit events into log lines, metrics, traces and signing key requests.
+//! Turns audit events from `keyserver-core` into log lines, metrics, traces and requests to
+//! generate signing keys.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -65,7 +66,7 @@ impl AuditLog {
         self.registrations.start(now, remote, ());
     }
 
-    /// Records when `core` proposed `action`, to measure the commit latency.
+    /// Records when an action was proposed to Raft, to measure the commit latency.
     pub(super) fn record_proposal(&mut self, now: Instant, action: &Action, core: &KeyServer) {
         match action {
             Action::Register(register) => {
@@ -239,8 +240,8 @@ impl AuditLog {
                 } else {
                     RekeyResult::SilentMembers
                 };
-                // Count a rekey only on the key server that created it. Its peers see the same
-                // event through the Raft log.
+                // Count a rekey only on the key server that created it. The other key servers see
+                // the same event through the Raft log and would count it again.
                 if own {
                     self.metrics.count_rekey(result);
                 }
@@ -281,7 +282,7 @@ impl AuditLog {
         None
     }
 
-    /// Records a message that was rejected before or during peer authentication.
+    /// Logs and counts an IKE message that was rejected before the sender was authenticated.
     fn record_rejected_message(
         &mut self,
         now: Instant,
@@ -324,7 +325,7 @@ impl AuditLog {
         self.trace_registration(now, remote, result, describe);
     }
 
-    /// Emits the trace span for the finished registration of `remote`.
+    /// Emits the trace span for a finished registration. `remote` is the member's address.
     fn trace_registration(
         &mut self,
         now: Instant,
@@ -337,8 +338,8 @@ impl AuditLog {
             .registrations_proposed
             .finish(remote)
             .map(|(at, ())| at);
-        // A member that registers for another group on an existing IKE SA has no first-datagram
-        // time, so fall back to the proposal time.
+        // Start the span at the Raft proposal if no start time was recorded. This happens when a
+        // member reuses its IKE SA to register for another group.
         let started = started.or(proposed).unwrap_or(now);
         traces::record("registration", started, |span| {
             span.set("getvpn.remote", remote.to_string());

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 const MAX_ENTRIES: usize = 4096;
 /// Age at which the start time of an unfinished operation may be discarded.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// Minimum interval between scans for expired entries while the map is full. An attacker can fill
-/// the map using spoofed source addresses, and must not be able to trigger a full scan with every
-/// datagram.
+/// Minimum interval between scans for expired start times, once the map of start times is full.
+///
+/// An attacker can fill the map by spoofing source addresses. Without this limit, every datagram
+/// would then trigger a full scan.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bounded map of start times for operations that may never finish.
@@ -28,8 +29,8 @@ impl<K, V> Default for StartTimes<K, V> {
 }
 
 impl<K: Ord, V> StartTimes<K, V> {
-    /// Records that the operation `key` started at `now`, along with `value`. An existing unexpired
-    /// entry is kept.
+    /// Records an operation's start time and an associated value. Does nothing if the key already
+    /// has an unexpired entry.
     pub(super) fn start(&mut self, now: Instant, key: K, value: V) {
         if self.elapsed(now, &key).is_some_and(|age| age >= MAX_AGE) {
             self.entries.remove(&key);
@@ -45,12 +46,12 @@ impl<K: Ord, V> StartTimes<K, V> {
         }
     }
 
-    /// Returns the time since the operation `key` started.
+    /// Returns how long ago the given operation started.
     pub(super) fn elapsed(&self, now: Instant, key: &K) -> Option<Duration> {
         self.entries.get(key).map(|(at, _)| now.duration_since(*at))
     }
 
-    /// Removes the operation `key` and returns its start time and value.
+    /// Stops tracking an operation. Returns its start time and associated value.
     pub(super) fn finish(&mut self, key: &K) -> Option<(Instant, V)> {
         self.entries.remove(key)
     }

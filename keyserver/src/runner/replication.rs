@@ -8,7 +8,8 @@ use super::RunnerApplication;
 use crate::raft::state_machine::Raft;
 use crate::raft_types::{Metrics, responded_within};
 
-/// Time without a heartbeat response after which the leader stops waiting for a peer to replicate.
+/// Timeout for a peer's heartbeat responses. After this timeout, the leader no longer waits for the
+/// peer to replicate the log.
 const PEER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits until every reachable key server has replicated the log up to `index`, then returns
@@ -32,7 +33,8 @@ pub(super) async fn wait_until_replicated(
 }
 
 fn is_replicated(metrics: &Metrics, index: u64) -> bool {
-    // Only the leader has replication metrics, and only the leader delivers rekeys.
+    // Return `false` if there are no replication metrics. This node is then not the leader and
+    // delivers no rekeys.
     let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {
         return false;
     };

@@ -15,7 +15,8 @@ use crate::raft_types::{
     responded_within,
 };
 
-/// Time without a heartbeat response after which a peer is reported as unreachable.
+/// Timeout for a peer's heartbeat responses. After this timeout, the status reports the peer as
+/// unreachable.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the current Raft term and the number of log entries not yet applied.
@@ -132,10 +133,11 @@ impl Runner {
     }
 }
 
-/// Lists rejected peers and cluster members that are missing from the configuration.
+/// Lists the recently rejected key servers. Also lists Raft nodes that are missing from the
+/// configuration.
 ///
-/// The caller passes `members` from its own borrow of the Raft metrics. Borrowing them again here
-/// would deadlock if Raft updated them in between.
+/// The caller passes in the membership, because the caller has already borrowed the Raft metrics. A
+/// second borrow would deadlock with a concurrent metrics update.
 fn rejected_peers(
     core: &KeyServer,
     handle: &RaftHandle,
@@ -160,14 +162,15 @@ fn rejected_peers(
     rejected.chain(unconfigured).collect()
 }
 
-/// Describes why `foreign_peer` was rejected: it is not configured, or its state comes from another
-/// cluster. The latter description lists the groups whose signing keys differ.
+/// Describes why a key server was rejected: it is not in the configuration, or it belongs to
+/// another Raft cluster. For another cluster, also lists the groups whose signing keys differ from
+/// the local keys.
 fn rejection_reason(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
     let Some(incarnation) = foreign_peer.incarnation else {
         return "the configuration names no such key server".to_owned();
     };
     let mut reason = format!(
-        "its data directory comes from another group of key servers or from a restored backup (incarnation {incarnation})"
+        "its data directory comes from another group of key servers or from a restored backup (Raft cluster {incarnation})"
     );
     for (group, ours) in own {
         if let Some(theirs) = foreign_peer

@@ -24,7 +24,7 @@ impl VolumeMonitor {
         }
     }
 
-    /// Updates the disk space metrics, and logs a warning once when free space becomes low.
+    /// Updates the disk space metrics. Logs one warning each time the free space becomes low.
     pub(super) fn check(&mut self, metrics: &Metrics) {
         let Ok(room) = DiskSpace::for_directory(&self.directory) else {
             return;

@@ -29,7 +29,7 @@ pub(super) enum Change {
         index: u64,
         record: Zeroizing<Vec<u8>>,
     },
-    /// Sets a named record of the state table.
+    /// Writes one record to the state table, such as the Raft vote or the committed log ID.
     State {
         name: &'static str,
         record: Zeroizing<Vec<u8>>,
@@ -161,9 +161,9 @@ impl StoreFile {
     fn write(&self, changes: &[Change]) -> Result<(), DbError> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
-        // Quick repair enables two-phase commit, so a crash never leaves redb's primary commit slot
-        // half written. A checksum error is then reported as corruption instead of causing a silent
-        // rollback to an older state.
+        // Enable redb's quick repair, which turns on two-phase commit. A crash then never leaves
+        // the active commit record half written. As a result, redb reports a checksum error as
+        // corruption and does not silently roll back to an older state.
         transaction.set_quick_repair(true);
         {
             let mut log = transaction.open_table(LOG_TABLE)?;

@@ -7,8 +7,7 @@ use std::path::Path;
 
 use super::error::StorageError;
 
-/// The failure of a database operation: either a raw redb error or an already classified storage
-/// error.
+/// The error of a database operation: either a redb error or a `StorageError`.
 pub(super) enum DbError {
     Redb(redb::Error),
     Storage(StorageError),
@@ -26,8 +25,10 @@ impl From<StorageError> for DbError {
     }
 }
 
-/// Runs `operation` and converts a failure into a storage error that names `action`. redb can panic
-/// on damaged pages, so a panic is reported as corruption.
+/// Runs a database operation and converts any failure into a storage error. `action` describes the
+/// operation in the error message.
+///
+/// Reports a panic as corruption, because redb can panic on damaged pages.
 pub(super) fn run_db_operation<T>(
     path: &Path,
     action: &'static str,

@@ -9,8 +9,8 @@ use crate::raft_types::Incarnation;
 
 /// An error opening, reading or writing the store.
 ///
-/// Every variant terminates the process. Starting with an empty state instead is unsafe, because a
-/// key server that silently lost its state would reuse Sender-IDs.
+/// All of these errors are fatal. Falling back to an empty state would be unsafe, because the key
+/// server would reuse Sender-IDs.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     #[error(
@@ -37,7 +37,7 @@ pub enum StorageError {
         /// Newest format version that this binary supports.
         known: u32,
     },
-    #[error("{}: sealed under key {sealed_under}, but sealingKeyFile holds key {given}; configure the key that this store was created with", path.display())]
+    #[error("{}: the store is encrypted with key {sealed_under}, but sealingKeyFile holds key {given}; configure the key that this store was created with", path.display())]
     WrongSealingKey {
         path: PathBuf,
         /// ID of the key that the store is encrypted with.
@@ -46,7 +46,7 @@ pub enum StorageError {
         given: String,
     },
     /// The store belongs to a different Raft cluster.
-    #[error("{}: belongs to incarnation {stored}, but the other key servers belong to incarnation {offered}; use the correct dataDirectory, or an empty one to join again", path.display())]
+    #[error("{}: the store belongs to Raft cluster {stored}, but the other key servers belong to cluster {offered}; use the correct dataDirectory, or an empty one to join again", path.display())]
     ForeignIncarnation {
         path: PathBuf,
         /// Cluster ID stored in the file.
@@ -54,13 +54,13 @@ pub enum StorageError {
         offered: Incarnation,
     },
     /// The stored data is corrupt.
-    #[error("{}: damaged: {what}; restart this key server with an empty dataDirectory to recover the state from the other key servers", path.display())]
+    #[error("{}: the store is damaged: {what}; restart this key server with an empty dataDirectory to recover the state from the other key servers", path.display())]
     Corrupt {
         path: PathBuf,
         /// Description of the failed integrity check.
         what: String,
     },
-    #[error("{}: no space left on the device ({cause}); free space and start again, nothing acknowledged is lost", path.display())]
+    #[error("{}: no space left on the device ({cause}); free up disk space and restart the key server; no acknowledged write was lost", path.display())]
     DiskFull {
         path: PathBuf,
         /// The I/O error message.
@@ -84,7 +84,7 @@ pub enum StorageError {
         /// The I/O error message.
         cause: String,
     },
-    #[error("sealingKeyFile {}: {what}; it must hold exactly 64 hexadecimal digits (32 random bytes), generated for example with `openssl rand -hex 32`", path.display())]
+    #[error("sealingKeyFile {}: {what}; the file must hold exactly 64 hexadecimal digits (32 random bytes), generated for example with `openssl rand -hex 32`", path.display())]
     SealingKey { path: PathBuf, what: String },
 }
 

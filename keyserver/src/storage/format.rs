@@ -5,18 +5,19 @@ use redb::TableDefinition;
 use super::sealing::{SealingKeyId, checksum};
 use crate::raft_types::{Incarnation, NodeId};
 
-/// Version of the store format, which covers this module's tables and the records of `raft_layout`.
+/// Version of the on-disk format. It covers both the table layout and the encoding of Raft types in
+/// `raft_layout`.
 pub const FORMAT_VERSION: u32 = 2;
 const MAGIC: &[u8; 8] = b"GETVPNKS";
 const HEADER_LENGTH: usize = 8 + 4 + 8 + 1 + 16 + 8 + 8;
 
-/// Table with the plaintext header and a sealed copy of it.
+/// Table that holds the store header, both in plaintext and as an encrypted copy.
 pub(super) const HEADER_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("header");
-/// Log entries by index, sealed.
+/// Table of encrypted Raft log entries, keyed by log index.
 pub(super) const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// Table with the sealed vote, committed log ID and purged log ID.
+/// Table of encrypted Raft state: the vote, the committed log ID and the purged log ID.
 pub(super) const STATE_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
-/// Table with the latest snapshot and its metadata, both sealed.
+/// Table that holds the latest snapshot and its metadata, both encrypted.
 pub(super) const SNAPSHOT_TABLE: TableDefinition<'_, &str, &[u8]> =
     TableDefinition::new("snapshot");
 
@@ -25,8 +26,8 @@ pub(super) const SEALED_HEADER_RECORD: &str = "sealed";
 pub(super) const VOTE_RECORD: &str = "vote";
 pub(super) const COMMITTED_RECORD: &str = "committed";
 pub(super) const PURGED_RECORD: &str = "purged";
-/// Name of the record that preserves member evictions when the log is discarded. Older releases
-/// ignore this record.
+/// Name of the record that lists evicted members. The list is saved when the Raft log is discarded,
+/// so that no eviction is lost. Older releases ignore this record.
 pub(super) const EVICTIONS_RECORD: &str = "evictions";
 pub(super) const SNAPSHOT_META_RECORD: &str = "meta";
 pub(super) const SNAPSHOT_DATA_RECORD: &str = "data";
@@ -104,7 +105,8 @@ impl Header {
     }
 }
 
-/// Builds the AEAD associated data that binds a sealed record to its node, table and key.
+/// Builds the AEAD associated data for a record: the node ID, the table name and the record's
+/// database key.
 pub(super) fn associated_data(node_id: NodeId, table: &str, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(9 + table.len() + key.len());
     out.extend_from_slice(&node_id.to_be_bytes());

@@ -43,8 +43,8 @@ impl DirectoryLock {
                 return Err(environment_error(&path, "lock the file", &error));
             }
         }
-        // Record this PID so that a second process can report the lock holder. Ignore errors,
-        // because the store reports a full disk with a better message.
+        // Write this process's PID to the lock file, so that another process can report who holds
+        // the lock. Ignore errors, because the database reports a full disk with a better message.
         let _ = file
             .rewind()
             .and_then(|()| file.set_len(0))
@@ -55,8 +55,8 @@ impl DirectoryLock {
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Unlock explicitly. A child process that another thread is spawning briefly inherits the
-        // file descriptor and would keep the lock held after the close.
+        // Unlock explicitly, because closing the file may not release the lock. If another thread
+        // is spawning a child process, the child briefly shares the file descriptor.
         let _ = self.file.unlock();
     }
 }

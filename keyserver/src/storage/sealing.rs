@@ -1,10 +1,13 @@
 //! Encryption at rest for all stored records.
 //!
-//! Each record is encrypted with AES-256-GCM under its own data key, derived as the HMAC-SHA-256 of
-//! a random 32-byte salt under the sealing key. Each data key is used once, so the nonce can be
-//! constant, and neither a rewritten log nor a rolled-back volume repeats a (key, nonce) pair. The
-//! table, record key and node ID are authenticated as associated data, so records cannot be
-//! swapped.
+//! Each record is encrypted with AES-256-GCM and its own data key. The data key is derived with
+//! HMAC-SHA-256 from the master key (the sealing key) and a random 32-byte salt.
+//!
+//! Each data key is used once, so the nonce can be constant. Even a rewritten log or a rolled-back
+//! volume never repeats a (key, nonce) pair.
+//!
+//! The associated data holds the table name, the record's database key and the node ID, so records
+//! cannot be swapped.
 
 use std::path::Path;
 
@@ -21,7 +24,7 @@ const TAG_LEN: usize = 16;
 const DATA_KEY_LABEL: &[u8] = b"getvpn record data key 1";
 const KEY_ID_LABEL: &[u8] = b"getvpn sealing key identifier 1";
 
-/// Identifies a sealing key without revealing it.
+/// A non-secret identifier of a store's master encryption key.
 pub type SealingKeyId = [u8; 8];
 
 /// The master key that encrypts a store. It is kept outside the data volume.
@@ -29,8 +32,8 @@ pub struct SealingKey {
     bytes: Zeroizing<[u8; 32]>,
 }
 
-/// An authentication failure of a record that is corrupt, was swapped, or was sealed under another
-/// key.
+/// An error decrypting a record. The record is corrupt, was swapped with another record, or was
+/// encrypted with a different key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the record failed authentication")]
 pub struct OpenError;
@@ -96,7 +99,7 @@ impl SealingKey {
         out
     }
 
-    /// Decrypts the output of [`SealingKey::seal`]. Fails with [`OpenError`] if the data was
+    /// Decrypts the output of [`SealingKey::seal`]. Fails with [`DecryptError`] if the data was
     /// modified or `context` differs.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let (version, rest) = sealed.split_first().ok_or(OpenError)?;
@@ -131,8 +134,8 @@ impl SealingKey {
     }
 }
 
-/// Returns the first 8 bytes of the SHA-256 digest. The checksum distinguishes a corrupt plaintext
-/// header from a file of another kind.
+/// Computes the checksum of the store's plaintext header: the first 8 bytes of its SHA-256 digest.
+/// The checksum helps to distinguish a corrupt store from an unrelated file.
 pub(super) fn checksum(bytes: &[u8]) -> [u8; 8] {
     let digest = digest::digest(&digest::SHA256, bytes);
     let mut out = [0; 8];

@@ -49,8 +49,8 @@ struct CachedState {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Entries that are readable but not yet durable, by index, with the sequence number of the
-    /// append that added them.
+    /// Log entries that are readable but not yet durable, keyed by log index. Each entry is tagged
+    /// with the sequence number of its `append` call.
     pending: BTreeMap<u64, (u64, Entry)>,
     append_sequence: u64,
     /// Last log ID of the newest snapshot that this process has queued for writing.
@@ -109,8 +109,8 @@ impl Store {
         self.identity().node_id
     }
 
-    /// Returns a receiver for the store's first write error. The store writes nothing after that
-    /// error.
+    /// Returns a watch channel that receives the first write error. The store stops writing after
+    /// that error.
     pub fn watch_failure(&self) -> watch::Receiver<Option<StorageError>> {
         self.shared.failure.clone()
     }
@@ -146,10 +146,10 @@ impl Store {
         self.shared.file.snapshot()
     }
 
-    /// Durably replaces the stored snapshot, unless the given snapshot is older.
+    /// Durably replaces the stored snapshot. Does nothing if the given snapshot is older.
     ///
-    /// A local snapshot can finish after a newer snapshot has arrived from the primary. It must be
-    /// ignored, because the log before the newer snapshot is purged.
+    /// The primary can send a newer snapshot while this node is still building its own. The log is
+    /// then purged up to the newer snapshot, so the local snapshot must be ignored.
     pub async fn save_snapshot(
         &self,
         meta: &SnapshotMeta,
@@ -185,14 +185,14 @@ impl Store {
     ///
     /// Stop Raft before calling this, and reopen the store afterwards.
     pub(crate) async fn discard_log(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
-        // Flush the buffered committed log ID with an empty write first. Otherwise the writer would
-        // add it to the transaction that discards the log.
+        // Issue an empty write first, to flush the committed log ID that the writer thread has
+        // buffered. Otherwise that ID would be stored in the transaction that discards the log.
         self.write(Vec::new()).await?;
         let changes = vec![Change::DiscardLog, self.evictions_record(evictions)?];
         self.write(changes).await
     }
 
-    /// Returns the evictions that were stored when this store was opened.
+    /// Returns the member evictions that were loaded from disk when the store was opened.
     pub(crate) fn saved_evictions(&self) -> &[Eviction] {
         &self.shared.evictions
     }
@@ -317,10 +317,10 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the entries in `first..=last` that the log contains.
+    /// Reads the log entries with indexes `first..=last`. Indexes outside the log are skipped.
     pub(super) fn entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
-        // Read the pending entries before the file. An entry that is no longer pending is already
-        // durable, so the later file read will find it.
+        // Read the unflushed entries from memory first, then read the file. This order misses
+        // nothing, because an entry leaves memory only after it is in the file.
         let (first, last, mut recent) = {
             let cache = self.cache();
             let Some(newest) = cache.last.map(|id| id.index()) else {
@@ -387,8 +387,8 @@ impl Store {
     }
 
     fn send(&self, operation: Operation) {
-        // The send fails only if the writer has panicked. The caller then sees a closed response
-        // channel.
+        // Ignore a send error, which occurs only if the writer thread has panicked. The caller then
+        // sees a closed response channel.
         if let Some(queue) = &self.shared.queue {
             let _ = queue.send(operation);
         }
@@ -403,7 +403,8 @@ impl Drop for Shared {
     fn drop(&mut self) {
         drop(self.queue.take());
         if let Some(thread) = self.thread.take() {
-            // A panic of the writer has been reported through `failure` or a closed channel.
+            // Ignore a panic of the writer thread. Callers have already seen a write error or a
+            // closed channel.
             let _ = thread.join();
         }
     }

@@ -1,9 +1,11 @@
 //! The store's single writer thread.
 //!
-//! The thread batches queued operations into one durable transaction (group commit) and
-//! acknowledges them afterwards. Votes, log entries, truncations and snapshots therefore share one
-//! order and one sync. After a failure the state on disk is unknown, so nothing more is written and
-//! every later operation gets the same error.
+//! The thread batches queued operations into one durable transaction (group commit), then
+//! acknowledges them. Votes, log entries, truncations and snapshots are therefore written in order,
+//! with one sync per batch.
+//!
+//! A failed write leaves the file in an unknown state. The thread then stops writing and returns
+//! the same error for every later operation.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvError, Sender, TryRecvError};
@@ -21,8 +23,8 @@ const MAX_BATCH_SIZE: usize = 64;
 
 /// The notification to deliver once a write is durable.
 pub(super) enum Completion {
-    /// openraft's flush callback for a log append, and a closure that removes the entries from the
-    /// [store](super::store)'s pending map.
+    /// The two callbacks of a log append. The first notifies openraft of the flush. The second
+    /// removes the flushed entries from the cache of the [store](super::store).
     Appended(IOFlushed<Types>, Box<dyn FnOnce() + Send>),
     /// The response channel of a waiting caller.
     Reply(oneshot::Sender<Result<(), StorageError>>),

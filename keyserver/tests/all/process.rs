@@ -287,7 +287,7 @@ async fn startup_errors_have_specific_messages_and_exit_codes() {
     std::fs::write(&key, "0e".repeat(32)).expect("written");
     let (status, stderr) = servers.run_to_exit(0, &[]);
     assert_eq!(status.code(), Some(i32::from(runtime::exit::CORRUPT)));
-    assert!(stderr.contains("sealed under key"), "{stderr}");
+    assert!(stderr.contains("encrypted with key"), "{stderr}");
 
     std::fs::write(&key, "0d".repeat(32)).expect("written");
     std::fs::write(

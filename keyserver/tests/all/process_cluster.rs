@@ -158,7 +158,9 @@ async fn removed_primary_transfers_leadership_and_cannot_rejoin() {
     wait_until("the removed key server reports why it is not ready", || {
         servers
             .try_get(0, "/readyz")?
-            .contains("was removed from the group; delete it, or empty its dataDirectory")
+            .contains(
+                "was removed from the group; delete the key server, or empty its dataDirectory",
+            )
             .then_some(())
     })
     .await;

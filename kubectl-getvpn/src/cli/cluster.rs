@@ -45,11 +45,12 @@ pub struct ProtectArgs {
     /// namespace
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub group: Option<GroupName>,
-    /// Member placement; by default on the nodes if node agents are installed
+    /// Where encryption runs: in sidecars or in node agents. Defaults to node agents if they are
+    /// installed
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
-    /// Seconds to observe encrypted traffic before unencrypted packets are dropped; sets the
-    /// group's `migration.holdSeconds`
+    /// Seconds to monitor the encrypted traffic before starting to drop unencrypted packets; sets
+    /// the group's `migration.holdSeconds`
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub hold_seconds: Option<u16>,
     /// Check the prerequisites, print the resources, and change nothing
@@ -60,21 +61,21 @@ pub struct ProtectArgs {
 /// Subcommands that operate on a Kubernetes cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Encrypt all traffic between the pods of the given namespaces. Workloads restart if they get
-    /// sidecars
+    /// Encrypt all traffic between the pods of the given namespaces. Adding sidecars restarts the
+    /// workloads
     #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]
     Protect(ProtectArgs),
     /// Undo `protect` for the given namespaces. Workloads restart if they have sidecars
     #[command(after_help = "Example:\n  kubectl getvpn unprotect namespace data")]
     Unprotect(NamespaceArgs),
-    /// Show a group's migration progress: each part's wave, step and blockers; exit code 3 after a
-    /// failure
+    /// Show the progress of a group's migration to encryption, including rollout waves, current
+    /// steps and blockers; exit code 3 after a failure
     #[command(after_help = "Example:\n  kubectl getvpn migration -n shop")]
     Migration {
-        /// Group name; optional if the namespace has or joins only one group
+        /// Group name; optional if the namespace defines or belongs to only one group
         #[arg(value_parser = reference::group)]
         group: Option<String>,
-        /// Retry the parts of the migration that were rolled back
+        /// Retry the migration wherever it was rolled back
         #[arg(long)]
         retry: bool,
     },
@@ -83,15 +84,15 @@ pub enum ClusterCommand {
         after_help = "Examples:\n  kubectl getvpn exposure -A\n  kubectl getvpn exposure -n shop --if-strict"
     )]
     Exposure {
-        /// List only the flows that `outsiders: Deny` would block, and print the exceptions that
-        /// would allow them
+        /// List only the flows that the setting `outsiders: Deny` would block. Also print
+        /// exceptions to allow these flows
         #[arg(long)]
         if_strict: bool,
     },
     /// Show an overview of a group: conditions, keys, key servers and members
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {
-        /// Group name; optional if the namespace has or joins only one group
+        /// Group name; optional if the namespace defines or belongs to only one group
         #[arg(value_parser = reference::group)]
         group: Option<String>,
     },
@@ -103,8 +104,8 @@ pub enum ClusterCommand {
     Groups {
         #[command(flatten)]
         listing: ListArgs,
-        /// With `-o json` or `-o yaml`, print an array of groups with all fields, like the other
-        /// lists
+        /// Format `-o json` and `-o yaml` output as an array with all fields, as the other list
+        /// commands do
         #[arg(long)]
         array: bool,
     },
@@ -136,7 +137,8 @@ pub enum ClusterCommand {
         /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
-        /// Also replace the staged keys and delete all old keys, as Cisco's `replace-now` does
+        /// Also replace the staged (next) keys and delete all old keys, as Cisco's `replace-now`
+        /// does
         #[arg(long)]
         replace: bool,
         /// Also create a new key encryption key
@@ -146,15 +148,15 @@ pub enum ClusterCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Evict a member: it gets no new keys and cannot register until it is admitted again; exit
-    /// code 3 if no other member acknowledges the rekey
+    /// Evict a member and rekey the group. The member gets no new keys and cannot register until it
+    /// is admitted again. Exit code 3 if no other member acknowledges the rekey
     #[command(after_help = "Example:\n  kubectl getvpn evict wan FQDN:web-0.shop.member.getvpn")]
     Evict {
         /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
-        /// Identity or registration ID, as listed by `members -o wide`. For an unregistered member,
-        /// give the identity with its type prefix
+        /// Identity or registration ID, as listed by `members -o wide`. If the member is not
+        /// registered, include the identity type, such as `FQDN:`
         member: String,
     },
     /// Let an evicted member register again
@@ -166,31 +168,31 @@ pub enum ClusterCommand {
         /// Member identity, as listed by `members --evicted`
         member: String,
     },
-    /// Re-register a member, or every pod of a group, with all its groups, as `clear crypto gdoi`
-    /// does on a router
+    /// Re-register a member with all its groups, as `clear crypto gdoi` does on a router. With
+    /// `--group`, re-register every pod of a group
     #[command(
         after_help = "A member keeps its keys until it has new ones, and continues to use them if no key server responds.\n\nThe pods of a group register a few at a time; exit code 1 if any pod fails. Gateways and VMs are not included.\nOn each of them, run as root:\n  gm-sidecar reregister --config /etc/getvpn/gm.yaml\n\nExamples:\n  kubectl getvpn reregister web-0\n  kubectl getvpn reregister web-0 --fresh          discards the keys first, and fails closed until registered\n  kubectl getvpn reregister --group wan --dry-run  lists the pods, and changes nothing\n  kubectl getvpn reregister --group wan"
     )]
     Reregister {
-        /// Pod with a sidecar, as NAME or `pod/NAME`; a workload such as `deployment/NAME` selects
-        /// one of its pods
+        /// Pod with a sidecar, as NAME or `pod/NAME`. For a workload such as `deployment/NAME`, one
+        /// pod is chosen
         #[arg(required_unless_present = "group", conflicts_with = "group")]
         pod: Option<String>,
         /// Re-register every pod of this group instead of a single pod
         #[arg(long, value_parser = reference::group)]
         group: Option<String>,
-        /// Show which pods would register again without changing anything
+        /// Only list the pods that would re-register
         #[arg(long)]
         dry_run: bool,
-        /// Discard keys and policy first. Until registration succeeds, the member behaves as it did
-        /// before its first registration
+        /// Discard keys and policy first. The member acts as if it had never registered until
+        /// registration succeeds
         #[arg(long, conflicts_with = "group")]
         fresh: bool,
     },
     /// Show what a member encrypts and with which keys, as `show crypto gdoi gm` does
     EncryptStatus {
-        /// Pod with a sidecar, as NAME or `pod/NAME`; a workload such as `deployment/NAME` selects
-        /// one of its pods
+        /// Pod with a sidecar, as NAME or `pod/NAME`. For a workload such as `deployment/NAME`, one
+        /// pod is chosen
         pod: String,
     },
     /// Test whether members of a group reach each other, and whether their traffic is encrypted
@@ -198,18 +200,17 @@ pub enum ClusterCommand {
         after_help = "Sidecars send probes that the rules encrypt, preferring TCP, then UDP, then ICMP. Only encrypted responses count.\nThe probing sidecar also watches its pod's interfaces for unencrypted probes and responses. The exit code is 3 if a\nresponse is missing or an unencrypted packet is seen. Other member traffic is shown but does not affect the result.\nTraffic that bypasses the members, for example on a mirror port, is not detected.\n\nOne member of each namespace also connects to the TCP ports of Services whose endpoints are all members."
     )]
     ConnectivityTest {
-        /// Group name; optional if the namespace has or joins only one group
+        /// Group name; optional if the namespace defines or belongs to only one group
         #[arg(value_parser = reference::group)]
         group: Option<String>,
-        /// Maximum number of members to test, chosen round-robin across namespaces
+        /// Maximum number of members to test. Members are picked from each namespace in turn
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(2..=64))]
         members: u16,
     },
-    /// Find problems in a namespace and in the namespaces that share its groups, and suggest fixes;
-    /// exit code 3 if there are problems
+    /// Find problems in a namespace and suggest fixes. Also checks other namespaces in the same
+    /// groups. Exit code 3 if there are problems
     Diagnose,
-    /// Print a companion NetworkPolicy that allows encrypted packets for each existing
-    /// NetworkPolicy
+    /// For each existing NetworkPolicy, print a companion policy that allows encrypted packets
     #[command(
         visible_alias = "netpol",
         after_help = "Each generated policy selects the member pods of the original policy, and allows UDP port 4500, registration and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
@@ -224,11 +225,11 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "NAME")]
         operator_namespace: Option<String>,
     },
-    /// Show the last log lines of a group's key servers, or of a member
+    /// Show the recent logs of a member or of a group's key servers.
     ///
     /// The reference page "Events and messages" explains the message codes.
     Logs {
-        /// Name of a group or of a pod with a sidecar, also as `getvpngroup/NAME`, `pod/NAME` or
+        /// Group, or pod with a sidecar. Accepts NAME, `getvpngroup/NAME`, `pod/NAME` or
         /// `deployment/NAME`
         name: String,
         /// Number of lines to show per pod
@@ -262,7 +263,7 @@ pub enum RsaCommand {
         #[arg(value_parser = reference::group)]
         group: String,
     },
-    /// Export the signing key, encrypted with a passphrase that is prompted for or read from
+    /// Export the signing key, encrypted with a passphrase. Reads the passphrase from a prompt or
     /// standard input
     #[command(after_help = "Example:\n  kubectl getvpn rsa export wan > wan-signing-key.pem")]
     Export {
@@ -281,7 +282,7 @@ pub enum RsaCommand {
         #[arg(long)]
         label: Option<String>,
     },
-    /// Import a signing key from a file; the passphrase is prompted for or read from standard input
+    /// Import a signing key from a file. Reads the passphrase from a prompt or standard input
     #[command(
         after_help = "Example:\n  kubectl getvpn rsa import wan --file wan-signing-key.pem --label wan-2"
     )]
@@ -304,7 +305,8 @@ pub enum RsaCommand {
 /// Subcommands of `member`.
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
-    /// Write the configuration file of a gateway or VM for a GroupMember without a pod selector
+    /// Print the configuration file for a gateway or VM. The GroupMember must not have a pod
+    /// selector
     #[command(
         after_help = "Example:\n  kubectl getvpn member config branch-gateway > /etc/getvpn/gm.yaml"
     )]
@@ -313,8 +315,8 @@ pub enum MemberCommand {
         #[arg(value_parser = reference::group_member)]
         name: String,
     },
-    /// Request or renew the certificate of a gateway or VM. Run this on that machine; the private
-    /// key never leaves it
+    /// Request or renew the certificate of a gateway or VM. Run this command on the gateway or VM
+    /// itself, where the private key stays
     #[command(
         after_help = "Writes chain.pem and trust.pem, and generates member.key if it is missing. Run it again, for example once a day, to\nrenew the certificate. A running member reloads it automatically.\n\nExample:\n  kubectl getvpn member certificate branch-gateway"
     )]

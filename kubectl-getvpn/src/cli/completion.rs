@@ -19,9 +19,9 @@ const DIRECTIVE_NO_FILE_COMPLETION: u8 = 4;
 /// The tool that completions are generated for.
 #[derive(Clone, Copy, Debug)]
 pub enum CompletionTarget {
-    /// kubectl, which completes `kubectl getvpn`.
+    /// Completion of `kubectl getvpn` by kubectl.
     Kubectl,
-    /// A shell, which completes `kubectl-getvpn`.
+    /// Completion of the `kubectl-getvpn` executable by a shell.
     Shell(Shell),
 }
 
@@ -52,7 +52,7 @@ pub enum ObjectKind {
     GroupMembers,
     /// Pods with a sidecar.
     Pods,
-    /// Groups, and pods of key servers and members.
+    /// Groups, key server pods and member pods.
     GroupsAndPods,
     Namespaces,
 }
@@ -68,7 +68,7 @@ pub struct Candidates {
     complete_files: bool,
     /// The kind of object whose names must be fetched from the cluster, if any.
     pub object_kind: Option<ObjectKind>,
-    /// Long names and values of the preceding options, used to select the cluster.
+    /// Options typed so far, as (long name, value) pairs. They determine which cluster to query.
     pub options: Vec<(String, String)>,
 }
 
@@ -101,13 +101,13 @@ fn object_kind_for(command: &Command, argument: &Arg) -> Option<ObjectKind> {
 
 /// Returns the completion candidates for the last of `words`.
 pub fn candidates(mut root: Command, words: &[String]) -> Candidates {
-    // Building propagates the global options to every subcommand.
+    // Build the clap command so that every subcommand inherits the global options.
     root.build();
     let (last, before) = words.split_last().unzip();
     let last = last.map_or("", String::as_str);
     let mut command = &root;
     let mut position = 0;
-    // The option whose value comes next.
+    // Track the option that is still waiting for its value.
     let mut pending_option: Option<&Arg> = None;
     let mut options = Vec::new();
     let mut in_lab = false;
@@ -157,7 +157,7 @@ pub fn candidates(mut root: Command, words: &[String]) -> Candidates {
         lines,
         prefix: prefix.to_owned(),
         complete_files: argument.is_some_and(|it| it.get_value_hint() == ValueHint::AnyPath),
-        // Lab commands do not refer to cluster objects.
+        // Do not offer cluster objects for `lab` commands, which run without a cluster.
         object_kind: argument
             .and_then(|it| object_kind_for(command, it))
             .filter(|_| !in_lab),

@@ -24,8 +24,8 @@ pub fn full_name(object: &impl ResourceExt) -> String {
     )
 }
 
-/// Returns the pod with this primary address. Searches only the connection's namespace if the user
-/// may not list pods cluster-wide.
+/// Returns the pod whose `status.podIP` is `address`. Searches only the current namespace if
+/// listing pods cluster-wide is forbidden.
 pub async fn find_pod_by_ip(
     connection: &Connection,
     address: IpAddr,
@@ -66,8 +66,8 @@ pub async fn resolve_pod_names(connection: &Connection, message: &str) -> String
     parts.join("`")
 }
 
-/// Adds `sourceName` to each `lastOffenders` entry (a sender of dropped packets) in the given
-/// member states.
+/// Resolves the source addresses of dropped packets to pod or node names. Each `lastOffenders`
+/// entry in the members' status JSON gets a `sourceName` field.
 pub async fn resolve_offender_names(
     connection: &Connection,
     states: impl IntoIterator<Item = &mut Value>,

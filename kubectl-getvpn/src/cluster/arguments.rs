@@ -38,7 +38,7 @@ pub struct ClusterArguments {
 /// means no limit.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
-    // kube's parser panics on negative parts and on overflow.
+    // Reject negative and very large numbers first, because they make kube's duration parser panic.
     let in_range = text.len() <= 64
         && !text.contains('-')
         && text

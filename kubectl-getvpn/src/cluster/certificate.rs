@@ -52,8 +52,8 @@ pub async fn renew(
             "the response must contain both a member certificate and a CA certificate".to_owned(),
         )
     })?;
-    // A running member may reload these files at any time. Write the CA bundle first so that the
-    // files are always usable together.
+    // Write the CA bundle before the certificate chain. A running member can reload at any time and
+    // must find a usable pair of files.
     write_atomically(&directory.join(GROUP_TRUST_FILE), trust)?;
     write_atomically(&directory.join(CHAIN_FILE), chain)?;
     Ok(message)
@@ -143,7 +143,7 @@ fn issuance_result(status: CertificateSigningRequestStatus) -> Result<(String, S
     }
     let Some(certificate) = status.certificate else {
         return Err(format!(
-            "not issued within {ISSUANCE_TIMEOUT_SECONDS} seconds; check that the operator is running and the group is ready"
+            "the certificate was not issued within {ISSUANCE_TIMEOUT_SECONDS} seconds; check that the operator is running and the group is ready"
         ));
     };
     let mut conditions = status.conditions.into_iter().flatten();
@@ -153,8 +153,8 @@ fn issuance_result(status: CertificateSigningRequestStatus) -> Result<(String, S
     Ok((certificate, message.unwrap_or_default()))
 }
 
-/// Splits a PEM bundle into the member's certificate chain and the key servers' CA certificate,
-/// which comes last.
+/// Splits a PEM bundle into the member's certificate chain and the key servers' CA certificate. The
+/// CA certificate is the last one in the bundle.
 fn split_chain_and_ca(certificates: &str) -> Option<(&str, &str)> {
     let last = certificates.rfind(PEM_CERTIFICATE_HEADER)?;
     let (chain, trust) = certificates.split_at_checked(last)?;

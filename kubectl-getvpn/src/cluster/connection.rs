@@ -94,7 +94,7 @@ impl Connection {
         }
     }
 
-    /// Lists objects through [`Self::list_api`] with an optional label selector. `operation`
+    /// Lists objects through [`Self::api_for_listing`] with an optional label selector. `operation`
     /// describes the request in error messages.
     pub async fn list<K: NamespacedResource>(
         &self,
@@ -107,8 +107,8 @@ impl Connection {
         Ok(listed.map_err(ClusterError::api(operation))?.items)
     }
 
-    /// Lists objects in all namespaces, falling back to the connection's namespace if that is
-    /// forbidden.
+    /// Lists objects in all namespaces. If RBAC forbids a cluster-wide list, lists only the current
+    /// namespace.
     pub async fn list_visible<K: NamespacedResource>(
         &self,
         parameters: &ListParams,

@@ -1,9 +1,9 @@
 //! Tests that members can reach each other and that their traffic is encrypted.
 //!
-//! Each member probes every other member from its sidecar, using a flow that the group's rules
-//! encrypt. A probe succeeds only if the response arrives through the ESP data path. This shows
-//! that the peer encrypts, regardless of other traffic between the two members. Meanwhile, kernel
-//! counters in the pods record any probe or response packet sent in plaintext.
+//! Each member's sidecar probes all other members, using a flow that the group's rules encrypt. A
+//! probe succeeds only if the response arrives as ESP. Other traffic between the two members
+//! therefore cannot affect the result. Kernel counters in the pods record any probe or response
+//! that is sent in plaintext.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -63,8 +63,10 @@ struct ProbeOutcome {
 }
 
 impl ProbeOutcome {
-    /// Merges the results from both ends of a UDP probe. Success depends only on `self`. Takes the
-    /// larger plaintext count, because both ends may see the same packet.
+    /// Merges the result of the reverse UDP probe into this result.
+    ///
+    /// Only the forward probe determines success. The larger plaintext packet count is kept,
+    /// because both ends can see the same packet.
     fn merge_reverse(self, other: Self) -> Self {
         let error = self.error.map(|error| match other.error {
             Some(other) => format!("{error}; {other}"),
@@ -87,14 +89,15 @@ pub struct CounterDelta {
     pub decrypted: u64,
     /// Packets dropped by the member's data path, by reason.
     pub dropped: BTreeMap<String, u64>,
-    /// Unencrypted packets of protected flows dropped by the member's firewall.
+    /// Number of packets that the member's firewall dropped because they should have been
+    /// encrypted.
     pub clear_dropped: u64,
 }
 
 /// Computes the counter increases between two status snapshots of a member.
 pub fn counter_delta(pod: &str, before: &Value, after: &Value) -> CounterDelta {
     let count = |value: &Value| value.as_u64().unwrap_or(0);
-    // Returns the nonzero increases of the counters under a JSON pointer.
+    // Compute how much each counter in the JSON object at `pointer` grew. Omit unchanged counters.
     let increases = |pointer: &str| -> BTreeMap<String, u64> {
         let earlier = before.pointer(pointer).unwrap_or(&Value::Null);
         let now = after.pointer(pointer).and_then(Value::as_object);
@@ -131,8 +134,8 @@ pub fn count_plaintext_packets(probes: &[Probe]) -> u64 {
     probes.iter().filter_map(|probe| probe.unencrypted).sum()
 }
 
-/// Sends a probe matching `flow` to another member, or over TCP to a Service, and waits for the
-/// response.
+/// Sends a probe with the addresses, protocol and ports of `flow`, and waits for the response. The
+/// target is another member or a Service's TCP port.
 pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<Flow>) -> Probe {
     let mut probe = Probe {
         from: from.to_owned(),
@@ -147,8 +150,8 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
     };
     let forward = run_reach(connection, from, flow);
     let outcome = if flow.protocol == UDP {
-        // The kernel does not reply to UDP with UDP, so both ends must send probes at the same
-        // time.
+        // Send UDP probes from both ends at the same time, because the kernel sends no UDP reply on
+        // its own.
         let (outcome, reverse) = tokio::join!(forward, run_reach(connection, to, flow.reversed()));
         outcome.merge_reverse(reverse)
     } else {

@@ -47,7 +47,8 @@ pub fn diagnose(snapshot: &Snapshot) -> Vec<Finding> {
 
 /// Returns the findings about one group, its GroupMembers and its key servers.
 ///
-/// `row` is the result of [`super::resources::group_rows`] for a named group.
+/// `row` is the group's JSON. It must come from calling [`super::resources::fetch_group_rows`] with
+/// the group's name.
 pub fn diagnose_group(row: &Value, key_servers: Vec<Value>) -> Vec<Finding> {
     let (group, mut findings) = (Resource::parse(row.clone()), Vec::new());
     conditions::check_group_members(group.name(), row, &mut findings);
@@ -60,7 +61,8 @@ pub fn diagnose_group(row: &Value, key_servers: Vec<Value>) -> Vec<Finding> {
 }
 
 fn sort_by_urgency(mut findings: Vec<Finding>) -> Vec<Finding> {
-    // Key servers with different keys come first, because they may cause any other finding.
+    // List a key mismatch between key servers first, because it can be the cause of any other
+    // finding.
     findings.sort_by_cached_key(|finding| (finding.reason != KEY_SERVER_MISMATCH, finding.clone()));
     findings.dedup();
     findings

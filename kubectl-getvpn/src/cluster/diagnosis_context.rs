@@ -22,8 +22,8 @@ const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 /// Adds non-member pods, pod template labels, pod creation failures and operator problems to each
 /// namespace's snapshot.
 ///
-/// Returns a note if the user may not read the operator's pods or leases. Other errors from listing
-/// pods or leases are propagated.
+/// Returns a note for the user if RBAC hides both the operator's pods and its Leases. Fails on any
+/// other error while listing pods or Leases.
 pub async fn collect(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, Snapshot>,
@@ -65,8 +65,8 @@ pub async fn collect(
     }))
 }
 
-/// Marks the namespaces that have the protect label. Does nothing if the user may not list
-/// namespaces.
+/// Records which namespaces have the label `getvpn.dev/injection=protect`. Does nothing if the user
+/// lacks permission to list namespaces.
 pub async fn mark_labelled_namespaces(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, Snapshot>,
@@ -93,8 +93,8 @@ fn has_no_pods(object: &Resource) -> bool {
         .any(|condition| condition.type_ == NO_MATCHING_PODS)
 }
 
-/// Returns the pod template labels of a namespace's workloads. Skips workload kinds that the user
-/// may not list.
+/// Returns the pod template labels of a namespace's workloads. Skips workload kinds that cannot be
+/// listed.
 async fn pod_template_labels(connection: &Connection) -> Vec<BTreeMap<String, String>> {
     let params = ListParams::default();
     let mut templates = Vec::new();
@@ -127,8 +127,8 @@ async fn pod_template_labels(connection: &Connection) -> Vec<BTreeMap<String, St
     labels.collect()
 }
 
-/// Returns the name and latest `FailedCreate` message of each key server StatefulSet that is
-/// missing pods.
+/// Finds key server StatefulSets that have too few pods. Returns pairs of StatefulSet name and
+/// latest `FailedCreate` event message.
 async fn pod_creation_failures(
     connection: &Connection,
     snapshot: &Snapshot,
@@ -167,14 +167,16 @@ async fn pod_creation_failures(
     found
 }
 
-/// Lists the operator's objects cluster-wide, falling back to the default operator namespace.
-/// Returns `None` if access is forbidden. An empty fallback result also yields `None`, because the
-/// operator may be installed elsewhere.
+/// Lists the operator's objects in all namespaces. If RBAC forbids this, searches only
+/// `getvpn-system`.
+///
+/// Returns `None` if the second search is forbidden or finds nothing, because the operator could be
+/// installed elsewhere.
 async fn list_operator_objects<K: NamespacedResource>(
     connection: &Connection,
     params: &ListParams,
 ) -> Result<Option<Vec<K>>, ClusterError> {
-    let failed = ClusterError::api("look for the operator");
+    let failed = ClusterError::api("find the operator");
     match connection
         .with_all_namespaces()
         .list_api()

@@ -12,7 +12,7 @@ pub enum ClusterError {
     Usage(String),
     /// No usable cluster configuration was found.
     #[error(
-        "no cluster: {0}; set KUBECONFIG, or name a file with --kubeconfig or a context with --context"
+        "no cluster configuration could be loaded: {0}; set KUBECONFIG, or use --kubeconfig or --context"
     )]
     NoCluster(String),
     /// A request to the API server failed.
@@ -22,7 +22,7 @@ pub enum ClusterError {
         source: Box<kube::Error>,
     },
     /// The API server could not be reached.
-    #[error("{error}; the API server of this context is {server}")]
+    #[error("{error}; the kubeconfig context uses the API server {server}")]
     Unreachable {
         server: String,
         /// The error of the failed request.
@@ -32,7 +32,7 @@ pub enum ClusterError {
     #[error("Secret {name}: {message}")]
     Credentials { name: String, message: String },
     /// No key server completed the request.
-    #[error("key servers of {group}: {message}")]
+    #[error("request to the key servers of {group} failed: {message}")]
     KeyServers {
         /// Namespace and name of the group.
         group: String,
@@ -46,7 +46,7 @@ pub enum ClusterError {
         message: String,
     },
     /// The certificate for a gateway or VM could not be issued.
-    #[error("certificate of {member}: {message}")]
+    #[error("cannot obtain a certificate for {member}: {message}")]
     Certificate {
         /// Namespace and name of the GroupMember.
         member: String,

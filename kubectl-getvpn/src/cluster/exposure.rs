@@ -149,7 +149,8 @@ impl PeerIndex {
 }
 
 impl ExposureRow {
-    /// Returns whether `outsiders: Deny` would block these flows.
+    /// Returns whether these flows would be blocked by `outsiders: Deny`, the setting that rejects
+    /// traffic from non-members.
     pub fn is_blocked_if_strict(&self) -> bool {
         self.direction == FlowDirection::Inbound
             && matches!(
@@ -158,8 +159,8 @@ impl ExposureRow {
             )
     }
 
-    /// Returns the protocol name for TCP and UDP, the protocols for which resources can specify
-    /// ports.
+    /// Returns "TCP" or "UDP". Returns `None` for other protocols, because the custom resources
+    /// support ports only for these two.
     pub fn protocol(&self) -> Option<&'static str> {
         match self.protocol_number {
             6 => Some("TCP"),
@@ -169,7 +170,8 @@ impl ExposureRow {
     }
 }
 
-/// Returns the `bypassPods` and `bypass` entries that allow inbound `rows`.
+/// Builds the `bypassPods` and `bypass` entries that would allow the given inbound flows without
+/// encryption.
 pub fn bypass_entries(rows: &[ExposureRow]) -> BTreeMap<&'static str, Vec<Value>> {
     let mut entries = BTreeMap::<String, (&str, Value, BTreeSet<i32>)>::new();
     for row in rows {

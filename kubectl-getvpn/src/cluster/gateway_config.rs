@@ -51,8 +51,9 @@ pub fn key_server_addresses(service: &Service) -> Vec<SocketAddr> {
 }
 
 /// Builds the configuration for `gm-sidecar --config`. `key_servers` comes from
-/// [`key_server_addresses`]. Fails on a resource value that admission validation would have
-/// rejected.
+/// [`key_server_addresses`].
+///
+/// Fails if a resource has an invalid value. Admission validation normally rejects such values.
 pub fn build_config(
     member: &GroupMember,
     group: &GetVpnGroup,
@@ -81,7 +82,8 @@ pub fn build_config(
         key_server_identities: vec![member_configuration::key_server_identity(host, namespace)],
         authentication,
         plaintext_flows: transit.clone(),
-        // Nothing on a gateway or VM would keep these addresses up to date; see `omitted_settings`.
+        // Omit the peer and rekey source addresses, because nothing on a gateway or VM would keep
+        // them up to date. See `omitted_settings`.
         peer_addresses: None,
         rekey_sources: None,
     };
@@ -94,8 +96,8 @@ pub fn build_config(
     })
 }
 
-/// Returns the flows that let other members' registrations pass through a gateway, both before and
-/// after the gateway registers.
+/// Returns the bypass flows that let a gateway forward other members' registration traffic. The
+/// flows apply even before the gateway has registered.
 fn registration_transit_flows(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
     let environment = MemberEnvironment {
         key_servers: key_servers.to_vec(),
@@ -104,8 +106,10 @@ fn registration_transit_flows(member: &GroupMember, key_servers: &[SocketAddr]) 
     preset_flows(member, &environment)
 }
 
-/// Returns one hint per setting that the group needs but the generated file omits. These settings
-/// list addresses that change with pods, and nothing on a gateway or VM would update them.
+/// Returns a hint for each setting that the user must add to the generated configuration file.
+///
+/// These settings are omitted because they list pod addresses, which a gateway or VM cannot keep up
+/// to date.
 pub fn omitted_settings(group: &GetVpnGroup) -> Vec<&'static str> {
     let head_end_replication =
         group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;

@@ -123,21 +123,22 @@ impl KeyServerClients {
 pub fn require_managed_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
     match group.spec.external_key_servers {
         Some(_) => Err(ClusterError::Usage(format!(
-            "GetVpnGroup `{}` has `externalKeyServers`: query those key servers for its rules, keys and members",
+            "GetVpnGroup `{}` has `externalKeyServers`: query those key servers for the group's rules, keys and members",
             group.name_any()
         ))),
         None => Ok(()),
     }
 }
 
-/// Returns the name of the group that hosts `group`'s key servers: the `keyServersFrom` target, or
-/// else `group` itself.
+/// Returns the name of the group that owns the key servers. This is the group named in
+/// `keyServersFrom` if that field is set, and otherwise the given group.
 pub fn host_group_name(group: &GetVpnGroup) -> String {
     let from = group.spec.key_servers_from.as_ref();
     from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }
 
-/// Lists the key server pods of the group `host`, including pods that are not running.
+/// Lists a group's key server pods, including pods that are not running. `host` names the group
+/// that owns the key servers.
 pub async fn list_pods(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterError> {
     let selector = labels::key_servers(host).into_iter().collect();
     let listed = pods
@@ -147,8 +148,8 @@ pub async fn list_pods(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterE
     Ok(listed.items)
 }
 
-/// Returns whether a failed request should be retried on the next key server. A replica's redirect
-/// to the primary cannot be followed, because that address is cluster-internal.
+/// Returns whether to retry a failed request on the next key server. The plugin does not follow
+/// redirects to the primary, because they point to a cluster-internal address.
 fn should_try_next_server(error: &ClientError) -> bool {
     match error {
         ClientError::Address { .. } | ClientError::Connect { .. } | ClientError::Tls { .. } => true,
@@ -159,9 +160,9 @@ fn should_try_next_server(error: &ClientError) -> bool {
     }
 }
 
-/// Builds a TLS configuration from the group's admin certificate, or from the read-only certificate
-/// if the user may not read the admin Secret. Key servers reject changes made with the read-only
-/// certificate and report the reason.
+/// Builds a TLS client configuration from the group's admin certificate. Falls back to the
+/// read-only certificate if access to the admin Secret is forbidden. Key servers then reject write
+/// requests with an explanatory error.
 async fn load_tls_config(
     connection: &Connection,
     group: &str,

@@ -82,8 +82,8 @@ pub fn find_encrypted_flow(
     try_flow(ping, None)
 }
 
-/// Returns whether a TCP connection from [`PROBE_PORT`] to another member's `port` is encrypted in
-/// both directions.
+/// Returns whether a TCP connection between two members is encrypted in both directions. The source
+/// port is [`PROBE_PORT`].
 pub fn encrypts_tcp(policy: &GroupPolicy, from: &Participant, to: &Participant, port: u16) -> bool {
     let flow = Flow {
         source: from.address,
@@ -99,8 +99,10 @@ fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
     is_permitted(&flow) && is_permitted(&flow.reversed())
 }
 
-/// Returns the effective policy between two members: their local bypass entries, followed by the
-/// group rules that match their addresses. Returns `None` if either member sends only plaintext.
+/// Returns the policy that applies between two members. Their local bypass entries come first, then
+/// the group rules that match their addresses.
+///
+/// Returns `None` if one of the members never encrypts outbound traffic.
 fn effective_policy(
     policy: &GroupPolicy,
     from: &Participant,
@@ -131,9 +133,10 @@ fn effective_policy(
     Some(merged)
 }
 
-/// Returns candidate ports for a probe. The matching rule changes only at port range boundaries, so
-/// the last port before each boundary is sufficient. High ports come first, because low ports are
-/// privileged and often in use.
+/// Returns the ports to try for a probe.
+///
+/// The rules' port ranges divide the port space into intervals, so one port per interval (the last)
+/// is enough. High ports come first, because low ports are privileged and often in use.
 fn candidate_ports(policy: &GroupPolicy, port_ranges: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
     let mut ports: Vec<u16> = policy
         .rules()

@@ -16,7 +16,7 @@ use super::error::ClusterError;
 const OPERATOR_LABELS: &str = "app.kubernetes.io/name=getvpn";
 const OPERATOR_DEPLOYMENT: &str = "getvpn-operator";
 
-/// Placement of the member process for protected pods.
+/// Where a pod's encryption runs: in a sidecar or on the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Placement {
     /// Run the member as a sidecar in the pod
@@ -44,7 +44,8 @@ pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namesp
         .ok_or_else(missing)
 }
 
-/// Builds the plan for `protect`. Fails with a usage error that lists every missing prerequisite.
+/// Determines which group and member placement the `protect` command will use. Fails with a usage
+/// error that lists every missing prerequisite.
 pub async fn build_plan(
     connection: &Connection,
     namespaces: &[String],
@@ -53,7 +54,7 @@ pub async fn build_plan(
 ) -> Result<ProtectionPlan, ClusterError> {
     let operators: Vec<Deployment> = connection
         .with_all_namespaces()
-        .list(Some(OPERATOR_LABELS), "look for the operator")
+        .list(Some(OPERATOR_LABELS), "find the operator")
         .await?;
     let operator = operators
         .iter()

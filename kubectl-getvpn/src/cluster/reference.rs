@@ -51,13 +51,14 @@ pub fn group_member(text: &str) -> Result<String, String> {
     parse_name::<GroupMember>(text, "gvm")
 }
 
-/// Returns the name in `service/NAME`.
+/// Parses a `service/NAME` reference and returns the Service name.
 pub fn service(text: &str) -> Option<&str> {
     let (kind, name) = text.split_once('/')?;
     matches_kind::<Service>(kind, "svc").then_some(name)
 }
 
-/// Returns the entry of `known` most similar to `name`, if it is similar enough to suggest.
+/// Returns the known name that is most similar to `name`. Returns `None` if no name is close enough
+/// to be a likely typo.
 pub fn closest_match<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     known
         .into_iter()
@@ -67,8 +68,8 @@ pub fn closest_match<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -
         .map(|(_, it)| it)
 }
 
-/// Appends a "did you mean" suggestion to a key server error if `name` is not among the `known`
-/// members.
+/// Appends a "did you mean" hint to a key server error if a member name looks misspelled. `known`
+/// lists the valid names.
 pub fn add_suggestion<'a>(
     error: ClusterError,
     name: &str,
@@ -94,8 +95,8 @@ pub async fn not_found_error<K: NamespacedResource>(
     fallback_hint: &str,
 ) -> ClusterError {
     let (kind, current_namespace) = (K::kind(&()), &connection.namespace);
-    // The suggestion is best effort. Without cluster-wide access, search only the current
-    // namespace.
+    // Search all namespaces for a name to suggest. If that fails, search only the current namespace
+    // and ignore errors.
     let cluster_wide = Api::<K>::all(connection.client.clone());
     let found = match cluster_wide.list_metadata(parameters).await {
         Ok(found) => found.items,
@@ -128,8 +129,8 @@ pub async fn not_found_error<K: NamespacedResource>(
     ))
 }
 
-/// Fetches an object by name. Error messages refer to it as `noun`, and include `fallback_hint` if
-/// no similar name exists.
+/// Fetches an object by name. `noun` names the object's kind in error messages. A not-found error
+/// suggests a similar name, or else shows `fallback_hint`.
 pub async fn get_object<K: NamespacedResource>(
     connection: &Connection,
     noun: &str,
@@ -160,7 +161,8 @@ pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, 
             let fallback_hint = "`kubectl get pods -A` lists all pods";
             Err(not_found_error::<Pod>(connection, name, &getvpn_pods, fallback_hint).await)
         }
-        // A user may be allowed to exec into a pod without being allowed to read it.
+        // Use the name unchecked if reading the pod is forbidden. The user might still have `exec`
+        // permission.
         Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
         Err(error) => Err(ClusterError::api(format!("read pod {name}"))(error)),
     }
@@ -202,11 +204,11 @@ async fn resolve_workload_pod(
         serde_json::from_value(raw_selector)
     };
     let selector = selector.ok().and_then(|it| Selector::try_from(it).ok());
-    // An empty selector would match every pod.
+    // Discard an empty selector, because it would match every pod.
     let selector = selector.filter(|selector| !selector.to_string().is_empty());
     let no_pod_error = || {
         ClusterError::Usage(format!(
-            "{kind}/{name} in namespace `{namespace}` has no pod"
+            "{kind}/{name} in namespace `{namespace}` has no pods"
         ))
     };
     let parameters = ListParams::default().labels_from(&selector.ok_or_else(no_pod_error)?);
@@ -264,12 +266,16 @@ mod tests {
             let known = ["FQDN:edge-1.example.com", "FQDN:web-0.example.com"];
             add_suggestion(rejection, name, known.into_iter()).to_string()
         };
-        let expected = "key servers of wan: no; did you mean `FQDN:edge-1.example.com`?";
+        let expected =
+            "request to the key servers of wan failed: no; did you mean `FQDN:edge-1.example.com`?";
         assert_eq!(message_for("FQDN:egde-1.example.com"), expected);
         assert_eq!(
             message_for("FQDN:web-0.example.com"),
-            "key servers of wan: no"
+            "request to the key servers of wan failed: no"
         );
-        assert_eq!(message_for("xyz"), "key servers of wan: no");
+        assert_eq!(
+            message_for("xyz"),
+            "request to the key servers of wan failed: no"
+        );
     }
 }

@@ -104,11 +104,11 @@ pub async fn list_groups(
     }
 }
 
-/// Returns one row per group, with its `Ready` status and the number of Sender-IDs left in this
-/// epoch.
+/// Returns one table row per group, with its `Ready` status and the number of Sender-IDs still
+/// available.
 ///
-/// If `name` is given, the row also has the GroupMembers' conditions in `groupMembers`, or a read
-/// error in `groupMembersError`.
+/// If `name` is given, the row's `groupMembers` field holds the GroupMembers' conditions. If they
+/// cannot be read, `groupMembersError` holds the error.
 pub async fn group_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -157,8 +157,8 @@ pub fn strip_for_apply(group: &mut Value) {
     remove_fields(group, "/metadata/annotations", &[LAST_APPLIED_ANNOTATION]);
 }
 
-/// Returns a single object if a group was requested by name, and a `List` otherwise, as
-/// `kubectl get` does.
+/// Wraps `rows` in a Kubernetes `List`. An object that was requested by name is returned unwrapped,
+/// as in `kubectl get`.
 pub fn object_or_list(rows: &[Value], named: bool) -> Value {
     match rows {
         [one] if named => one.clone(),
@@ -173,8 +173,10 @@ pub(super) fn remove_fields(object: &mut Value, pointer: &str, names: &[&str]) {
     }
 }
 
-/// Returns the conditions of a group's GroupMembers. GroupMembers in other namespaces are named
-/// `NAMESPACE/NAME`, and are skipped with a note if the user may not read them.
+/// Fetches the status conditions of a group's GroupMembers.
+///
+/// GroupMembers in other namespaces are named `NAMESPACE/NAME`. If access to such a namespace is
+/// forbidden, prints a note and skips the namespace.
 async fn group_member_conditions(
     connection: &Connection,
     group: &GetVpnGroup,
@@ -207,10 +209,10 @@ async fn group_member_conditions(
     Ok(reports.into())
 }
 
-/// Returns one row per member registered with the key servers.
+/// Returns one table row per registered member.
 ///
-/// Fails like [`list_groups`], or if no key server of the named group responds. When listing all
-/// groups, an unreachable group yields an error row instead.
+/// Fails if [`list_groups`] fails. If `name` is given, also fails when no key server responds.
+/// Without `name`, each unreachable group gets a row with the error.
 pub async fn member_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -246,8 +248,8 @@ pub async fn key_rows(
     .await
 }
 
-/// Runs `query` against each group's key servers and returns the results as rows tagged with the
-/// group. `extend_row` adds computed fields to each row.
+/// Runs `query` against each group's key servers and converts the results to table rows. Each row
+/// includes the group's name. `extend_row` adds computed fields.
 async fn query_rows<T: Serialize>(
     connection: &Connection,
     name: Option<&str>,
@@ -288,8 +290,9 @@ async fn query_rows<T: Serialize>(
     Ok(rows)
 }
 
-/// Returns a group's member pods across all its namespaces, each with its GroupMember. Skips other
-/// namespaces that the user may not read, and prints a note.
+/// Lists a group's member pods, each paired with its GroupMember. Searches all namespaces that use
+/// the group. If access to an additional namespace is forbidden, prints a note and skips that
+/// namespace.
 pub async fn member_pods(
     connection: &Connection,
     group: &GetVpnGroup,

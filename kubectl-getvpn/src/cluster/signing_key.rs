@@ -14,7 +14,8 @@ use super::error::ClusterError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SigningKeyState {
     Active,
-    /// The key is stored, and becomes active once every member has the public key.
+    /// The key server has the new key but does not sign with it yet. It waits until every member
+    /// has the public key.
     Staged,
     /// The key has not been replicated to this key server yet.
     Missing,
@@ -39,11 +40,13 @@ impl fmt::Display for SigningKeyState {
     }
 }
 
-/// Returns the state of the key with `fingerprint` on each key server of `group`, by server name.
+/// Returns the state of a signing key on each key server, keyed by server name. `fingerprint`
+/// identifies the key.
 ///
 /// `responses` comes from
-/// [`KeyServerClients::statuses`](super::key_servers::KeyServerClients::statuses). Key servers that
-/// are not running are found in the other servers' peer lists.
+/// [`KeyServerClients::fetch_statuses`](super::key_servers::KeyServerClients::fetch_statuses).
+/// Stopped key servers are included too. Their names come from the peer lists of the running
+/// servers.
 pub fn states_by_server(
     group: &str,
     fingerprint: &str,

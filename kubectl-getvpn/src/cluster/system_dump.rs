@@ -70,8 +70,8 @@ impl<W: Write> SystemDump<W> {
         self.add_text(&format!("{name}.yaml"), &text)
     }
 
-    /// Adds `objects` as YAML, or else the read error as text, so that unreadable objects are not
-    /// mistaken for missing objects.
+    /// Adds `objects` to the archive as YAML. If reading them failed, adds the error as a text
+    /// file, so that they do not appear to be missing.
     pub fn add_objects_or_error(
         &mut self,
         name: &str,
@@ -90,7 +90,8 @@ impl<W: Write> SystemDump<W> {
     }
 }
 
-/// Returns the name of the pod's getvpn container, whose log is collected.
+/// Returns the name of the pod's getvpn container. The support bundle includes this container's
+/// log.
 pub fn getvpn_container(pod: &Value) -> &'static str {
     match pod["metadata"]["labels"][labels::ROLE].as_str() {
         Some(labels::MEMBER) => crds::pod::CONTAINER,

@@ -137,7 +137,7 @@ fn format_cell(object: &Value, pointer: &str) -> String {
 pub fn align_columns(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let text: String = rows.into_iter().map(|row| row.join("\t") + "\n").collect();
     let mut writer = TabWriter::new(Vec::new()).padding(2);
-    // Writing to memory cannot fail.
+    // Ignore the result, because writing to a `Vec` cannot fail.
     let _ = writer.write_all(text.as_bytes());
     String::from_utf8(writer.into_inner().unwrap_or_default()).unwrap_or_default()
 }

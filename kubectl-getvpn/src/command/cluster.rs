@@ -137,7 +137,8 @@ impl Session {
                 dry_run,
             } => match pod {
                 Some(pod) => self.reregister_pod(&pod, fresh, dry_run).await,
-                // clap requires `--group` when no pod is given.
+                // Re-register the whole group if no pod is given. clap ensures that `--group` is
+                // set in this case.
                 None => {
                     self.reregister_group(&group.unwrap_or_default(), dry_run)
                         .await
@@ -167,8 +168,8 @@ impl Session {
         }
     }
 
-    /// Resolves an optional group name. Returns a session in the group's namespace, and the group's
-    /// name.
+    /// Selects the named group, or the only group if `name` is `None`. Returns a session scoped to
+    /// the group's namespace, together with the group's name.
     async fn resolve_group(&self, name: Option<String>) -> Result<(Self, String), ClusterError> {
         let (namespace, name) = match name {
             Some(name) => (self.connection.namespace.clone(), name),
@@ -184,8 +185,10 @@ impl Session {
         ))
     }
 
-    /// Returns the namespace and name of the only group in scope. If there is no group, falls back
-    /// to the only group that GroupMembers in scope refer to.
+    /// Returns the namespace and name of the group to use when the user names none.
+    ///
+    /// The selected namespaces must contain exactly one group. If they contain none, their
+    /// GroupMembers must refer to exactly one group elsewhere.
     async fn default_group(&self) -> Result<(String, String), ClusterError> {
         let connection = &self.connection;
         let groups = resources::list_groups(connection, None).await?;
@@ -216,7 +219,7 @@ impl Session {
                 };
                 let names: Vec<String> = several.iter().map(argument).collect();
                 Err(ClusterError::Usage(format!(
-                    "there are several groups in {scope}; name one of {}",
+                    "there are several groups in {scope}; specify one of {}",
                     names.join(", ")
                 )))
             }
@@ -303,8 +306,8 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Returns the addresses at which members outside the cluster reach the key servers of the
-    /// group `host`.
+    /// Returns the key server addresses for members outside the cluster. `host` names the group
+    /// that owns the key servers.
     async fn registration_addresses(&self, host: &str) -> Result<Vec<SocketAddr>, ClusterError> {
         let name = names::register_service(host);
         let service = self.connection.namespaced_api::<Service>().get(&name).await;
@@ -330,7 +333,7 @@ impl Session {
         }
         if is_cross_namespace(&member) {
             return Err(CommandError::usage(format!(
-                "GroupMember `{name}` refers to a group in another namespace; the GroupMember of a gateway or VM must be in the group's namespace"
+                "GroupMember `{name}` refers to a group in another namespace; for a gateway or VM, create the GroupMember in the group's namespace"
             )));
         }
         let group = &resources::get_group(connection, &member.spec.group_ref.name).await?;

@@ -29,7 +29,8 @@ pub(super) struct RekeyProgress {
 }
 
 impl RekeyProgress {
-    /// Starts tracking the rekey that the key servers have `accepted`.
+    /// Starts tracking acknowledgements for a rekey. `accepted` is the key server's response to the
+    /// rekey or eviction request.
     pub(super) async fn start(
         client: &Client,
         group: &str,
@@ -56,13 +57,14 @@ impl RekeyProgress {
         let mut groups = server.groups.iter();
         let group =
             groups.find(|it| it.name == self.group && it.generation >= self.accepted.generation);
-        // An eviction takes effect with its second rekey, which replaces the traffic keys.
+        // Ignore the first of the two rekeys that an eviction causes. Only the second replaces the
+        // traffic keys.
         let rekey = group.and_then(|it| it.last_rekey.as_ref());
         let Some(rekey) = rekey.filter(|it| it.reason != "Eviction") else {
             return;
         };
-        // Once the rekey is complete, the server's count includes members that never acknowledge,
-        // so subtract them.
+        // Subtract the members that never send acknowledgements. The key server counts them as
+        // acknowledged once the rekey is complete.
         let assumed = if rekey.complete { self.non_acking } else { 0 };
         let confirmed = rekey.acknowledged.unwrap_or(0).saturating_sub(assumed);
         self.confirmed = self.confirmed.max(confirmed).min(self.expected_acks());

@@ -17,8 +17,8 @@ use crate::private_file;
 /// Name of the file with the routers' pre-shared keys, in the key servers' format.
 const PSK_FILE: &str = "psk.yaml";
 
-/// Imports `files`. If `directory` is given (`--keep-routers`), also writes the routers' commands
-/// and keys there.
+/// Converts Cisco IOS configuration files and prints the resulting resources. With
+/// `--keep-routers`, also writes each router's IOS commands and pre-shared key to `directory`.
 pub(super) fn run(
     files: &[PathBuf],
     directory: Option<&Path>,
@@ -43,7 +43,7 @@ pub(super) fn run(
     };
     if import.is_empty() {
         return Err(LabError::Usage(format!(
-            "no GET VPN was found in {}: is it the output of `show running-config`?",
+            "no GET VPN configuration was found in {}; the input must be the output of `show running-config`",
             names.join(", ")
         )));
     }
@@ -72,7 +72,7 @@ fn import_keeping_routers(
     })?;
     private_file::create_directory(directory).map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => LabError::Usage(format!(
-            "{} exists, and may hold keys that are in use: name a new directory",
+            "{} already exists and may contain keys that are in use; specify a new directory",
             directory.display()
         )),
         _ => LabError::file("create", directory)(error),
@@ -123,8 +123,8 @@ fn write_router_files(
         let rollback_name = format!("{}.back.cfg", router.name);
         file(&rollback_name, &[router.rollback.render(key)])?;
         for address in &router.addresses {
-            // Routers use the key as an ASCII string, so the key servers need that string's bytes,
-            // hex-encoded.
+            // Hex-encode the key a second time for the key servers, because routers use the hex
+            // string itself as an ASCII pre-shared key.
             entries.extend([
                 format!("- identity: {{ type: Address, value: {address} }}\n  key: \"").into(),
                 encode_hex(key.unwrap_or_default().as_bytes()),

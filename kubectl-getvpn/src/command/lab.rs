@@ -45,8 +45,8 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             keep,
         } => {
             let name = name.map(|name| name.parse::<LabName>()).transpose()?;
-            // This must run while the process is single-threaded. On failure, `up` reports the
-            // error after validating the files.
+            // Become root now, because this works only while the process is single-threaded. Ignore
+            // a failure here: `up` reports it after validating the input files.
             let _ = preflight::become_root();
             let mut progress = Progress::visible();
             interrupt::defer()?;
@@ -210,7 +210,8 @@ fn no_lab_message() -> &'static str {
     }
 }
 
-/// Returns the only lab, if any. If there are several, fails with an error that suggests `options`.
+/// Returns the only lab in `labs`, or `None` if the list is empty. Fails if there are several.
+/// `options` lists the flags to suggest in that error.
 fn single_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
@@ -224,7 +225,7 @@ fn primary_name(lab: &Lab) -> Result<String, LabError> {
     let group = lab.groups.first().map_or("", |it| &it.policy.name);
     node_control::primary(lab, group)?
         .map(|status| status.name)
-        .ok_or_else(|| LabError::Usage("no key server is primary now".to_owned()))
+        .ok_or_else(|| LabError::Usage("there is currently no primary key server".to_owned()))
 }
 
 fn take_down(selector: &LabSelector, all: bool) -> Result<ExitCode, LabError> {
@@ -248,7 +249,7 @@ fn take_down(selector: &LabSelector, all: bool) -> Result<ExitCode, LabError> {
 fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, LabError> {
     let pairs: Vec<(&Node, &Node)> = match nodes {
         [from, to] => vec![(lab.node_or_host(from)?, lab.node_or_host(to)?)],
-        // clap requires either two nodes or `--all`.
+        // Ping all pairs if no nodes are given. clap ensures that `--all` is set in this case.
         _ => ping::all_pairs(lab),
     };
     let unanswered = ping::unreachable_pairs(&pairs, ipv6, wait)?;
@@ -286,7 +287,7 @@ fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabE
         match node.behind.first() {
             None => Ok(node.name.as_str()),
             Some(member) => Err(LabError::Usage(format!(
-                "{name} is behind {member}, and only nodes on the core network can be partitioned: partition {member}, or run `kubectl getvpn lab exec {name} -- ip link set eth0 down`"
+                "cannot partition a host outside the core network: {name} is behind {member}; partition {member}, or run `kubectl getvpn lab exec {name} -- ip link set eth0 down`"
             ))),
         }
     };

@@ -26,8 +26,10 @@ impl PacketEndpoint {
             .any(|(member, _)| GroupKey::from_member(member) == group)
     }
 
-    /// Returns this endpoint's groups with their `between: Members` rules resolved for `peer`. Such
-    /// a rule matches all addresses if `peer` is in the group, and is removed otherwise.
+    /// Returns this endpoint's groups, with their policies adapted to traffic with `peer`.
+    ///
+    /// If `peer` is in a group, that group's `between: Members` rules match any address. Otherwise
+    /// those rules are removed.
     fn groups_for_peer(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
         let mut groups = self.groups.clone();
         for (member, policy) in &mut groups {
@@ -49,8 +51,8 @@ impl PacketEndpoint {
         groups
     }
 
-    /// Returns warnings about conditions at this endpoint that may cause the packet to be lost or
-    /// sent unencrypted.
+    /// Returns a warning for each problem at this endpoint that could drop the packet or leave it
+    /// unencrypted.
     fn warnings(&self, peer: &Self, query: &PacketQuery) -> Vec<String> {
         let mut warnings = Vec::new();
         for (member, policy) in &self.groups_for_peer(peer) {

@@ -30,7 +30,8 @@ fn protocol_name(protocol: u8) -> String {
     )
 }
 
-/// The packet to explain. An unspecified protocol or port matches rules conditionally.
+/// The packet that the user asks about. The protocol and ports are optional. If a rule depends on
+/// an omitted value, the match is reported as conditional.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PacketQuery {
     pub(crate) source: IpAddr,
@@ -71,7 +72,8 @@ impl PacketQuery {
         }
     }
 
-    /// Returns whether the packet may be UDP and has a source or destination port in `ports`.
+    /// Returns whether the packet could be registration or rekey traffic. Its protocol must be UDP
+    /// or unspecified, and one of its ports must be in `ports`.
     pub(super) fn may_be_registration(&self, ports: [u16; 2]) -> bool {
         self.protocol.is_none_or(|protocol| protocol == UDP)
             && self

@@ -1,17 +1,17 @@
 //! Converts the GET VPN parts of Cisco IOS configurations to GetVpnGroup, SecurityAssociation and
 //! GroupMember resources. This module does no I/O.
 //!
-//! [`convert()`] parses the `show running-config` output of key servers and group members. It
-//! returns the resources as YAML, with a [`Note`] for each setting that could not be converted
-//! exactly. The output always passes API server validation, and anything that the operator would
-//! reject is reported in a note.
+//! [`convert()`] parses the `show running-config` output of key servers and group members, and
+//! returns the resources as YAML. The output always passes API server validation. A [`Note`]
+//! reports each inexact conversion and anything that the operator would reject.
 //!
-//! When an exact conversion is impossible, the importer leaves less traffic unencrypted rather than
-//! more, and adds a note. Two IOS ACL types use different terms than getvpn: in a crypto map ACL
-//! and in a fail-close ACL, `permit` blocks plaintext and `deny` allows it.
+//! If a setting has no exact equivalent, the importer errs on the side of encrypting more traffic.
 //!
-//! [`convert_for_routers`] produces groups that the routers themselves can join, and the commands
-//! that migrate them.
+//! In IOS crypto map ACLs and fail-close ACLs, `permit` blocks plaintext and `deny` allows
+//! plaintext. getvpn uses different terms for this.
+//!
+//! [`convert_for_routers`] produces groups that the existing routers can join. It also generates
+//! the IOS commands to migrate the routers.
 
 mod address;
 mod convert;
@@ -46,9 +46,10 @@ pub struct Source<'a> {
 /// The result of converting IOS configurations.
 #[derive(Clone, Debug, Default)]
 pub struct Import {
-    /// The resources: groups, then security associations, then members.
+    /// The generated resources, in this order: GetVpnGroups, SecurityAssociations, GroupMembers.
     pub(crate) objects: Vec<Node>,
-    /// Notes on settings that were dropped, changed or need review, sorted by source and line.
+    /// Messages for the user about dropped settings, changed settings and settings to review.
+    /// Sorted by input file and line.
     pub notes: Vec<Note>,
 }
 
@@ -108,12 +109,12 @@ pub fn convert(sources: &[Source<'_>]) -> Import {
     import
 }
 
-/// Converts IOS configurations to groups that accept GDOI members, and returns the routers that
-/// will join them.
+/// Converts IOS configurations to groups that accept GDOI members. Also returns the routers that
+/// will join these groups.
 ///
 /// # Errors
-/// Returns every reason why the result would be rejected, or would leave traffic unencrypted that
-/// the old key servers protect.
+/// Fails if the generated resources would be rejected, or if currently encrypted traffic would
+/// become plaintext. The error lists all reasons.
 pub fn convert_for_routers(
     sources: &[Source<'_>],
     addresses: &MigrationAddresses,

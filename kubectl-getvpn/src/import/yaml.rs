@@ -106,7 +106,7 @@ impl From<String> for Node {
     }
 }
 
-/// Quotes and escapes `text` unless YAML would parse it unquoted as the same string.
+/// Formats `text` as a YAML string. Adds quotes and escapes unless it is safe as a plain scalar.
 fn quote_if_needed(text: &str) -> String {
     let prefix = text.contains('/') && text.starts_with(|c: char| c.is_ascii_digit());
     let plain = (prefix || text.starts_with(|c: char| c.is_ascii_alphabetic()))
@@ -135,7 +135,8 @@ pub(crate) fn to_printable_ascii(text: &str) -> String {
         .collect()
 }
 
-/// Writes a mapping. With `inline`, the first field continues the line of the enclosing list item.
+/// Writes a YAML mapping. If `inline` is set, the first field is not indented, so that it can
+/// follow the dash of a list item.
 fn write_fields(out: &mut String, fields: &[(&str, Node)], indent: usize, inline: bool) {
     for (index, (name, node)) in fields.iter().enumerate() {
         if index > 0 || !inline {

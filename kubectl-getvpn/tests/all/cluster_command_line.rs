@@ -203,7 +203,7 @@ fn status_defaults_to_the_only_group() {
     assert!(stdout.contains("\"name\": \"wan\""), "{stdout} {stderr}");
     let (code, _, stderr) = run(&server_with_groups(&["wan", "branches"]), &["status"]);
     assert_eq!(code, 2);
-    assert!(stderr.contains("name one of branches, wan"), "{stderr}");
+    assert!(stderr.contains("specify one of branches, wan"), "{stderr}");
     let (code, _, stderr) = run(&server_with_groups(&[]), &["status"]);
     assert_eq!(code, 2);
     assert!(stderr.contains("groups -A"), "{stderr}");

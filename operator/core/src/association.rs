@@ -26,8 +26,8 @@ pub enum AssociationOutcome<'a> {
         warnings: Vec<String>,
     },
     Rejected(&'a Rejection),
-    /// The SecurityAssociation has a `between: Members` rule that outdated members would ignore.
-    /// The message lists those members.
+    /// Some members are too old to support the SecurityAssociation's `between: Members` rule, and
+    /// would ignore it. The string is a status message that lists them.
     MembersTooOld(String),
     /// The referenced group was rejected as a whole.
     GroupRejected(&'a Rejection),
@@ -99,8 +99,8 @@ pub fn status(
     }
 }
 
-/// Returns an Event if the SecurityAssociation is newly rejected, or is rejected for a different
-/// reason than in `before`.
+/// Builds a Kubernetes Event if the SecurityAssociation was just rejected or its rejection reason
+/// changed.
 pub fn rejection_event(
     before: Option<&SecurityAssociationStatus>,
     after: &SecurityAssociationStatus,
@@ -121,8 +121,8 @@ fn push_rejection(updates: &mut Vec<ConditionUpdate>, rejection: &Rejection, mes
         reason,
         message.clone(),
     ));
-    // Only an invalid reference sets `Stalled`. Other rejections may clear when another object is
-    // created or changed.
+    // Set the `Stalled` condition only for an invalid reference. Other rejections can resolve
+    // themselves when another object is created or changed.
     if rejection.is_invalid_reference() {
         updates.push(ConditionUpdate::new(
             STALLED,

@@ -1,5 +1,8 @@
-//! Resolves `bypassPods`, the pods that a member reaches unencrypted: from label selectors to pod
-//! addresses to flows in the member's configuration.
+//! Resolves a GroupMember's `bypassPods` field, which selects the pods that the member talks to
+//! without encryption.
+//!
+//! The label selectors are resolved to pod addresses. The addresses then become `bypass` entries in
+//! the member's configuration.
 
 use std::net::IpAddr;
 
@@ -22,8 +25,10 @@ pub struct PodQuery {
     pub selector: String,
 }
 
-/// Returns the queries that find the peer pods of `flow` for a GroupMember in `own_namespace`.
-/// `namespaces` lists all namespaces with their labels.
+/// Builds the API queries that find the pods selected by one `bypassPods` entry.
+///
+/// `own_namespace` is the GroupMember's namespace. `namespaces` lists all namespaces with their
+/// labels.
 pub fn pod_queries<'a>(
     flow: &PodFlow,
     own_namespace: &str,
@@ -62,11 +67,10 @@ pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
     }
 }
 
-/// Returns a copy of the GroupMember with its `bypassPods` flows resolved to addresses and appended
-/// to `bypass`.
+/// Returns a copy of the GroupMember in which `bypassPods` entries are converted to address-based
+/// `bypass` entries. The new entries are appended.
 ///
-/// `peers` holds the peer pod addresses of each `bypassPods` entry, in order. An entry without
-/// addresses produces no flow.
+/// `peers[i]` holds the pod addresses for `bypassPods[i]`. An entry without addresses is dropped.
 pub fn resolve(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
     let mut member = member.clone();
     let flows = std::mem::take(&mut member.spec.bypass_pods);
@@ -76,7 +80,8 @@ pub fn resolve(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
         networks.truncate(MAX_NETWORKS_PER_FLOW);
         let networks = networks.into_iter().enumerate();
         networks.map(|(index, network)| Flow {
-            // User-defined names cannot contain a dot, so the generated name cannot collide.
+            // Append a dot and an index to make the name unique. User-defined names cannot contain
+            // a dot.
             name: format!("{}.{index}", flow.name),
             destination: Some(Cidr(network.to_string())),
             ..to_wildcard_flow(flow)

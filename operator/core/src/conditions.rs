@@ -14,9 +14,9 @@ pub const STALLED: &str = "Stalled";
 pub const PAUSED: &str = "Paused";
 /// Condition type: the object's migration is complete.
 pub const MIGRATED: &str = "Migrated";
-/// The reason of [`STALLED`] and [`MIGRATED`] after a failure during a migration.
+/// Condition reason: a migration failed. Used in the [`STALLED`] and [`MIGRATED`] conditions.
 pub const MIGRATION_FAILED: &str = "MigrationFailed";
-/// The reason of [`PAUSED`] if only the migration is paused.
+/// Condition reason: only the migration is paused. Used in the [`PAUSED`] condition.
 pub const MIGRATION_PAUSED: &str = "MigrationPaused";
 
 /// The `status` field of a condition.
@@ -98,8 +98,8 @@ pub fn build_conditions(
         .collect()
 }
 
-/// Truncates a condition message to the API server's limit. A longer message would cause the whole
-/// status update to be rejected.
+/// Truncates a condition message to the maximum length. Otherwise the API server would reject the
+/// whole status update.
 fn truncate_message(message: &str) -> String {
     const TRUNCATION_SUFFIX: &str = " … (cut)";
     if message.chars().count() <= MAX_CONDITION_MESSAGE_LEN {
@@ -117,8 +117,8 @@ pub fn find<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Returns the condition of type `kind` in `after` if it has `status` and its status or reason
-/// differs from `before`.
+/// Returns a condition if it just changed and now has the given `status`. A new reason also counts
+/// as a change. `kind` is the condition type.
 pub fn find_transition<'a>(
     before: &[Condition],
     after: &'a [Condition],

@@ -2,7 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-/// The reason of an Event about a user-created object.
+/// The `reason` field of a Kubernetes Event that the operator emits for a user-created object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The operator cannot bring a group to its desired state.
@@ -33,7 +33,7 @@ pub enum Reason {
     RekeyRequestHandled,
     /// Members were sent new keys.
     RekeySent,
-    /// A SecurityAssociation or GroupMember was rejected.
+    /// The operator rejected a SecurityAssociation or GroupMember.
     ResourceRefused,
     /// The rekey signing key is not available.
     SigningKeyNotReady,

@@ -11,11 +11,12 @@ use crate::flow::{self, ValueError};
 /// collide.
 const MIRROR_SUFFIX: &str = ".mirror";
 
-/// Returns the policy rule for `rule`, plus its reverse-direction mirror if needed. A
-/// `between: Members` rule is expanded once per IP version.
+/// Converts a SecurityAssociation rule to policy rules. Adds a rule for the reverse direction if
+/// needed. A `between: Members` rule yields separate IPv4 and IPv6 rules.
 ///
 /// # Errors
-/// Returns the name of the invalid field and the cause. Objects that passed admission never fail.
+/// Returns the name of the invalid field and the cause. This cannot happen for objects that passed
+/// admission validation.
 pub fn expand_rule(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, ValueError)> {
     let Some(Between::Members) = rule.between else {
         let source = flow::parse_prefix(&rule.source).map_err(|error| ("source", error))?;
@@ -58,7 +59,8 @@ fn build_with_mirror(
     };
     let is_asymmetric =
         forward.source != forward.destination || forward.source_ports != forward.destination_ports;
-    // A multicast address is never a source, so multicast rules need no mirror.
+    // Do not add a reverse rule for a multicast destination, because a multicast address is never a
+    // source.
     let multicast = forward.destination.network().is_multicast();
     if rule.mirror == Mirror::Disabled || !is_asymmetric || multicast {
         return Ok(vec![forward]);

@@ -13,8 +13,8 @@ use crate::group_member::pods::workload;
 /// Minimum interval between status updates that change only timestamps.
 const REFRESH_SECONDS: i64 = 50;
 
-/// Returns the status for `pods`, each with its report and the age of that report. Returns `None`
-/// if no pod reports.
+/// Aggregates the pods' reports of unencrypted flows into one status. Each report comes with its
+/// age. Returns `None` if there are no reports.
 pub fn status<'a>(
     pods: impl IntoIterator<Item = (&'a Pod, Option<(&'a Report, Duration)>)>,
     previous: Option<&ExposureStatus>,

@@ -1,5 +1,6 @@
-//! The operator's side of the feed ([`crds::feed`]). The feed publishes cluster state to a group's
-//! members and signals when a new pod may start.
+//! The operator's side of the feed ([`crds::feed`]), a stream of cluster state updates for a
+//! group's members. The stream carries member addresses and Services. It also tells a new pod when
+//! it can start.
 
 mod topic;
 
@@ -22,23 +23,23 @@ use crate::{fingerprint, labels};
 
 pub use topic::{PodState, Subscriber, Topic};
 
-/// The cluster state from which the feeds of all groups are built.
+/// The pods, Services and nodes that the operator publishes to group members.
 #[derive(Debug, Default)]
 pub struct Cluster {
     pub namespaces: BTreeMap<String, Namespace>,
     /// The addresses of all nodes.
     pub nodes: BTreeSet<IpAddr>,
-    /// The Service CIDRs. Empty unless the operator knows all Services.
+    /// The cluster's Service CIDRs. Left empty if the operator cannot see every Service.
     pub service_networks: BTreeSet<IpNet>,
 }
 
-/// The member pods and the Services of a namespace.
+/// One namespace's member pods and Services.
 #[derive(Debug, Default)]
 pub struct Namespace {
     pub pods: Vec<RosterPod>,
     pub services: Vec<FeedService>,
-    /// Revision of `pods`. If set, a `Topic` skips reprocessing the pods while the revision is
-    /// unchanged.
+    /// Version number of the pod list, used to skip work while the list is unchanged. With `None`,
+    /// the list is always reprocessed.
     pub revision: Option<u64>,
 }
 
@@ -52,18 +53,19 @@ pub struct RosterPod {
     pub node: String,
     /// The pod IPs. Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
-    /// The groups (`NAMESPACE/NAME`) that the pod's GroupMembers reference, each with the pod's
-    /// migration step.
+    /// The pod's groups, as pairs of `NAMESPACE/NAME` and the pod's migration step.
     ///
-    /// Includes groups that do not allow the pod's namespace. Pods of a namespace whose access was
-    /// withdrawn therefore lose connectivity instead of being sent unencrypted packets.
+    /// A group is listed even if it does not allow the pod's namespace. When access is revoked, the
+    /// pod therefore loses connectivity instead of receiving unencrypted packets.
     pub groups: Vec<(String, MigrationStep)>,
     pub host_ports: Vec<(String, Port)>,
 }
 
 impl RosterPod {
-    /// Builds the roster entry for `pod`, or returns `None` if the pod belongs on no roster.
-    /// `members` are the GroupMembers of the pod's namespace.
+    /// Extracts the pod details that the operator publishes to other members. Returns `None` for
+    /// non-member, finished and `hostNetwork` pods.
+    ///
+    /// `members` indexes the GroupMembers in the pod's namespace.
     pub fn new(pod: &Pod, members: &SelectorIndex<'_>) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
         let is_member = labels::role(&pod.metadata) == Some(labels::MEMBER);
@@ -91,8 +93,8 @@ impl RosterPod {
     }
 }
 
-/// Returns the pod's host ports on its node's addresses. A `hostIP` that is not a node address is
-/// ignored, because a pod author can set any address there.
+/// Returns the pod's `hostPort` mappings for the node's addresses. Ignores a mapping whose `hostIP`
+/// is not a node address, because the pod's author can set any value.
 fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
     let declared = containers(pod).flat_map(|it| &it.ports).flatten();
@@ -129,8 +131,11 @@ fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
 }
 
 impl Cluster {
-    /// Returns the feed items and, separately, the Service ports for a group whose roster is
-    /// `members`. `participants` are the namespaces that participate in the group.
+    /// Builds the cluster state to publish to one group's members. The Service ports are returned
+    /// separately.
+    ///
+    /// `members` holds the IP addresses of the group's pods. `participants` holds the namespaces
+    /// that use the group.
     fn items(
         &self,
         members: BTreeSet<IpAddr>,

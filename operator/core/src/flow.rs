@@ -4,7 +4,8 @@ use crds::member_config::{FlowEntry, Ports, Protocol as IpProtocol};
 use crds::v1alpha1::{Cidr, Flow, PortRange, Protocol};
 use ipnet::IpNet;
 
-/// An invalid value that admission would have rejected. The caller adds the field name.
+/// An invalid CIDR or port range. In a cluster, the API server rejects such values. The caller adds
+/// the field name to the error message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
     #[error("`{0}` must be a CIDR without host bits, for example '10.0.0.0/8'")]
@@ -30,7 +31,7 @@ pub fn protocol_number(protocol: Protocol, number: Option<i32>) -> Option<u8> {
 /// Converts `flow` to a `bypass` or `allowClear` entry of a member's configuration.
 ///
 /// # Errors
-/// Fails on a value that admission would have rejected.
+/// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
 pub fn to_config_entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
     let network = |network: &Option<Cidr>| network.as_ref().map(parse_prefix).transpose();
     let ports = |ranges: &[PortRange]| -> Result<Vec<Ports>, ValueError> {

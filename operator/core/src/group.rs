@@ -49,8 +49,10 @@ struct LimitUsage {
     entries: usize,
 }
 
-/// Validates `group` with the `associations` that reference it. The older object wins a conflict.
-/// Objects without a creation timestamp (loaded from files) are ranked in the given order.
+/// Validates a group and the SecurityAssociations that reference it.
+///
+/// If two objects conflict, the older one wins. Objects loaded from files have no creation
+/// timestamp, so the one listed first wins.
 ///
 /// # Errors
 /// Returns the rejections that invalidate the whole group. Rejections of individual objects are in
@@ -72,8 +74,8 @@ pub fn validate<'a>(
         .into_iter()
         .filter(|it| references_group(&it.metadata, &it.spec.group_ref.name, group))
         .collect();
-    // The sort is stable, so objects from files keep their order. Objects from a cluster are sorted
-    // by age.
+    // Sort by creation time. Objects loaded from files have no creation time, so the stable sort
+    // keeps their order.
     candidates.sort_by_cached_key(|association| creation_order_key(&association.metadata));
     let mut validated = ValidatedGroup {
         group,
@@ -115,7 +117,8 @@ fn reject_key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     Some(group.reject(field, Reason::InvalidValue, message))
 }
 
-/// Returns whether a reference to `name`, in the object with `metadata`, resolves to `group`.
+/// Returns whether an object refers to `group`. `metadata` belongs to the referring object, and
+/// `name` is the group name in the reference.
 pub(crate) fn references_group(metadata: &ObjectMeta, name: &str, group: &GetVpnGroup) -> bool {
     group.metadata.name.as_deref() == Some(name) && same_namespace(metadata, &group.metadata)
 }
@@ -136,8 +139,8 @@ pub(crate) fn name(metadata: &ObjectMeta) -> String {
     metadata.name.clone().unwrap_or_default()
 }
 
-/// Validates `association` against the SecurityAssociations that are already `accepted`. Returns
-/// its expanded rules and the updated `usage`.
+/// Validates `association` against the previously accepted SecurityAssociations. Returns the
+/// association with its rules expanded, and the updated rule and SA counts.
 fn validate_association<'a>(
     group: &GetVpnGroup,
     association: &'a SecurityAssociation,
@@ -242,8 +245,8 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
     Ok(())
 }
 
-/// Adds to `validated`, in order, each SecurityAssociation with at least one permit rule that can
-/// match, and rejects the rest. Records a warning for each shadowed rule.
+/// Rejects each SecurityAssociation whose permit rules can never match. Adds the others to
+/// `validated`, preserving their order. Records a warning for each shadowed rule.
 fn keep_reachable<'a>(
     validated: &mut ValidatedGroup<'a>,
     accepted: BTreeMap<i32, ExpandedAssociation<'a>>,

@@ -1,8 +1,8 @@
 //! Sidecar injection for the mutating admission webhook.
 //!
-//! [`decide`] inspects the raw pod JSON from the API server and the objects in the pod's namespace.
-//! Changes are JSON Patch `add` operations, so unknown fields are preserved. A pod that already has
-//! its sidecar is not modified. The same pod always yields the same patch.
+//! [`decide_injection`] inspects the raw pod JSON from the API server and the objects in the pod's
+//! namespace. Changes are JSON Patch `add` operations, so unknown fields are preserved. A pod that
+//! already has its sidecar is not modified. The same pod always yields the same patch.
 
 mod allowed;
 mod conflict;
@@ -30,11 +30,12 @@ pub use on_node::{join_patch, leave_patch};
 pub use patch::AddOperation;
 pub use sidecar::{OperatorIdentity, SidecarDefect, Template, TunDevice, find_sidecar_defect};
 
-/// Manifests of the ValidatingAdmissionPolicies and bindings that check the requests that the
-/// webhook does not see.
+/// Manifests of the ValidatingAdmissionPolicies and their bindings. The policies validate API
+/// requests that do not reach the injection webhook.
 pub const ADMISSION_POLICIES: &str = include_str!("injection/admission_policies.yaml");
 
-/// Names of the MutatingWebhookConfigurations for namespaces labelled `enabled` and `protect`.
+/// Names of the two MutatingWebhookConfigurations. They apply to namespaces labelled
+/// `getvpn.dev/injection=enabled` and `getvpn.dev/injection=protect`, respectively.
 pub const WEBHOOK_CONFIGURATIONS: [&str; 2] = ["getvpn-injection", "getvpn-protection"];
 
 /// Error message for `placement: Node` when node agents are not installed.
@@ -44,12 +45,12 @@ const NO_NODE_AGENT: &str =
 /// URL path of the pod mutation webhook.
 pub const WEBHOOK_PATH: &str = "/mutate-pods";
 
-/// URL path of the webhook for namespaces labelled [`labels::PROTECT`]. A separate path means that
-/// the decision does not depend on a namespace watch.
+/// URL path of the webhook for namespaces labelled [`labels::INJECTION_PROTECT`]. The separate path
+/// tells the webhook which label the namespace has, so it need not watch namespaces.
 pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 
-/// The objects of one namespace, indexed to find a pod's GroupMembers and groups without a full
-/// scan.
+/// An index of one namespace's GroupMembers, groups and SecurityAssociations. It avoids a full scan
+/// for each pod.
 #[derive(Clone, Debug)]
 pub struct Catalog<'a> {
     pub members: SelectorIndex<'a>,
@@ -71,8 +72,8 @@ impl<'a> Catalog<'a> {
         catalog.with_groups(groups, associations)
     }
 
-    /// Adds groups and their SecurityAssociations. The caller has checked that the groups allow
-    /// this namespace.
+    /// Adds groups and their SecurityAssociations to the index. The caller must check that the
+    /// groups allow members from the indexed namespace.
     pub fn with_groups(
         mut self,
         groups: &'a [impl Borrow<GetVpnGroup>],
@@ -121,7 +122,7 @@ pub enum Decision {
     AlreadyInjected,
     /// The pod is admitted with an injection patch.
     Inject(Injection),
-    /// The pod is admitted without a sidecar, and users are warned.
+    /// The pod is admitted with a warning and gets no sidecar.
     Skip {
         notice: InjectionFailure,
         /// A patch that marks the skipped pod, so that the GroupMember's status can count it.
@@ -155,13 +156,13 @@ pub struct InjectionFailure {
 /// The reason why a pod was not injected. Used as a metric label and an Event reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// The pod uses the host network, which also carries other traffic.
+    /// The pod has `hostNetwork: true`, so it shares its network namespace with the node.
     HostNetwork,
     /// The pod mirrors a static pod, which cannot be mutated.
     MirrorPod,
     /// The pod targets Windows nodes.
     Windows,
-    /// The pod has a user namespace, into which the node's TUN device cannot be mounted.
+    /// The pod uses a user namespace, which prevents mounting the node's TUN device.
     UserNamespace,
     /// The pod's annotation references a GroupMember that does not exist.
     UnknownGroupMember,
@@ -170,7 +171,8 @@ pub enum Reason {
     /// A GroupMember references a group in another namespace, and the group does not allow the
     /// reference.
     NotAllowed,
-    /// The namespace is labelled for protection, but its GroupMember does not exist yet.
+    /// The namespace is labelled `getvpn.dev/injection=protect`, but the default GroupMember has
+    /// not been created yet.
     NotProtected,
     /// The pod's GroupMembers have conflicting settings.
     ConflictingMembers,
@@ -204,8 +206,8 @@ impl Reason {
     }
 }
 
-/// Like [`decide`], but for a namespace that is labelled for protection. Rejects unselected pods
-/// until the namespace's GroupMember exists.
+/// Runs [`decide_injection`] for a namespace labelled `getvpn.dev/injection=protect`. Until the
+/// default GroupMember exists, also rejects pods that no GroupMember selects.
 pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
     match decide(pod, catalog, template) {
         Decision::NotSelected if catalog.members.get(protection::DEFAULT_MEMBER).is_none() => {
@@ -216,8 +218,8 @@ pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template)
     }
 }
 
-/// Decides whether to inject, skip or reject `pod`, the raw JSON of a pod in the namespace of
-/// `catalog`.
+/// Decides whether to inject, skip or reject a pod, given as raw JSON. `catalog` holds the
+/// resources of the pod's namespace.
 pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
     let (Some(own_labels), Some(annotations)) = (
         string_map_at(pod, "/metadata/labels"),
@@ -302,7 +304,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
     }
 }
 
-/// Wraps `patch` in a decision. An empty patch means that the pod is already injected.
+/// Returns `Decision::Inject` with `patch`, or `Decision::AlreadyInjected` if the patch is empty.
 fn inject(patch: Vec<AddOperation>, members: &[&GroupMember]) -> Decision {
     if patch.is_empty() {
         return Decision::AlreadyInjected;

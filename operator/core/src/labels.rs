@@ -7,72 +7,75 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crds::v1alpha1::{LabelOperator, LabelSelector};
 use kube::core::{Expression, Selector};
 
-/// Pod label with the pod's role, such as [`KEY_SERVER`] or [`MEMBER`]. The operator watches only
-/// pods with this label.
+/// Pod label with the pod's role, such as [`ROLE_KEY_SERVER`] or [`ROLE_MEMBER`]. The operator
+/// watches only pods with this label.
 pub const ROLE: &str = "getvpn.dev/role";
 
-/// The [`ROLE`] value for key server pods.
+/// The [`ROLE_LABEL`] value for key server pods.
 pub const KEY_SERVER: &str = "key-server";
 
-/// The [`ROLE`] value that the webhook sets on injected pods.
+/// The [`ROLE_LABEL`] value that the webhook sets on injected pods.
 pub const MEMBER: &str = "member";
 
 /// Label: the group an object belongs to.
 pub const GROUP: &str = "getvpn.dev/group";
 
-/// Prefix of the pod labels that name the pod's GroupMembers. The webhook sets one label with an
-/// empty value per GroupMember.
+/// Prefix of a pod's membership labels. For each GroupMember, the webhook adds the label
+/// `member.getvpn.dev/<name>` with an empty value.
 pub const MEMBERSHIP_PREFIX: &str = "member.getvpn.dev/";
 
-/// The [`ROLE`] value for a selected pod that cannot have a sidecar. The webhook sets it so that
-/// the operator can count such pods.
+/// The [`ROLE_LABEL`] value for a selected pod that cannot have a sidecar. The webhook sets it so
+/// that the operator can count such pods.
 pub const OUTSIDER: &str = "outsider";
 
-/// Namespace label that enables sidecar injection when set to [`ENABLED`].
+/// Namespace label that enables sidecar injection when set to [`INJECTION_ENABLED`].
 pub const INJECTION: &str = "getvpn.dev/injection";
 
-/// The [`INJECTION`] value that enables injection.
+/// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection.
 pub const ENABLED: &str = "enabled";
 
-/// The [`INJECTION`] value that enables injection and also adds the namespace to the default group.
+/// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection and also adds the namespace to
+/// the default group.
 pub const PROTECT: &str = "protect";
 
 /// Label of a namespace: the level that Pod Security Admission enforces.
 pub const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
-/// Pod label that disables injection when set to [`DISABLED`], overriding all other settings.
+/// Pod label that disables injection when set to [`INJECT_DISABLED`], overriding all other
+/// settings.
 pub const INJECT: &str = "getvpn.dev/inject";
 
-/// The [`INJECT`] value that opts a pod out of injection.
+/// The [`POD_INJECT_LABEL`] value that opts a pod out of injection.
 pub const DISABLED: &str = "disabled";
 
 /// Pod annotation with a JSON record of the injection.
 pub const INJECTED: &str = "getvpn.dev/injected";
 
-/// Pod annotation with the comma-separated local volumes that must not stop Cluster Autoscaler from
-/// removing the node.
+/// Pod annotation with a comma-separated list of local volumes. Cluster Autoscaler ignores these
+/// volumes when deciding whether it can remove a node.
 pub const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
 /// Pod annotation with the comma-separated names of the pod's GroupMembers.
 pub const GROUP_MEMBERS: &str = "getvpn.dev/group-members";
 
-/// Annotation of a group or a GroupMember: a new value restarts a migration that was rolled back.
+/// Annotation on a GetVpnGroup or GroupMember. Changing its value retries a rolled-back migration.
 pub const RETRY_REQUESTED: &str = "getvpn.dev/retry-requested-at";
 
 /// Annotation that pauses reconciliation of a resource when set to `paused`.
 pub const RECONCILE: &str = "getvpn.dev/reconcile";
 
-/// The [`RECONCILE`] value that pauses reconciliation.
+/// The [`RECONCILE_ANNOTATION`] value that pauses reconciliation.
 pub const PAUSED: &str = "paused";
 
-/// Annotation on a gateway's or VM's GroupMember. [`NO_MANAGEMENT_ACCESS`] confirms that the
-/// machine is intentionally unreachable before its first registration.
+/// GroupMember annotation for gateways and VMs. Users set it to [`NO_MANAGEMENT_ACCESS`] to accept
+/// that the machine is unreachable until it first registers with a key server.
 pub const MANAGEMENT_ACCESS: &str = "getvpn.dev/management-access";
 
-/// The [`MANAGEMENT_ACCESS`] value that suppresses the lockout warning.
+/// The [`MANAGEMENT_ACCESS_ANNOTATION`] value that suppresses the warning about blocked SSH and
+/// HTTPS access.
 pub const NO_MANAGEMENT_ACCESS: &str = "none";
 
-/// GetVpnGroup annotation that triggers one rekey for each new value.
+/// GetVpnGroup annotation for requesting a rekey. Each change of its value triggers one rekey.
 pub const REKEY_REQUESTED: &str = "getvpn.dev/rekey-requested-at";
 
 /// Annotation with the hash of a pod template, set on the template and its pods to detect outdated
@@ -108,7 +111,7 @@ pub fn annotation<'a>(object: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     object.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Returns the value of the pod's [`ROLE`] label.
+/// Returns the value of the pod's [`ROLE_LABEL`].
 pub fn role(pod: &ObjectMeta) -> Option<&str> {
     get(pod, ROLE)
 }
@@ -120,7 +123,7 @@ pub fn has_injection(namespace: &Labels) -> bool {
         .is_some_and(|it| it == ENABLED || it == PROTECT)
 }
 
-/// Returns the label key that marks a pod as belonging to the GroupMember `member`.
+/// Returns the key of the pod label that records membership in the named GroupMember.
 pub fn membership_key(member: &str) -> String {
     format!("{MEMBERSHIP_PREFIX}{member}")
 }
@@ -165,7 +168,8 @@ pub(crate) fn from_pairs(pairs: &[(&str, &str)]) -> Labels {
         .collect()
 }
 
-/// Converts a custom resource's label selector to kube's type, which matches and formats it.
+/// Converts the CRD's `LabelSelector` to a kube-rs `Selector`, which supports matching and
+/// formatting.
 pub(crate) fn selector(spec: &LabelSelector) -> Selector {
     let mut selector = Selector::from_iter(spec.match_labels.clone());
     selector.extend(spec.match_expressions.iter().map(|expression| {

@@ -6,7 +6,7 @@
 //! policy for the key servers. [`member_configuration`] converts a GroupMember into a member's
 //! configuration. [`injection`] injects the member into a pod.
 
-// No I/O and no clocks: see `clippy.toml`.
+// Forbid I/O and clock access in this crate. `clippy.toml` lists the disallowed APIs.
 #![cfg_attr(
     not(test),
     forbid(

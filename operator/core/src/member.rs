@@ -1,4 +1,5 @@
-//! Expands a GroupMember's presets into flows for the environment in which the member runs.
+//! Expands a GroupMember's presets into concrete addresses and ports. A preset is a named exemption
+//! from encryption, such as `KubeletProbes`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,24 +15,27 @@ use crate::lists::sorted_unique;
 const NAT_TRAVERSAL_PORT: u16 = 4500;
 const DNS_PORT: u16 = 53;
 
-/// The addresses and ports that presets expand to in a member's environment. All fields are empty
-/// in a lab, and a gateway sets only `key_servers`.
+/// The addresses and ports needed to expand presets (named encryption exemptions such as
+/// `KubeletProbes`). A gateway sets only `key_servers`. A test lab leaves all fields empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberEnvironment {
     /// Addresses of the pod's node, which are the sources of kubelet probes.
     pub node_addresses: Vec<IpAddr>,
     /// TCP ports of the containers' probes. If empty, no probe traffic is allowed.
     pub probe_ports: Vec<u16>,
-    /// The flows of [`crate::services::node_port_flows`].
+    /// Traffic from nodes that stays unencrypted, as computed by
+    /// [`crate::services::node_port_flows`].
     pub node_port_flows: Vec<Flow>,
     /// Addresses of the cluster's DNS servers.
     pub dns_servers: Vec<IpAddr>,
     /// Addresses and port of the Kubernetes API server.
     pub api_servers: Vec<(IpAddr, u16)>,
-    /// Key servers, on either side of this member, that other members may register with through it.
-    /// Empty if the member does not forward traffic.
+    /// Key server addresses for forwarding other members' registration traffic. A key server may be
+    /// in the network behind this gateway or outside it. Empty if this member does not forward
+    /// traffic.
     pub key_servers: Vec<SocketAddr>,
-    /// The NetworkPolicy rules for the pod. `None` if its member does not enforce NetworkPolicies.
+    /// The NetworkPolicy rules for the pod, or `None` if getvpn does not enforce NetworkPolicies
+    /// for this pod.
     pub network_policies: Option<NetworkPolicies>,
 }
 
@@ -43,7 +47,7 @@ pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironme
         return Vec::new();
     }
     let fail_closed = spec.fail_closed.clone().unwrap_or_default();
-    // The member's `bypass` list comes first, as it does after registration.
+    // Put the `bypass` flows first, to match the rule order used after registration.
     let mut flows = match fail_closed.local_bypass {
         LocalBypass::Include => spec.bypass.clone(),
         LocalBypass::Exclude => Vec::new(),
@@ -53,10 +57,11 @@ pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironme
     flows
 }
 
-/// Returns the flows that the member's presets expand to.
+/// Expands all of a GroupMember's presets (named encryption exemptions) into flows. A fail-open
+/// member gets every preset.
 ///
-/// A pod keeps these flows unencrypted after registration too, because the kubelet, DNS and the API
-/// server are never group members, whatever the rules cover. A fail-open member gets all presets.
+/// In a pod, these flows stay unencrypted even after registration, regardless of the group policy.
+/// The kubelet, DNS servers and the API server are never group members.
 pub fn preset_flows(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
     // Sort the presets, so that their order in the spec does not affect the result.
     sorted_unique(member.spec.fail_closed.clone().unwrap_or_default().presets)
@@ -71,8 +76,8 @@ pub(crate) fn allows_kubelet_probes(member: &GroupMember) -> bool {
     fail_closed.presets.contains(&Preset::KubeletProbes)
 }
 
-/// Returns the flows for one preset. Their names contain a dot, so they cannot collide with
-/// user-defined names.
+/// Expands one preset (a named encryption exemption) into flows. The generated flow names contain a
+/// dot, so they cannot collide with user-defined names.
 pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flow> {
     let ports = |ports: &[u16]| {
         ports
@@ -91,8 +96,8 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
         destination_ports: ports(remote_ports),
     };
     match preset {
-        // Flows describe outbound packets, so this flow matches the probe's response. The probe
-        // itself matches in the reverse direction.
+        // Describe the pod's response to the kubelet, because flows are written in the outbound
+        // direction. The inbound probe matches the same flow in reverse.
         Preset::KubeletProbes if environment.probe_ports.is_empty() => Vec::new(),
         Preset::KubeletProbes => {
             let nodes = environment.node_addresses.iter().enumerate();
@@ -121,9 +126,9 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
                 .map(|(index, (server, port))| flow(index, Protocol::Tcp, Some(*server), &[*port]))
                 .collect()
         }
-        // Flows describe outbound packets, and a key server may be on either side of this member.
-        // Allow requests to a key server outside, and responses from a key server behind the
-        // member.
+        // Add two outbound flows per key server, because its location is unknown. One allows
+        // requests to a key server outside this gateway. The other allows responses from a key
+        // server behind this gateway.
         Preset::RegistrationTransit => {
             let servers = environment.key_servers.iter();
             let sides = servers.flat_map(|server| [(server, false), (server, true)]);
@@ -146,12 +151,12 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
     }
 }
 
-/// Returns the port that a member uses on the key servers' Service, whose registration port is
-/// `registration`.
+/// Returns the destination port for registering through the key servers' Service. This is 4500, or
+/// the regular port `registration` if NAT traversal is disabled.
 ///
-/// A Service applies NAT, which would make the member switch to port 4500 mid-exchange. Session
-/// affinity is per port, so the switch could reach a different key server that has no state for the
-/// exchange. The member therefore starts on port 4500, unless NAT traversal is disabled.
+/// A Service applies NAT, so IKE on the regular port would switch to 4500 mid-exchange. Session
+/// affinity is per port, so the member could then reach a different key server. Starting on 4500
+/// avoids the switch.
 pub fn service_port(registration: u16, nat_traversal: NatTraversal) -> u16 {
     match nat_traversal {
         NatTraversal::Auto | NatTraversal::Required => NAT_TRAVERSAL_PORT,

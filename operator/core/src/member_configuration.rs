@@ -1,9 +1,14 @@
-//! Builds the configuration of a pod's member from all objects that apply to the pod.
+//! Builds a member pod's configuration from the Kubernetes objects that apply to the pod. Members
+//! outside Kubernetes use the same format.
 //!
-//! The format is the same as for a member outside Kubernetes. Presets become flows that stay
-//! unencrypted before and after registration: kubelet probes from the pod's node to the declared
-//! ports, DNS on port 53 of the name servers, and traffic to the API server's addresses. No other
-//! traffic passes unencrypted unless a GroupMember or the group allows it.
+//! The GroupMember's presets exempt this traffic from encryption, both before and after
+//! registration:
+//!
+//! * kubelet probes from the pod's node to the declared ports
+//! * DNS to port 53 of the name servers
+//! * traffic to the API server's addresses
+//!
+//! Other traffic passes unencrypted only if a GroupMember or the group allows it.
 
 mod common;
 
@@ -66,7 +71,7 @@ pub struct Membership<'a> {
     /// The group that owns the key servers: `group` itself, or the group that `keyServersFrom`
     /// references.
     pub host: &'a GetVpnGroup,
-    /// Key servers of `host` that have an address.
+    /// The group's key server pods, excluding pods without an IP address.
     pub key_servers: Vec<KeyServer>,
     /// Addresses of the key servers' registration Service.
     pub service_addresses: Vec<IpAddr>,
@@ -82,12 +87,14 @@ pub enum ConfigNotReady {
     NoKeyServers(String),
     #[error("the pod has no address yet; the member will retry")]
     NoAddress,
-    /// A resource has an invalid value that bypassed admission.
+    /// A custom resource has an invalid CIDR or port range that the API server should have
+    /// rejected.
     #[error(transparent)]
     Value(#[from] ValueError),
 }
 
-/// Builds the configuration of the pod's member, together with its revision.
+/// Builds a member pod's configuration. The response also carries a revision, which is a hash of
+/// the content.
 pub fn build_pod_config(
     pod: PodIdentity<'_>,
     memberships: &[Membership<'_>],
@@ -110,8 +117,8 @@ pub fn build_pod_config(
             );
         }
     }
-    // The member concatenates the bypass lists of its groups, so only the first group needs the
-    // pod-wide flows.
+    // Add the pod-wide bypass flows to the first group only. The member concatenates the bypass
+    // lists of all its groups.
     let mut pod_flows = sidecar_probes;
     for membership in memberships {
         extend_unique(
@@ -119,7 +126,8 @@ pub fn build_pod_config(
             &preset_flows(&membership.member, environment),
         );
     }
-    // A pod without the `KubeletProbes` preset accepts no unencrypted traffic from nodes.
+    // Exempt NodePort traffic only if every GroupMember has the `KubeletProbes` preset. Without
+    // that preset, the pod must accept no unencrypted traffic from nodes.
     if memberships
         .iter()
         .all(|it| allows_kubelet_probes(&it.member))
@@ -170,8 +178,8 @@ pub fn build_pod_config(
             listen: SocketAddr::new(unspecified, pod_layout::METRICS_PORT),
         }),
         allow_clear: to_config_entries(&plaintext_flows)?,
-        // `allow_clear` already contains the bypass flows of each GroupMember that has
-        // `localBypass: Include`.
+        // Do not add the bypass flows a second time. They are already in `allow_clear` for each
+        // GroupMember with `localBypass: Include`.
         local_bypass: LocalBypass::Exclude,
         ike: IkeConfig {
             port: if memberships.iter().any(is_external) {
@@ -188,8 +196,8 @@ pub fn build_pod_config(
     let origins = memberships.iter().filter_map(|membership| {
         let uid_of = |group: &GetVpnGroup| group.metadata.uid.clone();
         let mut origin = vec![uid_of(membership.group), uid_of(membership.host)];
-        // Omit a zero count of lost Raft clusters. The origin then matches that of older operators
-        // without the counter, so an upgrade does not reset members.
+        // Hash the number of Raft state losses only if it is nonzero. Older operators did not hash
+        // this counter, and a changed hash would reset members during an upgrade.
         let key_servers = membership.host.status.as_ref();
         let key_servers = key_servers.and_then(|status| status.key_servers.as_ref());
         let lost = key_servers.map_or(0, |key_servers| key_servers.formations_lost);
@@ -212,9 +220,11 @@ pub fn build_pod_config(
     })
 }
 
-/// Returns the flows for the sidecar's own readiness probe if the `KubeletProbes` preset was
-/// removed after the pod's creation. A pod's probes are immutable, so without these flows the pod
-/// would never be ready again.
+/// Returns flows that let the kubelet reach the sidecar's readiness probe. Empty if the
+/// `KubeletProbes` preset already allows this.
+///
+/// The flows are needed if the preset is removed from a running pod. Probes are immutable, so the
+/// pod would otherwise never become ready again.
 fn sidecar_probe_flows(
     memberships: &[Membership<'_>],
     environment: &MemberEnvironment,
@@ -302,7 +312,8 @@ fn ordered_key_servers(
             .position(|listed| usize::try_from(listed.0) == Ok(ordinal))
             .unwrap_or(usize::MAX)
     };
-    // Key servers accept registrations on the same port number as their Service.
+    // Use the Service's port number for the key server pods too, because they listen on the same
+    // port.
     let port = host
         .and_then(|host| u16::try_from(host.service.port).ok())
         .unwrap_or(pod_layout::STANDARD_IKE_PORT);

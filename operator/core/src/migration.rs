@@ -1,8 +1,11 @@
-//! Decides when a migration advances to its next step (ADR 19).
+//! The state machine for migrating live traffic between plaintext and encryption, one step at a
+//! time (ADR 19).
 //!
-//! With a `between: Members` rule, each GroupMember has its own step ([`pods`]). With CIDR rules,
-//! the whole group shares one step ([`networks`]). A step is stored in the status before it is sent
-//! to members, so that a new leader can resume from it.
+//! With a `between: Members` rule, each GroupMember migrates separately (see [`pods`]). With CIDR
+//! rules, the whole group migrates together (see [`networks`]).
+//!
+//! Each step is saved in the object's status before it is sent to members. This lets a newly
+//! elected operator leader resume the migration.
 
 pub mod networks;
 pub mod pods;
@@ -16,14 +19,14 @@ use crate::conditions::{
 };
 use crate::{fingerprint, labels};
 
-/// The reason of [`MIGRATED`] while a migration is in progress.
+/// Reason used in the `Migrated` condition while a migration is in progress.
 pub const MIGRATING: &str = "Migrating";
 
 /// The `waitingFor` value of a paused migration.
 const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
 
-/// The observations that block a migration at its current step. Each message names the affected
-/// members.
+/// The reasons why a migration cannot leave its current step. Each field holds a status message
+/// that names the affected members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MigrationBlockers {
     /// Set if some members may not have applied the current step yet.
@@ -44,8 +47,8 @@ pub struct MigrationPlanner<'a> {
 }
 
 impl MigrationPlanner<'_> {
-    /// Returns the initial status. The migration goes step by step if traffic already
-    /// `flows_unencrypted`, and otherwise starts at the goal.
+    /// Returns the initial migration status. If unencrypted traffic is already flowing, the
+    /// migration starts at `InboundOnly`. Otherwise it starts at the target step.
     pub fn start(&self, flows_unencrypted: bool) -> MigrationStatus {
         match flows_unencrypted {
             true => self.status_at(InboundOnly, Some(InboundOnly)),
@@ -53,7 +56,7 @@ impl MigrationPlanner<'_> {
         }
     }
 
-    /// Returns the status that follows `current`, moving by at most one step.
+    /// Moves the migration by at most one step and returns the new status.
     pub fn advance(
         &self,
         current: &MigrationStatus,
@@ -92,8 +95,8 @@ impl MigrationPlanner<'_> {
         if current.failure.is_some() {
             return self.status_at(step, Some(from));
         }
-        // Leaving `Strict` only accepts traffic from outsiders again, so it need not wait for other
-        // members.
+        // Wait until all members have applied the current step, except when leaving `Strict`. That
+        // change only re-allows traffic from non-members, so it needs no coordination.
         if let Some(reason) = blockers
             .not_applied
             .filter(|_| step != Strict || goal == Strict)
@@ -142,7 +145,7 @@ impl MigrationPlanner<'_> {
     }
 }
 
-/// Returns the conditions for a status, [`MIGRATED`] first.
+/// Builds the status conditions that describe a migration. The `Migrated` condition comes first.
 pub fn conditions(status: &MigrationStatus) -> Vec<ConditionUpdate> {
     let step = status.step;
     if let Some(failure) = &status.failure {

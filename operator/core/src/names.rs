@@ -23,7 +23,7 @@ pub fn ike_secret(group: &str) -> String {
     format!("{group}-ks-ike")
 }
 
-/// Returns the name of the Secret with the key that seals the key servers' volumes.
+/// Returns the name of the sealing key Secret. The sealing key encrypts key server state at rest.
 pub fn sealing_secret(group: &str) -> String {
     format!("{group}-ks-sealing")
 }
@@ -38,8 +38,8 @@ pub fn reader_secret(group: &str) -> String {
     format!("{group}-reader")
 }
 
-/// Returns the name of the Secret, in the operator's namespace, with the private keys of a group's
-/// CAs.
+/// Returns the name of the Secret that holds a group's CA private keys. The Secret is in the
+/// operator's namespace.
 pub fn ca_secret(namespace: &str, group: &str) -> String {
     format!("authority.{namespace}.{group}")
 }
@@ -56,7 +56,8 @@ pub fn ordinal(group: &str, pod: &str) -> Option<usize> {
     (ordinal.to_string() == digits).then_some(ordinal)
 }
 
-/// Returns a key server's DNS name, which its peers connect to and its certificate covers.
+/// Returns a key server's DNS name. Raft peers connect to this name, and the key server's TLS
+/// certificate is valid for it.
 pub fn host(group: &str, namespace: &str, ordinal: usize) -> String {
     format!("{}.{}", pod(group, ordinal), domain(group, namespace))
 }
@@ -99,8 +100,8 @@ pub fn member_subject(identity: &str, namespace: &str, group: &str) -> String {
     )
 }
 
-/// Extracts the lowercase member name from `listed`, a `KIND:VALUE` identity as key servers report
-/// it. For a subject built by [`member_subject`], the name is the common name.
+/// Extracts the lowercase member name from an identity reported by a key server (`KIND:VALUE`). If
+/// the value is a subject built by [`member_subject`], returns its common name.
 pub fn member_name_from_identity(listed: &str, namespace: &str, group: &str) -> String {
     let value = listed.split_once(':').map_or(listed, |(_, value)| value);
     let empty_subject = member_subject("", namespace, group);

@@ -27,10 +27,11 @@ pub struct GroupValidation<'a> {
     /// The group that owns the key servers: `group` itself, or the group that `keyServersFrom`
     /// references. `None` with `externalKeyServers`.
     pub host: Option<&'a GetVpnGroup>,
-    /// The accepted objects, or the rejections that invalidate the group.
+    /// The validated group, or the reasons why the group was rejected.
     ///
-    /// Always `Err` for a group with `externalKeyServers`, which the operator does not serve. The
-    /// list then holds the rejections of the group's SecurityAssociations and may be empty.
+    /// Always `Err` for a group with `externalKeyServers`, because the operator builds no policy
+    /// for such a group. The error then lists one rejection per SecurityAssociation, so it may be
+    /// empty.
     pub outcome: Result<ValidatedGroup<'a>, Vec<Rejection>>,
     /// The accepted GroupMembers.
     pub members: Vec<&'a GroupMember>,
@@ -41,8 +42,8 @@ pub struct GroupValidation<'a> {
 pub struct ValidationReport<'a> {
     /// Every group, in the order given.
     pub groups: Vec<GroupValidation<'a>>,
-    /// Rejections of SecurityAssociations and GroupMembers whose group is missing or incompatible
-    /// with them.
+    /// Rejections of SecurityAssociations and GroupMembers that reference a missing or incompatible
+    /// group.
     pub ungrouped_rejections: Vec<Rejection>,
 }
 
@@ -65,20 +66,22 @@ impl<'a> ValidationReport<'a> {
         rejections.find(|rejection| rejection.kind == kind && rejection.name == name)
     }
 
-    /// Returns the validation result for the group `name`.
+    /// Looks up a group's validation result by group name.
     pub fn find(&self, name: &str) -> Option<&GroupValidation<'a>> {
         let mut groups = self.groups.iter();
         groups.find(|validation| validation.group.metadata.name.as_deref() == Some(name))
     }
 
-    /// Returns the group `name` if it passed validation.
+    /// Looks up a group by name. Returns `None` if the group is missing or invalid.
     pub fn group(&self, name: &str) -> Option<&ValidatedGroup<'a>> {
         self.find(name)?.outcome.as_ref().ok()
     }
 }
 
-/// Validates all objects. The older object wins a conflict. Objects without a creation timestamp
-/// (loaded from files) are ranked in the given order.
+/// Validates a set of groups, SecurityAssociations and GroupMembers.
+///
+/// If two objects conflict, the older one wins. Objects loaded from files have no creation
+/// timestamp, so the one listed first wins.
 pub fn validate<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],
@@ -87,8 +90,8 @@ pub fn validate<'a>(
     validate_with_shared(groups, associations, members, &[] as &[GetVpnGroup])
 }
 
-/// Like [`validate`], for the objects of one namespace. `shared` lists the groups in other
-/// namespaces that allow this namespace.
+/// Validates one namespace's objects, like [`validate`]. GroupMembers may also reference the groups
+/// in `shared`, which other namespaces share with this one.
 pub fn validate_with_shared<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],
@@ -152,7 +155,8 @@ fn validate_group<'a>(
 ) -> GroupValidation<'a> {
     let associations = associations.iter().copied();
     let (host, outcome) = match find_host(groups, group) {
-        // External key servers define their groups' rules, so SecurityAssociations do not apply.
+        // Reject all SecurityAssociations of a group with external key servers. Those servers
+        // define the traffic rules.
         _ if group.spec.external_key_servers.is_some() => {
             let message = "the group has `externalKeyServers`, which define its rules; configure the rules on those key servers and delete this object";
             let rejections = associations
@@ -190,7 +194,8 @@ fn not_found(object: &impl Reject, field: &str, group: &str) -> Rejection {
     object.reject(field, Reason::GroupNotFound, message)
 }
 
-/// Returns the group whose key servers serve `group`.
+/// Returns the group that owns the key servers: the target of `keyServersFrom` if set, otherwise
+/// `group` itself.
 fn find_host<'a>(
     groups: &[&'a GetVpnGroup],
     group: &'a GetVpnGroup,
@@ -232,7 +237,7 @@ fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec
     }
 }
 
-/// Rejects all but the oldest of the groups that have the same ID on the same key servers.
+/// Rejects a group if an older group on the same key servers has the same group ID.
 fn reject_duplicate_group_ids(validation: &mut [GroupValidation<'_>]) {
     let mut by_age: Vec<&mut GroupValidation<'_>> = validation.iter_mut().collect();
     by_age.sort_by_cached_key(|validation| creation_order_key(&validation.group.metadata));
@@ -269,7 +274,7 @@ fn check_key_server_order(member: &GroupMember, host: &GetVpnGroup) -> Result<()
     Err(member.reject("spec.keyServerOrder", Reason::InvalidValue, message))
 }
 
-/// Returns each group that has its own key servers, with the labels of the key server pods.
+/// Returns `(group, key server pod labels)` for each group that owns key servers.
 fn key_server_pod_labels<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup, Labels)> {
     let labels = |group: &&'a GetVpnGroup| {
         let mut labels = group.spec.key_servers.as_ref()?.pod_metadata.labels.clone();
@@ -281,8 +286,8 @@ fn key_server_pod_labels<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup
     groups.iter().filter_map(labels).collect()
 }
 
-/// Rejects a selector that matches key server pods, which cannot be members. An empty selector
-/// implicitly excludes key servers.
+/// Rejects a GroupMember whose selector matches key server pods, because key servers cannot be
+/// members. An empty selector is accepted, because it never selects key servers.
 fn check_selector(
     member: &GroupMember,
     key_servers: &[(&GetVpnGroup, Labels)],

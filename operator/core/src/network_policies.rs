@@ -1,9 +1,10 @@
-//! Resolves NetworkPolicies to addresses and ports, for members that enforce them on the inner
-//! packets of ESP.
+//! Resolves NetworkPolicies to addresses and ports, so that members can enforce the policies on the
+//! packets inside ESP.
 //!
-//! A policy selects local pods and their peers. The peer of an encrypted packet is either a member
-//! pod in a namespace that participates in one of the pod's groups, or a host behind a gateway.
-//! Only an `ipBlock` can select such a host.
+//! A policy selects local pods and their peers. Encrypted traffic has two kinds of peer:
+//!
+//! * Member pods. They run in namespaces that share a group with the local pod.
+//! * Hosts behind a gateway. Only an `ipBlock` can select them.
 
 pub(crate) mod transport;
 
@@ -38,8 +39,8 @@ pub struct PolicyPod<'a> {
     pub namespace: &'a Labels,
 }
 
-/// Returns the traffic that the namespace's `policies` allow for the `local` pod. `members` are the
-/// possible peers of encrypted traffic.
+/// Computes a pod's allowed ingress and egress from the NetworkPolicies in its namespace. `local`
+/// is the pod. `members` lists the member pods that peer selectors can match.
 pub fn allowed_traffic<'a>(
     local: PolicyPod<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
@@ -76,8 +77,7 @@ pub fn allowed_traffic<'a>(
     allowed
 }
 
-/// Returns whether the traffic that `policy` allows for `pod` can depend on the member pods in
-/// `namespace`.
+/// Returns whether the member pods in `namespace` are needed to evaluate `policy` for `pod`.
 pub fn depends_on_namespace(
     pod: &Pod,
     policy: &NetworkPolicy,
@@ -90,7 +90,8 @@ pub fn depends_on_namespace(
     let Some(spec) = policy.spec.as_ref().filter(applies) else {
         return false;
     };
-    // getvpn's own policies select only key servers and the operator.
+    // Skip the NetworkPolicies that getvpn generates. Their peer selectors match only key servers
+    // and the operator.
     if transport::is_getvpn_policy(policy) {
         return false;
     }
@@ -106,7 +107,8 @@ pub fn depends_on_namespace(
         })
 }
 
-/// Returns whether `peer`, in a policy for the `local` pod, selects pods in the given namespace.
+/// Returns whether a NetworkPolicy peer can match pods in the namespace with this name and these
+/// labels. A peer without a `namespaceSelector` matches only the local pod's namespace.
 fn selects_namespace(
     local: &Pod,
     peer: &NetworkPolicyPeer,
@@ -148,7 +150,7 @@ fn selector_matches(selector: Option<&LabelSelector>, object_labels: &Labels) ->
     Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(object_labels))
 }
 
-/// The local pod and its possible peers, against which a policy's rules are resolved.
+/// The inputs for resolving NetworkPolicy rules: the selected pod and its possible peers.
 struct PolicyContext<'a> {
     local: PolicyPod<'a>,
     members: &'a [PolicyPod<'a>],
@@ -179,7 +181,8 @@ impl PolicyContext<'_> {
                     .map(|peer_networks| peer_networks.with_ports(&ports)),
             );
         }
-        // A named port can resolve to a different number on each peer pod.
+        // Resolve named ports separately for each peer pod, because the port number can differ
+        // between pods.
         let mut named = rule_ports.to_vec();
         named.retain(is_named_port);
         if named.is_empty() {
@@ -218,7 +221,8 @@ impl PolicyContext<'_> {
         blocks.chain(selected).collect()
     }
 
-    /// Returns the member pods that any of `peers` selects, or all member pods if `peers` is empty.
+    /// Returns the member pods that match a NetworkPolicy rule's peer list. An empty list matches
+    /// all member pods.
     fn selected_members(&self, peers: &[NetworkPolicyPeer]) -> Vec<&PolicyPod<'_>> {
         let selects_pod = |peer: &NetworkPolicyPeer, member: &PolicyPod<'_>| {
             let metadata = &member.pod.metadata;

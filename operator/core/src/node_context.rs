@@ -52,7 +52,8 @@ fn status_addresses(node: &Node) -> Vec<IpAddr> {
     sorted_unique(own.filter_map(|address| address.address.parse().ok()))
 }
 
-/// Parses a pod's comma-separated next hops, skipping addresses that cannot belong to a node.
+/// Parses the comma-separated next-hop addresses that a pod reports. Skips link-local, broadcast,
+/// multicast, loopback and unspecified addresses, which cannot be node addresses.
 pub fn parse_next_hops(listed: &str) -> Vec<IpAddr> {
     let can_be_node = |address: &IpAddr| {
         let link_local = match address {
@@ -67,12 +68,14 @@ pub fn parse_next_hops(listed: &str) -> Vec<IpAddr> {
     parsed.filter(can_be_node).take(MAX_NEXT_HOPS).collect()
 }
 
-/// Returns the source addresses from which the kubelet of `node` may probe a pod.
+/// Returns the possible source addresses of kubelet probes on `node`:
 ///
-/// These are the node's own addresses, the first address of each pod CIDR (the pod bridge), the
-/// addresses in CNI annotations, and the pod's `next_hops`. A node sends to a local pod from the
-/// address that the pod uses as its next hop. Addresses for which `is_pod_address` returns true are
-/// excluded.
+/// * the node's own addresses
+/// * the first host address of each pod CIDR (the pod bridge)
+/// * the addresses in CNI annotations
+/// * the probed pod's next hops, which the node uses as source addresses towards that pod
+///
+/// Pod addresses, as identified by `is_pod`, are excluded.
 pub fn probe_sources(
     node: &Node,
     next_hops: &[IpAddr],
@@ -91,10 +94,11 @@ pub fn probe_sources(
     sorted_unique(found.into_iter().filter(|address| !is_pod(*address)))
 }
 
-/// Returns the addresses from which a node sends to the pods of any node. `is_pod_address` is as in
-/// [`probe_sources`].
+/// Returns the source addresses that `node` may use when sending to local or remote pods. Pod
+/// addresses, as identified by `is_pod`, are excluded.
 pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr> {
-    // Flannel assigns the network address of the node's pod CIDR to its tunnel interface.
+    // With Flannel, also include the network address of each pod CIDR. Flannel assigns that address
+    // to the node's tunnel interface.
     let has_flannel = labels::annotation(&node.metadata, FLANNEL_BACKEND).is_some();
     let tunnels = pod_networks(node)
         .filter(|_| has_flannel)
@@ -121,7 +125,8 @@ fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
 fn ovn_management_addresses(node: &Node) -> Vec<IpAddr> {
     let text = labels::annotation(&node.metadata, OVN_SUBNETS);
     let networks = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
-    // The value is either a single CIDR or a list with one CIDR per IP family.
+    // Accept both forms of the `default` entry: a single CIDR, or a list with one CIDR per IP
+    // family.
     let default = networks.as_ref().map(|networks| &networks["default"]);
     let one = default.and_then(Value::as_str);
     let several = default.and_then(Value::as_array).into_iter().flatten();
@@ -137,7 +142,7 @@ fn nth_host(network: &IpNet, offset: u8) -> Option<IpAddr> {
         IpAddr::V4(first) => IpAddr::V4(first.to_bits().checked_add(offset.into())?.into()),
         IpAddr::V6(first) => IpAddr::V6(first.to_bits().checked_add(offset.into())?.into()),
     };
-    // The broadcast address is not a host address.
+    // Exclude the broadcast address, which is not a host address.
     let broadcast = network.broadcast();
     (network.contains(&address) && address != broadcast).then_some(address)
 }
@@ -181,8 +186,8 @@ fn probe_port(probe: &Probe, named: &[ContainerPort]) -> Option<u16> {
     resolve_port(port, named)
 }
 
-/// Returns the pod's DNS servers: the servers in its `dnsConfig`, plus the cluster's unless its
-/// `dnsPolicy` excludes them.
+/// Returns a pod's DNS servers. Includes the servers in `dnsConfig`. Also includes the cluster DNS
+/// servers, unless `dnsPolicy` is `None` or `Default`.
 pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
@@ -193,14 +198,16 @@ pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
         .filter_map(|config| config.nameservers.as_ref())
         .flatten()
         .filter_map(|address| address.parse().ok());
-    // `dnsPolicy: Default` uses the node's DNS servers. The operator does not know them, but they
-    // are usually not pods.
+    // Add no servers for `dnsPolicy: Default`, which uses the node's DNS servers. The operator does
+    // not know those servers, and they are usually not pods.
     let uses_cluster_dns = !matches!(spec.dns_policy.as_deref(), Some("None" | "Default"));
     sorted_unique(configured.chain(cluster.iter().copied().filter(|_| uses_cluster_dns)))
 }
 
-/// Returns every destination address and port that a pod's packets to `service` may carry. These
-/// are the cluster IPs and, for CNI plugins that translate at `connect()` time, the endpoints.
+/// Returns the possible destination addresses and ports of packets sent to `service`.
+///
+/// Includes the endpoints as well as the cluster IPs, because some CNI plugins translate the
+/// destination at `connect()` time.
 pub fn service_destinations(service: &Service, slices: &[&EndpointSlice]) -> Vec<(IpAddr, u16)> {
     let mut destinations = Vec::new();
     if let Some(spec) = &service.spec {

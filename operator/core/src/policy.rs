@@ -34,7 +34,7 @@ const IMPLICIT_PREFIX: &str = "implicit.";
 /// An error converting resources into a group policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// A rule has a value that admission would have rejected.
+    /// A rule has an invalid CIDR or port range. In a cluster, the API server rejects such values.
     #[error("SecurityAssociation `{association}`: rule `{rule}`: `{field}`: {cause}")]
     Rule {
         association: String,
@@ -57,7 +57,8 @@ pub enum BuildError {
 /// Builds the group policy. The same resources always produce the same policy.
 ///
 /// # Errors
-/// Returns [`BuildError`], but only for objects that did not pass admission.
+/// Returns [`BuildError`] for an invalid value. This cannot happen with objects that the API server
+/// has validated.
 pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let spec = &validated.group.spec;
     let rekey = rekey_policy(validated)?;
@@ -99,8 +100,10 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
     Ok(policy)
 }
 
-/// Like [`build`], but also excludes members with operator-issued certificates for other groups.
-/// Shared key servers in a cluster trust the CAs of all their groups.
+/// Builds the group policy like [`build`], but denies certificates that the operator issued for
+/// other groups.
+///
+/// This is needed when groups share key servers, because the key servers trust every group's CA.
 pub fn build_for_cluster(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let mut policy = build(validated)?;
     authorization::restrict_to_own_certificates(validated.group, &mut policy.authorization);

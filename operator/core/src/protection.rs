@@ -1,5 +1,7 @@
-//! The prerequisites and resources for protecting whole namespaces. `kubectl getvpn protect` and
-//! the operator share them.
+//! Namespace protection, which makes every pod in a namespace a group member.
+//!
+//! This module checks the prerequisites and builds the resources. Both `kubectl getvpn protect` and
+//! the operator use it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,8 +24,9 @@ pub const DEFAULT_GROUP: &str = "cluster";
 /// The name of the GroupMember in each protected namespace.
 pub const DEFAULT_MEMBER: &str = "protected";
 
-/// The label on resources created for namespace protection. `allowedNamespaces` is extended
-/// automatically only for groups with this label.
+/// Label on the resources created by `kubectl getvpn protect`, or by the operator for a namespace
+/// labelled `protect`. Namespaces are added to a group's `allowedNamespaces` automatically only if
+/// the group has this label.
 pub const CREATED_BY: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
 
 const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
@@ -62,7 +65,8 @@ pub fn has_dns_label_chars(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(is_valid)
 }
 
-/// The group and the member placement with which namespaces are protected.
+/// The settings for encrypting whole namespaces: which group to join, and whether to use sidecars
+/// or node agents.
 #[derive(Debug)]
 pub struct ProtectionPlan {
     pub group: GroupName,
@@ -73,8 +77,8 @@ pub struct ProtectionPlan {
 }
 
 impl ProtectionPlan {
-    /// Returns the reasons why a namespace with these GroupMembers cannot be protected, each with
-    /// its remedy.
+    /// Checks whether encryption can be enabled for a whole namespace. `members` lists the
+    /// namespace's existing GroupMembers. Returns one message per problem, including the remedy.
     pub fn check<'a>(
         &self,
         namespace: &ObjectMeta,
@@ -162,8 +166,8 @@ impl ProtectionPlan {
         let association = json!({
             "groupRef": { "name": name },
             "order": 100,
-            // With the default volume lifetime, every 4.6 GB sent by one pod would rekey the whole
-            // group.
+            // Use the maximum SA lifetime in kilobytes. With the default, the whole group would
+            // rekey each time one pod has sent 4.6 GB.
             "lifetimeKilobytes": u32::MAX,
             "rules": [{ "name": "members", "action": "Permit", "between": "Members" }],
         });
@@ -173,7 +177,7 @@ impl ProtectionPlan {
         ]
     }
 
-    /// Returns the GroupMember for all pods of a namespace.
+    /// Builds the manifest of a GroupMember that selects all pods in a namespace.
     pub fn member(&self, namespace: &str) -> Value {
         let spec = json!({
             "groupRef": { "name": self.group.name, "namespace": self.group.namespace },
@@ -194,8 +198,8 @@ pub fn default_placement(has_agents: bool) -> MemberPlacement {
     }
 }
 
-/// Returns an error message if there is no default StorageClass for the volumes of a new group's
-/// key servers.
+/// Returns an error message if the cluster has no default StorageClass. A new group needs one for
+/// its key server volumes.
 pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
     let is_default = |it: &StorageClass| {
         labels::annotation(&it.metadata, DEFAULT_STORAGE_CLASS_ANNOTATION) == Some("true")
@@ -205,14 +209,14 @@ pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
     })
 }
 
-/// Returns whether the object has the label [`CREATED_BY`].
+/// Returns whether the object has the [`CREATED_BY_LABEL`].
 pub fn is_created_by_protect(object: &ObjectMeta) -> bool {
     let (label, value) = CREATED_BY;
     labels::get(object, label) == Some(value)
 }
 
-/// Returns the group's `allowedNamespaces.names`, or `None` if namespace protection may not edit
-/// that list.
+/// Returns the group's `allowedNamespaces.names` if getvpn manages that list automatically, and
+/// `None` otherwise.
 pub fn managed_namespace_names(group: &GetVpnGroup) -> Option<BTreeSet<String>> {
     let allowed = group.spec.allowed_namespaces.as_ref();
     let takes_names = allowed.is_none_or(|it| it.selector.is_some() || it.names.is_some());
@@ -220,8 +224,8 @@ pub fn managed_namespace_names(group: &GetVpnGroup) -> Option<BTreeSet<String>> 
     (takes_names && is_created_by_protect(&group.metadata)).then(|| names.cloned().collect())
 }
 
-/// Returns the merge patch that removes `namespace` from the group's [`managed_namespace_names`],
-/// or `None` if it is not listed.
+/// Builds the merge patch that removes `namespace` from the group's `allowedNamespaces.names`.
+/// Returns `None` if [`managed_namespace_names`] does not include the namespace.
 pub fn disallow_patch(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
     let mut names = managed_namespace_names(group)?;
     names.take(namespace)?;
@@ -243,8 +247,8 @@ fn allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value {
     })
 }
 
-/// Returns the NetworkPolicy that lets encrypted packets pass `policy`. An owner reference gets it
-/// deleted together with `policy`.
+/// Builds a NetworkPolicy that allows the encrypted packets that `policy` would block. The new
+/// object is owned by `policy`, so both are deleted together.
 pub fn transport_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let mut transport = companion_policy(policy)?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());

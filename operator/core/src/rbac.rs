@@ -14,7 +14,7 @@ pub enum Scope {
     Own,
     /// The whole cluster. The rule is always in a ClusterRole.
     Cluster,
-    /// The whole cluster, but only if all namespaces are watched.
+    /// The whole cluster. The rule is omitted if the operator watches only some namespaces.
     AllNamespaces,
 }
 
@@ -39,16 +39,16 @@ pub const GROUP_MEMBER_CRD: &str = "groupmembers.getvpn.dev";
 /// Name of the operator's leader election Lease.
 pub const LEASE: &str = "getvpn-operator";
 
-/// Name of the Secret with the CA and the serving certificate for the webhook and the enrolment
-/// endpoint.
+/// Name of the Secret that holds the operator's CA and TLS server certificate. The webhook and the
+/// enrolment endpoint both use this certificate.
 pub const SERVING_SECRET: &str = "getvpn-operator-serving";
 
 /// All RBAC rules of the operator, each with its purpose.
 pub const RULES: &[Rule] = &[
     // Permissions on the custom resources.
     Rule {
-        // This rule is cluster-wide because deleting a namespace may remove its Role before its
-        // groups. The operator could then not remove their finalizers.
+        // Grant this cluster-wide, so that the operator can always remove GetVpnGroup finalizers.
+        // When a namespace is deleted, a Role may be deleted before the GetVpnGroups.
         scope: Scope::Cluster,
         group: "getvpn.dev",
         resources: &["getvpngroups"],
@@ -200,7 +200,8 @@ pub const RULES: &[Rule] = &[
         reason: "sends members the Service CIDRs, so that they block packets to Services that they do not know yet",
     },
     Rule {
-        // Node addresses are needed for kubelet probes even if only some namespaces are watched.
+        // Grant access to Nodes even if only some namespaces are watched. Members need the node
+        // addresses to allow kubelet probes.
         scope: Scope::Cluster,
         group: "",
         resources: &["nodes"],

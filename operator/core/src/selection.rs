@@ -49,7 +49,7 @@ impl<'a> PodLabels<'a> {
     }
 }
 
-/// Returns whether the pod has the membership label of the GroupMember `member`.
+/// Returns whether the pod has the label `member.getvpn.dev/<member>`.
 pub fn has_membership_label(pod: &Pod, member: &str) -> bool {
     labels::get(&pod.metadata, &labels::membership_key(member)).is_some()
 }
@@ -105,12 +105,13 @@ impl<'a> SelectorIndex<'a> {
         self.by_name.get(name).copied()
     }
 
-    /// Returns the GroupMembers that the pod's annotation references or whose selector matches the
-    /// pod, sorted by name. The list is empty for a pod that is not eligible for injection.
+    /// Returns a pod's GroupMembers, sorted by name. A GroupMember applies if its selector matches
+    /// or the pod's `getvpn.dev/group-members` annotation lists it. The result is empty if the pod
+    /// is not eligible for injection.
     ///
     /// # Errors
-    /// Returns a message for the user if the annotation references a missing GroupMember or that of
-    /// a gateway or VM.
+    /// Returns a user-facing message if a GroupMember in the annotation does not exist or
+    /// represents a gateway or VM.
     pub fn members_for_pod(&self, pod: PodLabels<'_>) -> Result<Vec<&'a GroupMember>, String> {
         if !is_injectable(pod) {
             return Ok(Vec::new());
@@ -151,8 +152,8 @@ impl<'a> SelectorIndex<'a> {
     }
 }
 
-/// Returns the selectors of a group's GroupMembers for the group's status, truncated to the status
-/// limit. The API server's admission policy matches pods against these selectors.
+/// Builds a group's `status.podSelectors` from its GroupMembers, up to a size limit. A
+/// ValidatingAdmissionPolicy matches pods against these selectors.
 pub fn pod_selectors<'a>(
     members: impl IntoIterator<Item = &'a GroupMember>,
     group: &str,
@@ -184,8 +185,8 @@ fn is_selected_by(pod: PodLabels<'_>, member: &GroupMember) -> bool {
     selector.is_some_and(|selector| labels::contains_all(pod.labels, &selector.match_labels))
 }
 
-/// Returns a user-supplied name for use in a message, or `?` if it is not a valid name. Messages
-/// become Events that other users read.
+/// Returns `name` if it is a valid name, and `?` otherwise. This keeps arbitrary user input out of
+/// Kubernetes Events, which other users read.
 pub(super) fn sanitize_name(name: &str) -> &str {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     if name.len() <= 253 && name.bytes().all(is_allowed) {

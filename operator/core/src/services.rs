@@ -1,7 +1,8 @@
-//! Determines which Services members translate (DNAT) themselves, and to which endpoints.
+//! Selects the Services for which members perform DNAT themselves, and finds the Service endpoints.
 //!
-//! [`candidates`] scans a namespace once for all of its pods. [`feed_services`] converts the result
-//! for the feed. [`for_location`] converts it for a single member from an earlier release.
+//! [`find_services_for_dnat`] scans each namespace once. [`build_feed_services`] converts the
+//! result for the update stream that members subscribe to. [`resolve_for_pod_location`] converts
+//! the result for a single member that runs an older release.
 
 mod node_ports;
 mod ports;
@@ -44,11 +45,12 @@ pub struct PodLocation {
     pub node: String,
     /// The node's zone, if it has one.
     pub zone: Option<String>,
-    /// The node's addresses, at which node ports are translated.
+    /// The node's IP addresses. Members apply DNAT to NodePort traffic sent to these addresses.
     pub node_addresses: Vec<IpAddr>,
 }
 
-/// A Service that members may have to translate, independent of any member's location.
+/// A Service for which members may have to perform DNAT. Its endpoints are not yet filtered by node
+/// or zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceCandidate {
     name: String,
@@ -63,8 +65,10 @@ pub struct ServiceCandidate {
 }
 
 impl ServiceCandidate {
-    /// Returns a copy without `externalIPs`, for pods in other namespaces. A Service's author can
-    /// list any address there and must not be able to redirect other namespaces' traffic.
+    /// Returns a copy of the Service without `externalIPs`, for use by pods in other namespaces.
+    ///
+    /// `externalIPs` accepts any address, so a Service's author could otherwise hijack traffic in
+    /// those namespaces.
     pub fn for_other_namespaces(&self) -> Self {
         let mut service = self.clone();
         let external = std::mem::take(&mut service.external_addresses);
@@ -78,20 +82,21 @@ struct CandidatePort {
     protocol: ServiceProtocol,
     port: u16,
     node_port: Option<u16>,
-    /// The endpoints that serve this port. The `frontends` set is always empty.
+    /// The endpoints behind this Service port. The `frontends` field of `feed::Port` is unused here
+    /// and stays empty.
     backends: feed::Port,
 }
 
-/// Returns the Services in one namespace that members translate. A Service qualifies if:
+/// Finds the Services in one namespace for which members perform DNAT. A Service qualifies in any
+/// of these cases:
 ///
-/// * one of its endpoints is a member,
-/// * its selector matches a member,
-/// * a GroupMember selects every pod that its selector matches, so that its first endpoint will be
-///   a member, or
-/// * its address or an endpoint, member or not, is in the `networks` of the groups' rules.
+/// * An endpoint is a member pod.
+/// * The Service's selector matches a member pod.
+/// * A GroupMember's selector guarantees that all future endpoints will be member pods.
+/// * A Service address or any endpoint is in `networks`, the CIDRs of the groups' rules.
 ///
-/// The last three criteria also keep a Service that has no endpoints. Packets to such a Service
-/// must not reach the node, which learns of new endpoints independently.
+/// The last three cases can apply to a Service without endpoints. Members must not leave DNAT for
+/// such a Service to the node, because the node may learn of a new endpoint first.
 pub fn candidates(
     services: &[&Service],
     slices: &[&EndpointSlice],
@@ -173,7 +178,7 @@ fn candidate(
     let spec = service.spec.as_ref()?;
     let addresses = addresses(service);
     if addresses.is_empty() {
-        // Headless and ExternalName Services have no address to translate.
+        // Skip headless and ExternalName Services, which have no IP address for DNAT.
         return None;
     }
     let affinity_seconds = (spec.session_affinity.as_deref() == Some("ClientIP")).then(|| {
@@ -181,7 +186,7 @@ fn candidate(
             .as_ref()
             .and_then(|config| config.client_ip.as_ref()?.timeout_seconds)
             .and_then(|seconds| u32::try_from(seconds).ok())
-            // Three hours is the API server's default session affinity timeout.
+            // Default to three hours, like the API server's session affinity timeout.
             .unwrap_or(10_800)
     });
     let mut ports: Vec<CandidatePort> = spec
@@ -320,8 +325,10 @@ pub(crate) fn port_number(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
-/// Returns the Services that a pod at `location` translates. A Service with an address in
-/// `node_translated` is omitted unless it targets members.
+/// Builds a pod's Service DNAT table, choosing endpoints by the pod's node and zone.
+///
+/// `node_translated` lists Service addresses whose DNAT is left to the node. Those Services are
+/// omitted unless they target member pods.
 pub fn for_location(
     candidates: &[ServiceCandidate],
     location: &PodLocation,

@@ -49,8 +49,11 @@ impl<'a> GroupKey<'a> {
         }
     }
 
-    /// Returns the directory name for the group's certificates in a pod of `namespace`. Group names
-    /// cannot contain a dot, so the result is unambiguous.
+    /// Returns the name of the directory that holds this group's certificates inside a pod.
+    /// `namespace` is the pod's namespace.
+    ///
+    /// The name is `NAME` for a group in the same namespace, and `NAMESPACE.NAME` otherwise. The
+    /// two forms cannot collide, because group names cannot contain a dot.
     pub fn directory(self, namespace: &str) -> String {
         if self.namespace == namespace {
             self.name.to_owned()
@@ -76,20 +79,21 @@ pub fn is_cross_namespace(member: &GroupMember) -> bool {
     GroupKey::from_member(member).namespace != namespace(&member.metadata)
 }
 
-/// Returns whether `member` references the group `name` in its own namespace.
+/// Returns whether the GroupMember's `groupRef` has the given name and points to the GroupMember's
+/// own namespace.
 pub fn references_local_group(member: &GroupMember, name: &str) -> bool {
     member.spec.group_ref.name == name && !is_cross_namespace(member)
 }
 
-/// Returns whether the group is or was shared with other namespaces. Their certificates stay valid
-/// after `allowedNamespaces` is removed.
+/// Returns whether the group is, or ever was, shared with other namespaces. Past sharing matters
+/// because member certificates stay valid after `allowedNamespaces` is removed.
 pub fn was_shared(group: &GetVpnGroup) -> bool {
     let status = group.status.as_ref();
     group.spec.allowed_namespaces.is_some() || status.is_some_and(|it| it.namespaces.is_some())
 }
 
-/// Returns whether the operator issues all of the group's certificates, which guarantees that each
-/// contains its member's namespace.
+/// Returns whether the operator's internal CA issues the group's certificates. Such certificates
+/// always contain the member's namespace.
 pub(crate) fn has_internal_certificates(group: &GetVpnGroup) -> bool {
     let authentication = &group.spec.authentication;
     let source = authentication.certificate.as_ref();
@@ -109,8 +113,8 @@ pub fn allows(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
     })
 }
 
-/// Like [`allows`], but assumes that every selector matches. Used for manifest files, where
-/// namespace labels are unknown.
+/// Like [`allows_namespace`], but assumes that the group's namespace selector matches. Used for
+/// manifest files, where namespace labels are unknown.
 pub(crate) fn may_allow(group: &GetVpnGroup, namespace: &str) -> bool {
     allows_if(group, namespace, |_| true)
 }
@@ -148,16 +152,17 @@ pub fn admitted_namespaces<'a>(
     Some(named.cloned().chain(selected).chain([own]).collect())
 }
 
-/// Returns whether pods of `namespace` may join only through node agents.
+/// Returns whether the group requires pods in `namespace` to use node agents instead of sidecars.
 pub fn requires_node(group: &GetVpnGroup, namespace: &str) -> bool {
     GroupKey::from_group(group).namespace != namespace
         && effective_allowed_namespaces(group)
             .is_some_and(|allowed| allowed.placement == MemberPlacement::Node)
 }
 
-/// Checks a GroupMember that references a group in another namespace. `group` is `None` if the
-/// group is missing or does not allow the namespace. Both cases return the same error, so that a
-/// namespace cannot discover which groups exist.
+/// Validates a GroupMember's reference to a group in another namespace.
+///
+/// `group` is `None` if the group does not exist or does not allow the GroupMember's namespace.
+/// Both cases return the same error, so that users cannot discover groups in other namespaces.
 pub(crate) fn check_cross_namespace_ref<'a>(
     member: &GroupMember,
     group: Option<&'a GetVpnGroup>,
@@ -178,7 +183,8 @@ pub(crate) fn check_cross_namespace_ref<'a>(
     Ok(group)
 }
 
-/// Returns the namespace in a member's name, which has the form of [`crds::pod::identity`].
+/// Extracts the namespace from a member identity, `NAME.NAMESPACE.member.getvpn` (see
+/// [`crds::pod::identity`]).
 pub fn namespace_of_member(name: &str) -> Option<&str> {
     let (_, namespace) = name.strip_suffix(".member.getvpn")?.rsplit_once('.')?;
     Some(namespace)

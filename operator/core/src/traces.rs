@@ -10,8 +10,8 @@ const CA_FILE: &str = "ca.crt";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
     pub endpoint: String,
-    /// Name of a ConfigMap in each pod's namespace with the collector's CA bundle under `ca.crt`.
-    /// If `None`, the public root CAs are trusted.
+    /// Name of the ConfigMap whose `ca.crt` holds the trace collector's CA bundle. Each pod reads
+    /// it from the pod's own namespace. If `None`, the public root CAs are trusted.
     pub ca_config_map: Option<String>,
 }
 

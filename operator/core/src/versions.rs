@@ -89,11 +89,11 @@ pub fn describe_outdated_members<'a>(
     ))
 }
 
-/// The first member version that supports the roster.
+/// The first member version that supports `between: Members` rules.
 const MIN_ROSTER_VERSION: Version = Version(0, 2, 0);
 
-/// Returns a message listing the members that are too old for a `between: Members` rule and would
-/// ignore it.
+/// Returns a message listing the members whose version does not support `between: Members` rules.
+/// Those members would ignore such a rule.
 pub fn describe_members_without_roster<'a>(
     members: impl IntoIterator<Item = ReportedVersion<'a>>,
 ) -> Option<String> {

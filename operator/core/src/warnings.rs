@@ -33,14 +33,14 @@ const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
     ([0x2001, 0x0db8], 32),
 ];
 
-/// Minimum number of permit rules in one SecurityAssociation for which prefix aggregation is
-/// suggested.
+/// Threshold for suggesting prefix aggregation. A SecurityAssociation must have at least this many
+/// permit rules.
 const MIN_RULES_TO_AGGREGATE: usize = 4;
 
 /// The rules of one accepted SecurityAssociation, including mirror rules.
 pub(crate) struct AssociationRules {
     pub(crate) name: String,
-    /// The rules in evaluation order.
+    /// The SecurityAssociation's traffic rules, in the order in which they are evaluated.
     pub(crate) rules: Vec<Rule>,
 }
 
@@ -68,8 +68,8 @@ pub(crate) fn policy_warnings(objects: &[AssociationRules]) -> Vec<(String, Stri
     warnings
 }
 
-/// Warns about a rule that covers public addresses. The outer IP header preserves the hosts'
-/// addresses, which is suitable only for private networks.
+/// Warns about a rule that covers public addresses. GET VPN copies the original addresses into the
+/// outer IP header, so it is suitable only for private networks.
 fn public_address_warning(rule: &Rule) -> Option<String> {
     let public = [rule.source, rule.destination]
         .into_iter()

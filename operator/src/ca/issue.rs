@@ -117,8 +117,8 @@ impl Ca {
         })
     }
 
-    /// Issues a certificate for the operator, valid from now. Returns the chain and the key in the
-    /// DER form that rustls takes.
+    /// Issues an immediately valid certificate for the operator. Returns the DER-encoded chain and
+    /// private key for use with rustls.
     pub fn issue_operator_certificate(
         &self,
         dns_names: Vec<String>,

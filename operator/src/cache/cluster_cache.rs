@@ -25,27 +25,28 @@ pub struct ClusterCache {
     pub groups: WatchStore<GetVpnGroup>,
     pub associations: WatchStore<SecurityAssociation>,
     pub members: WatchStore<GroupMember>,
-    /// Only the pods with the label [`labels::ROLE`], such as key servers and members.
+    /// The pods that have the `getvpn.dev/role` label, such as key servers and members.
     pub pods: WatchStore<Pod>,
     /// The StatefulSets of key servers.
     pub stateful_sets: WatchStore<StatefulSet>,
     pub owned: OwnedObjects,
-    /// All Services, because members translate Service addresses themselves.
+    /// All Services. Members need them to perform Service DNAT in place of kube-proxy.
     pub services: WatchStore<Service>,
     pub endpoint_slices: WatchStore<EndpointSlice>,
     /// All NetworkPolicies, which members enforce on the traffic inside ESP.
     pub network_policies: WatchStore<NetworkPolicy>,
-    /// All Nodes, used to determine the source addresses of kubelet probes.
+    /// All Nodes. They provide the source addresses of kubelet probes.
     pub nodes: WatchStore<Node>,
-    /// CSRs for members outside of pods. Readiness does not wait for this watch, because nothing
-    /// else depends on it.
+    /// CertificateSigningRequests from gateways and VMs. The operator can become ready before this
+    /// watch has synced, because only CSR signing needs it.
     pub certificate_requests: WatchStore<CertificateSigningRequest>,
     /// Namespace metadata; `None` if the operator is limited to specific namespaces and therefore
     /// cannot read Namespaces.
     pub namespaces: Option<WatchStore<PartialObjectMeta<Namespace>>>,
 }
 
-/// Metadata of the objects that the operator applies, used to detect changes by other clients.
+/// Metadata-only watches on the operator-managed objects. They detect when someone else modifies
+/// such an object.
 #[derive(Clone)]
 pub struct OwnedObjects {
     /// The key server ConfigMaps and the enrolment ConfigMaps.
@@ -90,8 +91,8 @@ impl ClusterCache {
         }
     }
 
-    /// Returns whether all kinds were listed successfully in `namespace`. If not, an object that is
-    /// missing from the cache may still exist.
+    /// Returns whether every watch has completed its initial list in `namespace`. Until then, a
+    /// cache miss does not prove that an object is absent.
     pub fn is_namespace_synced(&self, namespace: &str) -> bool {
         self.groups.is_namespace_synced(namespace)
             && self.associations.is_namespace_synced(namespace)
@@ -108,8 +109,8 @@ impl ClusterCache {
             && self.owned.network_policies.is_namespace_synced(namespace)
     }
 
-    /// Waits for the initial list of each kind, except in namespaces that the operator is not
-    /// allowed to list.
+    /// Waits until the watches have completed their initial list. Skips namespaces where the
+    /// operator lacks the `list` permission.
     pub async fn wait_until_synced(&self) {
         self.groups.wait_until_synced().await;
         self.associations.wait_until_synced().await;

@@ -32,7 +32,8 @@ pub struct NamespaceResources {
     pub groups: Vec<Arc<GetVpnGroup>>,
     pub associations: Vec<Arc<SecurityAssociation>>,
     pub members: Vec<Arc<GroupMember>>,
-    /// Groups in other namespaces that `members` reference and that allow this namespace.
+    /// The groups that this namespace's GroupMembers reference in other namespaces. A group is
+    /// included only if it allows this namespace.
     pub shared_groups: Vec<Arc<GetVpnGroup>>,
     /// The SecurityAssociations of `shared_groups`.
     pub shared_associations: Vec<Arc<SecurityAssociation>>,
@@ -54,7 +55,8 @@ impl NamespaceResources {
         local.with_shared_groups(cache, namespace)
     }
 
-    /// Adds the shared groups and their SecurityAssociations from the watch cache.
+    /// Adds the referenced groups from other namespaces, along with their SecurityAssociations.
+    /// Reads from the watch cache.
     pub fn with_shared_groups(mut self, cache: &ClusterCache, namespace: &str) -> Self {
         self.shared_groups = sharing::shared_groups_for(cache, namespace, &self.members);
         for group in &self.shared_groups {
@@ -102,8 +104,8 @@ impl NamespaceResources {
     }
 }
 
-/// Returns the StatefulSet and pods of a group's key servers from the watch cache, without their
-/// admin API status.
+/// Reads a group's key server StatefulSet and pods from the watch cache. Does not query the key
+/// servers for their status.
 pub fn cached_key_servers(
     cache: &ClusterCache,
     namespace: &str,
@@ -119,8 +121,8 @@ pub fn cached_key_servers(
     ObservedKeyServers::new(group, set.as_deref(), key_server_pods, BTreeMap::new())
 }
 
-/// Fetches the StatefulSet and pods of a group's key servers from the API server, for steps that
-/// must not use a stale cache.
+/// Fetches a group's key server StatefulSet and pods directly from the API server. Use this when
+/// stale cached data would be unsafe.
 pub async fn live_key_servers(
     client: &Client,
     namespace: &str,
@@ -168,9 +170,11 @@ pub async fn claims(
     Ok(views)
 }
 
-/// Checks that the PVC for each of `ordinals` either does not exist or belongs to the group.
+/// Checks that no unrelated PVC has a name that the group's key servers need. `ordinals` is the
+/// range of StatefulSet pod ordinals to check.
 ///
-/// Fails with [`Error::NameConflict`] listing any third-party PVCs, or with the API error.
+/// # Errors
+/// Returns [`Error::NameConflict`] with the unrelated PVCs. Also fails if an API request fails.
 pub async fn check_claim_ownership(
     client: &Client,
     namespace: &str,
@@ -202,8 +206,10 @@ pub async fn check_claim_ownership(
     }
 }
 
-/// Returns how many key servers a group has or had, based on the highest ordinal among its PVCs.
-/// PVCs that are being deleted, or are not older than `created_before`, are ignored.
+/// Infers a group's key server count from its PVCs, as the highest ordinal plus one.
+///
+/// Ignores PVCs that are being deleted. If `created_before` is set, counts only PVCs created before
+/// that time.
 pub async fn retained_volume_count(
     client: &Client,
     namespace: &str,

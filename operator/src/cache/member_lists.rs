@@ -1,5 +1,5 @@
-//! Shares the member lists that the group controller fetches from key servers with the GroupMember
-//! controller.
+//! A cache of each group's registered members. The group controller fills it from the key servers,
+//! and the GroupMember controller reads it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -19,8 +19,10 @@ pub struct MemberLists {
 }
 
 impl MemberLists {
-    /// Stores a group's member list, or clears it with `None` if no key server could be queried.
-    /// Returns whether the set of members, or of members with missed rekeys, changed.
+    /// Stores a group's member list. Pass `None` to clear the list if no key server could be
+    /// queried.
+    ///
+    /// Returns true if a member joined, left, or started or stopped missing rekeys.
     pub fn update(&self, namespace: &str, group: &str, rows: Option<Arc<MemberRows>>) -> bool {
         let key = (namespace.to_owned(), group.to_owned());
         let mut all = self.rows.write().unwrap_or_else(PoisonError::into_inner);

@@ -9,8 +9,10 @@ use crds::node_member::PodName;
 use operator_core::group_member::pods::MemberPod;
 use tokio::sync::broadcast;
 
-/// Age at which a report expires. Members report to any replica every minute, or every five minutes
-/// once they have reached the leader.
+/// Maximum age of a member's status report.
+///
+/// A member reports every minute to an arbitrary operator replica. Once a report reaches the leader
+/// replica, the interval grows to five minutes.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]
@@ -86,8 +88,8 @@ impl MemberReports {
         })
     }
 
-    /// Subscribes to the namespace and name of each pod whose report changes. A receiver that falls
-    /// 1024 events behind gets a `Lagged` error.
+    /// Subscribes to changes in the pods' status reports. Each event is a pod's
+    /// `(namespace, name)`. A receiver that falls 1024 events behind gets a `Lagged` error.
     pub fn subscribe(&self) -> broadcast::Receiver<(String, String)> {
         self.changed.subscribe()
     }

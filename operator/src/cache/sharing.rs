@@ -13,7 +13,8 @@ use crate::cache::cluster_cache::ClusterCache;
 /// The label that Kubernetes sets to the name of each namespace.
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// Returns the labels of a namespace. With `watchNamespaces`, only its name is known.
+/// Returns the labels of a namespace. If `watchNamespaces` is set, the operator cannot read
+/// Namespace objects and returns only `kubernetes.io/metadata.name`.
 pub(crate) fn namespace_labels(cache: &ClusterCache, name: &str) -> Labels {
     let namespaces = cache.namespaces.as_ref();
     match namespaces.and_then(|all| all.get_cluster_scoped(name)) {
@@ -28,7 +29,8 @@ pub(crate) fn find_group(cache: &ClusterCache, key: GroupKey<'_>) -> Option<Arc<
     group.filter(|group| group.metadata.deletion_timestamp.is_none())
 }
 
-/// Returns the groups in other namespaces that `members` reference and that allow `namespace`.
+/// Resolves the cross-namespace group references of the given GroupMembers. Omits groups that do
+/// not allow members from `namespace`.
 pub(crate) fn shared_groups_for(
     cache: &ClusterCache,
     namespace: &str,
@@ -49,8 +51,8 @@ fn allows_namespace(cache: &ClusterCache, group: &GetVpnGroup, namespace: &str) 
     sharing::allows(group, namespace, &namespace_labels(cache, namespace))
 }
 
-/// Returns all GroupMembers whose group satisfies `matches_group`, whether or not the group allows
-/// their namespace.
+/// Returns all GroupMembers whose `groupRef` satisfies the predicate. Does not check the group's
+/// `allowedNamespaces`.
 pub(crate) fn members_referencing(
     cache: &ClusterCache,
     matches_group: impl Fn(GroupKey<'_>) -> bool,
@@ -60,7 +62,7 @@ pub(crate) fn members_referencing(
     members
 }
 
-/// Returns the GroupMembers that reference `group` from a namespace that it allows.
+/// Returns the GroupMembers that reference `group`, excluding those in disallowed namespaces.
 pub(crate) fn allowed_members(cache: &ClusterCache, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
     let mut members = members_referencing(cache, |key| key == GroupKey::from_group(group));
     members.retain(|it| {
@@ -73,8 +75,8 @@ pub(crate) fn allowed_members(cache: &ClusterCache, group: &GetVpnGroup) -> Vec<
     members
 }
 
-/// Returns the group's own namespace, plus each allowed namespace with a GroupMember that
-/// references the group.
+/// Returns the namespaces that participate in a group. The group's own namespace always does.
+/// Another namespace must be allowed by the group and contain one of the group's GroupMembers.
 pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTreeSet<String> {
     let key = GroupKey::from_group(group);
     let mut namespaces = BTreeSet::new();
@@ -89,7 +91,8 @@ pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTr
     namespaces
 }
 
-/// Returns the namespaces whose members the key servers admit; `None` if they admit all.
+/// Returns the namespaces from which members may register with the group, or `None` if there is no
+/// restriction.
 pub(crate) fn admitted_namespaces(
     cache: &ClusterCache,
     group: &GetVpnGroup,

@@ -1,5 +1,5 @@
-//! Lists pods that belong to no group on demand. They are not kept in a watch store, because a
-//! cluster may have many.
+//! On-demand listing of non-member pods. These pods are not kept in a watch store, because a
+//! cluster may have very many.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -15,21 +15,21 @@ use tokio::sync::OnceCell;
 
 use crate::error::{ApiContext as _, Error};
 
-/// Time for which a pod list is cached. A change to a group reconciles all of its GroupMembers,
-/// possibly a thousand, and each needs the list.
+/// How long a namespace's pod list is cached. One group change can reconcile a thousand
+/// GroupMembers, which then share a single list request.
 const CACHE_TTL: Duration = Duration::from_secs(2);
-/// Time for which a pod list is cached if it has no active pods and a watch will invalidate it when
-/// one appears.
+/// The longer cache TTL for a pod list with no active pods. Used only if a watch invalidates the
+/// cache whenever a new pod appears.
 const EMPTY_CACHE_TTL: Duration = Duration::from_secs(120);
 
-/// Field selector for [`PodListing::active`].
+/// Field selector that matches pods that have not finished ([`PodListing::active`]).
 const ACTIVE_SELECTOR: &str = "status.phase!=Succeeded,status.phase!=Failed";
-/// Field selector for [`PodListing::terminated`].
+/// Field selector that matches succeeded and failed pods ([`PodListing::terminated`]).
 const TERMINATED_SELECTOR: &str =
     "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown";
 
-/// The pods in one namespace that have no role label, reduced to their name, labels, deletion
-/// timestamp and GroupMember annotation.
+/// The pods in one namespace that lack the `getvpn.dev/role` label. Each entry keeps only the name,
+/// labels, deletion timestamp and `getvpn.dev/group-members` annotation.
 #[derive(Debug)]
 pub struct PodListing {
     /// Pods that are running or pending.
@@ -40,14 +40,16 @@ pub struct PodListing {
 /// The cached pod list of one namespace, or the in-flight request for it.
 type CacheSlot = Arc<OnceCell<Arc<PodListing>>>;
 
-/// A short-lived cache of the pods without [`labels::ROLE`] in each namespace. Concurrent callers
-/// share one request, and clones share the cache.
+/// A short-lived, per-namespace cache of the pods that lack the `getvpn.dev/role` label. Concurrent
+/// callers share one API request. Clones share the cache.
 #[derive(Clone, Default)]
 pub struct UnwatchedPods(Arc<Mutex<HashMap<String, CacheSlot>>>);
 
 impl UnwatchedPods {
-    /// Returns the pods without a role in `namespace`. Set `is_watched` if a watch calls
-    /// [`Self::invalidate`] whenever such a pod appears.
+    /// Lists the pods in `namespace` that lack the `getvpn.dev/role` label.
+    ///
+    /// Set `is_watched` if a pod watch calls [`Self::invalidate`] for new pods. An empty result is
+    /// then cached for longer.
     pub async fn in_namespace(
         &self,
         client: &Client,
@@ -98,8 +100,8 @@ async fn list(client: &Client, namespace: &str, fields: &str) -> Result<Vec<Obje
     let parameters = ListParams::default()
         .labels(&format!("!{}", labels::ROLE))
         .fields(fields)
-        // Read from the API server's watch cache. This request is frequent, and a stale result is
-        // refreshed soon.
+        // Let the API server answer from its watch cache, because pods are listed often. The next
+        // list soon corrects a stale result.
         .match_any();
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let pods = api.list_metadata(&parameters).await;

@@ -29,8 +29,10 @@ pub struct ValidationResults<'a> {
 }
 
 self_cell! {
-    /// The resources of a namespace together with their validation results. Status fields may be
-    /// stale, except for those tracked in [`ExtraCacheKey`].
+    /// A cached copy of a namespace's resources and their validation results.
+    ///
+    /// The resources' `status` may be stale. Only the status fields in [`ValidationDependencies`]
+    /// invalidate the cache.
     pub struct ValidatedNamespace {
         owner: NamespaceResources,
         #[covariant]
@@ -83,18 +85,19 @@ struct CacheEntry {
     validated: Arc<ValidatedNamespace>,
 }
 
-/// Inputs that invalidate a cache entry but are not covered by the namespace's change counters:
-/// status fields, and resources in other namespaces.
+/// The status fields and cross-namespace resources that a cached validation result depends on. They
+/// are compared separately, because the namespace's change counters do not cover them.
 #[derive(PartialEq, Eq)]
 struct ExtraCacheKey {
-    /// Number of times that key servers in the namespace lost all state and bootstrapped again.
+    /// How many times key servers lost their Raft state and formed a new cluster, summed over the
+    /// namespace's groups.
     state_losses: i64,
     /// Number of GroupMembers that represent gateways.
     gateways: usize,
-    /// The current and starting migration step of each GroupMember that has a migration status.
+    /// Migration progress as `(current step, starting step)`, keyed by GroupMember name.
     steps: BTreeMap<Option<String>, (MigrationStep, Option<MigrationStep>)>,
-    /// The shared groups that allow this namespace, each with the change count of the groups and
-    /// SecurityAssociations in its own namespace.
+    /// The groups that other namespaces share with this one, as `(NAMESPACE/NAME, change counter)`.
+    /// The counter covers the GetVpnGroups and SecurityAssociations in the group's namespace.
     shared: Vec<(String, u64)>,
 }
 

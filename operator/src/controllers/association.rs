@@ -15,8 +15,8 @@ use crate::error::Error;
 use crate::group_pods;
 use crate::status::{self, now};
 
-/// Interval between periodic status checks. A status update may have been skipped because the watch
-/// cache was stale.
+/// Interval between periodic reconciles. They catch up on status updates that were skipped because
+/// of a stale watch cache.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Requeue interval while the association waits for outdated member pods to restart.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,8 +61,8 @@ pub(super) async fn reconcile(
         (_, Some(Err(rejections)), _) if !rejections.is_empty() => {
             AssociationOutcome::GroupRejected(&rejections[0])
         }
-        // The watch cache does not have the object yet. Its watch event will trigger another
-        // reconcile.
+        // Wait for the next watch event, because this SecurityAssociation is not in the watch cache
+        // yet.
         _ => return Ok(Action::await_change()),
     };
     let previous = object.status.as_ref();

@@ -111,8 +111,8 @@ async fn apply(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, E
     result
 }
 
-/// One reconcile of a group. Each step makes as much progress as it can and records any blocker for
-/// the status.
+/// The state of a single GetVpnGroup reconcile. Steps record their errors here instead of aborting,
+/// and the errors are then reported in the group's status.
 struct Reconciliation<'a> {
     group: &'a GetVpnGroup,
     state: &'a ControllerState,
@@ -125,7 +125,8 @@ struct Reconciliation<'a> {
     failure: Option<PermanentFailure>,
     /// Message of a transient error that will be retried.
     transient_error: Option<String>,
-    /// The migration whose current step is applied to the key servers' policy.
+    /// The group's migration status. The policy sent to the key servers is adjusted to the current
+    /// migration step.
     migration: Option<MigrationStatus>,
 }
 
@@ -139,8 +140,8 @@ impl Reconciliation<'_> {
             .for_namespace(cache, self.namespace);
         let (objects, results) = (namespace.borrow_owner(), namespace.borrow_dependent());
         let Some(validation) = results.validation.find(self.name) else {
-            // The watch cache does not have the group yet. Its watch event will trigger another
-            // reconcile.
+            // Requeue, because the group is not in the watch cache yet. The group's watch event
+            // also triggers a reconcile.
             return Ok(Action::requeue(FAST_POLL_INTERVAL));
         };
         self.validate(validation, objects);
@@ -153,7 +154,7 @@ impl Reconciliation<'_> {
         self.migration = migration::current(self.group, policy.as_deref());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
             networks::apply(policy.to_mut(), migration.step);
-            // Invalidate the cached member list, because a migration needs current
+            // Refetch the member list during a migration, which needs up-to-date rekey
             // acknowledgements.
             group_state
                 .last_member_listing
@@ -183,8 +184,7 @@ impl Reconciliation<'_> {
         if let Some(message) = self.transient_error {
             return Err(Error::Transient(message));
         }
-        // Return failures that need manual intervention as errors too, so that the metrics count
-        // them.
+        // Also return an error for permanent failures, so that the reconcile metrics count them.
         let stalled = self.failure.map(|failure| failure.message);
         if let Some(message) = stalled.or(synced.policy_rejection) {
             return Err(Error::Stalled(message));
@@ -239,7 +239,8 @@ impl Reconciliation<'_> {
                 .map_err(KeyServerSetError::Failed)
         } else {
             let (guests, _) = guest_groups(host, &objects.groups);
-            // Guest groups are derived from their specs, because their status may be stale.
+            // Identify the groups that share these key servers by `spec`, because `status` may be
+            // stale.
             let (state, group) = (self.state, self.group);
             key_server_set::reconcile(state, group, &guests, self.paused, &mut set, group_state)
                 .await
@@ -255,8 +256,8 @@ impl Reconciliation<'_> {
         set
     }
 
-    /// Marks the group as stalled if a third-party ConfigMap has the name of the enrolment
-    /// ConfigMap that pods in this namespace need.
+    /// Marks the group `Stalled` if a name collision blocks the enrolment ConfigMap. Injected pods
+    /// need that ConfigMap to reach the operator.
     fn check_enrolment_config_map(&mut self) {
         let (applier, namespace) = (&self.state.applier, self.namespace);
         let injected = || ca_bundle::enrolment_namespaces(&self.state.context);
@@ -275,8 +276,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Returns the policy for the key servers, which admit only members of the `admitted`
-    /// namespaces.
+    /// Returns the group policy to send to the key servers. If `admitted` is set, the policy
+    /// authorizes only members from those namespaces.
     fn policy<'a>(
         &mut self,
         results: &'a ValidationResults<'_>,
@@ -313,8 +314,8 @@ impl Reconciliation<'_> {
             return synced;
         };
         let (state, observed) = (self.state, &mut set.observed);
-        // Remove stale groups first. State left by a deleted resource blocks a new group with the
-        // same name.
+        // First remove deleted groups from the key servers. A leftover group would block a new
+        // group with the same name.
         if let Some(host) = validation.host.filter(|_| !self.is_guest()) {
             admin_sync::remove_stale_groups(
                 state,

@@ -41,8 +41,8 @@ use crate::status::{self, now};
 
 /// Requeue interval for detecting stale member reports.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Requeue interval while pods report flows or lack a sidecar, because no watch event signals the
-/// end of either.
+/// Shorter requeue interval, used while a pod reports unencrypted flows or has no sidecar. No watch
+/// event fires when these problems are resolved.
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of pods whose labels are inspected to diagnose a selector that matches nothing.
@@ -61,8 +61,8 @@ pub(super) async fn reconcile(
     let validated = context.validations.for_namespace(cache, &member_namespace);
     let results = validated.borrow_dependent();
     let rejection = results.validation.rejection("GroupMember", &name);
-    // Resolve the group only if it allows this namespace, so that the status leaks nothing about
-    // other groups.
+    // Look up the group only if it allows this namespace. The GroupMember's status must not reveal
+    // anything about a group that the namespace cannot use.
     let group = results.catalog.group_of(&object).map(GroupKey::from_group);
     let group_object = group.and_then(|key| sharing::find_group(cache, key));
     let members = &results.catalog.members;
@@ -78,8 +78,8 @@ pub(super) async fn reconcile(
         .iter()
         .filter_map(|pod| {
             let mut view = MemberPod::new(pod)?;
-            // A pod's readiness probe covers only the groups it was created with, not groups that
-            // it joined later.
+            // Without a member list, trust the pod's readiness only if the pod was created as a
+            // member of this group. The readiness probe does not cover groups joined later.
             view.ready &= registered.is_some() || has_membership_label(pod, &name);
             if view.on_node
                 && view
@@ -92,7 +92,8 @@ pub(super) async fn reconcile(
             Some((view, PodAddresses::from_pod(pod)))
         })
         .unzip();
-    // If the group has no policy, the group's own status reports the reason.
+    // Look up the group's policy and ignore validation errors. The GetVpnGroup's status already
+    // reports them.
     let group_validation = group.map(|key| {
         (
             context.validations.for_namespace(cache, key.namespace),
@@ -209,8 +210,10 @@ pub(super) async fn reconcile(
     })))
 }
 
-/// Samples the namespace's pods to diagnose the GroupMember's selector. Returns one matching pod,
-/// even if terminated, or else up to `MAX_SAMPLED_PODS` other pods.
+/// Returns sample pods that help explain why the GroupMember selects no active pod.
+///
+/// If any pod matches the selector, even a terminated one, returns only that pod. Otherwise returns
+/// up to `MAX_SAMPLED_PODS` pods of the namespace.
 fn sample_pods(
     member: &GroupMember,
     other_pods: &PodListing,
@@ -233,8 +236,8 @@ fn sample_pods(
     }
 }
 
-/// Returns the condition that reports whether sidecars can be injected into the GroupMember's pods.
-/// `pods` are the pods that already have one.
+/// Builds the status condition that says whether sidecar injection is possible for this
+/// GroupMember. `pods` lists the pods that already have a sidecar.
 fn injection_condition(
     context: &Context,
     members: &SelectorIndex<'_>,

@@ -1,8 +1,10 @@
-//! Adds the namespaces with the label `getvpn.dev/injection=protect` to the default group, and lets
-//! encrypted packets pass the NetworkPolicies of protected namespaces.
+//! Sets up encryption for namespaces labelled `getvpn.dev/injection=protect`.
 //!
-//! Users may edit the group and the GroupMembers, so these are created once and not reconciled.
-//! Removing the label removes nothing.
+//! The controller adds each such namespace to the default group. It also allows encrypted packets
+//! through the namespace's NetworkPolicies.
+//!
+//! The group and the GroupMembers are created once and not reconciled, so that users can edit them.
+//! Removing the label does not delete any resource.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,11 +30,12 @@ use crate::k8s::watch_store::{WatchEvent, change_filter, wait_for_change};
 use crate::messages::NOT_PROTECTED;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between periodic passes, needed because no watch event signals that a missing
-/// StorageClass was added.
+/// Interval between periodic reconciles. Polling is needed because StorageClasses are not watched,
+/// and a missing one may be added later.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Creates the resources for labelled namespaces, and removes deleted namespaces from the group.
+/// Adds each namespace labelled `getvpn.dev/injection=protect` to the default group, creating the
+/// required resources. Also removes deleted namespaces from that group.
 pub(super) async fn protect_namespaces(context: Context) {
     let Some(namespaces) = &context.cache.namespaces else {
         return;
@@ -72,7 +75,7 @@ pub(super) async fn protect_namespaces(context: Context) {
     }
 }
 
-/// Logs the errors of a pass and returns the delay before the next pass.
+/// Logs the errors of one reconcile and returns the delay before the next reconcile.
 fn log_errors_and_next_delay(errors: &[Error]) -> Duration {
     for error in errors {
         tracing::warn!(%error, "cannot update the resources of a protected namespace; retrying");
@@ -86,8 +89,8 @@ fn log_errors_and_next_delay(errors: &[Error]) -> Duration {
 
 async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) -> Result<(), Error> {
     let (operator_namespace, name) = (&context.arguments.namespace, namespace.name_any());
-    // Read the group from the API server, because the cache may not show the update for the
-    // previous namespace yet.
+    // Read the group from the API server. The cached copy may be stale if this controller has just
+    // added another namespace to the group.
     let by_name = ListParams::default().fields(&format!("metadata.name={DEFAULT_GROUP}"));
     let listed = groups_api(context).list(&by_name).await;
     let plan = ProtectionPlan {
@@ -128,7 +131,8 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
         let [group, association] = plan.group_resources(&names, random);
-        // An earlier attempt may have created only the SecurityAssociation.
+        // Create the SecurityAssociation only if it is missing. An earlier attempt may have created
+        // it and then failed.
         if context
             .cache
             .associations
@@ -141,7 +145,8 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
     }
     patch_group(context, plan.allow_patch(&names)).await?;
     match create::<GroupMember>(context, plan.member(&name)).await {
-        // The previous pass created the GroupMember, and the cache does not have it yet.
+        // Ignore "already exists". The previous reconcile created the GroupMember, but the cache
+        // does not show it yet.
         Err(Error::Kubernetes {
             source: kube::Error::Api(status),
             ..

@@ -20,10 +20,10 @@ use crate::k8s::kube_requests::StaticResource;
 /// The receiving end of a queue.
 pub(super) type QueueReceiver<K> = Pin<Box<dyn Stream<Item = ObjectRef<K>> + Send>>;
 
-/// A work queue of references to objects of one kind.
+/// A queue of objects to reconcile, all of one kind.
 ///
-/// Every receiver gets every reference. The controller deduplicates them, so the backlog is bounded
-/// by the number of objects that change at the same time.
+/// Each `ObjectRef` is broadcast to all receivers. The controller drops duplicates, so the backlog
+/// holds at most one entry per changed object.
 pub(super) struct WorkQueue<K: StaticResource> {
     senders: Mutex<Vec<UnboundedSender<ObjectRef<K>>>>,
 }
@@ -65,8 +65,9 @@ impl<K: StaticResource> WorkQueue<K> {
 /// Minimum time for which pod changes are batched. A group's members are recounted once per batch.
 const MIN_RECOUNT_DELAY: Duration = Duration::from_millis(500);
 
-/// Batching time per watched pod. A recount visits every pod, so large clusters batch for longer:
-/// 20 seconds with 5,000 pods.
+/// Delay before group members are recounted, per watched pod.
+///
+/// A recount visits every pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
 const RECOUNT_DELAY_PER_POD: Duration = Duration::from_millis(4);
 
 /// The namespaces and names of objects.

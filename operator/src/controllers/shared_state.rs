@@ -44,12 +44,11 @@ pub(super) struct CachedGroupState {
     pub(super) secrets_checked_at: Option<Instant>,
     /// Fingerprint of the inputs from which the Secrets were last reconciled.
     pub(super) secrets_fingerprint: String,
-    /// The StatefulSet UID and storage size for which all PVCs were verified to request enough
-    /// capacity.
+    /// StatefulSet UID and storage size from the last successful check of the PVC sizes.
     pub(super) verified_storage: Option<(String, String)>,
     /// Time since which the key servers have had no primary.
     pub(super) leaderless_since: Option<Instant>,
-    /// The policy active on the key servers: their revision number and the policy's fingerprint.
+    /// Revision number and fingerprint of the key servers' active policy.
     pub(super) active_policy: Option<(u64, String)>,
     /// Time, member count and key generation of the last member listing.
     pub(super) last_member_listing: Option<(Instant, u32, u64)>,
@@ -59,10 +58,9 @@ pub(super) struct CachedGroupState {
     pub(super) members_by_key_server: BTreeMap<String, usize>,
     /// Identities of the group's pods, including deleted pods that the key servers still list.
     pub(super) pod_identities: BTreeSet<String>,
-    /// Resource version of the signing key Secret that was last imported, and the fingerprint of
-    /// its key.
+    /// The last imported signing key: the Secret's `resourceVersion` and the key's fingerprint.
     pub(super) signing_key: Option<(Option<String>, Option<String>)>,
-    /// The last rekey request that was handled, in the form used in the status.
+    /// The last handled manual rekey request, as recorded in the group's status.
     pub(super) rekey_request: Option<String>,
 }
 
@@ -94,7 +92,7 @@ impl ControllerState {
         }
     }
 
-    /// Publishes a Kubernetes Event on `object` for each notice.
+    /// Publishes the given Kubernetes Events on `object`.
     pub(super) async fn emit(
         &self,
         object: &impl StaticResource,

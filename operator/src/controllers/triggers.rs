@@ -50,7 +50,8 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
         let group = GroupKey::from_member(member);
         queues.groups.push(group.namespace, group.name);
     });
-    // A group's `Migrated` condition aggregates those of its GroupMembers.
+    // Enqueue the group when a GroupMember's migration progresses. The group's `Migrated` condition
+    // summarizes all of its GroupMembers.
     let mut changed =
         watch_store::change_filter(|it: &GroupMember| it.migration().map(|it| it.from));
     listeners.listen(cache.members.subscribe(), move |queues, _, event| {
@@ -63,7 +64,8 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
         enqueue_for_pod(queues, cache, event.object());
     });
     if let Some(namespaces) = &cache.namespaces {
-        // Namespace labels control sidecar injection and which groups allow the namespace.
+        // When a namespace changes, enqueue its GroupMembers and all groups with
+        // `allowedNamespaces`. Namespace labels control sidecar injection and access to groups.
         listeners.listen(namespaces.subscribe(), |queues, cache, event| {
             let namespace = event.object().name_any();
             queues
@@ -92,8 +94,8 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
     tasks.spawn(async move { recount_queues.run_recounts(|| pods.count()).await });
 }
 
-/// Enqueues the SecurityAssociations and GroupMembers that reference a matching group in
-/// `namespace`.
+/// Enqueues the SecurityAssociations and GroupMembers of certain groups in `namespace`.
+/// `matches_group` selects the groups by name.
 fn enqueue_dependents(
     queues: &WorkQueues,
     cache: &ClusterCache,
@@ -117,14 +119,16 @@ fn enqueue_for_pod(queues: &WorkQueues, cache: &ClusterCache, pod: &Pod) {
     {
         queues.groups.push(&namespace, group);
     }
-    // Pods with `placement: Node` may have been waiting for this node agent.
+    // When a node agent changes, enqueue all GroupMembers with `placement: Node`. Their pods may be
+    // waiting for that agent.
     if is_agent(pod) {
         let all = cache.members.all().into_iter();
         queues
             .members
             .push_all(all.filter(|it| has_node_placement(it)));
     }
-    // An outsider pod has no membership labels, so enqueue every GroupMember that might select it.
+    // Enqueue every GroupMember in the namespace. A pod that was left out of its groups has no
+    // labels that name its GroupMembers.
     if role == Some(labels::OUTSIDER) {
         queues
             .members

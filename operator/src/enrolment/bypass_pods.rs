@@ -1,7 +1,7 @@
-//! Watches the pods selected by `bypassPods`, which members exchange plaintext traffic with.
+//! Watches the pods that `bypassPods` exempts from encryption.
 //!
-//! The main pod watch covers only pods that belong to a group, so each namespace and label selector
-//! used by a GroupMember gets its own watch.
+//! The operator's main pod watch covers only pods that belong to a group. This module therefore
+//! starts one extra watch per namespace and label selector.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -47,9 +47,11 @@ impl BypassPodWatches {
         bypass_pods
     }
 
-    /// Returns the pod addresses for each entry of a GroupMember's `bypassPods`, in order, or
-    /// `None` until all watches have synced. `node_addresses` returns the additional addresses of a
-    /// host-network pod's node.
+    /// Resolves each `bypassPods` entry of a GroupMember to pod IP addresses, preserving the order.
+    /// Returns `None` until all watches have synced.
+    ///
+    /// For a host-network pod, the result also includes the node's addresses, looked up with
+    /// `node_addresses`.
     pub(super) fn peer_addresses(
         &self,
         context: &Context,
@@ -128,8 +130,8 @@ impl SelectorWatch {
     }
 }
 
-/// Wakes the members in the `subscribers` namespaces after the initial pod list and after each
-/// relevant pod change.
+/// Wakes the long polls in all subscribed namespaces whenever the watched pods change. Also wakes
+/// them once after the initial sync.
 async fn notify_subscribers(
     pods: WatchStore<Pod>,
     subscribers: Arc<Mutex<BTreeSet<String>>>,
@@ -176,7 +178,7 @@ async fn maintain_watches(
 /// Waits for the next event and drains any further events. A lagged receiver counts as an event.
 async fn wait_for_event<T: Clone>(receiver: &mut Receiver<T>) {
     if matches!(receiver.recv().await, Err(RecvError::Closed)) {
-        // The channel closes only when the process is shutting down.
+        // Wait forever. The channel closes only when the process is shutting down.
         std::future::pending::<()>().await;
     }
     while receiver.try_recv().is_ok() {}

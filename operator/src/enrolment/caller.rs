@@ -31,9 +31,9 @@ pub(super) struct Caller {
     pub(super) pod: Arc<Pod>,
     /// The next-hop routers that the pod reported.
     pub(super) next_hops: Vec<IpAddr>,
-    /// Whether the pod's member can enforce NetworkPolicies.
+    /// Whether the pod's sidecar or node agent can enforce NetworkPolicies.
     pub(super) enforces_network_policies: bool,
-    /// Whether the pod's member receives Services from the feed.
+    /// Whether the pod learns about Services from the operator's update stream.
     pub(super) follows_feed: bool,
 }
 
@@ -58,8 +58,8 @@ impl Caller {
                 let key = bound_pod(&user)
                     .ok_or_else(|| token_rejected("the token is not bound to a pod"))?;
                 let pod = find_pod(context, &key).await?;
-                // Any pod can request a token for this audience, and the response gives access to
-                // the group's keys.
+                // Accept only pods that have a sidecar. A valid token is not enough: any pod can
+                // obtain one, and enrolment gives access to the group's keys.
                 if has_member_on_node(&pod) {
                     return Err(not_node_agent_error());
                 }
@@ -102,7 +102,8 @@ async fn authenticate_user(
         .and_then(|value| value.strip_prefix("Bearer "))
         .ok_or_else(|| token_rejected("the request has no `Authorization: Bearer TOKEN`"))?;
     let (context, now) = (&enrolment.context, runtime::clock::now());
-    // A token is revoked when its pod is deleted.
+    // Use a cached TokenReview only while the token's pod exists. Deleting a pod revokes its
+    // tokens.
     let has_pod =
         |user: &UserInfo| bound_pod(user).is_some_and(|key| cached_pod(context, &key).is_some());
     if let Some(user) = enrolment.agent_reviews.get(token, now).filter(has_pod) {
@@ -115,7 +116,7 @@ async fn authenticate_user(
     Ok(user)
 }
 
-/// An authenticated feed subscriber: a node agent or a sidecar.
+/// An authenticated client of the operator's update stream: a node agent or a sidecar.
 pub(super) enum Peer {
     /// The agent of the node with this name.
     Agent(String),
@@ -153,8 +154,8 @@ fn not_node_agent_error() -> EnrolmentError {
     EnrolmentError::forbidden("NotItsNode", message)
 }
 
-/// Returns the pod on whose behalf a node agent sends the request. Fails unless that agent runs the
-/// pod's member.
+/// Looks up the pod that a node agent names in a request header. Fails unless this agent handles
+/// the pod's encryption.
 async fn resolve_delegated_pod(
     context: &Context,
     user: &UserInfo,
@@ -189,8 +190,9 @@ fn agent_node_name(user: &UserInfo, namespace: &str) -> Option<String> {
     (user.username.as_ref() == Some(&account)).then(|| nodes.first().cloned())?
 }
 
-/// Fills in the pod IPs reported by the node agent if the Pod status has none. The API server
-/// learns them only when the containers start, and the member must enrol before that.
+/// Fills in missing pod IPs with the addresses that the node agent reported.
+///
+/// The Pod status has no IPs until the containers start, but the pod must enrol earlier.
 fn with_addresses(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
     let status = pod.status.clone().unwrap_or_default();
     if status.pod_ip.is_some() {
@@ -278,10 +280,9 @@ async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Pod>, Enrolmen
         return Ok(pod);
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &key.namespace);
-    let found = pods
-        .get_opt(&key.name)
-        .await
-        .map_err(|error| EnrolmentError::not_ready(format!("cannot read the pod: {error}")))?;
+    let found = pods.get_opt(&key.name).await.map_err(|error| {
+        EnrolmentError::not_ready(format!("cannot read the pod from the API server: {error}"))
+    })?;
     match found {
         Some(pod) if has_same_uid(&pod, key) => Ok(Arc::new(pod)),
         _ => {

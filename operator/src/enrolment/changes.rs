@@ -54,19 +54,19 @@ struct NotifierState {
     /// Total number of changes in all scopes, used as a sequence number.
     sequence: u64,
     scopes: HashMap<ChangeScope, ScopeState>,
-    /// Channel that forwards every change to the feed.
+    /// Channel that forwards every change to the task that streams cluster updates to members.
     feed_sender: Option<broadcast::Sender<Option<String>>>,
 }
 
 struct ScopeState {
-    /// Sequence number of the last change in this scope.
+    /// Sequence number of the last change to this set of objects.
     last_change: watch::Sender<u64>,
-    /// Cached Services that the scope's members may have to translate, with the sequence number at
-    /// which they were computed.
+    /// Cached list of the namespace's Services that may need DNAT, and the value of `last_change`
+    /// when the list was built.
     services: Option<(u64, Arc<[ServiceCandidate]>)>,
 }
 
-/// The scopes that one request depends on.
+/// One long-poll request's subscription to object changes.
 pub(super) struct ChangeSubscription {
     changes: ChangeNotifier,
     receivers: HashMap<ChangeScope, watch::Receiver<u64>>,
@@ -114,7 +114,7 @@ impl ChangeSubscription {
             .values_mut()
             .map(|last| Box::pin(last.changed()));
         if select_all(changes).await.0.is_err() {
-            // The sender is dropped only when the process is shutting down.
+            // Wait forever. The sender is dropped only when the process is shutting down.
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(DEBOUNCE_INTERVAL).await;
@@ -146,8 +146,10 @@ impl ChangeNotifier {
         }
     }
 
-    /// Returns the Services that members in `namespace` may have to translate. While requests wait
-    /// on the namespace, the result of `find` is cached until the next change.
+    /// Returns the Services for which members in `namespace` may have to perform DNAT.
+    ///
+    /// `find` computes the list. While a long poll is subscribed to the namespace, the list is
+    /// cached until the namespace's next change.
     pub(super) fn cached_services(
         &self,
         namespace: &str,
@@ -183,8 +185,8 @@ impl ChangeNotifier {
         );
     }
 
-    /// Wakes the requests subscribed to the whole `namespace` or to one of `parts`. Wakes all
-    /// requests if `namespace` is `None`.
+    /// Wakes the long polls that subscribe to `namespace` or to any scope in `extra_scopes`. Wakes
+    /// all long polls if `namespace` is `None`.
     fn notify(&self, namespace: Option<&str>, parts: impl IntoIterator<Item = ChangeScope>) {
         let mut state = self.lock_state();
         if let Some(all) = &state.feed_sender {
@@ -209,8 +211,8 @@ impl ChangeNotifier {
     }
 }
 
-/// Spawns a listener on `tasks` for each kind that member configurations depend on, and returns the
-/// notifier they signal.
+/// Starts listening to every resource kind that affects member configurations. Returns the notifier
+/// that announces the changes.
 pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> ChangeNotifier {
     let changes = ChangeNotifier::default();
     let group_hash = |group: &GetVpnGroup| {
@@ -276,7 +278,8 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         settings_scope,
     );
     if let Some(namespaces) = &cache.namespaces {
-        // NetworkPolicies and `allowedNamespaces` select namespaces by their labels.
+        // Notify members when a Namespace changes, because NetworkPolicies and `allowedNamespaces`
+        // select namespaces by label.
         forward_to_namespaces(
             namespaces,
             cache,
@@ -301,7 +304,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
     changes
 }
 
-/// Returns a hash that changes with everything in an object except its status.
+/// Returns a hash for detecting changes to an object's spec or metadata. The status is ignored.
 fn spec_hash<K: StaticResource>(object: &K) -> u64 {
     let meta = object.meta();
     let user_fields = (meta.generation, &meta.labels, &meta.annotations);
@@ -312,8 +315,10 @@ fn settings_scope<K: StaticResource>(object: &K) -> Vec<ChangeScope> {
     Vec::from_iter(object.meta().namespace.clone().map(ChangeScope::Settings))
 }
 
-/// Returns the scopes affected by a change to `pod`. Key server pods count as namespace settings,
-/// because member configurations contain their addresses.
+/// Returns the subscription scopes to notify when `pod` changes.
+///
+/// A key server pod maps to `ChangeScope::Settings`, because member configurations contain the key
+/// server addresses.
 fn pod_scopes(pod: &Pod) -> Vec<ChangeScope> {
     if labels::role(&pod.metadata) == Some(labels::KEY_SERVER) {
         return settings_scope(pod);
@@ -330,9 +335,10 @@ fn node_change_filter() -> impl FnMut(&WatchEvent<Node>) -> bool + Send {
     watch_store::change_filter(|node| (pod_location(node), node_sources(node, &|_| false)))
 }
 
-/// Returns a filter for Pod events that can affect member configurations. A starting pod updates
-/// its status several times, and each update would otherwise make all members in the namespace
-/// rescan its pods.
+/// Returns a filter that keeps only the Pod events that can affect member configurations.
+///
+/// A starting pod updates its status several times. Without the filter, each update would trigger a
+/// pod scan for every member in the namespace.
 pub(super) fn pod_change_filter() -> impl FnMut(&WatchEvent<Pod>) -> bool + Send {
     watch_store::change_filter(|pod: &Pod| {
         let meta = &pod.metadata;
@@ -349,7 +355,10 @@ pub(super) fn pod_change_filter() -> impl FnMut(&WatchEvent<Pod>) -> bool + Send
     })
 }
 
-/// Spawns a task that notifies an object's `scopes` for each event that passes `is_relevant`.
+/// Spawns a task that turns watch events into change notifications.
+///
+/// `is_relevant` filters the events. `scopes` maps the changed object to the subscription scopes to
+/// notify.
 fn forward_to_scopes<K: StaticResource>(
     objects: &WatchStore<K>,
     changes: &ChangeNotifier,
@@ -371,8 +380,10 @@ fn forward_to_scopes<K: StaticResource>(
     ));
 }
 
-/// Spawns a task that notifies the `affected_namespaces` of an object whenever its `fingerprint`
-/// changes.
+/// Spawns a task that sends a notification whenever an object changes.
+///
+/// `fingerprint` hashes the relevant fields. `affected_namespaces` returns the namespaces to
+/// notify.
 fn forward_to_namespaces<K: StaticResource>(
     objects: &WatchStore<K>,
     cache: &ClusterCache,
@@ -397,8 +408,7 @@ fn forward_to_namespaces<K: StaticResource>(
     ));
 }
 
-/// Returns the object's namespace and all namespaces whose GroupMembers reference a group in that
-/// namespace.
+/// Returns the object's namespace, plus every namespace that uses a group defined there.
 fn own_and_member_namespaces<K: StaticResource>(
     cache: &ClusterCache,
     object: &K,

@@ -1,4 +1,5 @@
-//! Serves the feeds of all groups while this replica is the leader.
+//! Serves each group's feed: a stream of pod and Service updates for the group's members. Only the
+//! leader replica serves feeds.
 
 mod namespaces;
 
@@ -26,15 +27,15 @@ use crate::cache::sharing;
 use crate::context::Context;
 use namespaces::NamespaceReader;
 
-/// Minimum interval between feed updates. The first change after an idle period is published
-/// immediately.
+/// Minimum interval between two updates streamed to members. The first change after an idle period
+/// is published immediately.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval for listing ServiceCIDRs. They rarely change, so they are polled instead of watched.
 const SERVICE_CIDR_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Capacity of the queue for messages from all subscribers. A stream is closed if the queue is full
-/// when it sends.
+/// Capacity of the shared queue of incoming subscriber messages. If a message does not fit, its
+/// sender is disconnected.
 const EVENT_QUEUE_CAPACITY: usize = 1 << 16;
 
 enum StreamEvent {
@@ -47,8 +48,8 @@ enum StreamEvent {
     Closed,
 }
 
-/// Handle through which HTTP handlers reach the task that serves the feeds. Clones share the same
-/// state.
+/// A handle to the task that streams cluster updates to members. HTTP handlers use it to add
+/// subscribers. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct FeedHandle(Arc<Mutex<HandleState>>);
 
@@ -59,7 +60,7 @@ struct HandleState {
 }
 
 impl FeedHandle {
-    /// Serves the feeds until the future is dropped, which closes all streams.
+    /// Streams cluster updates to all subscribers. Dropping the future closes every stream.
     pub async fn serve(self, context: Context, changes: ChangeNotifier) {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         lock(&self.0).events = Some(sender);
@@ -124,7 +125,8 @@ pub(super) async fn subscribe(
             subscriber,
             sender,
         };
-        // If the leader has stopped, the sender is dropped and the stream ends.
+        // Ignore a send error, which means that this replica is no longer the leader. The failed
+        // send drops `sender`, which closes the stream.
         let _ = events.send((id, subscribe)).await;
         let result = json_lines::exchange(
             TokioIo::new(stream),
@@ -133,7 +135,7 @@ pub(super) async fn subscribe(
             IDLE_TIMEOUT,
             |request| {
                 let queued = events.try_send((id, StreamEvent::Request(request)));
-                queued.map_err(|_| std::io::Error::other("the leader is overloaded or has stopped"))
+                queued.map_err(|_| std::io::Error::other("cannot queue the subscriber's request: the operator leader is overloaded or has stopped"))
             },
         )
         .await;
@@ -147,8 +149,8 @@ pub(super) async fn subscribe(
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
-/// Authorizes a subscription. A sidecar may subscribe to the groups in its configuration, and a
-/// node agent to any group.
+/// Checks that the client may subscribe to a group's updates. A sidecar is limited to its own
+/// groups. A node agent may subscribe to any group.
 fn authorize(
     enrolment: &EnrolmentState,
     peer: Peer,
@@ -296,8 +298,8 @@ impl FeedServer {
             self.reader.update(&self.context, &mut self.cluster, name);
         }
         let mut topics = lock(&self.context.topics);
-        // Drop the topics of deleted groups without publishing, so that their members keep their
-        // last state.
+        // Publish updates for each group. For a deleted group, end the subscriptions without a
+        // final update, so that its members keep their current state.
         topics.retain(|group, topic| {
             let participants = participating_namespaces(&self.context, group);
             participants
@@ -308,8 +310,10 @@ impl FeedServer {
             .retain(|id, (group, _)| topics.get(group).is_some_and(|it| it.has_stream(*id)));
     }
 
-    /// Queues the pending messages of all topics. A subscriber that has fallen too far behind is
-    /// disconnected and gets a snapshot when it reconnects.
+    /// Queues every group's pending updates for delivery.
+    ///
+    /// If a subscriber's queue is full, the subscriber is disconnected. It receives a full snapshot
+    /// when it reconnects.
     fn flush(&mut self, now: Instant) {
         for topic in lock(&self.context.topics).values_mut() {
             for pod in topic.take_new_flows() {
@@ -329,8 +333,8 @@ impl FeedServer {
     }
 
     async fn list_service_networks(&mut self) {
-        // With `watchNamespaces`, members see only some Services, so they must not drop packets to
-        // unknown cluster IPs.
+        // Publish no Service CIDRs if `watchNamespaces` is set. Members then know only some of the
+        // Services, so they must not drop packets to unknown cluster IPs.
         if !self.context.arguments.watch_namespaces.is_empty() {
             return;
         }
@@ -344,7 +348,7 @@ impl FeedServer {
                 self.cluster.service_networks = networks.filter_map(|it| it.parse().ok()).collect();
                 self.needs_publish = true;
             }
-            // The ServiceCIDR API is only available from Kubernetes 1.33.
+            // Ignore a 404. The ServiceCIDR API requires Kubernetes 1.33 or later.
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot list the ServiceCIDRs; retrying"),
             Err(_) => tracing::warn!("listing the ServiceCIDRs timed out; retrying"),

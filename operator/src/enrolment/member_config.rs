@@ -49,8 +49,8 @@ pub(super) struct PodConfiguration {
     pub(super) groups: Vec<feed::Group>,
 }
 
-/// Builds the configuration for the calling pod. `current_group_ids` are the groups that its member
-/// is configured for now.
+/// Builds the configuration for the calling pod. `current_group_ids` lists the groups in the pod's
+/// existing configuration.
 pub(super) fn build_for_pod(
     enrolment: &EnrolmentState,
     caller: &Caller,
@@ -64,7 +64,8 @@ pub(super) fn build_for_pod(
     )
 }
 
-/// Like [`build_for_pod`], but also adds every scope that the result depends on to `subscription`.
+/// Builds the configuration like [`build_for_pod`], and subscribes to changes in every object that
+/// it reads.
 pub(super) fn build_and_subscribe(
     enrolment: &EnrolmentState,
     caller: &Caller,
@@ -117,8 +118,8 @@ pub(super) fn build_and_subscribe(
             subscription.subscribe(ChangeScope::Namespace(name.clone()));
         }
     }
-    // Subscribe to each address that is checked, because the plaintext exception for a node address
-    // must end if a member pod acquires that address.
+    // Watch every address that is looked up. Traffic from a node address may bypass encryption, and
+    // that bypass must end if a member pod acquires the address.
     let shared = RefCell::new(&mut *subscription);
     let is_pod_ip = |address| {
         shared.borrow_mut().subscribe(ChangeScope::Address(address));
@@ -211,7 +212,7 @@ pub(super) fn build_and_subscribe(
     })
 }
 
-/// Returns the Services in `namespace` whose addresses members may have to translate.
+/// Returns the Services in `namespace` that may need DNAT before encryption.
 pub(super) fn service_candidates(context: &Context, namespace: &str) -> Vec<ServiceCandidate> {
     let cache = &context.cache;
     let validated = context.validations.for_namespace(cache, namespace);
@@ -239,20 +240,22 @@ pub(super) fn service_candidates(context: &Context, namespace: &str) -> Vec<Serv
     )
 }
 
-/// Returns the networks that the rules for a namespace can cover.
+/// Returns every network that the namespace's encryption rules can match.
 fn covered_networks(validated: &ValidatedNamespace) -> Vec<IpNet> {
     let mut networks = rule_networks(validated.borrow_dependent().catalog.associations());
     let mut groups = validated.borrow_owner().groups.iter();
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
-        // The policy of external key servers is unknown and may cover any network.
+        // Include all networks, because the operator does not know the policy of external key
+        // servers.
         networks.extend(ALL_NETWORKS);
     }
     networks
 }
 
-/// Returns whether the member is configured for a group that is missing from `joined`, because the
-/// group was deleted or changed. A configuration without that group would make the pod send its
-/// traffic unencrypted.
+/// Returns whether the new configuration would omit one of the pod's current groups.
+///
+/// This happens when a group is deleted or changed. The pod would then send that group's traffic
+/// unencrypted.
 fn would_lose_group(
     current_group_ids: &[u32],
     joined: &PodMemberships<'_>,
@@ -267,8 +270,8 @@ fn would_lose_group(
         .any(|group_id| !is_joined(*group_id))
 }
 
-/// Returns the GroupMembers that currently select the pod. Fails if there are none, even if the pod
-/// has a sidecar.
+/// Returns the GroupMembers that currently select the pod. Fails if no GroupMember does; having a
+/// sidecar is not enough.
 fn selecting_members<'a>(
     catalog: &Catalog<'a>,
     pod: &Pod,
@@ -294,10 +297,11 @@ fn group_and_host<'a>(
     let group = catalog.resolve_group(member);
     let group = group.map_err(|conflict| EnrolmentError::not_ready(conflict.to_string()))?;
     let mut key = GroupKey::from_group(group);
-    // The GroupMember may have had another placement when the pod was created.
+    // Reject a sidecar if the group requires node agents. The GroupMember's `placement` may have
+    // changed since the pod was created.
     if requires_node(group, &pod.namespace().unwrap_or_default()) && !has_member_on_node(pod) {
         return Err(EnrolmentError::not_ready(format!(
-            "GetVpnGroup `{key}` allows other namespaces only through node agents, and this pod has a sidecar; recreate the pod"
+            "GetVpnGroup `{key}` requires pods in other namespaces to use a node agent, but this pod has a sidecar; recreate the pod"
         )));
     }
     if let Some(from) = &group.spec.key_servers_from {

@@ -17,9 +17,11 @@ use crate::cache::sharing::namespace_labels;
 
 /// Computes the traffic that NetworkPolicies allow for the calling pod.
 ///
-/// Returns `None` if none of its GroupMembers enables enforcement, or if its member is too old to
-/// support it. `namespaces` returns all namespaces that participate in the pod's groups, including
-/// its own.
+/// Returns `None` if no GroupMember of the pod enables enforcement, or if the pod's getvpn version
+/// does not support enforcement.
+///
+/// The `namespaces` callback lists the pod's namespace and all other namespaces in the pod's
+/// groups.
 pub(super) fn resolve_for_pod<'a>(
     cache: &ClusterCache,
     caller: &Caller,

@@ -52,8 +52,9 @@ pub(super) async fn poll_changes(
     }
 }
 
-/// Computes which pods on `node` must join or leave. Deleted pods are removed from `running`, so
-/// that each is looked up only once.
+/// Computes which pods on `node` must start or stop encrypting.
+///
+/// Also removes deleted pods from `running`, to avoid querying the API server for them again.
 async fn changes_for_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> Changes {
     let all = context
         .cache
@@ -105,14 +106,15 @@ fn is_member_on_node(pod: &Pod, node: &str) -> bool {
     is_on_node(pod, node) && has_member_on_node(pod)
 }
 
-/// Returns whether `current` is the same pod as `pod`, still runs on `node`, and should no longer
-/// have a member.
+/// Returns whether the node agent must stop encrypting for a pod that is still on its node.
+///
+/// `current` is the latest Pod object. Its name and UID must match `pod`.
 fn has_left(current: &Pod, pod: &PodName, node: &str) -> bool {
     pod_name(current) == *pod && is_on_node(current, node) && !is_member_on_node(current, node)
 }
 
-/// Builds the join instruction for a pod. Returns `None` if the pod uses the host network, has no
-/// address, or is terminating.
+/// Builds the message that tells a node agent to start encrypting for a pod. Returns `None` if the
+/// pod uses the host network, has no address, or is terminating.
 fn join_instruction(pod: &Pod) -> Option<JoiningPod> {
     let addresses = addresses(pod);
     if is_finished_or_terminating(pod)

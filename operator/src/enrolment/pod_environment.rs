@@ -67,7 +67,8 @@ pub(super) fn resolve_environment(
         probe_ports: probe_ports(pod),
         dns_servers: name_servers(pod, &context.cluster_addresses.name_servers),
         api_servers: sorted_unique(api_servers),
-        // Unlike a gateway, a pod never forwards other members' registrations to the key servers.
+        // Leave the list empty. Only gateways forward other members' registration traffic to the
+        // key servers.
         key_servers: Vec::new(),
         node_port_flows: Vec::new(),
         network_policies: None,
@@ -75,8 +76,9 @@ pub(super) fn resolve_environment(
     (environment, location)
 }
 
-/// Returns the source addresses that the node `name` uses for traffic to a pod with the given
-/// `location` and `next_hops`.
+/// Returns the source addresses that a node uses to reach a pod.
+///
+/// `name` identifies the node. `location` and `next_hops` describe the pod.
 pub(super) fn node_source_addresses(
     cache: &ClusterCache,
     location: &PodLocation,
@@ -91,8 +93,8 @@ pub(super) fn node_source_addresses(
         return Vec::new();
     };
     let mut sources = node_sources(&node, is_pod_ip);
-    // Infer from the pod's own node whether the CNI plugin assigns the first addresses of each pod
-    // CIDR to the node.
+    // Some CNI plugins give each node the first addresses of its pod CIDR. Keep those addresses
+    // only if the pod's next hop shows that this plugin does.
     if !first_addresses(&own_node).any(|it| next_hops.contains(&it)) {
         sources.retain(|it| first_addresses(&node).all(|first| first != *it));
     }

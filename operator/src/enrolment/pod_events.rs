@@ -1,4 +1,4 @@
-//! Publishes Events on pods that explain why they are still waiting for keys.
+//! Publishes Kubernetes Events that explain why a pod has no keys yet.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,8 @@ use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
 /// Time for which a problem must persist before it is reported. Brief failures at pod startup are
 /// normal.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
-/// Minimum interval between identical Events for one pod, which retries every few seconds.
+/// Minimum interval between identical Events for one pod. Pods retry every few seconds, which would
+/// otherwise repeat the Event each time.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The reason that a member reports during its first registration attempt.
 const REGISTERING_REASON: &str = "Registering";
@@ -83,8 +84,10 @@ impl PodEvents {
         tokio::spawn(async move { events.emit(&*pod, message, "Enrol", &note).await });
     }
 
-    /// Returns whether the problem has lasted for the grace period and was not reported recently.
-    /// If so, marks it as reported at `now`.
+    /// Returns whether to publish an Event for a pod's problem, and if so records the time.
+    ///
+    /// The problem must have lasted for `MIN_PROBLEM_DURATION` and must not have been reported
+    /// recently.
     fn should_emit(&self, pod: &PodName, note: &str, now: Instant) -> bool {
         let mut problems = lock(&self.problems);
         if problems.len() >= MAX_TRACKED_PODS && !problems.contains_key(pod) {

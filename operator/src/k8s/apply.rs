@@ -1,9 +1,10 @@
-//! Server-side apply for objects that the operator owns. Objects that are up to date are skipped.
+//! Server-side apply for objects that the operator owns. Up-to-date objects are skipped.
 //!
-//! Every apply goes through [`Applier::ensure`], which creates missing objects and updates those
-//! that [`ownership`] attributes to the operator. A third-party object with the same name is left
-//! untouched. Each request carries the expected UID and resource version, so the API server rejects
-//! the write if the object was replaced after the ownership check.
+//! Every apply goes through [`Applier::apply_if_changed`]. It creates missing objects. It updates
+//! an existing object only if the operator owns it (see [`ownership`]).
+//!
+//! Each request carries the expected UID and resource version. The API server therefore rejects the
+//! write if the object was replaced after the ownership check.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -24,11 +25,13 @@ use crate::k8s::kube_requests::NamespacedResource;
 use crate::k8s::watch_store::WatchStore;
 use crate::metrics::{KindLabel, Metrics};
 
-/// Resource version that makes an apply succeed only if the object does not exist yet.
+/// A `resourceVersion` that turns a server-side apply into a create-only request.
 ///
-/// No object has this version, because the storage revision has advanced before the first object is
-/// written. Using `create` instead would register the operator as an `Update` field manager, so
-/// fields dropped from later applies would not be removed.
+/// No stored object has this version, so the apply fails if the object exists. (The storage
+/// revision is already higher when the first object is written.)
+///
+/// A plain `create` is not used, because it registers the operator as an `Update` field manager.
+/// Later applies could then not remove those fields.
 const CREATE_ONLY_VERSION: &str = "1";
 /// Maximum number of apply attempts when another client modifies the object concurrently.
 const MAX_APPLY_ATTEMPTS: usize = 5;
@@ -68,8 +71,7 @@ impl Applier {
         }
     }
 
-    /// Returns whether the last apply of this object failed because a third-party object has its
-    /// name.
+    /// Returns whether the last apply failed because an unrelated object already has this name.
     pub fn has_name_conflict(&self, kind: &str, namespace: &str, name: &str) -> bool {
         let key = ObjectKey {
             kind: kind.to_owned(),
@@ -79,11 +81,13 @@ impl Applier {
         lock(&self.name_conflicts).contains(&key)
     }
 
-    /// Applies `object`, unless the same manifest was applied before and `existing`, the metadata
-    /// from the watch, has not changed since. Returns whether an apply was sent.
+    /// Writes `object` with server-side apply. Returns whether a request was sent.
     ///
-    /// Fails with [`Error::NameConflict`] if a third-party object has the name. Also fails if the
-    /// API server rejects the request.
+    /// Skips the request if neither the manifest nor the live object has changed since the last
+    /// apply. `existing` is the live object's cached metadata.
+    ///
+    /// Fails with [`Error::NameConflict`] if an unrelated object has the same name. Also fails if
+    /// the API server rejects the request.
     pub async fn ensure<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
@@ -115,7 +119,7 @@ impl Applier {
         Ok(true)
     }
 
-    /// Calls [`Self::ensure`] with the object's cached metadata from `watched`.
+    /// Looks up the object's metadata in the watch cache, then calls [`Self::apply_if_changed`].
     pub async fn ensure_watched<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
@@ -169,8 +173,9 @@ impl Applier {
                 Err(kube::Error::Api(status)) if status.code == 409 => {
                     existing = fetch_metadata(&api, key).await.api_context(operation)?;
                 }
-                // Some clusters require delete permission to change owner references. Retry with
-                // the existing owners, because an object restored from a backup is still usable.
+                // Retry without changing the owner references, because some clusters require delete
+                // permission for that change. An object restored from a backup still works with its
+                // old owners.
                 Err(kube::Error::Api(status))
                     if status.code == 403
                         && !keep_owners
@@ -191,7 +196,7 @@ impl Applier {
             }
         }
         Err(Error::Transient(format!(
-            "{}: another client keeps changing it",
+            "{}: another client keeps changing the object",
             operation()
         )))
     }
@@ -258,11 +263,11 @@ async fn fetch_metadata<K: NamespacedResource>(
     Ok(found.map(|found| found.metadata))
 }
 
-/// Returns a value that changes when the object is modified or recreated, but not on status
-/// updates.
+/// Returns a version string for detecting that an object was modified or recreated. Status updates
+/// do not affect it.
 ///
-/// The value covers the UID, the generation, and the metadata that does not increment the
-/// generation. Kinds without a generation use their resource version.
+/// The string is a hash of the UID, generation, labels, annotations and owner references. For kinds
+/// without a generation, it is the resource version.
 fn content_version(meta: &ObjectMeta) -> Option<String> {
     if meta.generation.is_none() {
         return meta.resource_version.clone();

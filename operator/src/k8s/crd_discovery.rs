@@ -1,13 +1,16 @@
 //! Waits until the API server's admission plugins have discovered the GroupMember CRD.
 //!
-//! The plugins refresh their discovery data every 30 seconds. Until then, they reject every pod in
-//! a namespace with injection, as well as owner references to groups. The operator delays its
-//! readiness so that `helm install --wait` returns only when pods can be created.
+//! The plugins refresh their discovery data every 30 seconds. Before that refresh, they reject all
+//! pods in namespaces that enable injection. They also reject owner references to GetVpnGroups. The
+//! operator delays its readiness, so that `helm install --wait` returns only when pods can be
+//! created.
 //!
-//! To detect discovery, the operator creates a Lease in dry-run mode. The chart has an admission
-//! policy for that Lease with GroupMembers as its parameters. Multiple API servers refresh at
-//! different times and a probe reaches only one, so in that case the operator waits for the full
-//! interval.
+//! As a probe, the operator creates a Lease in dry-run mode. An admission policy in the Helm chart
+//! matches this Lease and takes GroupMembers as parameters. The probe therefore fails until the CRD
+//! is discovered.
+//!
+//! A probe reaches only one API server, and each server refreshes on its own schedule. With several
+//! API servers, the operator waits for the full interval instead.
 
 use std::time::Duration;
 
@@ -24,14 +27,19 @@ use operator_core::rbac;
 /// a margin for serving and listing the resource.
 const MAX_DISCOVERY_DELAY: Duration = Duration::from_secs(35);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive probes that must succeed. A new admission policy takes a second to apply,
-/// so a single success may predate it.
+/// Number of consecutive probes that must succeed.
+///
+/// A new admission policy takes about a second to become active. The first probe may succeed only
+/// because the policy is not active yet.
 const REQUIRED_SUCCESSES: u32 = 2;
-/// Name of the dry-run Lease that the chart's admission policy matches.
+/// Name of the Lease that is created in dry-run mode to test CRD discovery. An admission policy in
+/// the Helm chart matches this name.
 const PROBE_LEASE_NAME: &str = "getvpn-definitions";
 
-/// Waits until probes show that the GroupMember CRD was discovered, or until the CRD is older than
-/// `MAX_DISCOVERY_DELAY`. `namespace` is the operator's namespace.
+/// Waits until the API server's admission plugins know the GroupMember CRD. Stops waiting once the
+/// CRD is older than `MAX_DISCOVERY_DELAY`.
+///
+/// `namespace` is the operator's namespace.
 pub async fn wait_until_discovered(client: &Client, namespace: &str) {
     let crd_api: Api<CustomResourceDefinition> = Api::all(client.clone());
     let mut successes = 0;
@@ -49,8 +57,8 @@ pub async fn wait_until_discovered(client: &Client, namespace: &str) {
                     }
                 }
             }
-            // Custom RBAC roles may lack this permission. Skip the wait: pods are rejected only
-            // briefly, and their creation is retried.
+            // Skip the wait if a custom RBAC role forbids reading the CRD. At worst, pod creation
+            // fails briefly and is retried.
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 tracing::debug!("no permission to read the GroupMember CRD");
                 return;
@@ -114,7 +122,8 @@ fn established_at(crd: &CustomResourceDefinition) -> Option<Duration> {
     u64::try_from(since).ok().map(Duration::from_secs)
 }
 
-/// Returns the remaining wait time. Even with clock skew, it never exceeds `MAX_DISCOVERY_DELAY`.
+/// Returns how much longer API servers may need to discover the CRD. The result never exceeds
+/// `MAX_DISCOVERY_DELAY`, even with clock skew.
 fn remaining_wait(established: Duration, now: Duration) -> Duration {
     MAX_DISCOVERY_DELAY.saturating_sub(now.saturating_sub(established))
 }

@@ -19,7 +19,8 @@ pub struct EventPublisher {
 }
 
 impl EventPublisher {
-    /// Creates a publisher that reports as the operator pod `instance`.
+    /// Creates a publisher. `instance` is the operator's pod name, used as each Event's
+    /// `reportingInstance`.
     pub fn new(client: Client, instance: &str) -> Self {
         let reporter = Reporter {
             controller: REPORTING_CONTROLLER.to_owned(),
@@ -64,8 +65,8 @@ impl EventPublisher {
             note: Some(truncate_note(note)),
             secondary: None,
         };
-        // The recorder treats Events that differ only in their note as duplicates. Include the
-        // resource version, so that a new note on a changed object is not lost.
+        // Include the object's resource version in the reference. The recorder ignores the `note`
+        // text when it deduplicates Events, so a new note could otherwise be lost.
         let mut reference = object.object_ref(&());
         reference.resource_version = object.meta().resource_version.clone();
         if let Err(error) = self.recorder.publish(&event, &reference).await {

@@ -43,8 +43,8 @@ impl<K> WatchEvent<K> {
     }
 }
 
-/// Waits for an event that satisfies `is_relevant`. Also returns if the receiver lagged, since such
-/// an event may have been missed.
+/// Waits for an event that satisfies `is_relevant`. Also returns if the receiver lagged, because a
+/// relevant event may have been dropped.
 pub(crate) async fn wait_for_change<K: Clone>(
     events: &mut broadcast::Receiver<WatchEvent<K>>,
     mut is_relevant: impl FnMut(&WatchEvent<K>) -> bool,
@@ -53,7 +53,7 @@ pub(crate) async fn wait_for_change<K: Clone>(
         match events.recv().await {
             Ok(event) if !is_relevant(&event) => {}
             Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => return,
-            // The channel closes only when the process is shutting down.
+            // Wait forever. The channel closes only when the process is shutting down.
             Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
         }
     }
@@ -73,8 +73,8 @@ pub(crate) async fn for_each_event<T: Clone>(
     }
 }
 
-/// Returns a stateful filter that passes an event if the object was deleted or its `fingerprint`
-/// changed.
+/// Returns a filter that accepts deletions and relevant changes. A change is relevant if
+/// `fingerprint` returns a new value for the object.
 pub(crate) fn change_filter<K: StaticResource, M: PartialEq + Clone + Send>(
     fingerprint: fn(&K) -> M,
 ) -> impl FnMut(&WatchEvent<K>) -> bool + Send {
@@ -87,8 +87,8 @@ pub(crate) fn change_filter<K: StaticResource, M: PartialEq + Clone + Send>(
                 let fingerprint = fingerprint(object);
                 previous.insert(name, fingerprint.clone()) != Some(fingerprint)
             }
-            // Pass deletions of unknown objects too, because the filter may have been created after
-            // the object's last event.
+            // Accept every deletion, even if the filter has never seen the object. The object may
+            // be older than the filter.
             WatchEvent::Deleted(_) => {
                 previous.remove(&name);
                 true
@@ -110,8 +110,10 @@ struct ChangeCounters {
     relists: u64,
 }
 
-/// The scopes whose initial list has finished, and whether it succeeded. It can fail in a
-/// terminating namespace, where the operator's Role may already be deleted.
+/// The result of each watch's initial list, by namespace: `true` on success. Pending lists have no
+/// entry.
+///
+/// Listing can fail in a terminating namespace, where the operator's Role may already be deleted.
 type SyncState = BTreeMap<Option<String>, bool>;
 
 /// The cached objects of one kind across all watched scopes. Clones share the cache.
@@ -121,8 +123,8 @@ pub struct WatchStore<K: StaticResource> {
     events: broadcast::Sender<WatchEvent<K>>,
     changes: Arc<Mutex<ChangeCounters>>,
     index: Arc<Mutex<Index<K>>>,
-    /// Initial list state of each scope. Used instead of `Store::wait_until_ready`, which wakes
-    /// only one of several waiters.
+    /// The result of each watch's initial list. This replaces `Store::wait_until_ready`, which
+    /// wakes only one of several waiters.
     sync_state: watch::Receiver<SyncState>,
 }
 
@@ -154,8 +156,10 @@ impl<K: StaticResource> WatchStore<K> {
         self.stores().map(Store::len).sum()
     }
 
-    /// Returns a counter that increases whenever an object in `namespace` changes, ignoring status
-    /// updates. Read it before the objects, so that they are at least as new as the counter.
+    /// Returns a counter of object changes in `namespace`. Status updates are not counted.
+    ///
+    /// Read the counter first and the objects second. The objects are then at least as new as the
+    /// counter.
     pub fn change_count(&self, namespace: &str) -> u64 {
         let changes = lock(&self.changes);
         changes.relists
@@ -182,8 +186,8 @@ impl<K: StaticResource> WatchStore<K> {
         self.events.subscribe()
     }
 
-    /// Waits for the initial list of every scope, except namespaces that the operator is not
-    /// allowed to list.
+    /// Waits until every watch has completed its initial list. Does not wait for a namespace if the
+    /// API server forbids listing it.
     pub async fn wait_until_synced(&self) {
         let scope_count = self.scopes.len();
         let mut sync_state = self.sync_state.clone();
@@ -192,12 +196,12 @@ impl<K: StaticResource> WatchStore<K> {
             .await
             .is_err()
         {
-            // The watch tasks have exited, so the process is shutting down.
+            // Wait forever. The watch tasks exit only when the process is shutting down.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Returns whether the initial list of every scope has completed or was rejected.
+    /// Returns whether every watch's initial list request has succeeded or been rejected.
     pub fn has_synced(&self) -> bool {
         self.sync_state.borrow().len() >= self.scopes.len()
     }
@@ -216,7 +220,7 @@ impl<K: StaticResource> WatchStore<K> {
         self.scopes.keys().filter_map(Option::as_deref)
     }
 
-    /// Returns the reflector store of each scope.
+    /// Returns the underlying reflector stores, one per watch.
     pub fn stores(&self) -> impl Iterator<Item = &Store<K>> {
         self.scopes.values()
     }
@@ -374,8 +378,8 @@ async fn run_reflector<K: StaticResource>(
 }
 
 impl ChangeCounters {
-    /// Counts an event, unless it changed only the status. `previous` is the object before the
-    /// event.
+    /// Increments the change counter for a watch event. Ignores status-only updates. `previous` is
+    /// the object's state before the event.
     fn record<K: Resource<DynamicType = ()>>(&mut self, event: &Event<K>, previous: Option<&K>) {
         let object = match event {
             Event::Apply(object)

@@ -45,8 +45,10 @@ pub(super) fn is_closed(pod: &Pod) -> bool {
     gated_node(pod).is_some() && gate_condition(pod) != Some(true)
 }
 
-/// Updates the condition of every pod with the readiness gate. A pod that is leaving its groups no
-/// longer depends on an agent.
+/// Updates the readiness gate condition of every pod that has the gate.
+///
+/// The condition is true if the pod's node agent is running. It is also true if the pod is leaving
+/// its groups and no longer needs an agent.
 pub(super) async fn update_all(context: &Context) -> Result<(), Error> {
     let running = running_nodes(context);
     let mut outcome = Ok(());
@@ -68,7 +70,7 @@ async fn set_gate_condition(context: &Context, pod: &Pod, open: bool) -> Result<
         "reason": (!open).then_some(NODE_AGENT_UNAVAILABLE),
         "lastTransitionTime": now(),
     });
-    // A strategic merge patch preserves the kubelet's conditions.
+    // Use a strategic merge patch, so that the conditions set by the kubelet are kept.
     let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &namespace);
     match pods

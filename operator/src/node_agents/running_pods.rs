@@ -1,5 +1,7 @@
-//! Adds running pods to groups and removes them, by patching the labels and annotations that the
-//! webhook sets on new pods. The node agents then start or stop the members.
+//! Changes the group membership of pods that are already running.
+//!
+//! The operator patches the same labels and annotations that the webhook sets on new pods. The node
+//! agent then starts or stops encrypting for the pod.
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use futures::StreamExt;
@@ -18,8 +20,8 @@ use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::kube_requests;
 
-/// Adds the named pods to their groups if their node's agent can run a member for them now. Returns
-/// the names of the pods that could not join.
+/// Adds running pods to their groups. A pod can join only if its node agent is ready. Returns the
+/// names of the pods that could not join.
 pub(crate) async fn join_pods(
     context: &Context,
     catalog: &Catalog<'_>,
@@ -29,8 +31,7 @@ pub(crate) async fn join_pods(
     if names.is_empty() {
         return Ok(names);
     }
-    // The operator identity can stay empty, because these members get it from the node agent's
-    // files.
+    // Leave the operator's TLS identity empty. The node agent reads it from its own files.
     let template =
         crate::webhook::injection_template(&context.arguments, OperatorIdentity::default());
     let nodes = ready_nodes(context);
@@ -55,8 +56,8 @@ pub(crate) async fn join_pods(
 pub(super) async fn release_opted_out(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        // Wait until the readiness gate is open, because the operator stops watching a pod once it
-        // has left.
+        // Remove the pod from its groups only after its readiness gate condition is true. The
+        // operator stops watching the pod afterwards and could no longer set the condition.
         if let Some(patch) =
             injection::leave_patch(&pod).filter(|_| !readiness_gate::is_closed(&pod))
         {
@@ -80,10 +81,11 @@ pub(crate) fn has_node_placement(member: &GroupMember) -> bool {
     member.spec.placement == MemberPlacement::Node
 }
 
-/// Watches pods that are not members yet, and calls `enqueue` with the namespace and name of each
-/// GroupMember with `placement: Node` that selects such a pod.
+/// Watches pods that belong to no group, and enqueues the GroupMembers that select them. Only
+/// GroupMembers with `placement: Node` are enqueued.
 ///
-/// Never returns. The pods are not cached, because a cluster may have many.
+/// `enqueue` receives the GroupMember's namespace and name. The pods are not cached, because a
+/// cluster may have many. This function never returns.
 pub(crate) async fn watch_candidates(context: Context, enqueue: impl Fn(&str, &str)) {
     let pods: Api<PartialObjectMeta<Pod>> = Api::all(context.client.clone());
     let without_role = watcher::Config::default().labels(&format!("!{}", labels::ROLE));

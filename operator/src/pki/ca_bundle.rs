@@ -1,5 +1,7 @@
-//! Publishes the CA bundle of the operator's endpoints in the webhook configuration. Namespaces
-//! with injection get the bundle and the enrolment address in a ConfigMap.
+//! Publishes the CA bundle that clients use to verify the operator.
+//!
+//! The bundle is written to the webhook configuration. Each namespace that enables sidecar
+//! injection also gets a ConfigMap with the bundle and the enrolment address.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,8 +27,8 @@ use crate::pki::serving::ServingTls;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Polling interval while a namespace has not been listed yet, because no event signals when it
-/// has.
+/// Polling interval while a namespace's cache is not synced or a name conflict exists. No watch
+/// event fires when these are resolved.
 const PENDING_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Field manager for `caBundle`, the only field of the webhook configuration that the operator
 /// writes.
@@ -39,20 +41,21 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
     let backoff = Backoff::default();
     loop {
         let pem = ca_bundle.borrow_and_update().clone();
-        // Check before publishing, because a namespace that finishes syncing during the publish may
-        // be skipped.
+        // Check for unsynced namespaces before publishing, not after. Otherwise a namespace that
+        // syncs in between could be skipped without an early retry.
         let pending = has_unsynced_namespaces(&context);
         let errors = publish(&context, &applier, &pem).await;
         for error in &errors {
             tracing::warn!(%error, "cannot publish the operator's endpoints in every namespace; retrying");
         }
-        // No event signals that a name conflict was resolved, so poll in that case too.
+        // Also use the short polling interval after a name conflict. No watch event fires when the
+        // conflict is resolved.
         let is_name_conflict = |error: &Error| matches!(error, Error::NameConflict(_));
         let pending = pending || errors.iter().any(is_name_conflict);
         let delay = next_delay(&backoff, errors.is_empty(), pending);
         let namespaces = async {
             match &mut namespace_events {
-                // Treat a lagged receiver like a namespace change.
+                // Ignore the result: a `Lagged` error also means that a namespace changed.
                 Some(namespace_events) => drop(namespace_events.recv().await),
                 None => std::future::pending().await,
             }
@@ -65,8 +68,10 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
     }
 }
 
-/// Returns the delay before the next publish. The backoff is capped at the regular interval, so
-/// that a namespace that always fails does not delay the other namespaces.
+/// Returns the delay before the CA bundle is published again.
+///
+/// The backoff never exceeds the regular interval. One namespace that keeps failing therefore
+/// cannot delay updates to the others.
 fn next_delay(backoff: &Backoff, published: bool, pending: bool) -> Duration {
     let max_delay = if pending {
         PENDING_POLL_INTERVAL
@@ -87,8 +92,8 @@ fn has_unsynced_namespaces(context: &Context) -> bool {
     watched.any(|namespace| !context.cache.is_namespace_synced(namespace))
 }
 
-/// Publishes the CA bundle to the webhook configuration and all namespaces with injection.
-/// Continues after a failure and returns all errors.
+/// Writes the CA bundle to the webhook configuration and to every namespace that enables sidecar
+/// injection. Continues after a failure and returns all errors.
 pub(crate) async fn publish(context: &Context, applier: &Applier, ca_bundle: &str) -> Vec<Error> {
     let mut errors = Vec::new();
     if context.arguments.webhook == Switch::Enabled {
@@ -204,8 +209,8 @@ async fn apply_enrolment_config_map(
     applier.ensure_watched(&object, watched).await
 }
 
-/// Returns the namespaces with injection, plus the namespace of the node agents if they are
-/// enabled.
+/// Returns the namespaces that need the enrolment ConfigMap: those that enable sidecar injection.
+/// Adds the operator's namespace if node agents are enabled.
 pub(crate) fn enrolment_namespaces(context: &Context) -> Vec<String> {
     let arguments = &context.arguments;
     let agents = (arguments.node_agents == Switch::Enabled).then(|| arguments.namespace.clone());
@@ -216,8 +221,8 @@ pub(crate) fn enrolment_namespaces(context: &Context) -> Vec<String> {
 
 fn injection_namespaces(context: &Context) -> Vec<String> {
     let Some(namespaces) = &context.cache.namespaces else {
-        // The operator cannot read namespace labels, so use every watched namespace that has been
-        // listed.
+        // Fall back to all watched namespaces whose cache is synced, because the operator cannot
+        // read namespace labels.
         let mut watched = context.arguments.watch_namespaces.clone();
         watched.retain(|namespace| context.cache.is_namespace_synced(namespace));
         return watched;

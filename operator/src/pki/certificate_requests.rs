@@ -67,7 +67,7 @@ pub async fn run_signer(context: Context, on_issued: impl Fn(&str, &str)) {
             }
         }
         tokio::select! {
-            // Rescan all CSRs after any watch event, including a lagged receiver.
+            // Rescan all CSRs after any watch event or `Lagged` error.
             _ = watch_events.recv() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if failed => {}
         }
@@ -155,8 +155,9 @@ async fn handle_csr(
     }
 }
 
-/// Fetches an object from the API server, ignoring it if it is being deleted. The watch cache may
-/// not have an object that was created just before the CSR.
+/// Fetches an object from the API server. Returns `None` if the object is missing or terminating.
+///
+/// The watch cache is bypassed, because the object may have been created just before the CSR.
 async fn fetch_live<K: NamespacedResource>(
     context: &Context,
     namespace: &str,

@@ -50,12 +50,13 @@ impl SecretReconciler {
         }
     }
 
-    /// Creates or renews the key servers' Secrets. The read-only client certificate is issued only
-    /// if `supports_readers` is set. Returns the third-party Secrets with conflicting names, which
-    /// are left untouched.
+    /// Creates or renews the key servers' Secrets. Issues the read-only client certificate only if
+    /// `supports_readers` is set.
     ///
-    /// Fails if an API request fails, a user-provided Secret is invalid, or the sealing key is
-    /// lost.
+    /// Returns any name conflicts with unrelated Secrets. Those Secrets are not modified.
+    ///
+    /// Fails if an API request fails, a user-provided Secret is invalid, or the volume encryption
+    /// key is lost.
     pub async fn ensure(
         &self,
         inputs: &KeyServerInputs,
@@ -145,9 +146,11 @@ impl SecretReconciler {
         let existing = secret.as_ref().map(|secret| &secret.metadata);
         let keys = pre_shared_keys.as_ref().map(|keys| keys.as_str());
         let object = if let Some(certificate) = &inputs.certificate {
-            // Trust the groups' CAs for members in pods, and the user's CAs for other members. If
-            // the user provides a key server certificate, the operator's certificate is still
-            // issued for key servers that started before that change.
+            // Build the trust bundle. The groups' CAs verify members in pods. The user's CAs verify
+            // all other members.
+            //
+            // Issue a key server certificate even if the user supplies one. Key servers that
+            // started earlier still use the operator-issued certificate.
             let mut trust = match certificate {
                 IkeCertificateSource::Internal => String::new(),
                 IkeCertificateSource::Secret(user_secret) => {
@@ -204,7 +207,7 @@ impl SecretReconciler {
                 });
             }
             return Err(issue_error(IssueError::InvalidRequest(
-                "the Secret has no private key".to_owned(),
+                "the certificate's Secret has no private key".to_owned(),
             )));
         };
         tracing::info!(secret, ?due, "issuing certificate");
@@ -268,8 +271,8 @@ impl SecretReconciler {
             field_manager: Some(operator_core::labels::MANAGER.to_owned()),
             ..PostParams::default()
         };
-        // Treat a conflict as an error too. The next reconcile checks whether the other client's
-        // Secret contains a usable key.
+        // Fail if another client has just created this Secret. The next reconcile checks whether it
+        // contains a usable key.
         let created = api.create(&parameters, &secret).await.map(drop);
         created.api_context(|| format!("create Secret {namespace}/{name}"))
     }
@@ -296,8 +299,8 @@ impl SecretReconciler {
         } });
         match kube_requests::merge_patch(&api, &name, patch).await {
             Ok(_) => Ok(()),
-            // Some clusters require delete permission to change owner references. Do not block the
-            // group because of that.
+            // Log the 403 and continue, so that the group still reconciles. Some clusters require
+            // delete permission to change owner references.
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 tracing::warn!(
                     namespace,
@@ -321,7 +324,7 @@ impl SecretReconciler {
     ) -> Result<Zeroizing<String>, Error> {
         let secret = self.read(namespace, name).await?.ok_or_else(|| {
             Error::UserSecret(format!(
-                "Secret `{name}` does not exist; create it with the pre-shared key for the group's pods under `key`"
+                "Secret `{name}` does not exist; create it and store the pods' pre-shared key in an entry named `key`"
             ))
         })?;
         let entries: BTreeMap<String, Vec<u8>> = secret

@@ -45,8 +45,8 @@ pub struct ServingTls {
     pub ca_bundle: watch::Receiver<Arc<str>>,
     /// The DNS name and CA fingerprints that members use to verify the enrolment endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
-    /// Whether the operator was first installed with a version that restricts groups. See
-    /// `--restrict-groups`.
+    /// Whether `--restrict-groups` applies by default. It is `false` if the operator was first
+    /// installed before that feature existed.
     pub is_restricted: bool,
 }
 

@@ -1,7 +1,7 @@
-//! Lists a namespace's resources directly from the API server for the webhook.
+//! Uncached reads of a namespace's getvpn resources, used by the webhook.
 //!
-//! Any client can trigger these lists, so each namespace is listed at most once per second and
-//! waiting requests share the result.
+//! Any client can trigger these API requests. Each namespace is therefore read at most once per
+//! second, and concurrent callers share the result.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::cache::fetch::NamespaceResources;
 use crate::cache::validation_cache::ValidatedNamespace;
 
-/// Minimum time between the starts of two lists of the same namespace.
+/// Minimum interval between list requests for one namespace, measured from start to start.
 const MIN_LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a list request. It must stay below the webhook's own timeout of five seconds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,10 +32,11 @@ pub(super) struct LiveNamespaces {
     namespaces: Arc<Mutex<HashMap<String, ListSlot>>>,
 }
 
-/// The last list result of one namespace. Its lock queues concurrent requests.
+/// A namespace's latest list result, shared between callers. The mutex makes concurrent callers
+/// wait their turn.
 type ListSlot = Arc<AsyncMutex<Option<LastList>>>;
 
-/// The start time and result of a namespace's most recent list.
+/// The start time and result of the latest list request for a namespace.
 struct LastList {
     started: Instant,
     result: Result<Arc<ValidatedNamespace>, String>,
@@ -66,8 +67,9 @@ impl LiveNamespaces {
         Ok(remaining.map(|remaining| listed.items.len() + remaining))
     }
 
-    /// Returns the resources of `namespace` from a list that started after this call. `add_shared`
-    /// adds the shared groups of other namespaces.
+    /// Fetches a namespace's resources from the API server. The data is never older than this call.
+    ///
+    /// `add_shared` extends the result with groups that other namespaces share.
     pub(super) async fn fetch(
         &self,
         namespace: &str,
@@ -94,7 +96,8 @@ impl LiveNamespaces {
         resources
     }
 
-    /// Returns the slot of `namespace`, and evicts slots that have no waiters and no recent list.
+    /// Returns the map entry that holds a namespace's latest list result, creating the entry if
+    /// needed. Also removes unused entries that have no recent result.
     fn slot(&self, namespace: &str) -> ListSlot {
         let mut slots = lock(&self.namespaces);
         let now = Instant::now();

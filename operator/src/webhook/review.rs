@@ -11,8 +11,10 @@ use serde_json::{Map, Value};
 /// has fewer relevant values.
 const MAX_VALUES: usize = 20_000;
 
-/// Selects the children of a JSON value to retain. Scalars are always kept. Arrays and objects with
-/// no selected children are kept empty.
+/// A filter that says which parts of a JSON value to keep.
+///
+/// Scalars are always kept. An array or object becomes empty if the filter selects none of its
+/// children.
 enum FieldMask {
     Shallow,
     /// Keeps all entries of an object.
@@ -102,8 +104,8 @@ const PROJECTION_MASK: FieldMask = FieldMask::Fields(&[(
 
 const NAME_ONLY_MASK: FieldMask = FieldMask::Fields(&[("name", FieldMask::Shallow)]);
 
-/// Parses the AdmissionReview fields that injection needs. Fails on invalid JSON or more than
-/// `MAX_VALUES` retained values.
+/// Parses the AdmissionReview fields that injection needs. Fails if the JSON is invalid or these
+/// fields contain more than `MAX_JSON_VALUES` values.
 pub(super) fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
     let remaining = Cell::new(MAX_VALUES);
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
@@ -133,8 +135,8 @@ impl<'de> DeserializeSeed<'de> for MaskedSeed<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         let remaining = self.remaining.get().checked_sub(1);
-        let remaining =
-            remaining.ok_or_else(|| D::Error::custom("the AdmissionReview has too many values"))?;
+        let remaining = remaining
+            .ok_or_else(|| D::Error::custom("the AdmissionReview has too many JSON values"))?;
         self.remaining.set(remaining);
         deserializer.deserialize_any(self)
     }
@@ -286,7 +288,7 @@ mod tests {
             .expect_err("too many")
             .to_string();
         assert!(
-            error.starts_with("the AdmissionReview has too many values"),
+            error.starts_with("the AdmissionReview has too many JSON values"),
             "{error}"
         );
     }

@@ -90,8 +90,8 @@ fn split_at_marker(text: &str) -> Option<(&str, &'static str, &str)> {
     ))
 }
 
-/// Appends the text between markers to the open block. Outside a block, it only checks for a
-/// malformed BEGIN marker.
+/// Adds a line of text to the PEM block being parsed. If no block is open, only checks that the
+/// text is not a malformed BEGIN line.
 fn append_text<'a>(
     open: Option<&mut Block<'a>>,
     text: &'a str,

@@ -8,18 +8,19 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::task::AbortHandle;
 
-/// Maximum number of concurrent connections without a complete request. Each holds buffers,
-/// especially during a TLS handshake.
+/// Maximum number of connections that are idle or still sending a request. Such connections hold
+/// buffers, especially during a TLS handshake.
 const MAX_PENDING_CONNECTIONS: usize = 1024;
 
-/// Tracks the open connections of one endpoint and enforces its limits. At most 1024 connections
-/// may be without a complete request.
+/// A tracker that enforces one endpoint's connection and buffer limits. At most 1024 connections
+/// may be idle or still sending a request.
 pub struct ConnectionLimiter {
     max_connections: usize,
     max_bytes: usize,
     buffered_bytes: AtomicUsize,
     connections: Mutex<Vec<TrackedConnection>>,
-    /// Number of connections below which new connections are admitted without scanning the list.
+    /// Connection count that triggers the next scan of `connections`. Below this count, new
+    /// connections are admitted immediately.
     rescan_threshold: AtomicUsize,
 }
 
@@ -58,8 +59,8 @@ impl ConnectionUsage {
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter for `max_connections` concurrent connections and `max_bytes` of buffered
-    /// request data across all of them.
+    /// Creates a limiter. `max_connections` caps the concurrent connections. `max_bytes` caps the
+    /// total buffered request data.
     pub fn new(max_connections: usize, max_bytes: usize) -> Self {
         Self {
             max_connections,
@@ -89,8 +90,8 @@ impl ConnectionLimiter {
         let limit = self
             .max_connections
             .min(connections.len() + MAX_PENDING_CONNECTIONS.saturating_sub(pending));
-        // Rescan after the list grows by 1/16, because finished tasks hold their memory until a
-        // scan removes them.
+        // Schedule the next scan for when the connection count has grown by 1/16. Closed
+        // connections hold memory until a scan removes them.
         self.rescan_threshold.store(
             limit.min(connections.len() + connections.len() / 16),
             Ordering::Relaxed,
@@ -98,12 +99,13 @@ impl ConnectionLimiter {
         if connections.len() < limit {
             return AdmitOutcome::Admitted;
         }
-        // Prefer connections without a complete request: evict the oldest from the address that has
-        // the most of them.
+        // First try to evict a connection that is idle or still sending a request. Find the client
+        // address with the most such connections, and take its oldest.
         let victim =
             oldest_of_heaviest_source(&connections, |entry| usize::from(!entry.usage.is_busy()))
                 .or_else(|| {
-                    // Abort an in-flight request only in favour of an address with fewer connections.
+                    // Otherwise abort an in-flight request, but only if its client has at least two
+                    // connections more than the new client.
                     let source_count = connections
                         .iter()
                         .filter(|entry| entry.source == source)
@@ -134,9 +136,11 @@ impl ConnectionLimiter {
         });
     }
 
-    /// Adds `bytes` of an incoming request to the buffered total. Over the limit, evicts the
-    /// largest request of the address that buffers the most. Returns `false` if that is the
-    /// caller's own request, which must then fail.
+    /// Reserves buffer space for incoming request data.
+    ///
+    /// If the total exceeds the limit, finds the client address that buffers the most and evicts
+    /// its largest request. Returns `false` if the caller's own request would be evicted. The
+    /// caller must then fail that request.
     pub fn reserve_bytes(&self, usage: &Arc<ConnectionUsage>, bytes: usize) -> bool {
         usage.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut total = self.buffered_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -190,8 +194,11 @@ pub enum AdmitOutcome {
     Rejected,
 }
 
-/// Finds the address with the highest total `weight` and returns the index of its oldest connection
-/// with non-zero weight. Ties go to the oldest connection.
+/// Picks a connection to evict and returns its index.
+///
+/// Sums `weight` per client address and takes the address with the highest sum. Picks that
+/// address's oldest connection, ignoring connections with zero weight. If addresses tie, the oldest
+/// connection is picked.
 fn oldest_of_heaviest_source(
     connections: &[TrackedConnection],
     weight: impl Fn(&TrackedConnection) -> usize,

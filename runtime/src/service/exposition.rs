@@ -64,10 +64,10 @@ impl Format {
     }
 }
 
-/// Converts OpenMetrics text to the classic format.
+/// Converts OpenMetrics text to the classic Prometheus text format.
 ///
-/// Samples are unchanged. Counter names get the `_total` suffix of their samples, `info` metrics
-/// become gauges, and `# EOF` is dropped.
+/// Sample lines are unchanged. In `# HELP` and `# TYPE` lines, counter names gain a `_total` suffix
+/// and `info` metrics become gauges. `# EOF` is dropped.
 fn convert_to_classic(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = "";

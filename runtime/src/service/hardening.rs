@@ -29,12 +29,14 @@ pub fn apply() -> Hardening {
     }
 }
 
-/// Locks all current and future mappings, since keys are allocated later. Returns whether it
-/// succeeded.
+/// Locks the process's memory against swapping, and returns whether that succeeded. Future mappings
+/// are included, because keys are allocated later.
 ///
-/// Memory is locked only if `RLIMIT_MEMLOCK` can be made unlimited. Under a finite limit every
-/// mapping counts in full, so a later allocation could fail. `CAP_IPC_LOCK` also bypasses the
-/// limit, but members drop their capabilities, whereas a raised limit persists.
+/// Memory is locked only if `RLIMIT_MEMLOCK` can be made unlimited. A finite limit counts every
+/// mapping at its full size, so a later allocation could fail.
+///
+/// `CAP_IPC_LOCK` is not a substitute. Members drop their capabilities, but they keep a raised
+/// limit.
 fn lock_memory() -> bool {
     // Lock pages on first access. Otherwise all stacks and allocator reserves would become
     // resident.

@@ -12,7 +12,7 @@ pub struct Health {
     inner: Arc<watch::Sender<HealthState>>,
 }
 
-/// The readiness blockers and the fatal error, if any, of a process.
+/// The health of a process: its reasons for not being ready, and any fatal error.
 #[derive(Debug, Default)]
 pub(crate) struct HealthState {
     blockers: BTreeMap<&'static str, String>,
@@ -20,12 +20,13 @@ pub(crate) struct HealthState {
 }
 
 impl Health {
-    /// Creates a health state with no blockers.
+    /// Creates a health state that is ready and live.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds or updates the readiness blocker `name`. `reason` appears in the readiness response.
+    /// Marks a component as not ready. The readiness response shows its `name` and the latest
+    /// `reason`.
     pub fn block(&self, name: &'static str, reason: impl Into<String>) {
         let reason = reason.into();
         self.inner.send_if_modified(|state| {
@@ -34,7 +35,7 @@ impl Health {
         });
     }
 
-    /// Removes the readiness blocker `name`.
+    /// Marks a component as ready, so that it no longer fails the readiness check.
     pub fn unblock(&self, name: &'static str) {
         self.inner
             .send_if_modified(|state| state.blockers.remove(name).is_some());
@@ -46,8 +47,8 @@ impl Health {
             .send_modify(|state| state.fatal_error = Some(reason.into()));
     }
 
-    /// Returns `Ok` if the process is ready. Otherwise the error lists one `name: reason` line per
-    /// blocker.
+    /// Returns `Ok` if the process is ready. Otherwise the error has a `name: reason` line for each
+    /// component that is not ready.
     pub fn ready(&self) -> Result<(), String> {
         let state = self.inner.borrow();
         if state.blockers.is_empty() && state.fatal_error.is_none() {

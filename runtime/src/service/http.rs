@@ -1,10 +1,13 @@
 //! An HTTP/1.1 server that limits the connections, time and memory that a client can consume.
 //!
-//! All endpoints use the same rules. Request headers and bodies each have a deadline. At the
-//! connection limit, a connection without a complete request is evicted, starting with the address
-//! that has the most such connections. If all connections have a request in progress, an address
-//! with more connections yields to an address with fewer. Buffered request bytes are limited across
-//! all connections in the same way.
+//! All endpoints use the same rules. Request headers and bodies each have a deadline.
+//!
+//! At the connection limit, the server evicts a connection that is idle or still sending a request.
+//! It picks the client address with the most such connections. If every connection is busy, the
+//! address with the most connections loses one, provided the new client has fewer.
+//!
+//! The total of buffered request bytes is also limited. The address that buffers the most is
+//! evicted first.
 
 mod request_body;
 #[cfg(test)]
@@ -32,16 +35,16 @@ use crate::clock;
 use crate::connection_limiter::{AdmitOutcome, ConnectionLimiter, ConnectionUsage};
 use crate::shutdown::Shutdown;
 
-/// Default time for a client to send its request headers, for endpoints whose clients do not pool
-/// idle connections.
+/// Default timeout for receiving request headers. It suits clients that do not keep idle
+/// connections open.
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the request headers in bytes, and size of the buffer for reading bodies.
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Maximum number of request bytes that an endpoint buffers across all connections.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
-/// Time that a connection past its maximum age gets to finish its last request.
+/// Grace period for the final request after a connection reaches its maximum age.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that in-flight requests get to finish at shutdown.
+/// How long shutdown waits for in-flight requests to finish.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings about too many connections, so that clients cannot flood the
 /// log.
@@ -54,15 +57,14 @@ pub struct Endpoint {
     pub name: &'static str,
     /// Maximum number of concurrent connections.
     ///
-    /// At the limit, a new connection evicts a connection without a complete request, or else a
-    /// connection from an address that has more connections than the new client. If neither exists,
-    /// the new connection is closed.
+    /// At the limit, the server evicts a connection that is idle or still sending a request.
+    /// Failing that, it evicts one from a client that has more connections than the new client.
+    /// Failing that too, it closes the new connection.
     pub max_connections: usize,
     /// Maximum idle time before the first request or between requests. Clients must drop pooled
     /// connections sooner, because a request sent just as the server closes is lost.
     pub idle_timeout: Duration,
-    /// Age after which a connection serves only one more response, which carries
-    /// `Connection: close`.
+    /// Maximum age of a connection. After this age, the next response carries `Connection: close`.
     pub max_connection_age: Duration,
 }
 
@@ -159,7 +161,7 @@ pub(crate) async fn serve<S, F>(
         limiter.register(peer.ip(), usage, task);
     }
     let finished = async { while tasks.join_next().await.is_some() {} };
-    // Requests that outlast the grace period are aborted.
+    // Wait for in-flight requests. Any that outlast the grace period are aborted on return.
     let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, finished).await;
 }
 

@@ -21,8 +21,8 @@ use crate::shutdown::Shutdown;
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves `router` until shutdown, then lets in-flight requests finish. Each connection uses the
-/// configuration that `tls` holds when it is accepted.
+/// Serves `router` over TLS until shutdown, then lets in-flight requests finish. Each new
+/// connection uses the latest configuration from `tls`.
 pub async fn serve(
     endpoint: Endpoint,
     listener: TcpListener,

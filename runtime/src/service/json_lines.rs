@@ -14,7 +14,7 @@ const SEND_QUEUE_CAPACITY: usize = 2048;
 /// The sending end of a stream's queue of encoded lines. Dropping it closes the stream.
 pub type Sender = mpsc::Sender<Arc<[u8]>>;
 
-/// The receiving end of the queue, from which [`exchange`] takes the lines to send.
+/// The receiving end of a stream's send queue. [`run_stream`] writes the queued lines to the peer.
 pub type Outgoing = mpsc::Receiver<Arc<[u8]>>;
 
 /// Creates the send queue of a stream.
@@ -22,11 +22,12 @@ pub fn channel() -> (Sender, Outgoing) {
     mpsc::channel(SEND_QUEUE_CAPACITY)
 }
 
-/// Sends the `outgoing` lines and passes each received value to `handle`, until the sender is
-/// dropped.
+/// Runs a bidirectional JSON Lines stream until the queue's [`Sender`] is dropped.
 ///
-/// Fails if the peer closes the stream, is silent for `idle_timeout`, or sends more than
-/// `max_bytes` in one line.
+/// Writes each line from `outgoing` to the peer. Calls `handle` with each received value.
+///
+/// Fails if the peer closes the stream, is silent for `idle_timeout`, or sends a line longer than
+/// `max_bytes`.
 pub async fn exchange<T: DeserializeOwned>(
     stream: impl AsyncRead + AsyncWrite,
     mut outgoing: Outgoing,
@@ -70,7 +71,7 @@ async fn read_line<T: DeserializeOwned>(
     match line.last() {
         Some(b'\n') => Ok(serde_json::from_slice(&line)?),
         _ if length as u64 == max_bytes => Err(io::Error::other(format!(
-            "a message is longer than {max_bytes} bytes"
+            "a received message is longer than {max_bytes} bytes"
         ))),
         _ => Err(io::Error::other("the peer closed the stream")),
     }
@@ -111,7 +112,7 @@ mod tests {
                 "1\n123456789\n",
                 false,
                 vec![1],
-                "a message is longer than 8 bytes",
+                "a received message is longer than 8 bytes",
             ),
         ] {
             assert_eq!(receive(input, close).await, (values, error.to_owned()));

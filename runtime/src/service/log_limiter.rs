@@ -1,4 +1,5 @@
-//! Limits log messages that remote clients can trigger to one per second.
+//! Log rate limiting, so that remote clients cannot flood the log. The limit is one message per
+//! second.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -17,8 +18,10 @@ struct LimiterState {
 }
 
 impl LogRateLimiter {
-    /// Returns `None` if a message at `now` must be suppressed. Otherwise returns the number of
-    /// messages suppressed since the last logged message.
+    /// Checks whether a message may be logged now.
+    ///
+    /// If so, returns how many messages were suppressed since the last logged one. Otherwise
+    /// returns `None`.
     pub fn admit(&self, now: Instant) -> Option<u64> {
         let mut state = crate::lock(&self.0);
         let is_too_soon = |last: Instant| now.saturating_duration_since(last) < MIN_LOG_INTERVAL;

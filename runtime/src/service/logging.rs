@@ -70,8 +70,8 @@ pub fn init(binary_name: &'static str, arguments: &LogArguments) -> Result<(), L
         LogFormat::Json => builder.json().flatten_event(true).finish().try_init(),
     };
     installed.map_err(|error| LogError(format!("logging is already initialized: {error}")))?;
-    // A tracing error must not abort startup, which would leave a member without its firewall
-    // rules.
+    // Log a trace export error and continue. Aborting startup would leave a member without its
+    // firewall rules.
     if let Err(error) = traces::init(binary_name, arguments.collector()) {
         tracing::warn!(error, "cannot send traces");
     }

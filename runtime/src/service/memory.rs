@@ -42,8 +42,10 @@ unsafe impl GlobalAlloc for ZeroizingAllocator {
     }
 }
 
-/// Erases the part of this thread's stack that earlier calls have used, up to 256 KiB below the
-/// caller. Moves and cipher libraries leave copies of keys there.
+/// Zeroes 256 KiB of this thread's stack below the caller's frame.
+///
+/// Earlier calls may have left copies of keys there, through moved values or inside cipher
+/// libraries.
 pub fn erase_stack() {
     zeroize::zeroize_stack::<{ 256 * 1024 }>();
 }

@@ -24,14 +24,17 @@ impl Trigger {
 }
 
 impl Shutdown {
-    /// Creates a shutdown signal that only the returned [`Trigger`] fires.
+    /// Creates a shutdown handle without OS signal handlers. Only the returned [`Trigger`] can
+    /// start the shutdown.
     pub fn manual() -> (Trigger, Self) {
         let (sender, receiver) = watch::channel(false);
         (Trigger { sender }, Self { receiver })
     }
 
-    /// Creates a shutdown signal that SIGTERM, SIGINT or the returned [`Trigger`] fires. Must be
-    /// called inside a tokio runtime. Fails if the signal handlers cannot be installed.
+    /// Creates a shutdown handle that reacts to SIGTERM and SIGINT. The returned [`Trigger`] can
+    /// also start the shutdown.
+    ///
+    /// Must be called inside a tokio runtime. Fails if the signal handlers cannot be installed.
     pub fn on_signals() -> std::io::Result<(Trigger, Self)> {
         let (trigger, shutdown) = Self::manual();
         let mut terminate = signal(SignalKind::terminate())?;

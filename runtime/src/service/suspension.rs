@@ -36,11 +36,13 @@ impl ClockSnapshot {
         }
     }
 
-    /// Estimates how long the machine was suspended since `earlier`, as the amount by which the
-    /// wall or boot clock advanced more than the monotonic clock.
+    /// Estimates how long the machine was suspended since the snapshot in `earlier`.
     ///
-    /// The boot clock reveals system sleep. The wall clock reveals a saved or migrated VM once the
-    /// clock is stepped forward. A manual forward step looks the same.
+    /// The monotonic clock stops during suspension. The estimate is how far it fell behind the wall
+    /// clock or the boot clock.
+    ///
+    /// The boot clock reveals system sleep. The wall clock reveals that a VM was saved or migrated,
+    /// once the VM's time is corrected. Setting the time forward by hand looks the same.
     pub fn suspended_since(&self, earlier: &Self) -> Duration {
         let monotonic_elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
         let wall = self.wall.saturating_sub(earlier.wall);

@@ -1,10 +1,11 @@
 //! Optional OpenTelemetry tracing, exported with OTLP over HTTP.
 //!
-//! Operations are already timed for metrics, so a span is created only after its operation has
-//! finished. No state is kept for operations that never finish, such as abandoned registrations.
+//! A span is created only after its operation has finished, using the start time already kept for
+//! metrics. Operations that never finish, such as abandoned registrations, therefore leave no state
+//! behind.
 //!
-//! The exporter thread starts with the first span. It therefore inherits only the privileges that
-//! remain at that point, and one-shot commands never start it.
+//! The exporter thread starts with the first span. It does not inherit privileges that the process
+//! dropped earlier. One-shot commands never start the thread.
 
 mod collector;
 
@@ -48,22 +49,23 @@ pub fn finish() {
 /// set, and otherwise to `endpoint`. The error explains why tracing stays disabled and how to fix
 /// it.
 pub(crate) fn init(binary_name: &'static str, endpoint: Option<&str>) -> Result<(), String> {
-    // The traces-specific variable is a complete URL, so no path is appended (OpenTelemetry,
-    // "Endpoint URLs for OTLP/HTTP").
+    // Use `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` as is, without appending `/v1/traces`. See "Endpoint
+    // URLs for OTLP/HTTP" in the OpenTelemetry specification.
     let traces_url = std::env::var(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TRACES_ENDPOINT).ok();
     let address = traces_url
         .filter(|address| !address.is_empty())
         .or_else(|| endpoint.map(|base| format!("{}/v1/traces", base.trim_end_matches('/'))));
     if let Some(address) = address {
-        // As with logging, only the first initialization in a process takes effect.
+        // Ignore the error if tracing is already initialized. As with logging, the first call wins.
         let _ = GLOBAL_TRACES.set(Traces::new(binary_name, &address)?);
     }
     Ok(())
 }
 
-/// The span of a finished operation, to which attributes can be added.
+/// The trace span of a finished operation.
 ///
-/// Use the same names, addresses, counts and reasons as the log. Never record key material.
+/// Attributes should match what the log shows: names, addresses, counts and reasons. Never record
+/// key material.
 pub struct Span<'a> {
     tracer: &'a SdkTracer,
     context: Context,
@@ -139,7 +141,7 @@ impl Traces {
             uri.as_ref().and_then(Uri::scheme_str),
             Some("http" | "https")
         ) {
-            // Omit the address from the error, because it may contain a password.
+            // Omit the collector URL from the error, because the URL may contain a password.
             let advice = "the trace collector address is not an HTTP(S) URL; use a URL such as `http://collector.example:4318`";
             return Err(advice.to_owned());
         }
@@ -174,8 +176,8 @@ impl Traces {
 
     fn finish(&self) {
         if let Some(pipeline) = LazyLock::get(&self.pipeline) {
-            // Spans that are not exported in time are dropped. The HTTP client logs export
-            // failures.
+            // Ignore flush errors, because the HTTP client already logs export failures. Spans that
+            // miss the timeout are dropped.
             let _ = pipeline.provider.shutdown_with_timeout(FLUSH_TIMEOUT);
         }
     }

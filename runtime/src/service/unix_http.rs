@@ -32,7 +32,8 @@ pub fn request(
         runtime
             .block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, send(socket, request)).await? })
     };
-    // The caller's thread may already run a tokio runtime, and runtimes cannot be nested.
+    // Run the request on a new thread. The caller's thread may already be inside a tokio runtime,
+    // and runtimes cannot be nested.
     std::thread::scope(|scope| scope.spawn(run).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

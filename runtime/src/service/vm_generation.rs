@@ -24,12 +24,14 @@ impl VmGeneration {
         Self(subscribe().inspect_err(warn_unavailable).ok())
     }
 
-    /// Completes when the machine has a new generation ID. Cancel-safe.
+    /// Waits until the VM generation ID changes, which happens when the VM is cloned or restored.
+    /// Cancel-safe.
     pub async fn changed(&mut self) {
         while let Some(socket) = &self.0 {
             let mut event = Vec::with_capacity(4096);
             match socket.recv(&mut event).await {
-                // A uevent consists of its name and its variables, each terminated by a zero byte.
+                // Split the uevent at NUL bytes and look for `NEW_VMGENID=1`. The event's name and
+                // each of its variables are NUL-terminated.
                 Ok(()) => {
                     let mut variables = event.split(|byte| *byte == 0);
                     if variables.any(|variable| variable == NEW_GENERATION) {

@@ -20,7 +20,8 @@ const ERROR_TAIL_LINES: usize = 20;
 pub fn netns_command(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace]).arg(program);
-    // `nft` is in an sbin directory, which non-root users usually lack in their PATH.
+    // Add the sbin directories to PATH, so that `nft` is found. Non-root users usually do not have
+    // them in PATH.
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     if !std::env::split_paths(&path).any(|directory| directory == Path::new("/usr/sbin")) {
         path.push(":/usr/sbin:/sbin");
@@ -40,8 +41,10 @@ pub fn run_with_input(command: &mut Command, input: &str) -> Result<String, Erro
     run_and_capture(command, input, |child| child.wait().map(Ok))
 }
 
-/// Runs a command until it exits or `stop` returns a reason, in which case its whole process tree
-/// is killed.
+/// Runs a command that can be cancelled.
+///
+/// Polls `stop` while the command runs. If `stop` returns a reason, kills the command and all its
+/// descendants.
 ///
 /// The command gets its own process group, so Ctrl-C on the terminal reaches only the caller.
 pub fn run_cancellable(
@@ -64,8 +67,10 @@ pub fn run_cancellable(
     })
 }
 
-/// Runs a command and captures its output. `wait` returns the exit status, or the reason why the
-/// command was stopped.
+/// Runs a command and captures its output.
+///
+/// The `wait` callback waits for the child. It returns either the exit status or the reason for
+/// cancelling.
 fn run_and_capture(
     command: &mut Command,
     input: String,
@@ -82,7 +87,8 @@ fn run_and_capture(
         .stderr(Stdio::piped())
         .spawn()
         .map_err(cannot_start)?;
-    // Serve each pipe on its own thread, so that a full pipe cannot deadlock the child.
+    // Use separate threads for stdin, stdout and stderr, so that a full pipe cannot cause a
+    // deadlock.
     let pipe = child.stdin.take();
     std::thread::spawn(move || {
         // Ignore write errors. A child that exits early closes the pipe and reports the cause

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Counts the occurrences of `bytes` in the writable memory of the process `pid`. Needs root.
+/// Counts how often a byte sequence occurs in a process's writable memory. Requires root.
 pub fn copies_in_memory(pid: u32, bytes: &[u8]) -> io::Result<usize> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
@@ -18,7 +18,8 @@ pub fn copies_in_memory(pid: u32, bytes: &[u8]) -> io::Result<usize> {
     });
     let count = |(from, length)| {
         let mut buffer = vec![0; length];
-        // A mapping may be gone by now, or not be readable.
+        // Treat a read error as an empty mapping. The mapping may be unreadable or already
+        // unmapped.
         let read = memory.read_at(&mut buffer, from).unwrap_or(0);
         let offsets = buffer[..read].iter().enumerate();
         let found = offsets.filter(|(offset, byte)| {

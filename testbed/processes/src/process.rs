@@ -22,7 +22,7 @@ use crate::stat::Stat;
 
 /// Interval for polling whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Time that a [`Daemon`] has to exit after SIGTERM before it is killed.
+/// Grace period between SIGTERM and SIGKILL when a [`Daemon`] is stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of log lines that [`Daemon::log_tail`] returns.
 const LOG_TAIL_LINES: usize = 20;
@@ -59,7 +59,8 @@ pub struct ProcessRecord {
 impl ProcessRecord {
     /// Starts a command in a new session, so that it outlives the calling process.
     pub fn start(command: &Command, log: &Path) -> Result<Self, Error> {
-        // `setsid` execs the command, so the PID stays the same.
+        // Detach the command with `setsid`. It execs the command, so the spawned PID is the
+        // command's PID.
         let mut detached = Command::new("setsid");
         detached
             .arg(command.get_program())
@@ -135,8 +136,8 @@ pub fn kill_all(pids: &[i32], timeout: Duration) -> Result<(), Error> {
 
 /// A background process that is terminated on drop.
 ///
-/// It has its own process group, so Ctrl-C reaches only the parent, which can then stop its
-/// children in the right order.
+/// The process gets its own process group, so Ctrl-C reaches only the parent. The parent can then
+/// stop its children in the right order.
 #[derive(Debug)]
 pub struct Daemon {
     child: Child,

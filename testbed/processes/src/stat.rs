@@ -55,7 +55,10 @@ impl Stat {
     }
 }
 
-/// Returns `ids` and the PIDs of all their descendants in `processes`, parents first.
+/// Returns the given PIDs followed by the PIDs of all their descendants. Parents come before their
+/// children.
+///
+/// `processes` is the process table to search.
 pub fn with_descendants(ids: &[u32], processes: &[Stat]) -> Vec<u32> {
     let mut found = ids.to_vec();
     let mut next = 0;

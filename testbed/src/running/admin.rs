@@ -1,4 +1,5 @@
-//! Client for the key servers' admin API that connects from the core router's namespace.
+//! Client for the key servers' admin API. It runs in the network namespace of the lab's core
+//! router.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use super::wait::{self, PollOutcome};
 /// Default timeout of an admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time that a request waits for a primary to be elected.
+/// How long an admin request is retried while no primary key server is elected.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout of a status request.
@@ -78,7 +79,8 @@ impl Admin {
             })
     }
 
-    /// Like [`Admin::call`], but returns the client's error unconverted in the inner result.
+    /// Sends one request like [`Self::call`], but returns the original `ClientError` in the inner
+    /// `Result`.
     pub fn try_call<T: Send>(
         &self,
         key_servers: &[&Node],
@@ -128,7 +130,7 @@ impl Admin {
             .collect();
         if running.is_empty() {
             return Err(LabError::Usage(format!(
-                "no key server of group `{group}` is running: start them with `lab heal`"
+                "no key server of group `{group}` is running: start the key servers with `lab heal`"
             )));
         }
         wait::until("a primary key server", ELECTION_TIMEOUT, || {

@@ -122,8 +122,8 @@ pub fn apply(
     Ok(())
 }
 
-/// Returns whether a member has the given policy revisions. Groups that the member is not
-/// registered with are ignored.
+/// Returns whether a member runs the expected policy revision for each group. Skips groups where
+/// the member is not registered.
 fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
     let Ok(status) = control::status(node) else {
         return false;
@@ -138,7 +138,8 @@ fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
     })
 }
 
-/// Rejects a plan that changes the key servers, groups or network links, or that removes members.
+/// Checks that the new topology can be applied to the running lab. Key servers, groups and network
+/// links must not change. Members must not be removed.
 fn check_topology_unchanged(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
     let reject = |reason: String| {
         Err(LabError::Usage(format!(
@@ -152,8 +153,8 @@ fn check_topology_unchanged(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
     let members = plan.members.iter().map(|it| (&it.name, it.addresses, 0));
     let planned: Vec<_> = key_servers.chain(members).collect();
     for (name, _, priority) in &planned {
-        // Only members attached directly to the core router can be added. A non-zero priority
-        // identifies a key server.
+        // Reject a new key server (non-zero priority) or a new node behind a gateway. A running lab
+        // can only add members that attach directly to the core router.
         if lab.node(name).is_err() && (*priority > 0 || !plan.gateways_for(name).is_empty()) {
             return reject(format!("{name} is new"));
         }

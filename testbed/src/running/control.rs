@@ -42,8 +42,8 @@ pub fn status(node: &Node) -> Result<serde_json::Value, LabError> {
     })
 }
 
-/// Checks that the member is ready: it has keys, a receive path and firewall rules. The error is
-/// the reason why it is not.
+/// Checks a member's readiness: it must have keys, a receive path and firewall rules. On failure,
+/// returns the reason.
 pub fn check_ready(node: &Node) -> Result<(), String> {
     match request(node, "GET", "/readyz") {
         Ok(response) if response.status == 200 => Ok(()),

@@ -12,8 +12,8 @@ use super::state::Lab;
 /// Time allowed for killed processes to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of cleanup passes. Repeating catches processes that were spawned during the
-/// previous pass.
+/// Maximum number of cleanup attempts. Cleanup repeats because new processes can appear while old
+/// ones are being killed.
 const MAX_CLEANUP_PASSES: usize = 10;
 
 /// Returns the names of all labs that still have a state directory or a network namespace.
@@ -39,7 +39,8 @@ pub fn down(name: &LabName) -> Result<bool, LabError> {
             record.wait_for_exit(EXIT_TIMEOUT)?;
         }
     }
-    // Repeat the removal, because an orphaned command from `up` may still be creating namespaces.
+    // Delete network namespaces until none remain. A leftover process from `lab up` may still be
+    // creating new ones.
     let mut found = namespaces;
     for _ in 0..MAX_CLEANUP_PASSES {
         if found.is_empty() {
@@ -49,7 +50,7 @@ pub fn down(name: &LabName) -> Result<bool, LabError> {
         found = namespace::list(name);
     }
     remove_directory(&name.directory())?;
-    // Ignore errors, because the state root may still contain other labs.
+    // Remove the parent directory of all labs. Ignore the error if other labs still use it.
     let _ = fs::remove_dir(STATE_ROOT);
     Ok(existed)
 }

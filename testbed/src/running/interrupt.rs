@@ -9,8 +9,8 @@ use super::error::LabError;
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Installs handlers for SIGINT, SIGTERM and SIGHUP. These signals then make `check` fail instead
-/// of terminating the process.
+/// Catches SIGINT, SIGTERM and SIGHUP, so that they do not terminate the process. After a signal,
+/// `fail_if_interrupted` returns an error.
 pub fn defer() -> Result<(), LabError> {
     for kind in [
         SignalKind::interrupt(),

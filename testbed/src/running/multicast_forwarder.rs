@@ -1,8 +1,8 @@
 //! User-space multicast forwarding on the core router, for kernels without `CONFIG_IP_MROUTE`.
 //!
-//! Each multicast frame is read with its `virtio_net_hdr`, has its hop limit decremented, and is
-//! flooded to all other interfaces. This matches the kernel forwarding that
-//! [`super::multicast_router`] configures.
+//! The forwarder reads each multicast frame with its `virtio_net_hdr` and decrements the hop limit.
+//! It then floods the frame to all other interfaces. The result is the same as with kernel
+//! forwarding (see [`super::multicast_router`]).
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -23,8 +23,8 @@ const ETHERNET_HEADER_LEN: usize = 14;
 /// Size of the socket receive buffer, which absorbs scheduling delays on a busy machine.
 const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;
 
-/// Forwards multicast between the given interface indices until the process exits. Creates the file
-/// `ready` once forwarding starts.
+/// Forwards multicast between the given interfaces until the process exits. Signals readiness by
+/// creating a file at `ready_file`.
 pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
     let socket = open().map_err(LabError::system("forward multicast packets"))?;
     let addresses: Vec<(usize, LinkAddr)> = interfaces
@@ -67,8 +67,8 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
 
 fn open() -> io::Result<Socket> {
     let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)?;
-    // Accept only frames with the group bit in the destination MAC, to skip the far more numerous
-    // unicast frames.
+    // Attach a BPF filter that accepts only frames with a multicast or broadcast destination MAC.
+    // Most frames are unicast and need not be read.
     let code = |code: u32| u16::try_from(code).unwrap_or_default();
     socket.attach_filter(&[
         SockFilter::new(code(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS), 0, 0, 0),
@@ -95,7 +95,7 @@ fn decrement_ttl(frame: &mut [u8]) -> bool {
 
 fn decrement_ipv4_ttl(packet: &mut [u8]) -> Option<()> {
     let header = packet.first_chunk_mut::<20>()?;
-    // 224.0.0.0/24 is link-local and is never forwarded (RFC 5771 §4).
+    // Forward only multicast outside 224.0.0.0/24. That range is link-local (RFC 5771 §4).
     let routed = matches!(header[16], 224..=239) && header[16..19] != [224, 0, 0];
     if !routed || header[8] <= 1 {
         return None;
@@ -111,7 +111,7 @@ fn decrement_ipv4_ttl(packet: &mut [u8]) -> Option<()> {
 
 fn decrement_ipv6_hop_limit(packet: &mut [u8]) -> Option<()> {
     let header = packet.first_chunk_mut::<40>()?;
-    // Multicast scopes up to 2 (link-local) are never forwarded (RFC 4291 §2.7).
+    // Forward only multicast with a scope above 2, which is link-local (RFC 4291 §2.7).
     let routed = header[24] == 0xff && header[25] & 0x0f > 2;
     if !routed || header[7] <= 1 {
         return None;

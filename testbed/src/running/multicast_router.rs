@@ -32,13 +32,14 @@ const UPCALL_NOCACHE: u8 = 1;
 
 /// Routes multicast between `interfaces` in the current network namespace until the process exits.
 ///
-/// Creates the file `ready` once IPv4 and IPv6 are set up. Fails if another process owns the
-/// multicast routing table. Falls back to user-space forwarding if the kernel lacks multicast
-/// routing.
+/// Signals readiness by creating a file at `ready_file` once IPv4 and IPv6 are set up.
+///
+/// Fails if another process owns the multicast routing table. Falls back to user-space forwarding
+/// if the kernel lacks multicast routing.
 pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
     if interfaces.len() > MAX_INTERFACES {
         return Err(LabError::Environment(format!(
-            "the kernel routes multicast between at most {MAX_INTERFACES} interfaces, this lab has {}",
+            "cannot route multicast: the kernel supports at most {MAX_INTERFACES} interfaces, but this lab has {}",
             interfaces.len()
         )));
     }
@@ -46,7 +47,9 @@ pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
         .iter()
         .map(|name| interface_index(name))
         .collect::<io::Result<_>>()
-        .map_err(LabError::system("find the core's interfaces"))?;
+        .map_err(LabError::system(
+            "find the core router's network interfaces",
+        ))?;
     let count = u8::try_from(indices.len()).unwrap_or(u8::MAX);
     let tables = MrouteTable::open(Family::Ipv4, &indices)
         .and_then(|ipv4| Ok((ipv4, MrouteTable::open(Family::Ipv6, &indices)?)));
@@ -130,8 +133,8 @@ impl Family {
                 value.extend(&upcall.group);
                 value.extend(upcall.interface.to_ne_bytes());
                 value.extend((0..32_u16).map(|number| {
-                    // Per-interface TTL threshold: 255 disables forwarding, and 1 forwards packets
-                    // with a TTL above 1.
+                    // Set each interface's TTL threshold. A threshold of 1 forwards packets whose
+                    // TTL exceeds 1. A threshold of 255 disables forwarding.
                     if number < u16::from(interfaces) && number != upcall.interface {
                         1
                     } else {
@@ -181,8 +184,8 @@ impl Upcall {
         match family {
             Family::Ipv4 => {
                 let kind = *message.get(8)?;
-                // This byte is zero in an upcall, but holds the IP protocol number in a real IGMP
-                // packet.
+                // Use byte 9 to tell kernel upcalls from real IGMP packets. It is zero in an
+                // upcall, and the IP protocol number otherwise.
                 let must_be_zero = *message.get(9)?;
                 let interface = u16::from_le_bytes([*message.get(10)?, *message.get(11)?]);
                 (kind == UPCALL_NOCACHE && must_be_zero == 0).then_some(Self {

@@ -94,8 +94,8 @@ fn node_ip_commands(attachment: &Attachment<'_>) -> Vec<String> {
     lines
 }
 
-/// Returns the `ip` commands that assign an interface's addresses, with the given prefix lengths,
-/// and bring it up.
+/// Returns the `ip` commands that add an interface's IPv4 and IPv6 addresses and bring the
+/// interface up.
 pub(super) fn link_ip_commands(
     name: &str,
     (ipv4, ipv6): (Ipv4Addr, Ipv6Addr),
@@ -117,8 +117,8 @@ pub(super) fn set_sysctls(namespace: &str, values: &[(&str, &str)]) -> Result<()
     })
 }
 
-/// Creates the nftables table for partitions. Its sets hold the blocked interfaces and the blocked
-/// ordered interface pairs.
+/// Creates the nftables table that simulates network partitions. One set lists fully blocked
+/// interfaces. The other lists blocked (input, output) interface pairs.
 fn create_partition_table(core: &str) -> Result<(), LabError> {
     nft(
         core,

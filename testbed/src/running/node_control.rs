@@ -144,8 +144,8 @@ pub fn primary(lab: &Lab, group: &str) -> Result<Option<ServerStatus>, LabError>
     Ok(None)
 }
 
-/// Returns the groups that are missing on their key servers, for example after all servers lost
-/// their data.
+/// Returns the lab's groups that are unknown to their primary key server. This happens, for
+/// example, after all key servers lose their data.
 pub fn lost_groups(lab: &Lab) -> Result<Vec<String>, LabError> {
     let mut lost = Vec::new();
     for group in &lab.groups {

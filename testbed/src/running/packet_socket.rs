@@ -11,13 +11,14 @@ use super::socket_option;
 const ALL_PROTOCOLS: i32 = 0x0003_u16.to_be() as i32;
 /// Socket option that prefixes each received and sent frame with a `virtio_net_hdr`.
 const PACKET_VNET_HDR: i32 = 15;
-/// Packet type of egress frames. Readers skip these, because they already saw the frame on ingress.
+/// The `sll_pkttype` of outgoing frames. The lab ignores these frames, because it already saw them
+/// on ingress.
 pub(super) const PACKET_OUTGOING: u8 = 4;
 /// Maximum size of a GSO packet, including headers.
 pub(super) const MAX_FRAME_LEN: usize = (64 << 10) + 512;
 
-/// Opens a non-blocking packet socket on all interfaces of this thread's network namespace, with a
-/// receive buffer of `receive_buffer` bytes.
+/// Opens a non-blocking packet socket that listens on all interfaces in the current network
+/// namespace. `receive_buffer` is the buffer size in bytes.
 pub(super) fn open(receive_buffer: i32) -> io::Result<Socket> {
     let protocol = Protocol::from(ALL_PROTOCOLS);
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;

@@ -11,7 +11,8 @@ use super::state::{Lab, Node};
 /// Maximum number of concurrent pings.
 const MAX_CONCURRENT_PINGS: usize = 16;
 
-/// Returns every ordered pair of distinct members and site hosts.
+/// Returns all (source, destination) pairs for a full-mesh ping test. The mesh covers the members
+/// and the hosts behind gateways.
 pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
     let mut pairs = Vec::new();
     let all = || lab.members().chain(&lab.hosts);
@@ -23,8 +24,8 @@ pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
     pairs
 }
 
-/// Pings once for each pair and returns, in input order, the pairs that got no reply within
-/// `wait_seconds`.
+/// Sends one ping for each (source, destination) pair. Returns the pairs that got no reply within
+/// `wait_seconds`, in their original order.
 pub fn unreachable_pairs<'a>(
     pairs: &[(&'a Node, &'a Node)],
     ipv6: bool,

@@ -68,9 +68,10 @@ pub fn check() -> Result<LabBinaries, LabError> {
 
 /// Ensures that this process can manage network namespaces.
 ///
-/// A non-root process enters a user namespace, which requires it to be single-threaded; see
-/// [`user_namespace::release`]. Fails with [`LabError::Environment`] if user namespaces are
-/// disabled or root lacks a capability.
+/// If the process is not root, it enters a user namespace. The process must be single-threaded at
+/// that point. Call [`user_namespace::destroy_if_unused`] before exiting.
+///
+/// Fails with [`LabError::Environment`] if user namespaces are disabled or root lacks a capability.
 pub fn become_root() -> Result<(), LabError> {
     if !geteuid().is_root() {
         user_namespace::enter()?;
@@ -83,7 +84,7 @@ pub fn become_root() -> Result<(), LabError> {
         .find(|(number, _)| effective.is_some_and(|mask| mask >> number & 1 == 0));
     missing.map_or(Ok(()), |(_, name)| {
         Err(LabError::Environment(format!(
-            "the lab needs the capability {name}, which root does not have here: run it outside of the container, or in one that is privileged"
+            "the lab needs the capability {name}, which root does not have here: run the lab on the host or in a privileged container"
         )))
     })
 }
@@ -108,12 +109,13 @@ fn find_binary(name: &str) -> Result<PathBuf, LabError> {
                 .collect::<Vec<_>>()
                 .join(" and ");
             LabError::Environment(format!(
-                "the program `{name}` is not in {searched}: install it from the files of a release, or build all programs with `cargo xtask build` and set {BIN_DIR_VARIABLE} to their directory, `target/programs`"
+                "the program `{name}` is not in {searched}: install it from a getvpn release, or build all programs with `cargo xtask build` and set {BIN_DIR_VARIABLE} to `target/programs`"
             ))
         })
 }
 
-/// Returns the current executable's directory and, for a test binary, the parent of `deps`.
+/// Returns the directories to search for getvpn binaries, starting with the current executable's
+/// directory. Test binaries live in Cargo's `deps` directory, so its parent is searched too.
 fn executable_directories() -> Vec<PathBuf> {
     let Ok(executable) = std::env::current_exe() else {
         return Vec::new();

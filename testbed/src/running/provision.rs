@@ -1,6 +1,7 @@
 //! Generates the secrets, certificates and configuration files of a lab's nodes.
 //!
-//! Files have mode 0600 and are stored in mode 0700 subdirectories of the lab's directory.
+//! The files are stored in subdirectories of the lab's directory. Files have mode 0600, and
+//! directories have mode 0700.
 
 pub mod certificates;
 mod flow;
@@ -33,17 +34,17 @@ use super::state::{Group, Node, NodeRole, write_private};
 const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";
 /// Domain of members' host names.
 const MEMBER_DOMAIN: &str = "member.getvpn";
-/// Certificate common name of the read-only admin client.
+/// Common Name (CN) in the client certificate for read-only access to the admin API.
 const READER_COMMON_NAME: &str = "reader";
-/// Directory with the CAs and the PSK needed to add members to a running lab. The name cannot
-/// collide with a node's.
+/// Directory that stores the lab's CAs and a pre-shared key, so that members can be added later. No
+/// node directory can have this name.
 const SAVED_SECRETS_DIRECTORY: &str = "kept";
 
 /// The IKE identity of a node.
 struct Identity {
     host_name: String,
-    /// Certificate subject in RFC 4514 format, if the node uses it as its identity. The certificate
-    /// also contains the host name.
+    /// The distinguished name (RFC 4514) used as the IKE identity, or `None` if the host name is
+    /// used. The certificate contains the host name either way.
     subject: Option<String>,
 }
 
@@ -90,7 +91,7 @@ pub(super) struct Provisioner<'a> {
     ike_ca: LabCa,
     /// Hexadecimal pre-shared keys by member name.
     pre_shared_keys: BTreeMap<String, String>,
-    /// Pre-shared key for members that are added after the lab has started.
+    /// The pre-shared key for all members that join an already running lab.
     added_member_psk: String,
 }
 
@@ -125,7 +126,8 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Returns the paths of the saved TLS CA, the IKE CA and the PSK for added members.
+    /// Returns the paths of the three secrets needed to add members later: the TLS CA, the IKE CA
+    /// and a pre-shared key.
     fn saved_secret_paths(lab: &LabName) -> [PathBuf; 3] {
         let directory = lab.directory().join(SAVED_SECRETS_DIRECTORY);
         ["tls", "ike", "later.psk"].map(|name| directory.join(name))
@@ -190,7 +192,7 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Returns a member's local bypass flows as Deny rules.
+    /// Returns a Deny (do not encrypt) rule for each flow that bypasses encryption on this member.
     pub(super) fn bypass_rules(&self, member: &MemberPlan) -> Vec<Rule> {
         let memberships = member.memberships.iter();
         let flows = memberships.flat_map(|(group, resource)| {
@@ -260,8 +262,8 @@ impl<'a> Provisioner<'a> {
         self.ike_ca.write_credentials(&subject, &directory, "ike")
     }
 
-    /// Returns a key server's IKE identity. It is always an FQDN, because members accept only a
-    /// host name that is also in the certificate.
+    /// Returns a key server's IKE identity, which is always an FQDN. Members require the identity
+    /// to be a host name from the key server's certificate.
     fn key_server_identity(name: &str) -> Identity {
         Identity::new(name, KEY_SERVER_DOMAIN, false)
     }
@@ -280,8 +282,8 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Iterates over the identities and pre-shared keys of the members that a key server cluster
-    /// serves.
+    /// Returns the identity and pre-shared key of each member that registers with this key server
+    /// cluster.
     fn cluster_pre_shared_keys(&self, cluster: usize) -> impl Iterator<Item = (Identity, &str)> {
         self.plan.members.iter().filter_map(move |member| {
             let key = self.pre_shared_keys.get(&member.name)?;

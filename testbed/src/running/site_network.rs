@@ -1,4 +1,4 @@
-//! Builds the lab's sites: hosts and nodes that are attached to gateway members.
+//! Sets up the lab's site networks. A site is a LAN that uses group members as its gateways.
 
 use super::command::ip_batch;
 use super::error::LabError;

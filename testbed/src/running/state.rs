@@ -24,7 +24,7 @@ const FORMAT_VERSION: u32 = 1;
 pub enum NodeRole {
     KeyServer,
     Member,
-    /// A host behind gateway members that runs no getvpn process.
+    /// A plain host that runs no getvpn process. It uses group members as its gateways.
     Host,
 }
 
@@ -36,8 +36,8 @@ pub struct Node {
     pub role: NodeRole,
     pub namespace: String,
     pub addresses: NodeAddresses,
-    /// The gateway members that this node is attached to; empty if it is attached to the core
-    /// router.
+    /// Names of the members that act as this node's gateways. Empty if the node connects directly
+    /// to the core router.
     #[serde(default)]
     pub behind: Vec<String>,
     /// The node's IKE identity with its type, such as `FQDN:m-1.member.getvpn`.
@@ -122,7 +122,8 @@ pub struct Lab {
     pub name: String,
     /// The first manifest file that the lab was created from; `-` for stdin.
     pub source: PathBuf,
-    /// Override for the member count of each GroupMember, if given when the lab was started.
+    /// Number of members to run per GroupMember, if set on the command line. It overrides the
+    /// annotation.
     #[serde(default)]
     pub members_wanted: Option<u16>,
     pub groups: Vec<Group>,
@@ -142,8 +143,8 @@ impl Lab {
     pub fn claim(name: &LabName) -> Result<(), LabError> {
         let root = Path::new(STATE_ROOT);
         let directory = name.directory();
-        // Retry, because tearing down the last other lab can remove the root directory between the
-        // two `create` calls.
+        // Retry if `STATE_ROOT` disappears before the lab's subdirectory is created. A concurrent
+        // `lab down` removes `STATE_ROOT` when it is empty.
         for _ in 0..10 {
             fs::DirBuilder::new()
                 .recursive(true)

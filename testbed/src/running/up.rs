@@ -29,8 +29,8 @@ use super::wait::{self, PollOutcome};
 
 /// Time allowed for the key servers to respond, and to elect a primary.
 const KEY_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time allowed for a policy to be accepted. The first policy also triggers generation of the
-/// signing key.
+/// Total time to wait for the key servers to accept a policy. For the first policy, they must also
+/// generate the signing key.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of one attempt to push a policy.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ pub struct UpOptions {
     pub name: Option<LabName>,
     /// Member count for each GroupMember, overriding its annotation.
     pub members: Option<u16>,
-    /// Whether to keep a partially created lab for debugging if `up` fails.
+    /// Whether to keep a partially created lab for debugging if `lab up` fails.
     pub keep: bool,
 }
 
@@ -199,10 +199,11 @@ fn start_all(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
     lab.save()
 }
 
-/// Polls each node until `ready` succeeds, and shows the number of ready nodes followed by
-/// `count_suffix`.
+/// Polls all nodes until the `ready` check passes for each. Shows progress such as
+/// `2/3 registered`.
 ///
-/// `activity` appears in the error if a node exits, and `waiting_for` in the timeout error.
+/// `count_suffix` is the text after the count. `waiting_for` is used in the timeout error.
+/// `activity` is used in the error for a node that exited.
 fn wait_for_nodes(
     all: &[&Node],
     [waiting_for, activity, count_suffix]: [&str; 3],

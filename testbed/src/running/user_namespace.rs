@@ -1,8 +1,11 @@
 //! Runs labs without root, in a user namespace.
 //!
-//! All labs of a user share one user, mount and network namespace with a private `/run`. A sleeping
-//! holder process keeps these namespaces alive between commands. Each command joins them, and the
-//! last command to exit stops the holder if no lab is left.
+//! All labs of one Unix user share a user namespace, a network namespace, and a mount namespace
+//! with a private `/run`. A background `sleep` process, called the holder, keeps these namespaces
+//! alive between commands.
+//!
+//! Each lab command joins the namespaces. If no lab is left, the last command to exit stops the
+//! holder.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -23,20 +26,21 @@ use super::wait::{self, PollOutcome};
 
 /// Timeout for the start and the exit of the process that holds the namespaces.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
-/// File that the holder process creates once the namespaces are ready.
+/// File whose existence signals that the namespaces for rootless labs are set up.
 const READY_FILE: &str = "/run/getvpn-lab.ready";
 
 static JOINED: OnceLock<JoinedNamespaces> = OnceLock::new();
 
 struct JoinedNamespaces {
     directory: PathBuf,
-    /// Open handle of `directory`, on which every running command holds a shared lock.
+    /// An open handle to `directory`, used for file locking. Every running lab command holds a
+    /// shared lock.
     lock: File,
     holder: ProcessRecord,
 }
 
-/// Moves this process into the user's namespaces, where it is root. The process must have only one
-/// thread.
+/// Moves this process into the user, mount and network namespaces for rootless labs. The process
+/// becomes root there. It must be single-threaded.
 pub(super) fn enter() -> Result<(), LabError> {
     let directory = std::env::temp_dir().join(format!("getvpn-lab-{}", geteuid()));
     let lock = lock_directory(&directory).map_err(LabError::file("use", &directory))?;
@@ -58,13 +62,13 @@ pub(super) fn enter() -> Result<(), LabError> {
     Ok(())
 }
 
-/// Returns whether this process has entered the user's namespaces.
+/// Returns whether this process has entered the user namespace for rootless labs.
 pub fn is_entered() -> bool {
     JOINED.get().is_some()
 }
 
-/// Removes the user's namespaces, unless a lab or another command still uses them. Call it before
-/// the process exits.
+/// Destroys the namespaces for rootless labs, unless a lab or another command still uses them. Call
+/// this function before the process exits.
 pub fn release() {
     let Some(joined) = JOINED.get() else { return };
     if joined.lock.try_lock().is_ok() && down::existing_labs().is_empty() {
@@ -91,7 +95,7 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
         };
         if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o077 != 0 {
             return Err(io::Error::other(
-                "it is not a private directory of this user; remove it, or set TMPDIR",
+                "the path is not a private directory owned by the current user; remove it, or set TMPDIR",
             ));
         }
         if found.ino() == file.metadata()?.ino() {
@@ -103,7 +107,7 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
 fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     let path = directory.join("holder.json");
     let file = OpenOptions::new().create(true).append(true).open(&path);
-    // Take an exclusive lock, so that only one command starts the holder process.
+    // Take an exclusive lock, so that concurrent commands do not each create their own namespaces.
     let _lock = file
         .and_then(|file| file.lock().map(|()| file))
         .map_err(LabError::file("lock", &path))?;
@@ -148,8 +152,9 @@ fn join(holder: ProcessRecord) -> io::Result<()> {
     for (namespace, kind) in namespaces {
         setns(namespace, kind)?;
     }
-    // Fall back to the saved descriptor if the working directory has no path in this mount
-    // namespace. That happens under `/run` and on later mounts.
+    // Restore the working directory by path, or else by file descriptor. The path is not visible in
+    // this mount namespace if it is under `/run`, or on a filesystem mounted after the namespace
+    // was created.
     if working_directory.is_none_or(|path| std::env::set_current_dir(path).is_err())
         && let Ok(outside) = outside
     {

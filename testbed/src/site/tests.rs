@@ -78,7 +78,7 @@ fn rejects_invalid_annotations_with_helpful_errors() {
         (&[(1, "Paris=10.101.0.0/24")], "must begin with a name"),
         (&[(1, "paris=10.101.0.0/31")], "is too small"),
         (&[(1, "paris=fd00:9::/64")], "needs an IPv4 network as well"),
-        (&[(1, "ks-0=10.101.0.0/24")], "names a node"),
+        (&[(1, "ks-0=10.101.0.0/24")], "to an existing node"),
         (
             &[(1, "paris=10.1.2.0/24")],
             "the networks of `paris` and `m-2` overlap",

@@ -22,7 +22,8 @@ pub enum ClientError {
         /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The TLS handshake failed: either side rejected a certificate, or the peer does not use TLS.
+    /// The TLS handshake failed. The client or server certificate was rejected, or the server does
+    /// not use TLS.
     #[error("TLS handshake with {address} failed")]
     Tls {
         /// The key server's admin address.

@@ -1,4 +1,4 @@
-//! Validates that GDOI can express the policy of a group that allows GDOI.
+//! Policy validation for groups that enable GDOI.
 
 use ipnet::IpNet;
 
@@ -8,8 +8,8 @@ use crate::policy::{
     SecurityAssociationPolicy, SignatureAlgorithm,
 };
 
-/// Validates that a group with GDOI enabled uses only features that GDOI supports, and that only
-/// GDOI-only groups use AES-CBC.
+/// Validates the GDOI constraints of a policy. If GDOI is enabled, the group can use only features
+/// that GDOI supports. AES-CBC requires a GDOI-only group.
 pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     for (index, association) in group.security_associations.iter().enumerate() {
         if association.encryption.is_cbc() && !group.registration.is_gdoi_only() {
@@ -85,13 +85,14 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     }
 }
 
-/// Describes the first feature of the association's rules that GDOI cannot express, if any. A GDOI
-/// policy has only one source and one destination.
+/// Checks whether GDOI can express an SA's rules. Returns a description of the first unsupported
+/// feature, if any. A GDOI policy has only one source and one destination.
 fn unsupported_rule_feature(
     association: &SecurityAssociationPolicy,
     transport: &RekeyTransport,
 ) -> Option<&'static str> {
-    // Routers never encrypt rekeys, so a Deny rule for the rekey address can be ignored.
+    // Ignore a Deny rule for the multicast rekey address, because routers never encrypt rekeys
+    // anyway.
     let exempts_rekeys = |rule: &Rule| match transport {
         RekeyTransport::Unicast => false,
         RekeyTransport::Multicast { address, .. } => {

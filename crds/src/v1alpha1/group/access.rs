@@ -20,8 +20,9 @@ pub struct Authentication {
     /// the member and the key server.
     #[serde(default)]
     pub mode: AuthenticationMode,
-    /// Secret with the pre-shared keys: one entry per host name or IPv4 address, and the entry
-    /// `key` for pods. Must be set if and only if `mode` is 'PreSharedKey'.
+    /// Secret that holds the pre-shared keys. Each entry is named after a member's host name or
+    /// IPv4 address. Pods use the entry named `key`. Must be set if and only if `mode` is
+    /// 'PreSharedKey'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pre_shared_key_secret_ref: Option<SecretRef>,
     /// Issuer and lifetime of certificates. May be set only when `mode` is 'Certificate'.
@@ -58,22 +59,21 @@ pub struct CertificateSource {
     /// The cert-manager issuer. Must be set if and only if `issuer` is 'CertManager'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerRef>,
-    /// Secret of type `kubernetes.io/tls`, with `ca.crt`, that holds the key servers' certificate.
-    /// Must be set if and only if `issuer` is 'Secret'.
+    /// Secret that holds the key servers' certificate. It must have type `kubernetes.io/tls` and
+    /// include `ca.crt`. Must be set if and only if `issuer` is 'Secret'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
     /// Validity period of a certificate, in seconds.
     #[serde(default = "int::<7776000>")]
     #[schemars(range(min = 3600, max = 31536000))]
     pub duration_seconds: i32,
-    /// Time before expiry at which a certificate is renewed, in seconds.
+    /// How long before expiry a certificate is renewed, in seconds.
     #[serde(default = "int::<2592000>")]
     #[schemars(range(min = 300, max = 31536000))]
     pub renew_before_seconds: i32,
-    /// Handling of a member whose certificate has expired and that has not re-registered with a new
-    /// certificate. `Exclude`: the other members get new keys, and the member may register again
-    /// with a valid certificate. `Keep`: the member remains in the group as long as it acknowledges
-    /// rekeys.
+    /// Action to take when a member's certificate expires before the member re-registers with a new
+    /// one. `Exclude`: the other members get new keys; the expired member can rejoin with a valid
+    /// certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired_members: ExpiredMembers,
 }
@@ -106,7 +106,7 @@ pub struct IssuerRef {
     /// Name of the issuer.
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
-    /// `Issuer` in the same namespace, or `ClusterIssuer`.
+    /// Kind of the cert-manager issuer: `Issuer` (in the same namespace) or `ClusterIssuer`.
     #[serde(default)]
     pub kind: IssuerKind,
 }
@@ -145,7 +145,7 @@ pub enum Identity {
 pub struct Authorization {
     /// Authorization method. `Disabled`: every authenticated member may join. `Certificate`: the
     /// member's certificate must match one of `subjects`. `PreSharedKey`: the member must match
-    /// `addresses` and `hostnames`, whichever of them are set.
+    /// `addresses` (if set) and `hostnames` (if set).
     #[serde(default)]
     pub mode: AuthorizationMode,
     /// Certificate subjects that may join, as distinguished names such as
@@ -175,7 +175,7 @@ pub enum AuthorizationMode {
     Disabled,
     /// Members are authorized by certificate subject.
     Certificate,
-    /// Members are authorized by address or host name.
+    /// Members authenticate with a pre-shared key and are authorized by address or host name.
     PreSharedKey,
 }
 
@@ -183,32 +183,32 @@ pub enum AuthorizationMode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Registration {
-    /// IKE proposals for registration, in order of preference. Members offer these proposals. A key
-    /// server accepts only these for this group, even if other groups on the same key servers allow
-    /// more.
+    /// IKE proposals that members offer when they register, in order of preference. Key servers
+    /// accept no others for this group, even if they also serve groups that allow more.
     #[serde(default = "default_proposals")]
     #[schemars(length(min = 1, max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub proposals: Vec<Proposal>,
-    /// Lifetime of a registration's IKE SA on the key server, in seconds. Accepted for imported
-    /// policies but ignored: key servers close an IKE SA after ten idle seconds.
+    /// Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored and
+    /// exists only so that router configurations can be imported. Key servers close an IKE SA after
+    /// ten idle seconds.
     #[serde(default = "int::<86400>")]
     #[schemars(range(min = 1, max = 86400))]
     pub key_server_lifetime_seconds: i32,
-    /// Lifetime of a registration's IKE SA on the member, in seconds. Accepted for imported
-    /// policies but ignored, like `keyServerLifetimeSeconds`.
+    /// Lifetime of the registration IKE SA on the member, in seconds. This field is ignored and
+    /// exists only so that router configurations can be imported.
     #[serde(default = "int::<3600>")]
     #[schemars(range(min = 1, max = 86400))]
     pub member_lifetime_seconds: i32,
-    /// Maximum number of concurrent registrations per key server; 0 for no limit. A member over the
-    /// limit gets no response and retries. Registered members are not affected. Key servers shared
-    /// by several groups apply the lowest limit.
+    /// Maximum number of concurrent registrations per key server; 0 for no limit. Excess requests
+    /// get no response, and their senders retry. Registered members are not affected. If several
+    /// groups share the key servers, the lowest limit applies.
     #[serde(default)]
     #[schemars(range(min = 0, max = 99999))]
     pub request_limit: i32,
-    /// Percentage of connection slots in use at which a key server rejects new members until slots
-    /// are freed. A key server has 4,096 slots for unauthenticated members and 32,768 in total. Key
-    /// servers shared by several groups apply the lowest percentage.
+    /// Connection usage threshold, in percent. A key server that reaches it rejects new members
+    /// until usage drops. A key server holds up to 32,768 connections, of which 4,096 can be
+    /// unauthenticated. If several groups share the key servers, the lowest threshold applies.
     #[serde(default = "int::<75>")]
     #[schemars(range(min = 1, max = 100))]
     pub resource_threshold_percent: i32,
@@ -242,9 +242,9 @@ pub struct Gdoi {
     /// rekeys.
     #[serde(default)]
     pub signature_encoding: GdoiSignatureEncoding,
-    /// Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that does not
-    /// acknowledge is removed like any unresponsive member. `Disabled`: for routers without
-    /// acknowledgement support; key servers then cannot confirm that a rekey was delivered.
+    /// Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that sends no
+    /// acknowledgements is removed as unresponsive. `Disabled`: key servers cannot confirm that
+    /// rekeys are delivered. Use `Disabled` for routers that do not support acknowledgements.
     #[serde(default)]
     pub acknowledgements: GdoiAcknowledgements,
 }
@@ -327,7 +327,7 @@ pub enum PseudorandomFunction {
 /// Key exchange method used for registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum KeyExchange {
-    /// X25519 followed by ML-KEM-768 (RFC 9370).
+    /// Hybrid key exchange that combines X25519 and ML-KEM-768 (RFC 9370).
     #[default]
     #[serde(rename = "X25519MLKEM768")]
     X25519MlKem768,

@@ -38,8 +38,8 @@ pub struct ExternalKeyServers {
     #[schemars(length(min = 1, max = 8), inner(length(min = 1, max = 253)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub hostnames: Vec<String>,
-    /// GDOI only: the IPv4 address that identifies the group, if the key servers do not use a
-    /// numeric group ID.
+    /// IPv4 address that identifies the group (GDOI only). Set it if the key servers identify
+    /// groups by address instead of by number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 15))]
     #[x_kube(validation = ("isIP(self) && ip(self).family() == 4", "must be an IPv4 address"))]

@@ -40,8 +40,9 @@ pub struct KeyServers {
     /// Order in which members try the key servers.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub registration: KeyServerRegistration,
-    /// Dead peer detection between key servers. Accepted for imported policies but ignored: key
-    /// servers check each other several times a second. Members are not checked.
+    /// Dead peer detection between key servers. This field is ignored and exists only so that
+    /// router configurations can be imported. Key servers always check each other several times a
+    /// second, and never check members.
     #[serde(default)]
     pub dead_peer_detection: DeadPeerDetection,
     /// The persistent volume of each key server.
@@ -88,18 +89,18 @@ pub struct Priority {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerService {
-    /// Service type. Use `LoadBalancer` for members outside the cluster. Use `ClusterIP` for
-    /// members inside the cluster, or for external members that have a route to the cluster IP.
-    /// Members never connect to node ports, so use `NodePort` only behind your own load balancer or
-    /// NAT that exposes `port` and 4500.
+    /// Service type. Use `ClusterIP` if all members have a route to the cluster IP, as members
+    /// inside the cluster do. Otherwise, use `LoadBalancer`. Members never connect to node ports
+    /// directly, so `NodePort` needs your own load balancer or NAT. That device must expose both
+    /// `port` and port 4500.
     #[serde(default, rename = "type")]
     pub service_type: ServiceType,
     /// UDP port for registration.
     #[serde(default = "int::<848>")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: i32,
-    /// UDP port for registration through a NAT, which includes registration through this Service.
-    /// Must be 4500.
+    /// UDP port for NAT traversal. Must be 4500. Registrations through this Service use this port,
+    /// because a Service performs NAT.
     #[serde(default = "int::<4500>")]
     #[schemars(range(min = 1, max = 65535))]
     #[x_kube(validation = ("self == 4500", "must be 4500; members use only this port for NAT traversal"))]
@@ -113,13 +114,13 @@ pub struct KeyServerService {
 /// Type of a Kubernetes Service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ServiceType {
-    /// Reachable in the cluster.
+    /// The Service is exposed on a cluster-internal IP address.
     #[default]
     #[serde(rename = "ClusterIP")]
     ClusterIp,
-    /// Reachable at a port of every node.
+    /// The Service is exposed on a port on every node.
     NodePort,
-    /// Reachable at a load balancer's address.
+    /// The Service is exposed through a load balancer.
     LoadBalancer,
 }
 
@@ -127,13 +128,13 @@ pub enum ServiceType {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerRegistration {
-    /// Network interface on which key servers accept registrations; empty for any. Accepted for
-    /// imported policies but ignored: key servers listen on every interface.
+    /// Network interface for registrations; empty for any. This field is ignored and exists only so
+    /// that router configurations can be imported. Key servers listen on all interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 15))]
     pub interface_name: Option<String>,
-    /// Order in which members try the key servers, as a list of ordinals. Unlisted key servers are
-    /// tried last, in ordinal order. A GroupMember may override it.
+    /// Order in which members try the key servers, as a list of StatefulSet ordinals. Unlisted key
+    /// servers are tried last, in ascending order. A GroupMember can override this order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES)]
@@ -159,9 +160,9 @@ pub enum KeyServerSelection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DeadPeerDetection {
-    /// DPD mode. `Periodic`: check at a fixed interval, which key servers always do. `OnDemand`:
-    /// check only when a peer seems unresponsive. `Disabled`: do not check. `OnDemand` and
-    /// `Disabled` have no effect, which a condition of the group reports.
+    /// DPD mode. `Periodic`: check at a fixed interval. `OnDemand`: check only when a peer seems
+    /// unresponsive. `Disabled`: do not check. Key servers always behave as in `Periodic`. If you
+    /// set another mode, a status condition reports that it has no effect.
     #[serde(default)]
     pub mode: DeadPeerDetectionMode,
     /// Seconds between liveness checks of an idle key server.

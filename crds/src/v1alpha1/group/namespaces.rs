@@ -8,8 +8,8 @@ use super::super::field::only_when;
 use super::super::group_member::MemberPlacement;
 use super::super::pod_flow::LabelSelector;
 
-/// CEL rule that requires valid namespace names. The names become identity patterns in the group's
-/// policy, where `*` would match everything.
+/// CEL rule that requires valid namespace names. This keeps out `*`, which would act as a wildcard
+/// in the identity patterns built from these names.
 const VALID_NAMESPACE_NAMES: (&str, &str) = (
     "self.all(name, name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$'))",
     "must be names of namespaces; to allow all, set `from` to 'All'",
@@ -25,8 +25,8 @@ const VALID_NAMESPACE_NAMES: (&str, &str) = (
         .message("`selector` or `names` must be set when `from` is 'Selector'"),
 )]
 pub struct AllowedNamespaces {
-    /// `Same`: only the group's namespace. `Selector`: also the namespaces that `names` lists or
-    /// `selector` matches. `All`: every namespace.
+    /// The namespaces to allow. `Same`: only the group's namespace. `Selector`: the group's
+    /// namespace, plus those listed in `names` or matched by `selector`. `All`: every namespace.
     #[serde(default)]
     pub from: NamespacesFrom,
     /// Names of allowed namespaces.
@@ -38,9 +38,10 @@ pub struct AllowedNamespaces {
     /// the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
-    /// `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a
-    /// key. `Sidecar`: they may use either placement. Sidecars that already run stay members until
-    /// their certificates expire.
+    /// Placement allowed for pods in other namespaces. `Node`: these pods must use
+    /// `placement: Node`, which keeps the keys out of their containers. `Sidecar`: both placements
+    /// are allowed. After a change to `Node`, existing sidecars remain members until their
+    /// certificates expire.
     #[serde(default)]
     pub placement: MemberPlacement,
 }

@@ -52,7 +52,8 @@ pub struct Toleration {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 316))]
     pub key: Option<String>,
-    /// `Exists`: matches any taint value. `Equal`: matches only `value`.
+    /// Operator for matching the taint's value. `Exists` matches any value. `Equal` matches only
+    /// `value`.
     #[serde(default)]
     pub operator: TolerationOperator,
     /// Value of the taint. Must be set if and only if `operator` is 'Equal'.

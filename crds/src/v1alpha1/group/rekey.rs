@@ -11,8 +11,9 @@ use super::super::field::{SecretRef, default_is_empty_object, exactly_when, int}
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = exactly_when("multicast", "transport", "Multicast"))]
 pub struct Rekey {
-    /// `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the
-    /// same packet; the network must support multicast, which pod networks rarely do.
+    /// Transport of rekey messages. `Unicast`: every member gets its own copy and acknowledges it.
+    /// `Multicast`: all members get the same packet. Multicast needs network support, which most
+    /// pod networks lack.
     #[serde(default)]
     pub transport: RekeyTransport,
     /// Destination of multicast rekeys. Must be set if and only if `transport` is 'Multicast'.
@@ -22,7 +23,8 @@ pub struct Rekey {
     #[serde(default = "int::<86400>")]
     #[schemars(range(min = 300, max = 86400))]
     pub kek_lifetime_seconds: i32,
-    /// Minimum number of seconds before a key expires at which its replacement is sent.
+    /// Rekey margin: a replacement key is sent at least this many seconds before the old key
+    /// expires.
     #[serde(default = "int::<120>")]
     #[schemars(range(min = 10, max = 3600))]
     pub lead_time_seconds: i32,
@@ -97,10 +99,10 @@ pub struct MulticastRekey {
 /// Sources from which members accept multicast rekeys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum RekeySources {
-    /// Any source address.
+    /// Members accept multicast rekeys from any address.
     #[default]
     Any,
-    /// Only the key servers' addresses.
+    /// Members accept multicast rekeys only from the key servers' addresses.
     KeyServers,
 }
 
@@ -130,7 +132,7 @@ pub struct UnicastRekey {
     #[serde(default = "int::<10>")]
     #[schemars(range(min = 1, max = 60))]
     pub acknowledgement_timeout_seconds: i32,
-    /// Consecutive rekeys that a member may leave unacknowledged before it must register again.
+    /// Number of consecutive unacknowledged rekeys that forces a member to re-register.
     #[serde(default = "int::<3>")]
     #[schemars(range(min = 1, max = 10))]
     pub eviction_threshold: i32,

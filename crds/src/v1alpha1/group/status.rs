@@ -17,13 +17,14 @@ use super::super::migration::MigrationStatus;
 pub struct GetVpnGroupStatus {
     /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
     #[serde(default = "never_observed")]
-    #[schemars(schema_with = "observed_generation")]
+    #[schemars(schema_with = "observed_generation_schema")]
     pub observed_generation: i64,
     /// Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
     /// SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
-    /// MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated.
+    /// MembersAhead, PodsLeftBehind, SecurityReduced. Present only if `spec.migration` is set:
+    /// Migrated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(schema_with = "conditions")]
+    #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
     /// Status of the key servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -37,8 +38,8 @@ pub struct GetVpnGroupStatus {
     /// Summary of the policy built from the group's SecurityAssociations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
-    /// Migration progress of the CIDR-based rules, if the group has `migration`. All members
-    /// advance through these steps together.
+    /// Progress of the migration to encryption, for rules that match by CIDR. All members take each
+    /// step together. Present only if `spec.migration` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
     /// State of the keys, without key material.
@@ -47,14 +48,15 @@ pub struct GetVpnGroupStatus {
     /// The key that signs rekeys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<SigningKeyStatus>,
-    /// Pod selectors of the group's GroupMembers, indexed by one label of each selector, such as
-    /// `app=web`. The empty key holds selectors that match all pods. The API server rejects a
-    /// matching pod that has no sidecar.
+    /// Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
+    /// that lack a sidecar. Each map key is one label from the selector, such as `app=web`.
+    /// Selectors that match all pods are under the empty key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "by_label")]
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
-    /// Participating namespaces: the group's own namespace, and each allowed namespace that has a
-    /// GroupMember for the group. Absent if the group never had `allowedNamespaces`.
+    /// Namespaces that take part in the group. The group's own namespace is always listed. Another
+    /// namespace is listed if it is allowed and has a GroupMember for this group. Absent if
+    /// `allowedNamespaces` was never set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1000), inner(length(max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -62,14 +64,14 @@ pub struct GetVpnGroupStatus {
     /// Evicted members. The operator reapplies these evictions if the key servers lose their state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evicted: Option<EvictedStatus>,
-    /// The most recently handled value of the annotation `getvpn.dev/rekey-requested-at`, truncated
-    /// if it is too long.
+    /// The last `getvpn.dev/rekey-requested-at` annotation value that the operator acted on. Long
+    /// values are truncated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 256))]
     pub last_handled_rekey_request: Option<String>,
 }
 
-/// Returns the schema of `podSelectors`: lists of GroupMember selectors, indexed by label.
+/// Returns the schema of `podSelectors`, a map from a label to a list of selectors.
 fn by_label(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -105,20 +107,21 @@ pub struct MemberSelector {
     pub match_labels: StringMap,
 }
 
-/// Identities that were evicted from a group and may not register until they are readmitted.
+/// The identities evicted from a group. They cannot register until they are readmitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedStatus {
-    /// ID of the key server cluster that holds these evictions, as in `keyServers.formation`.
+    /// ID of the Raft cluster that reported these evictions. Has the same format as
+    /// `status.keyServers.formation`.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub formation: String,
-    /// Key epoch at the time the eviction list was read. After a restore from snapshots, the key
-    /// servers report a different epoch or a lower `keyGeneration`.
+    /// Value of `status.keys.epoch` when the operator last read the eviction list. Used to detect a
+    /// restore from snapshots, which changes the epoch or lowers `keyGeneration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: Option<i64>,
-    /// Key generation at the time the eviction list was read.
+    /// Value of the key change counter when the operator last read the eviction list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub key_generation: Option<i64>,
@@ -250,11 +253,11 @@ pub struct MembersStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SenderIdsStatus {
-    /// Number of Sender-IDs assigned in this epoch.
+    /// Number of Sender-IDs assigned so far. Resets when all members must re-register.
     #[serde(default)]
     #[schemars(range(min = 0, max = 4294967296i64))]
     pub used: i64,
-    /// Number of Sender-IDs available per epoch.
+    /// Size of the Sender-ID pool. When the pool is exhausted, all members must re-register.
     #[serde(default)]
     #[schemars(range(min = 0, max = 4294967296i64))]
     pub capacity: i64,
@@ -264,11 +267,11 @@ pub struct SenderIdsStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyStatus {
-    /// Number of Permit rules, including reverse rules.
+    /// Number of Permit rules, including those generated for return traffic.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub permit_rules: i32,
-    /// Number of security associations that each member holds.
+    /// Number of security associations installed on each member.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub security_associations: i32,
@@ -286,7 +289,7 @@ pub struct PolicyStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeysStatus {
-    /// Current key epoch.
+    /// Key epoch: a counter that increases whenever all members must re-register.
     #[serde(default)]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: i64,

@@ -1,5 +1,5 @@
-//! Processing of a received PUSH (RFC 6407 §4). The member verifies the signature, parses the
-//! content and then applies all changes atomically.
+//! Processing of received GROUPKEY-PUSH messages (RFC 6407 §4). The member verifies the signature,
+//! parses the content and then applies all changes atomically.
 
 use std::time::Instant;
 
@@ -14,19 +14,19 @@ use crate::wire::{
     TekSelector, Trailer,
 };
 
-/// Result of successfully processing a PUSH datagram.
+/// Result of successfully processing a GROUPKEY-PUSH datagram.
 #[derive(Debug)]
 pub enum PushOutcome {
-    /// A new, authenticated PUSH that the caller must apply.
+    /// A new, authenticated rekey that the caller must apply.
     Accepted(Box<AcceptedPush>),
-    /// A retransmission of the last PUSH under its KEK. No state changes.
+    /// A retransmission of a rekey that was already applied. The receiver's state is unchanged.
     Duplicate {
-        /// Acknowledgement to resend, in the same way as for an [`AcceptedPush`].
+        /// Acknowledgement to send again. See [`AcceptedPush`] for how to send it.
         acknowledgement: Option<Vec<u8>>,
     },
 }
 
-/// An authenticated and fully validated PUSH.
+/// An authenticated and fully validated GROUPKEY-PUSH message.
 #[derive(Debug)]
 pub struct AcceptedPush {
     /// SPI of the KEK that encrypted the message.
@@ -35,21 +35,22 @@ pub struct AcceptedPush {
     pub sequence: u32,
     /// Group policy, which may repeat unchanged SAs. `None` if the message only deletes SAs.
     pub policy: Option<GroupPolicy>,
-    /// Keys for the TEKs in `policy`. A TEK without keys must already be known to the member.
+    /// Key material for the TEKs in `policy`. The key server can omit a key only if the member
+    /// already has it.
     pub keys: KeyDownload,
     /// SPI of the new KEK, which is already installed in the [`Receiver`].
     pub new_kek: Option<RekeySpi>,
     /// SAs to delete.
     pub deletes: Deletes,
-    /// Acknowledgement, without the non-ESP marker. Send it within 5 seconds to the source of the
-    /// PUSH, from the address that received the PUSH.
+    /// Acknowledgement to send within 5 seconds, without the non-ESP marker. Send it back to the
+    /// rekey's sender. Use the local address that the rekey arrived on.
     pub acknowledgement: Option<Vec<u8>>,
 }
 
 /// SAs named in Delete payloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Deletes {
-    /// TEKs to delete after the deactivation delay.
+    /// SPIs of the TEKs to delete once the group's deactivation time delay has passed.
     pub teks: Vec<Spi>,
     /// Whether all TEKs are to be deleted.
     pub all_teks: bool,
@@ -101,7 +102,7 @@ impl Receiver {
         )))
     }
 
-    /// Parses and validates an authenticated PUSH without changing any state.
+    /// Parses and validates an authenticated rekey message without changing any state.
     fn parse_content(
         &self,
         now: Instant,
@@ -141,7 +142,7 @@ impl Receiver {
                     let known = self.keks.get(known);
                     if !known.is_some_and(|known| known.kek.matches(&keys.iv_and_key)) {
                         return Err(PushError::Content(
-                            "the rekey changes the key of a known KEK",
+                            "the rekey reuses an existing KEK's SPI with different key material",
                         ));
                     }
                     None
@@ -162,7 +163,7 @@ impl Receiver {
         })
     }
 
-    /// Applies a validated PUSH to the KEK list. This step cannot fail.
+    /// Applies a validated rekey to the KEK list. This step cannot fail.
     fn apply(
         &mut self,
         now: Instant,
@@ -171,7 +172,8 @@ impl Receiver {
         message: &[u8],
         content: PushContent,
     ) -> AcceptedPush {
-        // Build the acknowledgement first, because installing a KEK may invalidate `index`.
+        // Build the acknowledgement first. Installing a new KEK can shift `self.keks` and
+        // invalidate `index`.
         let acknowledgement = self.build_acknowledgement(index, sequence);
         let spi = self.keks.get_mut(index).map(|state| {
             state.last_applied = Some((sequence, sha256(&[message])));
@@ -217,7 +219,7 @@ impl Receiver {
     }
 }
 
-/// Validated content of an authenticated PUSH.
+/// Validated content of an authenticated GROUPKEY-PUSH message.
 struct PushContent {
     deletes: Vec<Delete>,
     policy: Option<GroupPolicy>,
@@ -226,7 +228,7 @@ struct PushContent {
 }
 
 impl KekState {
-    /// Checks a PUSH for replay, verifies its signature and returns its sequence number.
+    /// Checks a rekey message for replay and verifies its signature. Returns the sequence number.
     fn verify(
         &self,
         header: &Header,
@@ -248,8 +250,8 @@ impl KekState {
         let bytes = payloads.as_bytes();
         let signed = bytes.len().saturating_sub(signature.bytes.len());
         let signed = bytes.get(..signed).unwrap_or_default();
-        // RFC 6407 §4 does not specify whether the signed header length includes the padding, so
-        // try both.
+        // Try two values for the header's length field: with and without padding. RFC 6407 §4 does
+        // not specify which one is signed.
         let lengths = [HEADER_LENGTH.saturating_add(bytes.len()), length];
         let valid = lengths.into_iter().any(|length| {
             header.to_bytes(length).is_ok_and(|header| {

@@ -313,11 +313,11 @@ type Mutation = fn(&mut GroupPolicy, &mut KeyDownload);
 #[test]
 fn build_rejects_keys_that_violate_policy() {
     let cases: [(&str, Mutation); 5] = [
-        ("must match the TEK policy", |_, keys| {
+        ("do not match the TEK policy", |_, keys| {
             keys.teks[0].encryption = gikev2::Secret::new(vec![1; 20]);
         }),
         ("has no matching policy", |policy, _| policy.teks.clear()),
-        ("must not have the same key", |policy, keys| {
+        ("have the same key", |policy, keys| {
             policy.teks.push(tek_policy(TEK));
             let encryption = keys.teks[0].encryption.duplicate();
             keys.teks.push(TekKeys {
@@ -325,7 +325,7 @@ fn build_rejects_keys_that_violate_policy() {
                 ..tek_keys(TEK)
             });
         }),
-        ("a rekey must not carry Sender-IDs", |_, keys| {
+        ("unexpected Sender-IDs in a rekey", |_, keys| {
             keys.sender_ids = group::keys().sender_ids;
         }),
         // A member that creates one SA per policy would reuse IVs.

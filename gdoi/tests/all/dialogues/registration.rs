@@ -131,7 +131,7 @@ fn wrong_psk_times_out_with_hint() {
 fn incomplete_key_download_is_not_sent() {
     type KeysFn = fn() -> KeyDownload;
     let cases: [(&str, KeysFn); 4] = [
-        ("needs a Sender-ID", || KeyDownload {
+        ("assigned no Sender-ID", || KeyDownload {
             sender_ids: None,
             ..group::keys()
         }),

@@ -7,8 +7,8 @@ use x509_parser::x509::X509Name;
 use super::validation::subject;
 use super::{CertificateError, name};
 
-/// Checks all names in `certificate` against the name constraints of `ca`, its direct or indirect
-/// issuer.
+/// Checks a certificate's subject and subjectAltNames against a CA's name constraints. `ca` can be
+/// any issuer higher up in the chain.
 pub(super) fn check_name_constraints(
     ca: &X509Certificate<'_>,
     certificate: &X509Certificate<'_>,
@@ -37,8 +37,8 @@ pub(super) fn check_name_constraints(
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
-        // Reject a name that cannot be compared with an excluded subtree, because it might be in
-        // that subtree.
+        // Fail closed: if the name cannot be compared with an excluded subtree, treat the name as
+        // excluded.
         if !is_permitted || excluded.iter().any(|it| *it != Some(false)) {
             return Err(violation());
         }
@@ -50,8 +50,8 @@ fn is_same_kind(left: &GeneralName<'_>, right: &GeneralName<'_>) -> bool {
     std::mem::discriminant(left) == std::mem::discriminant(right)
 }
 
-/// Returns whether `name` is in the subtree `base` of the same name type, or `None` if the type is
-/// unsupported.
+/// Returns whether `name` lies within a name constraint subtree. `base` is the root of the subtree.
+/// Returns `None` if the name types differ or are unsupported.
 fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
@@ -86,8 +86,10 @@ fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool>
     }
 }
 
-/// Returns whether the host `name` matches the constraint `base`. `example.com` matches itself and,
-/// if `allow_subdomains` is set, its subdomains. `.example.com` matches only subdomains.
+/// Returns whether a host name matches a name constraint.
+///
+/// The constraint `example.com` matches that exact host. It also matches subdomains if
+/// `allow_subdomains` is true. The constraint `.example.com` matches only subdomains.
 fn is_host_within(name: &str, base: &str, allow_subdomains: bool) -> bool {
     let (name, base) = (name.to_ascii_lowercase(), base.to_ascii_lowercase());
     if base.is_empty() || base == name {

@@ -5,21 +5,21 @@ use crate::wire::IdType;
 
 use super::MAX_CHAIN_LEN;
 
-/// A certificate validation error. Names in the error come from parsed certificates, never from raw
-/// bytes.
+/// A certificate validation error. Subject and issuer names are formatted from parsed certificates,
+/// so the error never contains raw peer input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     /// The peer sent no certificate.
     #[error("no certificate")]
     Missing,
     /// The certificate is not valid DER X.509, or is too large.
-    #[error("certificate {position} cannot be parsed")]
+    #[error("the certificate at index {position} cannot be parsed")]
     Malformed {
         /// Index in the chain, where 0 is the leaf certificate.
         position: usize,
     },
     /// The certificate has expired.
-    #[error("`{subject}` expired on {}", format_timestamp(*.not_after))]
+    #[error("certificate `{subject}` expired on {}", format_timestamp(*.not_after))]
     Expired {
         /// The certificate's subject.
         subject: String,
@@ -27,7 +27,7 @@ pub enum CertificateError {
         not_after: i64,
     },
     /// The certificate is not yet valid.
-    #[error("`{subject}` is valid only from {}", format_timestamp(*.not_before))]
+    #[error("certificate `{subject}` is not valid until {}", format_timestamp(*.not_before))]
     NotYetValid {
         /// The certificate's subject.
         subject: String,
@@ -35,7 +35,7 @@ pub enum CertificateError {
         not_before: i64,
     },
     /// The issuer is neither a trust anchor nor among the certificates that the peer sent.
-    #[error("`{subject}` was issued by `{issuer}`, which is not trusted here")]
+    #[error("certificate `{subject}` was issued by `{issuer}`, which is not trusted")]
     UnknownIssuer {
         /// The certificate's subject.
         subject: String,
@@ -44,7 +44,7 @@ pub enum CertificateError {
     },
     /// The issuer name is known, but the signature does not verify. The certificate was modified,
     /// issued by a different CA with the same name, or signed with an unsupported algorithm.
-    #[error("the signature of `{issuer}` on `{subject}` does not verify")]
+    #[error("certificate `{subject}` has an invalid signature (issuer: `{issuer}`)")]
     BadSignature {
         /// The certificate's subject.
         subject: String,
@@ -54,8 +54,8 @@ pub enum CertificateError {
     /// The path to a trust anchor is longer than allowed.
     #[error("the path to a trust anchor is longer than {limit} certificates", limit = MAX_CHAIN_LEN)]
     TooLong,
-    /// A certificate's key usage or basic constraints do not permit its role in the path.
-    #[error("`{subject}` may not {purpose}")]
+    /// A certificate is used for a purpose that its keyUsage or basicConstraints extension forbids.
+    #[error("certificate `{subject}` is not allowed to {purpose}")]
     Purpose {
         /// The certificate's subject.
         subject: String,
@@ -96,13 +96,13 @@ pub enum CertificateError {
         problem: &'static str,
     },
     /// The certificate has an unsupported critical extension.
-    #[error("`{subject}` has an unsupported critical extension")]
+    #[error("certificate `{subject}` has an unsupported critical extension")]
     CriticalExtension {
         /// The certificate's subject.
         subject: String,
     },
     /// The certificate does not match the identity that the peer claims.
-    #[error("`{subject}` does not cover the identity {claimed}")]
+    #[error("certificate `{subject}` does not match the claimed identity (type {claimed})")]
     NameNotCovered {
         /// The certificate's subject.
         subject: String,
@@ -118,8 +118,8 @@ impl CertificateError {
     }
 }
 
-/// Formats Unix seconds as a UTC date and time. Falls back to the raw number if it is out of range,
-/// which does not happen for certificate validity times.
+/// Formats a Unix timestamp (seconds) as a UTC date and time. An out-of-range timestamp is printed
+/// as a number. Certificate validity times are always in range.
 fn format_timestamp(seconds: i64) -> String {
     let Ok(time) = x509_parser::time::ASN1Time::from_timestamp(seconds) else {
         return format!("Unix time {seconds}");

@@ -7,18 +7,18 @@ use super::CertificateError;
 use super::peer::build_peer_certificate;
 use super::validation::{check_leaf_usage, parse, public_key, subject};
 
-/// A problem with the local certificate that makes every peer reject it, regardless of trust
-/// anchors.
+/// A problem with the local certificate. Every peer would reject the certificate, no matter which
+/// CAs the peer trusts.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LocalCertificateError {
     /// The private key matches a certificate that is not first in the chain.
     #[error(
-        "the certificates are in the wrong order: put number {number}, `{subject}`, first, because it matches the private key"
+        "the certificates are in the wrong order: certificate {number} (`{subject}`) matches the private key, so it must come first"
     )]
     WrongOrder {
         /// The subject of the certificate that matches the private key.
         subject: String,
-        /// The 1-based position of the matching certificate in the chain.
+        /// 1-based chain position of the certificate that matches the private key.
         number: usize,
     },
     /// The private key matches no certificate in the chain.
@@ -35,8 +35,8 @@ pub enum LocalCertificateError {
     },
     /// The certificate does not match the configured identity.
     #[error(
-        "the certificate `{subject}` is not valid for the identity {identity}, only for {}; get a \
-         certificate with the identity as subjectAltName, or change `identity`",
+        "the certificate `{subject}` is not valid for the identity {identity} (valid for: {}); \
+         use a certificate that lists this identity as a subjectAltName, or change `identity`",
         format_names(.names)
     )]
     IdentityMismatch {
@@ -53,8 +53,8 @@ pub enum LocalCertificateError {
 }
 
 impl LocalCertificateError {
-    /// Returns whether the key and certificate files are mismatched or malformed, as opposed to
-    /// having the wrong name or key usage.
+    /// Returns whether the key and certificate files are malformed or do not match each other.
+    /// Returns `false` if the certificate only has the wrong name or key usage.
     pub fn is_file_error(&self) -> bool {
         match self {
             Self::WrongOrder { .. } | Self::KeyMismatch { .. } => true,
@@ -64,8 +64,10 @@ impl LocalCertificateError {
     }
 }
 
-/// Checks that the first certificate in `chain` can authenticate `identity` and matches the
-/// SubjectPublicKeyInfo `key`. Validity periods and issuers are not checked.
+/// Checks that the local leaf certificate (first in `chain`) is valid for `identity` and has the
+/// expected public key. `key` is that public key, as a SubjectPublicKeyInfo.
+///
+/// Validity periods and issuers are not checked.
 ///
 /// # Errors
 /// [`LocalCertificateError`].

@@ -5,12 +5,14 @@ use x509_parser::asn1_rs::{Any, BmpString, Oid, Tag, ToDer};
 use x509_parser::objects::{oid_registry, oid2sn};
 use x509_parser::x509::{AttributeTypeAndValue, RelativeDistinguishedName, X509Name};
 
-/// Maximum length of a formatted name in characters, so that a crafted certificate cannot flood the
-/// log.
+/// Maximum length of a formatted distinguished name, in characters. Stops a crafted certificate
+/// from flooding the log.
 const MAX_NAME_CHARS: usize = 1024;
 
-/// Formats a distinguished name, last RDN first. A truncated name ends with `…`, so that a suffix
-/// pattern cannot match at the truncation point.
+/// Formats a distinguished name in RFC 4514 order (last RDN first).
+///
+/// Truncates long names and appends `…`. The ellipsis stops an authorization pattern such as
+/// `*,O=Example` from matching a truncated name.
 pub(super) fn format_dn(name: &X509Name<'_>) -> String {
     let mut parts: Vec<String> = name.iter().map(format_rdn).collect();
     parts.reverse();
@@ -33,8 +35,8 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     format!("{kind}={value}")
 }
 
-/// Returns the RFC 4514 §3 short name of an attribute type, falling back to its registered name and
-/// then to the dotted OID.
+/// Returns the name of a distinguished name attribute, such as `CN`. Prefers the RFC 4514 §3 short
+/// name, then the name in the OID registry, then the dotted OID.
 fn attribute_type_name(oid: &Oid<'_>) -> String {
     let dotted = oid.to_id_string();
     let name = match dotted.as_str() {

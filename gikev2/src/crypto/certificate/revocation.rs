@@ -23,12 +23,14 @@ pub(super) struct RevocationList {
     /// The bytes after the tbsCertList: the signature algorithm and the signature.
     after_tbs: Vec<u8>,
     signature: Vec<u8>,
-    /// The key that has already verified the signature. Cached because CRLs can be large.
+    /// Public key that is known to have signed this CRL. Caching it avoids verifying a large CRL
+    /// repeatedly.
     verified_by: Option<PublicKey>,
 }
 
 impl RevocationList {
-    /// Parses a DER-encoded CRL. If its issuer is one of `anchors`, also verifies its signature.
+    /// Parses a DER-encoded CRL. If a trust anchor issued the CRL, also verifies the CRL's
+    /// signature.
     pub(super) fn new(
         der: &[u8],
         anchors: &[X509Certificate<'_>],
@@ -90,10 +92,10 @@ impl RevocationList {
     }
 }
 
-/// Rejects a certificate that is listed in a CRL of its `issuer`.
+/// Checks that `certificate` has not been revoked. Succeeds if the issuer has no CRL.
 ///
-/// Succeeds if the issuer has no CRL. Fails if the issuer has CRLs but none has a valid signature,
-/// because the revocation status is then unknown.
+/// Fails if all of the issuer's CRLs have invalid signatures, because the revocation status is then
+/// unknown.
 pub(super) fn check_revocation(
     lists: &[RevocationList],
     issuer: &X509Certificate<'_>,

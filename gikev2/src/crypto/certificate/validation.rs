@@ -1,4 +1,4 @@
-//! Per-certificate checks of path validation: issuer signature, validity and permitted usage
+//! Checks on a single certificate in a chain: issuer signature, validity period and key usage
 //! (RFC 5280 §6.1).
 
 use aws_lc_rs::signature::{
@@ -16,7 +16,7 @@ use super::{CertificateError, name};
 /// Maximum size of a certificate in bytes.
 const MAX_CERTIFICATE_LEN: usize = 16 * 1024;
 
-/// Parses a DER certificate. `position` is only used in the error.
+/// Parses a DER certificate. Errors report `position`, the certificate's place in its list.
 pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, CertificateError> {
     let malformed = CertificateError::Malformed { position };
     if der.len() > MAX_CERTIFICATE_LEN {
@@ -54,20 +54,21 @@ pub(super) fn is_issuer_of(
     if !issuer_name_matches(certificate, issuer) {
         return false;
     }
-    // A signature is a whole number of bytes. Allowing unused bits would let two different
-    // encodings share one signature.
+    // Reject a signature BIT STRING with unused bits. Otherwise one signature would have two valid
+    // encodings.
     if certificate.signature_value.unused_bits != 0 {
         return false;
     }
     let Ok(key) = PublicKey::from_spki(issuer.public_key().raw) else {
         return false;
     };
-    // The outer signatureAlgorithm must equal the algorithm in the tbsCertificate
+    // Reject the certificate if signatureAlgorithm differs from the algorithm in tbsCertificate
     // (RFC 5280 §4.1.1.2).
     if certificate.signature_algorithm != certificate.tbs_certificate.signature {
         return false;
     }
-    // A certificate is a SEQUENCE of tbsCertificate, signatureAlgorithm and signatureValue.
+    // Skip tbsCertificate to find signatureAlgorithm. A certificate is a SEQUENCE of these two
+    // fields and signatureValue.
     let signed: &[u8] = certificate.tbs_certificate.as_ref();
     let after_tbs =
         sequence_contents(certificate.as_raw()).and_then(|fields| fields.get(signed.len()..));
@@ -79,8 +80,8 @@ pub(super) fn is_issuer_of(
     key.verify_with(algorithm, signed, signature).is_ok()
 }
 
-/// Returns the error for a `certificate` that none of the `known` CAs issued: bad signature or
-/// unknown issuer.
+/// Builds the error for a certificate without a valid issuer. Reports a bad signature if the issuer
+/// name matches a CA in `known`. Otherwise reports an unknown issuer.
 pub(super) fn issuer_error<'a, 'c: 'a>(
     certificate: &X509Certificate<'_>,
     mut known: impl Iterator<Item = &'a X509Certificate<'c>>,
@@ -93,10 +94,9 @@ pub(super) fn issuer_error<'a, 'c: 'a>(
     CertificateError::UnknownIssuer { subject, issuer }
 }
 
-/// Parses the CA's signature algorithm from `after_tbs`, the bytes that follow the signed part.
+/// Parses a certificate's signature algorithm. `after_tbs` holds the bytes after tbsCertificate.
 ///
-/// PKCS#1 v1.5 with SHA-2 is accepted here because CAs use it, although it is rejected in AUTH
-/// payloads.
+/// Accepts PKCS#1 v1.5 with SHA-2, because CAs use it. AUTH payloads must not use PKCS#1 v1.5.
 pub(super) fn signature_algorithm(
     key: &PublicKey,
     after_tbs: &[u8],
@@ -144,8 +144,8 @@ pub(super) fn check_validity(
     Ok(())
 }
 
-/// Rejects critical extensions that this module does not process (RFC 5280 §4.2). Extended key
-/// usage is not processed.
+/// Rejects unsupported critical extensions (RFC 5280 §4.2). Extended key usage counts as
+/// unsupported.
 pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
     const SUPPORTED_OIDS: [&str; 4] = ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
     let all_supported = certificate
@@ -177,7 +177,8 @@ pub(super) fn check_leaf_usage(certificate: &X509Certificate<'_>) -> Result<(), 
     }
 }
 
-/// Checks that `certificate` may act as a CA with `depth` intermediate CAs between it and the leaf.
+/// Checks that `certificate` may act as a CA. `depth` is the number of intermediate CAs below it in
+/// the chain.
 pub(super) fn check_ca_usage(
     certificate: &X509Certificate<'_>,
     depth: usize,

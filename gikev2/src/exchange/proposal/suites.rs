@@ -44,7 +44,7 @@ impl KeyExchangeChoice {
     }
 }
 
-/// The algorithms of a registration's IKE SA: AES-256-GCM, a PRF and a key exchange.
+/// An IKE SA proposal for registration. It consists of AES-256-GCM, a PRF and a key exchange.
 ///
 /// The string form lists all three, as in `AES256GCM-SHA384-X25519MLKEM768`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -56,7 +56,7 @@ pub struct IkeProposal {
 }
 
 impl IkeProposal {
-    /// The default proposals of both sides, in order of preference.
+    /// The default proposals of members and key servers, in order of preference.
     pub const DEFAULT: [Self; 3] = [
         Self::from_key_exchange(KeyExchangeChoice::X25519MlKem768),
         Self::from_key_exchange(KeyExchangeChoice::X25519),

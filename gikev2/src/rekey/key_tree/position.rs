@@ -6,14 +6,14 @@ pub const DEGREE: u32 = 4;
 /// Number of levels below the root, which is also the level of the leaves.
 pub const DEPTH: u8 = 7;
 
-/// Number of leaves in a full tree, and so the maximum size of a group that uses LKH.
+/// Number of leaves in a full tree. This is the maximum number of members in an LKH group.
 pub const MAX_LEAVES: u32 = DEGREE.pow(DEPTH as u32);
 
 /// The position of a node in the key tree. Level 1 is directly below the root. The children of
 /// node *i* have indexes 4*i* to 4*i* + 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TreePosition {
-    /// The node's level, from 1 to [`DEPTH`].
+    /// The node's level, from 1 to [`TREE_DEPTH`].
     pub level: u8,
     /// The node's zero-based index within its level.
     pub index: u32,

@@ -14,8 +14,8 @@ use crate::wire::{ExchangeType, GroupSecurityAssociation, Header, Message, Notif
 
 use super::Receiver;
 
-/// Allowance for network delay and clock skew, added to the key server's retransmission period to
-/// get a rekey's maximum age.
+/// Allowance for network delay and clock skew. A rekey's maximum age is the key server's
+/// retransmission period plus this allowance.
 const REKEY_AGE_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// The result of processing a GSA_REKEY datagram.
@@ -25,8 +25,8 @@ pub enum RekeyOutcome {
     Accepted(Box<AcceptedRekey>),
     /// A retransmission of the Rekey SA's last authentic message. No state changes.
     Duplicate {
-        /// The acknowledgement to resend to the datagram's source, without the non-ESP marker.
-        /// Rejected messages are never acknowledged.
+        /// The acknowledgement to resend to the rekey's source address. It excludes the non-ESP
+        /// marker. Always `None` if the original rekey was rejected.
         acknowledgement: Option<Vec<u8>>,
     },
     /// A fragment of a message that is not complete yet.
@@ -49,8 +49,8 @@ pub struct AcceptedRekey {
     pub deletes: Deletes,
     /// The message's Notify payloads.
     pub notifies: Vec<Notify>,
-    /// The acknowledgement to send to the message's source after applying the rekey, without the
-    /// non-ESP marker.
+    /// The encoded acknowledgement, without the non-ESP marker. Apply the rekey first, then send
+    /// this to the rekey's source address.
     pub acknowledgement: Option<Vec<u8>>,
 }
 
@@ -68,22 +68,23 @@ impl std::fmt::Debug for AcceptedRekey {
 }
 
 impl Receiver {
-    /// Processes a GSA_REKEY message (without the non-ESP marker), skipping the age check.
+    /// Processes a GSA_REKEY message without checking its age. `message` excludes the non-ESP
+    /// marker.
     ///
     /// # Errors
     ///
-    /// See [`Self::handle_at`].
+    /// See [`Self::handle_rekey_with_age_check`].
     pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<RekeyOutcome, RekeyError> {
         self.handle_at(now, None, message)
     }
 
-    /// Processes a GSA_REKEY message (without the non-ESP marker). Its age is checked against
-    /// `pseudotime_ms`, the member's pseudotime estimate.
+    /// Processes a GSA_REKEY message and rejects it if it is too old. `pseudotime_ms` is the
+    /// member's estimate of the group clock. `message` excludes the non-ESP marker.
     ///
     /// # Errors
     ///
-    /// [`RekeyError`] if the message is rejected. No state changes unless the variant documents
-    /// otherwise.
+    /// [`RekeyError`] if the message is rejected. The receiver is unchanged unless the error
+    /// variant says otherwise.
     pub fn handle_at(
         &mut self,
         now: Instant,
@@ -144,8 +145,9 @@ impl Receiver {
         if let (Some(gsa), Some(local_ms)) = (&content.gsa, pseudotime_ms)
             && let Err(error) = check_age(gsa, local_ms)
         {
-            // The local pseudotime may be wrong and about to be corrected, so let a retransmission
-            // be evaluated again. If an attacker delayed the rekey, its copies are still rejected.
+            // Roll back the replay counter so that a retransmission can still be accepted. The
+            // member's clock may be wrong and about to be corrected. A rekey that an attacker
+            // delayed will fail the age check again.
             if let Some(sa) = self.sas.get_mut(index) {
                 sa.roll_back(message_id);
             }
@@ -155,8 +157,8 @@ impl Receiver {
             return Err(error);
         }
 
-        // Nothing below can fail. Use `index` now, because installing a new Rekey SA may invalidate
-        // it.
+        // Mark the rekey as applied, since nothing below can fail. Do this first, because
+        // installing a new Rekey SA may invalidate `index`.
         if let Some(sa) = self.sas.get_mut(index) {
             sa.acknowledge_last(now);
         }
@@ -173,8 +175,8 @@ impl Receiver {
         if let Some(new) = content.new_rekey_sa {
             self.install(now, new);
         }
-        // Every policy repeats the announced next AUTH_KEY, so a policy without one withdraws the
-        // announcement.
+        // Store the upcoming signing key, or clear it if the policy has none. The key server
+        // repeats a pending key in every policy.
         if content.gsa.is_some() {
             for sa in &mut self.sas {
                 sa.next_auth_key.clone_from(&content.next_auth_key);
@@ -207,8 +209,8 @@ impl Receiver {
     }
 }
 
-/// Rejects a rekey that is too old for the key server to still be retransmitting it at pseudotime
-/// `local_ms`.
+/// Rejects a rekey that is older than the key server's retransmission period plus a tolerance.
+/// `local_ms` is the member's estimate of the group clock.
 fn check_age(gsa: &GroupSecurityAssociation, local_ms: u64) -> Result<(), RekeyError> {
     let Some(group_wide) = &gsa.group_wide else {
         return Ok(());

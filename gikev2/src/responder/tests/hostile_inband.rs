@@ -116,7 +116,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
             },
         ),
         (
-            "the GCAUTH transform is required in registrations and not allowed in rekeys",
+            "the GCAUTH transform is missing from a registration or present in a rekey",
             |gsa, _, _| {
                 let implicit = Transform::implicit_authentication();
                 rekey_policy(gsa).transforms.push(implicit);
@@ -132,21 +132,21 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
             data_policy(gsa).next_spis = vec![Spi(0x9999)]
         }),
         (
-            "an AUTH payload is not allowed in GSA_INBAND_REKEY",
+            "unexpected AUTH payload in GSA_INBAND_REKEY",
             |_, _, others| {
                 let auth = Authentication::SharedKey(vec![0; 32]);
                 others.push(Payload::Authentication(auth));
             },
         ),
         (
-            "the data SAs are in transport mode, and only tunnel mode is supported",
+            "the data SAs are in transport mode, but only tunnel mode is supported",
             |_, _, others| {
                 let notify = Notify::empty(NotifyType::USE_TRANSPORT_MODE);
                 others.push(Payload::Notify(notify));
             },
         ),
         (
-            "a registration must have exactly one key for the Rekey SA",
+            "wrong number of Rekey SA keys: expected exactly one",
             |_, keys, _| {
                 let again = rekey_key_bag(keys).sa_keys[0].clone();
                 rekey_key_bag(keys).sa_keys.push(again);
@@ -206,7 +206,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
     assert!(matches!(
         server.send_inband_rekey(&valid[..1]),
         Some(initiator::Event::RekeyUnusable(
-            "the GSA and KD payloads must be sent together"
+            "the rekey is missing its GSA payload or its KD payload"
         ))
     ));
     assert!(matches!(

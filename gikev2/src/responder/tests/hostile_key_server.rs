@@ -231,7 +231,7 @@ fn member_rejects_transport_mode_and_notifies_key_server() {
         match event {
             Some(initiator::Event::RegistrationUnusable(reason)) => assert_eq!(
                 reason,
-                "the data SAs are in transport mode, and only tunnel mode is supported"
+                "the data SAs are in transport mode, but only tunnel mode is supported"
             ),
             other => panic!("{other:?}"),
         }

@@ -1,5 +1,7 @@
-//! Attribute parsing for policies and key bags. Enforces each type's TV or TLV form and rejects
-//! duplicates of single-valued attributes (RFC 9838 §4.4.2.2, §4.4.3.1, §4.5).
+//! Attribute parsing for GSA and Key Download payloads (RFC 9838 §4.4.2.2, §4.4.3.1, §4.5).
+//!
+//! Each attribute must use the correct format for its type, TV or TLV. A single-valued attribute
+//! must not repeat.
 
 use crate::wire::attribute::{Attribute, SHORT_FORM};
 use crate::wire::error::{Field, ParseError};
@@ -18,7 +20,7 @@ enum AttributeValue<'a> {
 }
 
 impl<'a> RawAttribute<'a> {
-    /// Returns a `Field` with this attribute's offset and the given name, for error reporting.
+    /// Returns this attribute's location, for use in parse errors.
     pub(crate) fn field(&self, name: &'static str) -> Field {
         Field::new(name, self.offset)
     }
@@ -98,7 +100,7 @@ impl<'a> RawAttribute<'a> {
     }
 }
 
-/// A reader for the attributes at the end of a policy or key bag.
+/// A reader for an attribute list in a GSA or Key Download payload.
 pub(crate) struct AttributeReader<'r, 'a> {
     reader: &'r mut Reader<'a>,
     count: usize,

@@ -39,14 +39,15 @@ pub struct DataSaPolicy {
     pub lifetime_seconds: Option<u32>,
     /// GSA_NEXT_SPI: SPIs reserved for the SA's successors.
     pub next_spis: Vec<Spi>,
-    /// Private attribute ACTIVATION_DELAY_MS: milliseconds from receipt until senders use this SA.
-    /// Overrides GWP_ATD.
+    /// How long a member waits after receiving this SA before sending with it, in milliseconds
+    /// (private attribute ACTIVATION_DELAY_MS). Overrides the group-wide activation delay, GWP_ATD.
     pub activation_delay_ms: Option<u32>,
-    /// Private attribute ASSOCIATION: the number of the security association that this key belongs
-    /// to.
+    /// The security association number that access list entries use to select this SA (private
+    /// attribute ASSOCIATION).
     pub association: Option<u16>,
-    /// Private attribute PSEUDOTIME_WINDOW_MS. If non-zero, every ESP packet carries an IP-D3P
-    /// header whose timestamp must be within this window.
+    /// The time-based anti-replay window in milliseconds (private attribute PSEUDOTIME_WINDOW_MS).
+    /// If non-zero, every ESP packet carries a timestamp in an IP-D3P (delay detection) header. The
+    /// timestamp must be within the window.
     pub pseudotime_window_ms: Option<u32>,
     /// Private attribute ENCAPSULATION: native ESP or ESP in UDP.
     pub encapsulation: Option<Encapsulation>,

@@ -11,7 +11,7 @@ use crate::wire::writer::Writer;
 use super::MAX_ATTRIBUTES;
 use super::attributes::AttributeReader;
 
-/// The directions in which members apply the group's SAs (private attribute DIRECTION).
+/// Whether members both encrypt and decrypt, or only decrypt (private attribute DIRECTION).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
     /// Members encrypt and decrypt.
@@ -23,28 +23,29 @@ pub enum Direction {
 /// Policy that applies to the whole group rather than to one SA.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupWidePolicy {
-    /// GWP_ATD: seconds from receipt until senders use new SAs.
+    /// Activation Time Delay (GWP_ATD) in seconds. A member waits this long before sending with a
+    /// newly received SA.
     pub activation_delay_seconds: Option<u16>,
-    /// GWP_DTD: seconds from receipt until deleted SAs are removed.
+    /// Deactivation Time Delay (GWP_DTD) in seconds. A member keeps an SA this long after it is
+    /// told to delete it.
     pub deactivation_delay_seconds: Option<u16>,
     /// GWP_SENDER_ID_BITS: the number of high-order IV bits that hold the Sender-ID.
     pub sender_id_bits: Option<u16>,
-    /// Private attribute PSEUDOTIME: the group's pseudotime in milliseconds when the message was
-    /// built.
+    /// Creation time of this message on the group's shared clock, in milliseconds (private
+    /// attribute PSEUDOTIME).
     pub pseudotime_ms: Option<u64>,
     /// Private attribute ACCESS_LIST: the complete ordered list of rules that select traffic to
     /// encrypt.
     pub access_list: Option<AccessList>,
-    /// Private attribute DIRECTION: whether members also encrypt or only decrypt.
+    /// Whether members both encrypt and decrypt, or only decrypt (private attribute DIRECTION).
     pub direction: Option<Direction>,
     /// Private attribute POLICY_REVISION: a counter that increases with every change to the group's
     /// policy.
     pub policy_revision: Option<u64>,
-    /// Private attribute NEXT_AUTH_KEY: the next rekey signing key, as a DER SubjectPublicKeyInfo.
-    /// Once it is announced, members accept signatures from both this key and the current key.
+    /// The public key that will verify future rekeys, as a DER SubjectPublicKeyInfo (private
+    /// attribute NEXT_AUTH_KEY). Members accept this key in addition to the current one.
     pub next_auth_key: Option<Vec<u8>>,
-    /// Private attribute REKEY_SPAN: seconds from the creation of a rekey until its last possible
-    /// retransmission.
+    /// Maximum age of a retransmitted rekey, in seconds (private attribute REKEY_SPAN).
     pub rekey_span_seconds: Option<u16>,
     /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,

@@ -1,4 +1,5 @@
-//! The policy of the Rekey SA, protocol GIKE_UPDATE (RFC 9838 §4.4.2).
+//! Parsing and encoding of the Rekey SA policy, which has the protocol ID GIKE_UPDATE
+//! (RFC 9838 §4.4.2).
 
 use crate::wire::attribute::Attribute;
 use crate::wire::error::{ParseError, WriteError};
@@ -21,8 +22,8 @@ pub struct RekeySaPolicy {
     pub source: TrafficSelector,
     /// The destination of rekey messages: a single address and UDP port.
     pub destination: TrafficSelector,
-    /// The ENCR and KWA transforms, plus GCAUTH in a registration and INTEG for non-AEAD ciphers
-    /// (RFC 9838 §4.4.2.1).
+    /// The encryption and key wrap transforms (RFC 9838 §4.4.2.1). A registration also includes the
+    /// rekey authentication method (GCAUTH). A non-AEAD cipher also needs an integrity transform.
     pub transforms: Vec<Transform>,
     /// GSA_KEY_LIFETIME: the SA's lifetime in seconds, counted from receipt.
     pub lifetime_seconds: Option<u32>,

@@ -73,7 +73,7 @@ fn registration_rekey_sa_requires_exactly_one_gcauth() {
     });
     assert_eq!(
         none,
-        "the GCAUTH transform is required in registrations and not allowed in rekeys"
+        "the GCAUTH transform is missing from a registration or present in a rekey"
     );
     let two = violated_rule(|grant| {
         let implicit = Transform::implicit_authentication();
@@ -165,7 +165,10 @@ fn data_sa_requires_sequence_numbers_transform() {
             .transforms
             .retain(|transform| transform.transform_type != TransformType::SEQUENCE_NUMBERS);
     });
-    assert_eq!(without, "a data SA's sequence numbers are not supported");
+    assert_eq!(
+        without,
+        "a data SA does not specify 32-bit sequence numbers"
+    );
 }
 
 #[test]
@@ -196,6 +199,9 @@ fn rejects_ah_with_or_without_esp() {
     let alone = violated_rule(|grant| data_policy_mut(grant).protocol = ProtocolId::AH);
     assert_eq!(
         (with_esp, alone),
-        ("a data SA is not ESP", "a data SA is not ESP")
+        (
+            "a data SA's protocol is not ESP",
+            "a data SA's protocol is not ESP"
+        )
     );
 }

@@ -1,17 +1,21 @@
-//! The pseudotime header inside ESP: IP-D3P with a private type, pseudotime in milliseconds.
+//! The timestamp header for time-based anti-replay, carried inside the ESP payload.
+//!
+//! The format is IP-D3P (IP Delivery Delay Detection Protocol) with a private type. The timestamp
+//! is the group clock (pseudotime) in milliseconds.
 //!
 //! ```text
-//! next header 1 (4 or 41) | type 129 | length 12 (2 bytes) | pseudotime, milliseconds (8 bytes)
+//! next header (1 byte: 4 or 41) | type 129 | length 12 (2 bytes) | timestamp (8 bytes)
 //! ```
 
 use std::time::Duration;
 
-/// Length of the pseudotime header in bytes.
+/// Length of the anti-replay timestamp header in bytes.
 pub const HEADER_LEN: usize = 12;
-/// Private IP-D3P type: group pseudotime in milliseconds.
+/// The private type value in the timestamp (IP-D3P) header. It means that the timestamp is the
+/// group clock in milliseconds.
 const TIMESTAMP_TYPE: u8 = 129;
 
-/// Encodes the pseudotime header.
+/// Encodes the anti-replay timestamp header.
 #[inline]
 pub fn write(next_header: u8, milliseconds: u64) -> [u8; HEADER_LEN] {
     let t = milliseconds.to_be_bytes();
@@ -31,8 +35,8 @@ pub fn write(next_header: u8, milliseconds: u64) -> [u8; HEADER_LEN] {
     ]
 }
 
-/// Parses a pseudotime header into its Next Header value and timestamp. Returns `None` if the type
-/// or length is wrong.
+/// Parses the anti-replay timestamp header. Returns the Next Header value and the timestamp, or
+/// `None` if the type or length is wrong.
 #[inline]
 pub fn read(bytes: &[u8; HEADER_LEN]) -> Option<(u8, u64)> {
     let [next_header, TIMESTAMP_TYPE, 0, length, t @ ..] = bytes else {
@@ -41,8 +45,8 @@ pub fn read(bytes: &[u8; HEADER_LEN]) -> Option<(u8, u64)> {
     (usize::from(*length) == HEADER_LEN).then_some((*next_header, u64::from_be_bytes(*t)))
 }
 
-/// Returns whether the pseudotimes `sent` and `now` differ by at most `window`, in either
-/// direction.
+/// Returns whether a packet's timestamp is within `window` of the current time. `sent` and `now`
+/// are group clock values in milliseconds.
 #[inline]
 pub fn inside_window(sent: u64, now: u64, window: Duration) -> bool {
     u128::from(sent.abs_diff(now)) <= window.as_millis()

@@ -36,7 +36,7 @@ const SALT_LEN: usize = 4;
 
 /// Error for keying material of the wrong length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("keying material for {algorithm:?} has {found} bytes, {expected} expected")]
+#[error("keying material for {algorithm:?} has {found} bytes, expected {expected}")]
 pub struct KeyMaterialError {
     pub algorithm: Algorithm,
     /// Expected length in bytes.
@@ -52,8 +52,8 @@ pub enum SequenceNumbering {
     /// (RFC 9838 §2.6).
     #[default]
     PerSender,
-    /// The SA has a single sender, whose sequence numbers keep increasing even if its Sender-ID
-    /// changes (RFC 4303 §3.3.3).
+    /// Standard ESP sequence numbers, for an SA with a single sender (RFC 4303 §3.3.3). A new
+    /// Sender-ID does not reset the sequence number.
     Sequential,
 }
 

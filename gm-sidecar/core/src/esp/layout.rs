@@ -14,7 +14,7 @@ const UDP_HEADER_LEN: usize = 8;
 /// The ESP packet layout of an SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
-    /// Whether a pseudotime header comes before the inner packet.
+    /// Whether an anti-replay timestamp header precedes the inner packet.
     pub delay_header: bool,
 }
 
@@ -41,17 +41,17 @@ impl Layout {
     /// (RFC 4303 §2.4).
     #[inline]
     pub const fn padding(self, inner: usize) -> usize {
-        // The 12-byte pseudotime header does not affect alignment.
+        // Ignore the timestamp header, because its 12 bytes do not affect alignment.
         (4 - (inner + ESP_TRAILER_LEN) % 4) % 4
     }
 
-    /// Returns the ESP packet length for an inner packet of `inner` bytes.
+    /// Returns the length of the ESP packet that encapsulates `inner_len` bytes.
     #[inline]
     pub const fn sealed_length(self, inner: usize) -> usize {
         self.inner_offset() + inner + self.padding(inner) + ESP_TRAILER_LEN + ICV_LEN
     }
 
-    /// Returns the maximum inner packet length for an outer packet of at most `outer` bytes.
+    /// Returns the length of the largest inner packet that fits in `mtu` bytes after encapsulation.
     pub const fn max_inner_len(
         self,
         outer: usize,
@@ -66,7 +66,7 @@ impl Layout {
             Encapsulation::Raw => 0,
         };
         let ciphertext_len = outer.saturating_sub(outer_headers + self.inner_offset() + ICV_LEN);
-        // The ciphertext is a multiple of 4 bytes and includes the 2-byte trailer.
+        // Round the ciphertext length down to a multiple of 4, then subtract the 2-byte trailer.
         (ciphertext_len / 4 * 4).saturating_sub(ESP_TRAILER_LEN)
     }
 }

@@ -47,7 +47,7 @@ impl EspHeader {
 pub struct OpenedPacket {
     /// Byte range of the inner packet within the ESP packet, including any TFC padding.
     pub inner: Range<usize>,
-    /// The packet's pseudotime stamp, if present.
+    /// The packet's anti-replay timestamp on the group clock, in milliseconds, if present.
     pub pseudotime: Option<u64>,
 }
 

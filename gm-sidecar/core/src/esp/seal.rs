@@ -8,7 +8,7 @@ use crate::esp::{SenderId, Spi};
 use crate::ip::Family;
 use crate::ip::protocol;
 
-/// Sealing parameters shared by all packets of a burst.
+/// ESP encryption parameters shared by a batch of packets.
 #[derive(Debug, Clone, Copy)]
 pub struct Sealer {
     pub spi: Spi,
@@ -19,7 +19,8 @@ pub struct Sealer {
     pub sender: SenderId,
     /// IP version of the inner packets.
     pub family: Family,
-    /// Pseudotime to stamp, in milliseconds; `None` for SAs without a time window.
+    /// The anti-replay timestamp to add to each packet, in milliseconds on the group clock. `None`
+    /// if the SA does not use time-based anti-replay.
     pub pseudotime: Option<u64>,
 }
 
@@ -31,10 +32,11 @@ impl Sealer {
         }
     }
 
-    /// Seals the inner packet of `inner` bytes located at [`Layout::inner_offset`] in `packet`.
+    /// Encrypts an IP packet in place and adds the ESP header and trailer. The plaintext starts at
+    /// [`Layout::inner_offset`] and is `inner_len` bytes long.
     ///
-    /// `counter` must never be reused with this key and Sender-ID. Its low 32 bits become the
-    /// sequence number.
+    /// `counter` must never be reused with this key and Sender-ID. The counter's low 32 bits become
+    /// the sequence number.
     ///
     /// # Panics
     /// Panics unless `packet` is exactly [`Layout::sealed_length`] bytes long.
@@ -63,7 +65,7 @@ impl Sealer {
         }
         let padding = layout.padding(inner);
         let end = text.len();
-        // The padding is at most three bytes and counts up from 1 (RFC 4303 §2.4).
+        // Write up to three padding bytes with the values 1, 2 and 3 (RFC 4303 §2.4).
         text[end - 2 - padding..end - 2].copy_from_slice(&[1, 2, 3][..padding]);
         text[end - 2] = padding as u8;
         text[end - 1] = next;

@@ -1,4 +1,5 @@
-//! Builds a [`Report`] from the flows recorded by the kernel and from probe responses.
+//! Builds the [`Report`] that a pod sends to the operator. It lists unencrypted flows seen by the
+//! kernel and unanswered connectivity probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,8 +7,8 @@ use std::net::IpAddr;
 use crds::feed::{Flow, Problem, Report};
 use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
-/// Number of seconds for which an unencrypted packet between members that should encrypt is
-/// reported as a problem.
+/// Maximum age of an unexpected plaintext packet, in seconds, for it to be reported as a problem.
+/// Applies to traffic between members that should already encrypt.
 const UNENCRYPTED_REPORT_SECS: u32 = 2;
 
 /// Counts the probes that each peer has not answered.
@@ -21,7 +22,8 @@ pub struct Probes {
 #[derive(Debug, Default)]
 struct Peer {
     has_responded: bool,
-    /// Number of probes sent since the last response, including the current round's.
+    /// Number of probes sent since this peer last responded. Includes the probe that is still in
+    /// flight.
     outstanding: u32,
 }
 
@@ -36,7 +38,8 @@ impl Probes {
         self.rounds = self.rounds.saturating_add(1);
     }
 
-    /// Sets the pod's migration step. Resets the round count if the step changed.
+    /// Sets the pod's step in the migration to encryption. A new step resets the count of probe
+    /// rounds.
     pub fn set_step(&mut self, step: MigrationStep) {
         if std::mem::replace(&mut self.step, step) != step {
             self.rounds = 0;
@@ -63,17 +66,18 @@ impl Probes {
     }
 }
 
-/// Adds the `recorded` flows that are still unencrypted to `report`.
+/// Adds flows to `report` if they are still unencrypted.
 ///
-/// Each flow is paired with its idle time in seconds. `step_with` returns the migration step that
-/// the pod uses with an address, or `None` for an outsider.
+/// `recorded` lists each flow with its idle time in seconds. `step_for_peer` maps a peer address to
+/// the encryption migration step for that peer. It returns `None` if the peer is not a group
+/// member.
 pub fn add_flows(
     report: &mut Report,
     mut recorded: Vec<(Flow, u32)>,
     step_with: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
-    // The kernel records a flow again when its exposure reason changes. Keep only the most recent
-    // entry.
+    // Keep only the most recent entry for each flow. The kernel adds another entry when a flow's
+    // reason for being unencrypted changes.
     let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
     recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
     recorded.dedup_by_key(|(flow, _)| key(flow));

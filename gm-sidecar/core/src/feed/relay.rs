@@ -1,4 +1,4 @@
-//! Forwards the operator's feed for one group to the members on a node.
+//! Forwards one group's update stream from the operator to the members on a node.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,20 +9,22 @@ use crds::feed::{Join, Line, Publisher, Report, Request, Response, Update, encod
 pub enum Output {
     /// A message for the member with this subscriber ID.
     Member(u64, Line),
-    /// A request for the operator. The caller drops it while disconnected.
+    /// A request to send to the operator. The caller discards it if there is no connection to the
+    /// operator.
     Operator(Request),
 }
 
-/// The feed relay of one group. It acknowledges an operator message once all of its members have
-/// acknowledged it.
+/// A relay that forwards one group's updates from the operator to local members. The relay
+/// acknowledges an update only after all those members have acknowledged it.
 #[derive(Debug, Default)]
 pub struct Relay {
     publisher: Publisher,
-    /// The pods that have joined, by subscriber.
+    /// The join request of each local pod, keyed by subscriber ID.
     pods: BTreeMap<u64, Join>,
-    /// Local sequence numbers of the operator messages that are not yet acknowledged.
+    /// The updates that this relay has not yet acknowledged to the operator. Each entry is the
+    /// relay's own sequence number for the update.
     unacknowledged: VecDeque<u64>,
-    /// The latest sequence number at the time of the previous heartbeat.
+    /// The update sequence number at the last heartbeat. Used to detect an idle stream.
     heartbeat: u64,
     outputs: Vec<Output>,
 }
@@ -61,13 +63,13 @@ impl Relay {
                         .push(Output::Operator(Request::Report(Report { pod, ..report })));
                 }
             }
-            // A member leaves by closing its stream.
+            // Ignore this request. A member leaves by closing its connection instead.
             Request::Leave(_) => {}
         }
     }
 
-    /// Handles a new connection to the operator: discards pending acknowledgements and resends all
-    /// joins.
+    /// Resets the relay after it connects to the operator. Discards pending acknowledgements and
+    /// resends each pod's join request.
     pub fn handle_connect(&mut self) {
         self.unacknowledged.clear();
         let joins = self.pods.values().cloned().map(Request::Join);
@@ -97,8 +99,8 @@ impl Relay {
         }
     }
 
-    /// Sends the members an empty update as a keepalive if the operator has sent nothing since the
-    /// previous call.
+    /// Sends an empty update to the members as a keepalive. Does nothing if an update was forwarded
+    /// since the last call.
     pub fn heartbeat(&mut self) {
         if self.heartbeat == self.publisher.sequence()
             && let Some(line) = self.publisher.update(Update::default())

@@ -1,13 +1,15 @@
-//! A member's copy of one group's feed. These rules keep the roster safe:
+//! A member's copy of the group state that the operator streams. These rules keep pods from missing
+//! each other in the member list:
 //!
-//! 1. A new pod knows all existing pods, because it starts only after applying the feed up to its
-//!    own entry.
-//! 2. Existing pods know the new pod. The operator waits for their acknowledgements and lists the
-//!    members that lag behind. The new pod sends hellos to these members until they catch up.
-//! 3. The kernel adds the source of any authenticated packet, such as a hello, to the roster for
-//!    [`LEARNED_TIMEOUT`].
-//! 4. A feed outage never removes an address. A snapshot removes addresses only after a grace
-//!    period, because a new leader may not know every pod yet.
+//! 1. A new pod knows all existing pods. It starts only after it has applied the update that adds
+//!    the pod itself.
+//! 2. Existing pods know the new pod. The operator waits for them to acknowledge the update and
+//!    reports any that do not. The new pod announces itself to those pods with empty encrypted
+//!    datagrams (hellos) until they catch up.
+//! 3. The kernel treats the sender of any authenticated packet as a member for
+//!    [`LEARNED_MEMBER_TIMEOUT`].
+//! 4. Losing the connection to the operator never removes a member. A full snapshot removes members
+//!    only after a grace period, because a new operator leader may not know every pod yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,50 +18,50 @@ use std::time::{Duration, Instant};
 use crds::feed::{Items, Response};
 use crds::v1alpha1::MigrationStep;
 
-/// The UDP port of hellos and probes. Hellos are empty, and the receiver drops them after it has
-/// learned their source.
+/// The UDP port for connectivity probes and hellos. A hello is an empty datagram that announces a
+/// new pod. The receiver records the source address and drops the datagram.
 pub const HELLO_PORT: u16 = 10_849;
 
-/// How long the source of an authenticated packet is treated as a member although it is not on the
-/// roster.
+/// How long an unknown address counts as a group member after it sends an authenticated packet.
 pub const LEARNED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of hello rounds that a new pod sends before it starts.
+/// How many times a new pod announces itself to other members before it may start.
 const INITIAL_HELLO_ROUNDS: u8 = 3;
 const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between hellos after the initial rounds. Short enough to tolerate several lost hellos
-/// within [`LEARNED_TIMEOUT`].
+/// Interval between a new pod's announcement datagrams (hellos), after the initial burst. It is
+/// well below [`LEARNED_MEMBER_TIMEOUT`], so several datagrams can be lost without harm.
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long an address that is missing from a snapshot stays on the roster.
+/// Grace period before a member is removed because the operator's snapshot no longer lists it.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
 
-/// A member's copy of one group's feed state.
+/// A local copy of one group's member list and Services, kept up to date by the operator.
 #[derive(Debug, Default)]
 pub struct Replica {
     items: Option<Items>,
-    /// Addresses missing from a snapshot, with the end of their grace period.
+    /// The scheduled removal time of each member that the operator's snapshot no longer lists.
     retained: BTreeMap<IpAddr, Instant>,
-    /// The pod's own addresses with their last known migration step. Needed because the member runs
-    /// briefly before and after the roster lists the pod.
+    /// The last known encryption migration step for each of this pod's addresses. Used at startup
+    /// and shutdown, when the operator's member list does not include this pod.
     own: BTreeMap<IpAddr, MigrationStep>,
-    /// The members that may not know this pod. `None` until the operator has admitted it.
+    /// The members that have not yet acknowledged that this pod joined. `None` until the operator
+    /// answers the pod's join request.
     behind: Option<Vec<IpAddr>>,
     rounds: u8,
     next_round: Option<Instant>,
 }
 
-/// The parts of a replica that a message changed.
+/// The parts of the local group state that an operator update changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Whether anything may have changed, regardless of the other fields.
+    /// Whether a full resync is needed. If set, ignore the other fields.
     pub everything: bool,
-    /// Addresses that joined or left the roster.
+    /// The addresses of members that joined or left the group.
     pub members: BTreeSet<IpAddr>,
-    /// Keys of the Service ports that changed.
+    /// The identifiers of the Service ports that changed.
     pub ports: BTreeSet<String>,
-    /// Whether the node addresses, the Service networks or the addresses in `Items::passed`
-    /// changed.
+    /// Whether any of these changed: node addresses, Service networks, or cluster IPs of Services
+    /// without member endpoints.
     pub addresses: bool,
 }
 
@@ -73,8 +75,8 @@ impl Changes {
 }
 
 impl Replica {
-    /// Creates the replica for a pod with `addresses`. The pod uses the migration step `step` until
-    /// the roster lists it.
+    /// Creates an empty replica for a pod with the given IP addresses. `step` is the pod's
+    /// encryption migration step until the operator reports one.
     pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
         Self {
             own: addresses.iter().map(|it| (*it, step)).collect(),
@@ -82,8 +84,8 @@ impl Replica {
         }
     }
 
-    /// Applies a message. If it returns changes, the caller writes them to the kernel and then
-    /// acknowledges the message.
+    /// Applies a message from the operator and returns the changes, if any. The caller must write
+    /// the changes to the kernel, then acknowledge the message.
     pub fn handle(&mut self, response: Response, now: Instant) -> Option<Changes> {
         let changes = self.apply(response, now)?;
         let items = self.items.as_ref()?;
@@ -132,12 +134,12 @@ impl Replica {
         }
     }
 
-    /// Returns the state, once a snapshot has arrived.
+    /// Returns the group's members and Services, or `None` before the operator's first snapshot.
     pub fn items(&self) -> Option<&Items> {
         self.items.as_ref()
     }
 
-    /// Returns the addresses on the roster.
+    /// Returns the IP addresses of the group's members.
     pub fn members(&self) -> impl Iterator<Item = IpAddr> {
         let listed = self.items.iter().flat_map(|items| &items.members);
         listed.chain(self.retained.keys()).copied()
@@ -149,7 +151,8 @@ impl Replica {
             || self.retained.contains_key(&address)
     }
 
-    /// Returns the migration step of a member, or of the pod itself.
+    /// Returns the encryption migration step for `address`, which may belong to this pod or to
+    /// another member.
     fn step(&self, address: IpAddr) -> Option<MigrationStep> {
         let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
         let known = listed.or(self.own.get(&address)).copied();
@@ -159,8 +162,8 @@ impl Replica {
         })
     }
 
-    /// Returns the addresses whose migration step is lower than `Bidirectional`. For a member of
-    /// several groups, the highest step applies.
+    /// Returns the migration step of each member that has not yet reached full encryption
+    /// (`Bidirectional`). If a member is in several groups, its most advanced step applies.
     pub fn steps(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
         let addresses = replicas.iter().flat_map(|replica| {
             let listed = replica.items.iter().flat_map(|it| it.steps.keys());
@@ -178,18 +181,19 @@ impl Replica {
             .collect()
     }
 
-    /// Returns whether the pod may start: every member has confirmed that it knows the pod, or has
-    /// been sent hellos.
+    /// Returns whether this pod may start. Either all members have acknowledged the new pod, or the
+    /// pod has announced itself directly to the rest.
     pub fn is_admitted(&self) -> bool {
         self.rounds >= INITIAL_HELLO_ROUNDS
     }
 
-    /// Returns whether every member has confirmed that it knows the pod.
+    /// Returns whether all members have acknowledged that this pod joined.
     pub fn is_confirmed(&self) -> bool {
         self.behind.as_ref().is_some_and(Vec::is_empty)
     }
 
-    /// Removes the addresses whose snapshot grace period has ended.
+    /// Removes members whose grace period has ended. The period starts when an operator snapshot
+    /// omits the member.
     pub fn expire(&mut self, now: Instant) -> Changes {
         let expired = self.retained.extract_if(.., |_, until| *until <= now);
         Changes {
@@ -198,12 +202,13 @@ impl Replica {
         }
     }
 
-    /// Returns when [`Self::expire`] is due.
+    /// Returns when to call [`Self::expire`] next.
     pub fn next_expiry(&self) -> Option<Instant> {
         self.retained.values().min().copied()
     }
 
-    /// Returns the members to send a hello to now. Call it only while the member can encrypt.
+    /// Returns the members that are due an announcement datagram (hello) from this pod. Call this
+    /// only while the pod can encrypt.
     pub fn hellos(&mut self, now: Instant) -> Vec<IpAddr> {
         if self.next_round.is_none_or(|due| due > now) {
             return Vec::new();
@@ -219,7 +224,7 @@ impl Replica {
         behind.filter(|address| self.contains(*address)).collect()
     }
 
-    /// Returns when [`Self::hellos`] is due.
+    /// Returns when to call [`Self::poll_hello_recipients`] next.
     pub fn next_hello(&self) -> Option<Instant> {
         self.next_round
     }

@@ -1,4 +1,4 @@
-//! Selects the endpoints to which a pod DNATs each Service address.
+//! Endpoint selection for Service DNAT inside a pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -19,15 +19,17 @@ pub struct Target {
     pub port: u16,
 }
 
-/// A change to the endpoints of one target. An empty endpoint list rejects connections, and `None`
-/// leaves the DNAT to the node.
+/// A change to the DNAT endpoints of one Service address and port.
+///
+/// With an empty endpoint list, the pod rejects connections. With `None`, the node performs the
+/// DNAT instead of the pod.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Change {
     pub target: Target,
     pub before: Option<Vec<SocketAddr>>,
     pub after: Option<Vec<SocketAddr>>,
-    /// If set, the endpoints that existing UDP flows may keep. Flows to any other endpoint must be
-    /// translated again.
+    /// The endpoints that remain valid for existing UDP flows. Flows to other endpoints need a new
+    /// DNAT mapping. `None` leaves all flows unchanged.
     pub keep_flows: Option<BTreeSet<SocketAddr>>,
 }
 
@@ -41,12 +43,12 @@ pub struct Translations {
 
 #[derive(Debug)]
 struct Entry {
-    /// The key of the port that the target belongs to.
+    /// The identifier of the Service port that produced this entry.
     port: String,
     /// The endpoints for new connections. Indices are kept stable where possible, because the
     /// kernel looks endpoints up by index.
     slots: Vec<SocketAddr>,
-    /// The endpoints that existing flows may keep. Empty for protocols other than UDP.
+    /// The endpoints that remain valid for existing UDP flows. Empty for other protocols.
     serving: BTreeSet<SocketAddr>,
 }
 
@@ -58,13 +60,14 @@ impl Translations {
         }
     }
 
-    /// Returns all targets with their endpoints.
+    /// Returns each Service address and port with its DNAT endpoints.
     pub fn iter(&self) -> impl Iterator<Item = (Target, &[SocketAddr])> {
         let entries = self.entries.iter();
         entries.map(|(target, entry)| (*target, entry.slots.as_slice()))
     }
 
-    /// Returns the endpoints for new TCP connections to `address`, if the pod translates it.
+    /// Returns the DNAT endpoints for new TCP connections to `address`, or `None` if the table has
+    /// no matching entry.
     pub fn tcp_endpoints(
         &self,
         address: SocketAddr,
@@ -82,10 +85,10 @@ impl Translations {
         Some(&find(Some(address.ip())).or_else(node_port)?.slots)
     }
 
-    /// Syncs the table with the Service ports in `sources` and returns the changes.
+    /// Syncs the DNAT table with the Service ports in `sources` and returns the changes.
     ///
-    /// Reselects endpoints for the port keys for which `has_changed` returns true. If several ports
-    /// have the same target, the first port wins.
+    /// `has_changed` takes a Service port identifier and returns whether to select new endpoints.
+    /// If several Service ports share an address, protocol and port number, the first one wins.
     pub fn update(
         &mut self,
         sources: &[&Items],
@@ -157,7 +160,7 @@ impl Translations {
     }
 }
 
-/// Returns the targets of `port` that the pod translates.
+/// Returns the frontends of a Service port that need a DNAT entry in this pod.
 fn targets<'a>(
     port: &'a Port,
     settings: &'a Settings,
@@ -193,8 +196,8 @@ fn targets<'a>(
         })
 }
 
-/// Returns the endpoints for new connections, and those that UDP flows may keep. Terminating
-/// endpoints get new connections only if no endpoint is ready.
+/// Selects two sets of endpoints: one for new connections and one for existing UDP flows.
+/// Terminating endpoints get new connections only if no endpoint is ready.
 fn select_endpoints(
     target: Target,
     port: &Port,
@@ -217,7 +220,8 @@ fn select_endpoints(
     )
 }
 
-/// Orders `endpoints` so that as many as possible keep their index from `old`.
+/// Arranges `endpoints` in a list. Where possible, each endpoint keeps the index that it had in
+/// `old`.
 fn assign_slots(old: &[SocketAddr], mut endpoints: BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
     let kept: Vec<Option<SocketAddr>> = (0..endpoints.len())
         .map(|index| endpoints.take(old.get(index)?))

@@ -7,8 +7,8 @@
 #[inline]
 pub fn sum(bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<64>();
-    // Accumulate the 64-bit words (wrapping) and their upper halves (which cannot overflow)
-    // separately. Overflow checks would prevent auto-vectorization.
+    // Use wrapping addition, because overflow checks would prevent auto-vectorization. To recover
+    // the lost carries, also sum the upper 32 bits of each word. That second sum cannot overflow.
     let (mut whole, mut upper) = ([0u64; 8], [0u64; 8]);
     for block in blocks {
         let (words, _) = block.as_chunks::<8>();

@@ -1,7 +1,7 @@
 //! IPv4 fragmentation before encryption (RFC 791 §3.2).
 //!
-//! Fragments of an encrypted packet could reach different members. Fragmenting the inner packet
-//! instead makes each fragment a complete ESP packet.
+//! Each fragment becomes a complete ESP packet. Fragmenting after encryption is unreliable, because
+//! the pieces of one ESP packet could reach different members.
 
 use super::checksum;
 use super::header::{Header, IPV4_HEADER_LEN, Malformed};
@@ -123,8 +123,8 @@ impl<'a> Fragments<'a> {
     }
 }
 
-/// Copies the options that belong in every fragment to `out`. Returns their length, padded to a
-/// multiple of 4.
+/// Writes the IPv4 options that every fragment must repeat. Returns the number of bytes written to
+/// `out`, rounded up to a multiple of 4.
 fn copy_options(options: &[u8], out: &mut [u8]) -> Result<usize, Malformed> {
     let mut from = 0;
     let mut to = 0;

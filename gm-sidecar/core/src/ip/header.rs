@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::protocol;
 use crate::ip::Family;
 
-/// The fields of an IPv4 or IPv6 header, including extension headers, that the packet path uses.
+/// The parsed fields of an IPv4 or IPv6 header and any extension headers. Holds only the fields
+/// that packet processing needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     pub family: Family,

@@ -12,13 +12,14 @@ pub const MAX_LENGTH: usize = 1280;
 const MAX_LENGTH_V4: usize = 576;
 const ICMP_HEADER_LEN: usize = 8;
 
-/// Writes an ICMP "packet too big" error for `packet` that reports `mtu`, and returns its length.
+/// Writes an ICMP "packet too big" error in reply to `packet`. The error advertises `mtu`. Returns
+/// the number of bytes written.
 ///
-/// Returns `None` for ICMP errors, non-initial fragments and IPv4 multicast, which must not trigger
-/// an error (RFC 1122 §3.2.2, RFC 4443 §2.4).
+/// Returns `None` if `packet` is an ICMP error, a non-initial fragment or IPv4 multicast. Such
+/// packets must not trigger an error (RFC 1122 §3.2.2, RFC 4443 §2.4).
 ///
-/// The error's source is the packet's destination, because the tunnel has no router address of its
-/// own.
+/// The error appears to come from the original destination, because the tunnel has no router
+/// address of its own.
 pub fn write_too_big(
     packet: &[u8],
     header: &Header,

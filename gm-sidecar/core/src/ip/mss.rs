@@ -9,20 +9,23 @@ const SYN: u8 = 0x02;
 const OPTION_END: u8 = 0;
 const OPTION_NOP: u8 = 1;
 const OPTION_MSS: u8 = 2;
-/// TCP-AO (RFC 5925), whose MAC covers the other options.
+/// The option kind of the TCP Authentication Option (RFC 5925). Its MAC covers other TCP options,
+/// including the MSS.
 const OPTION_AUTHENTICATION: u8 = 29;
 /// Length of the TCP timestamp option, which every segment of a bulk flow carries.
 const TIMESTAMP_OPTION_LEN: u16 = 12;
-/// The payload of a full segment is rounded down to a multiple of this. Otherwise the kernel copies
-/// to an address a few bytes ahead of the source within a page, which takes fifteen times as long
-/// on AMD Zen 3.
+/// Alignment of a full TCP segment's payload size, in bytes. The MSS is rounded down to match.
+///
+/// This avoids a slow case in the kernel's memory copy. On AMD Zen 3, a copy takes 15 times as long
+/// if the destination's page offset is a few bytes above the source's.
 const PAYLOAD_ALIGNMENT: u16 = 8;
 /// Lower bound for the clamped MSS. RFC 9293 requires IPv4 hosts to accept 536 bytes.
 const MIN_MSS: u16 = 536;
 
-/// Lowers the MSS option of a SYN so that packets stay within `mtu` bytes and full segments are
-/// fast to copy. Updates the checksum, which must not be partial. Returns whether the packet
-/// changed.
+/// Clamps the MSS option of a TCP SYN to fit `mtu`. Also rounds the MSS down to a size that the
+/// kernel copies quickly. Returns whether the packet changed.
+///
+/// The packet must have a complete TCP checksum, which this function updates.
 pub fn clamp(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
     if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
         return false;
@@ -77,8 +80,8 @@ fn lower_mss(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
     }
     let after = limit.to_be_bytes();
     transport[at..at + 2].copy_from_slice(&after);
-    // A value at an odd offset straddles two checksum words. Swapping its bytes compensates for
-    // that.
+    // Swap the bytes for the checksum update if the MSS is at an odd offset. The value then spans
+    // two 16-bit checksum words.
     let (before, after) = if at.is_multiple_of(2) {
         (before, after)
     } else {

@@ -1,7 +1,6 @@
 //! Software segmentation of GSO packets read from the TUN device.
 //!
-//! The caller provides a buffer for one segment at a time, so each segment is written once,
-//! directly to where it is sealed.
+//! Each segment is written directly into the caller's encryption buffer, so it is copied only once.
 
 use super::checksum;
 use super::header::{Fragment, Header, Malformed};
@@ -178,7 +177,7 @@ impl<'a> Segments<'a> {
                 + checksum::sum(payload),
         );
         if !self.tcp && sum == [0, 0] {
-            sum = [0xff, 0xff]; // Zero means "no checksum" (RFC 768).
+            sum = [0xff, 0xff]; // Avoid zero, which means "no checksum" (RFC 768).
         }
         transport[checksum_at..checksum_at + 2].copy_from_slice(&sum);
     }

@@ -4,7 +4,8 @@
 /// Length of the virtio-net header in bytes.
 pub const HEADER_LEN: usize = 10;
 
-/// Flag: the checksum at `checksum_start + checksum_offset` holds the pseudo-header's sum only.
+/// The flag for a partial checksum (`VIRTIO_NET_HDR_F_NEEDS_CSUM`). The field at
+/// `checksum_start + checksum_offset` then covers only the pseudo-header.
 const NEEDS_CHECKSUM: u8 = 1;
 /// The ECN flag in the GSO type field (`VIRTIO_NET_HDR_GSO_ECN`).
 const GSO_ECN: u8 = 0x80;

@@ -1,13 +1,14 @@
-//! Lossless transitions between access lists.
+//! Switching from one access list to another without packet loss.
 //!
 //! Members receive a new list at different times, and a newly protected flow has no active key yet.
-//! The old list therefore stays active until a switchover time shared by all members: one
-//! activation delay after the key server sent the new list. Around that time, members accept a flow
-//! according to either list, because peers may switch slightly earlier or later. A policy change
-//! thus loses no packets, and a flow that both lists encrypt is never accepted as plaintext.
+//! All members therefore keep the old list until a common switchover time. This is the time when
+//! the key server sent the new list, plus the activation delay.
 //!
-//! Key servers without getvpn's private attributes define no switchover time. Traffic that they
-//! newly protect is blocked until its key is active ([`ActiveList::switch_immediately`]).
+//! Peers may switch slightly early or late. Around the switchover, members therefore accept packets
+//! that match either list. If both lists encrypt a flow, plaintext is never accepted for it.
+//!
+//! Third-party key servers define no switchover time. With such a server, newly protected traffic
+//! is blocked until its key is active (see [`ActiveAccessList::switch_immediately`]).
 
 use std::time::{Duration, Instant};
 
@@ -16,54 +17,59 @@ use crate::member::pseudotime::Correction;
 use crate::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use crate::spd::{Action, Rule, Selector};
 
-/// How long after the switchover packets that follow the old list are still accepted. Members know
-/// the group's pseudotime to within half a second.
+/// Grace period after switching to a new access list. During this time, packets that match the old
+/// list are still accepted. This covers the members' clock error of up to half a second.
 const SWITCHOVER_GRACE: Duration = Duration::from_secs(1);
 
-/// Maximum time that a new list waits for its keys. Equal to the maximum activation delay of a
-/// group.
+/// Maximum time to postpone a new access list until its keys become active. Equals the longest
+/// activation delay that a group can have.
 const MAX_KEY_WAIT: Duration = Duration::from_secs(60);
 
-/// Maximum number of rules during a transition. A change that needs more takes effect immediately.
+/// Maximum number of rules when the old and new access lists are merged. Above this limit, the new
+/// list applies immediately.
 const MAX_TRANSITION_RULES: usize = 1024;
 
 /// The currently active access list of one group.
 #[derive(Debug, Default)]
 pub(super) struct ActiveList {
     entries: Vec<ListEntry>,
-    /// Flows that only the inactive list of a transition encrypts. They are kept out of `entries`,
-    /// where they would allow plaintext return traffic that the firewall otherwise blocks.
+    /// Flows that peers may encrypt during an access list change, although this member's current
+    /// list does not.
+    ///
+    /// These flows are not in `entries`. A rule there would make the firewall allow plaintext
+    /// return traffic.
     pub(super) inbound_only: Vec<Selector>,
-    /// During a transition, the list used to select SAs by peers that switch earlier or later than
-    /// this member.
+    /// The other access list during a policy change. Peers that switch earlier or later than this
+    /// member use it to select SAs.
     pub(super) transition_rules: Option<Vec<Rule>>,
     transition: Option<Transition>,
-    /// Time of the next call to [`ActiveList::update`]: the switchover or the end of the
-    /// transition.
+    /// When to call [`ActiveAccessList::update`] next. At that time, either the new access list
+    /// takes effect or the old list's grace period ends.
     pub(super) due: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Transition {
-    /// Scheduled switchover time. The switchover is postponed if the new list's keys are not yet
-    /// active.
+    /// The scheduled time for switching to the new access list. The switch is postponed until the
+    /// list's keys are active.
     at: Instant,
     old_rules: Vec<Rule>,
-    /// Whether this member already uses the new list, ahead of its peers.
+    /// Whether this member switched to the new access list immediately, without waiting for its
+    /// peers.
     immediate: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct ListEntry {
     rule: Rule,
-    /// Whether the flow is accepted both encrypted and as plaintext, because only one of the two
-    /// lists encrypts it.
+    /// Whether to accept both encrypted and plaintext packets. True while the old and new access
+    /// lists disagree on encrypting this flow.
     accepts_both: bool,
 }
 
 impl ActiveList {
-    /// Schedules the switch to a newly announced list for time `at`. `replaced` holds the old and
-    /// new numbers of renumbered SAs.
+    /// Schedules the switch to a new access list. `renumbered` holds an (old, new) pair for each SA
+    /// whose association number changes.
     pub(super) fn schedule_switch(&mut self, at: Instant, replaced: &[(u16, u16)]) {
         let mut old_rules = self.rules();
         for rule in &mut old_rules {
@@ -80,9 +86,10 @@ impl ActiveList {
         });
     }
 
-    /// Switches to a newly announced list now, while peers switch at `at`. Newly protected flows
-    /// are no longer sent as plaintext, but are still accepted as plaintext until the peers have
-    /// switched.
+    /// Switches to a new access list immediately. `at` is the time when peers switch.
+    ///
+    /// This member stops sending newly protected flows as plaintext. It still accepts plaintext for
+    /// these flows until the peers have switched.
     pub(super) fn switch_immediately(&mut self, at: Instant) {
         self.transition = Some(Transition {
             at,
@@ -91,8 +98,8 @@ impl ActiveList {
         });
     }
 
-    /// Recomputes the rules that are active at `now`. `active_since` returns the activation time of
-    /// an SA's keys, or `None` if it has no keys.
+    /// Recomputes the currently active access list rules. The `active_since` callback returns an
+    /// SA's key activation time, or `None` for an SA without keys.
     pub(super) fn update(
         &mut self,
         announced: &[Rule],
@@ -139,7 +146,8 @@ impl ActiveList {
             .collect();
     }
 
-    /// Shifts a pending switchover by a pseudotime correction, in the same way as the key times.
+    /// Shifts a scheduled access list switch after the group clock is corrected. Key timers are
+    /// shifted in the same way.
     pub(super) fn apply_correction(&mut self, correction: Correction, now: Instant) {
         if let Some(transition) = &mut self.transition {
             correction.apply(&mut transition.at, now);
@@ -154,8 +162,8 @@ impl ActiveList {
             .collect()
     }
 
-    /// Returns the entries that the kernel must enforce. `outbound` is whether the member encrypts
-    /// what it sends, and `inbound` is whether it rejects plaintext.
+    /// Returns the policy entries for the kernel to enforce. If `outbound` is set, the member
+    /// encrypts outgoing traffic. If `inbound` is set, it rejects incoming plaintext.
     pub(super) fn plan(
         &self,
         group_id: u32,
@@ -177,14 +185,16 @@ impl ActiveList {
     }
 }
 
-/// Treatment for flows that are sent as plaintext and accepted both as plaintext and encrypted.
+/// The policy that sends plaintext but accepts both plaintext and encrypted packets.
 const SEND_PLAINTEXT_ACCEPT_BOTH: Treatment = Treatment::Protect {
     outbound: false,
     inbound: false,
 };
 
-/// Splits each rule of `ours` according to how the `other` list treats its packets. Also returns
-/// the flows that `other` encrypts and `ours` does not cover.
+/// Merges two access lists for use during a policy change.
+///
+/// Splits each rule in `ours` into parts, and marks the parts where `other` disagrees about
+/// encryption. Also returns the flows that are encrypted in `other` but not covered in `ours`.
 fn merge_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
     let reverse = reverse_rules(other);
@@ -212,7 +222,8 @@ fn merge_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>)
         if !complete {
             parts.push(entry(rule.selector.clone(), false));
         }
-        // Drop trailing parts that have the same treatment as the final part, which covers them.
+        // Remove redundant entries directly before the last one. The last entry covers the whole
+        // rule, so neighbors with the same `accepts_both` add nothing.
         if let Some(rest) = parts.pop() {
             while parts
                 .last()
@@ -234,8 +245,8 @@ fn merge_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>)
     (entries, inbound_only)
 }
 
-/// Returns the mirrored rules that the firewall implicitly adds for return traffic that has no rule
-/// of its own.
+/// Returns the firewall's implicit rules for return traffic. Each is an existing rule with source
+/// and destination swapped. Skips directions that already have an explicit rule.
 fn reverse_rules(rules: &[Rule]) -> Vec<Rule> {
     rules
         .iter()

@@ -3,8 +3,8 @@
 use gikev2::crypto::SignatureAlgorithm;
 use gikev2::wire::{EncryptionId, KeyWrapId, Proposal, ProtocolId, SequenceNumbersId, Transform};
 
-/// Returns the SAg proposals for third-party key servers. They add transforms that getvpn key
-/// servers never select.
+/// Returns the proposals to advertise to third-party key servers (SAg payload). The list includes
+/// extra transforms that getvpn key servers never select.
 pub(super) fn third_party_proposals() -> Vec<Proposal> {
     let mut proposals = proposals();
     for proposal in &mut proposals {
@@ -16,8 +16,8 @@ pub(super) fn third_party_proposals() -> Vec<Proposal> {
     proposals
 }
 
-/// Returns the proposals of the SAg payload. They share one proposal number because they are
-/// independent of each other.
+/// Returns the ESP and Rekey SA algorithms that this member supports (SAg payload). Both proposals
+/// have the same number, because any ESP choice works with any Rekey SA choice.
 pub(super) fn proposals() -> Vec<Proposal> {
     let aes_256 = Transform::encryption(EncryptionId::AES_GCM_16, Some(256));
     let aes_128 = Transform::encryption(EncryptionId::AES_GCM_16, Some(128));

@@ -1,4 +1,4 @@
-//! Events that a membership emits for logs and metrics. No event carries key material.
+//! Group membership events for logs and metrics. No event carries key material.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,18 +18,20 @@ pub enum RegistrationReason {
     RekeyKeyExpiry,
     /// The key server excluded this member from the group.
     Excluded,
-    /// The group started a new epoch, with new Sender-IDs or a different signature algorithm.
+    /// The key server reset the group (a new epoch) to reassign Sender-IDs or to change the
+    /// signature algorithm.
     NewEpoch,
     /// A key server has no record of the registration, or reports that this member missed a rekey.
     RegistrationLost,
     /// This host was cloned or restored from a snapshot.
     Cloned,
-    /// This host was suspended, so it may be a clone and its pseudotime is behind.
+    /// This host resumed from suspension. Its copy of the group clock is now slow, and the host may
+    /// have been cloned.
     Suspended,
     /// Packets or rekeys arrive for unknown SAs, which indicates a missed rekey.
     UnknownSpi,
-    /// Most inbound packets are outside the time window, which indicates that the local pseudotime
-    /// is wrong.
+    /// Most inbound packets fail the time-based anti-replay check, so this member's copy of the
+    /// group clock is probably wrong.
     TimeSkew,
     /// The IV counter of this member's Sender-ID is nearly exhausted.
     SenderIdExhausted,
@@ -42,7 +44,8 @@ pub enum RegistrationReason {
     /// The local address has changed since registration.
     AddressChanged,
     Administrator,
-    /// New settings invalidate the registration, or may let a failing registration succeed.
+    /// The member's settings changed. Either the current registration is no longer valid, or a
+    /// failed registration may now succeed.
     Reconfigured,
     /// The certificate was renewed. A registration expires with the certificate that authenticated
     /// it.
@@ -172,8 +175,8 @@ pub enum MemberEventKind {
     PolicyUnusable {
         cause: String,
     },
-    /// The KEK policy contains private-use attributes with these type numbers. They are ignored
-    /// because they affect only rekeys.
+    /// The member ignored private-use attributes in the KEK policy, because such attributes affect
+    /// only rekeys. `numbers` lists the attribute types.
     AttributesIgnored {
         numbers: Vec<u16>,
     },
@@ -181,14 +184,16 @@ pub enum MemberEventKind {
     /// server.
     VolumeNearlyUsed {
         spi: Spi,
-        /// Number of inner bytes sealed.
+        /// Number of plaintext bytes encrypted with this key.
         bytes: u64,
-        /// The limit in inner bytes, or `None` if the key is nearing its packet limit instead.
+        /// The key's volume limit in plaintext bytes. `None` if the key is nearing its packet limit
+        /// instead.
         limit: Option<u64>,
-        /// Whether the member switches to the staged next TEK immediately.
+        /// Whether the member starts using the next TEK now, before that key's scheduled
+        /// activation.
         switches_early: bool,
     },
-    /// The last key usable for sending has expired, so protected traffic is dropped.
+    /// All outbound keys have expired. Traffic that requires encryption is dropped.
     KeysExpired,
     /// The key server confirmed that this member left the group.
     Left,

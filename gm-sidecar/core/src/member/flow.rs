@@ -1,7 +1,7 @@
-//! Selector operations for the control plane: intersection, mirroring and display.
+//! Traffic selector operations for the control plane: intersection, reversal and display.
 //!
-//! The types are shared with the packet path ([`crate::spd`]), so a rule means the same in the
-//! firewall, in the routes and in the packet path.
+//! The firewall, the routes and ESP processing all use the types in [`crate::spd`], so they
+//! interpret rules identically.
 
 use std::fmt;
 use std::ops::RangeInclusive;

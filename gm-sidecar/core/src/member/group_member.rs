@@ -30,13 +30,13 @@ pub struct GroupMember {
     memberships: Vec<Membership>,
     failure_mode: FailureMode,
     allow_plaintext: Vec<Selector>,
-    /// Unsent leave messages of removed memberships.
+    /// Queued requests to leave the groups that were removed from the configuration.
     leave_messages: VecDeque<Transmit>,
     /// Whether the group list, the failure mode or `allow_plaintext` has changed.
     changed: bool,
     skew: SkewDetector,
-    /// Whether the member gets rosters from the operator. Without them it ignores rules between
-    /// members.
+    /// Whether the operator sends this member the roster (the list of member addresses). If not,
+    /// the member ignores member-to-member rules.
     has_roster: bool,
     /// Deadline until which the member fails open, regardless of `failure_mode`.
     open_until: Option<Instant>,
@@ -77,13 +77,14 @@ impl GroupMember {
         }
     }
 
-    /// Sets whether rules between members apply.
+    /// Sets whether this member receives the roster (the list of member addresses).
+    /// Member-to-member rules apply only if it does.
     pub fn with_roster(self, has_roster: bool) -> Self {
         Self { has_roster, ..self }
     }
 
-    /// Sets a deadline until which the member fails open while registering. This avoids an outage
-    /// on a host that was already sending plaintext.
+    /// Makes an unregistered member fail open until the given deadline. This avoids an outage on a
+    /// host that was already sending plaintext.
     pub fn open_until(self, open_until: Option<Instant>) -> Self {
         Self { open_until, ..self }
     }
@@ -99,9 +100,9 @@ impl GroupMember {
 
     /// Applies new settings without interrupting traffic.
     ///
-    /// Existing groups keep their keys, policy and registration; see [`Membership`] for the changes
-    /// that trigger re-registration. Added groups register, and other groups' traffic continues
-    /// meanwhile. The member leaves removed groups and deletes their keys.
+    /// Existing groups keep their keys, policy and registration. See [`Membership`] for the changes
+    /// that trigger re-registration. The member registers with each added group. It leaves each
+    /// removed group and deletes that group's keys.
     pub fn reconfigure(
         &mut self,
         groups: Vec<GroupSettings>,
@@ -202,8 +203,8 @@ impl GroupMember {
             let owns = |membership: &Membership| membership.owns_rekey(local, remote, datagram);
             let recipients = match self.memberships.iter().position(owns) {
                 Some(owner) => &mut self.memberships[owner..=owner],
-                // No membership owns this Rekey SA. Pass the rekey to all, because it may use an
-                // SPI announced as a group's next.
+                // The Rekey SA is unknown, so offer the rekey to every membership. One of the
+                // groups might have announced this SPI for its next Rekey SA.
                 None => &mut self.memberships[..],
             };
             for membership in recipients {
@@ -238,9 +239,10 @@ impl GroupMember {
             .iter()
             .any(|membership| membership.is_known_spi(spi))
         {
-            // The SPI belongs to a retired key. Either the sender missed a rekey, or the pseudotime
-            // of the key servers and of newly registered members is behind. A pseudotime query lets
-            // the key servers detect the latter.
+            // Query the pseudotime (the group's anti-replay clock), because the packet uses a
+            // retired key. The sender might have missed a rekey. Otherwise, the clock is running
+            // late on the key servers and on newly registered members. The query lets the key
+            // servers detect that case.
             if self.skew.try_start_query() {
                 for membership in &mut self.memberships {
                     membership.resync_pseudotime(now, entropy);
@@ -282,11 +284,11 @@ impl GroupMember {
         }
     }
 
-    /// Checks for clock skew. Call once per second with the cumulative counts of packets rejected
-    /// by the time window and of accepted packets.
+    /// Checks for clock skew. Call once per second with cumulative packet counts. `rejected` counts
+    /// the packets that failed the time-based anti-replay check.
     ///
-    /// If some packets are rejected, the member queries a key server for the pseudotime. If most
-    /// are, it also re-registers.
+    /// If some packets fail the check, the member requests the pseudotime from a key server. If
+    /// most packets fail, the member also re-registers.
     pub fn observe_packets(
         &mut self,
         now: Instant,
@@ -318,8 +320,8 @@ impl GroupMember {
         self.memberships.iter_mut().find_map(Membership::poll_event)
     }
 
-    /// Returns the index of a membership that needs the local address for reaching a key server,
-    /// and that key server's address.
+    /// Returns a pending connection request as `(membership index, key server address)`. The caller
+    /// must supply the local address for the connection.
     pub fn poll_connect(&self) -> Option<(usize, SocketAddr)> {
         self.memberships
             .iter()
@@ -347,7 +349,8 @@ impl GroupMember {
     /// Returns whether protected traffic may leave unencrypted because some group's policy is not
     /// yet known.
     pub fn is_exposed(&self) -> bool {
-        // A single group in fail-close blocks the traffic of all groups.
+        // Return `false` if any group is failing closed, because that blocks the traffic of all
+        // groups.
         !self.is_closed()
             && self
                 .memberships
@@ -364,7 +367,7 @@ impl GroupMember {
             treatment: Treatment::Plaintext,
             selector: selector.clone(),
         });
-        // Skip groups in fail-close. All traffic is already dropped for them, and their blocking
+        // Skip groups that are failing closed. Their traffic is already dropped, and their drop
         // entries would override `allow_plaintext`.
         let open = all().filter(|membership| !membership.is_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.inbound_only);

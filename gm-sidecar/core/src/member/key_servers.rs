@@ -1,7 +1,8 @@
 //! Key server failover order.
 //!
-//! The member uses the first key server that accepts it. Each round tries the key servers in order
-//! of preference, except that servers that did not respond in the previous round go last.
+//! The member tries the key servers in order of preference until a registration succeeds. A round
+//! is one iteration over the list. Unresponsive servers move to the end of the list for the next
+//! round.
 
 use std::net::SocketAddr;
 
@@ -35,13 +36,14 @@ impl KeyServerList {
         self.servers.get(self.position).copied()
     }
 
-    /// Returns the number of failed rounds since the last [`KeyServerList::restart`].
+    /// Returns how many times the whole list has been tried without success since the last
+    /// [`KeyServerList::reset`].
     pub(super) fn failed_rounds(&self) -> u32 {
         self.rounds
     }
 
-    /// Advances to the next key server. Returns `false` if the round is complete and the list wraps
-    /// around. `responded` indicates whether the current key server responded.
+    /// Advances to the next key server. Returns `false` if all servers have been tried and the list
+    /// wraps around. Set `responded` if the current key server sent a response.
     pub(super) fn advance(&mut self, responded: bool) -> bool {
         self.unresponsive
             .extend(self.current().filter(|_| !responded));

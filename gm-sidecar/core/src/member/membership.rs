@@ -1,11 +1,14 @@
-//! State machine for the membership of one group, from first registration to leaving.
+//! State machine for the membership of one group, from the first registration until the member
+//! leaves.
 //!
-//! It decides when and where to register, applies registrations and rekeys, and activates and
-//! expires keys. It performs no I/O. A failed registration never removes policy: once registered, a
-//! member keeps encrypting the group's traffic, and drops that traffic if it has no keys.
+//! The state machine decides when and where to register. It applies registrations and rekeys, and
+//! it activates and expires keys. It performs no I/O.
 //!
-//! Both key protocols share this state machine, which uses G-IKEv2 types. `protocol` is the common
-//! interface, and `gdoi_adapter` converts GDOI messages to those types.
+//! A failed registration never removes policy. Once registered, a member keeps encrypting the
+//! group's traffic. Without keys, the member drops that traffic.
+//!
+//! G-IKEv2 and GDOI share this state machine through the `protocol` module. The `gdoi_adapter`
+//! module converts GDOI messages to the G-IKEv2 types used here.
 //!
 //! RFC 9838 §2.3 (registration), §2.4 (rekey), §2.4.1.4 (rollover), §2.4.3 (deletion).
 
@@ -57,15 +60,16 @@ pub struct Membership {
     servers: KeyServerList,
     back_off: BackOff,
     session: Option<Session>,
-    /// The key server for which the caller must supply a local address before the attempt can
-    /// start.
+    /// The key server to connect to next. Registration starts once the caller supplies a local
+    /// address.
     pending_connect: Option<SocketAddr>,
     /// Time and reason of the next registration attempt.
     next_attempt: Option<(Instant, RegistrationReason)>,
     reason: RegistrationReason,
     unknown_spi: UnknownSpiLimiter,
     policy: GroupPolicy,
-    /// The currently active access list, which may lag behind `policy` during a transition.
+    /// The access list that is currently enforced. After a policy change, it can briefly lag behind
+    /// `policy`.
     pub(super) list: ActiveList,
     pub(super) keys: TrafficKeys,
     receiver: Option<Receiver>,
@@ -77,29 +81,29 @@ pub struct Membership {
     time_query: Option<TimeQuery>,
     registered: Option<RegistrationInfo>,
     registration_check: RegistrationCheck,
-    /// Whether a key server reported the registration as invalid and the member has not
-    /// re-registered since.
+    /// Whether a key server reported this member's registration as invalid. Cleared on
+    /// re-registration.
     registration_lost: bool,
-    /// Whether a reset message has arrived and the member has not re-registered since.
+    /// Whether the key server has announced a group reset. Cleared on re-registration.
     reset_received: bool,
-    /// Time at which the group switches to the new keys after a reset. GDOI registrations cannot
-    /// carry this time.
+    /// Activation time of the new keys after a group reset. Stored here because a GDOI registration
+    /// does not include it.
     reset_activation: Option<Instant>,
-    /// Time at which the group activates this member's first keys. Until then, the member cannot
-    /// decrypt traffic from existing members.
+    /// Activation time of the first keys that this member received. Until then, it cannot decrypt
+    /// traffic from existing members.
     awaited_activation: Option<Instant>,
-    /// Whether a key server has excluded this member or rejected it as unauthorized since its last
+    /// Whether a key server has excluded this member or rejected it as unauthorized. Cleared by a
     /// successful registration.
     excluded: bool,
-    /// Whether the group was recreated, so that the local keys and policy belong to its previous
-    /// incarnation.
+    /// Whether the group was deleted and created again. If so, the local keys and policy belong to
+    /// the deleted group.
     group_recreated: bool,
     /// Whether the group was added while traffic was already flowing. Such a group does not fail
     /// closed while its policy is unknown.
     pub(super) added_later: bool,
     /// SPIs of the exhausted TEKs reported in the current registration attempt.
     reported_teks: Vec<Spi>,
-    /// Position in the rekey sequence when the current registration attempt started.
+    /// The value of `rekey_position()` at the start of the current registration attempt.
     position_at_attempt: Option<RekeyPosition>,
     could_send: bool,
     changed: bool,
@@ -113,7 +117,8 @@ struct RegistrationInfo {
     key_server: SocketAddr,
     /// The local address on which the key server's response arrived.
     local: SocketAddr,
-    /// A changed local address and the number of consecutive checks that observed it.
+    /// The new local address, if it has changed since registration, and how many times in a row it
+    /// was seen.
     changed_address: Option<(IpAddr, u8)>,
     identity: Identification,
     proposal: String,
@@ -121,7 +126,8 @@ struct RegistrationInfo {
 }
 
 impl RegistrationInfo {
-    /// Returns the local and the remote address for a message to `key_server` outside of an IKE SA.
+    /// Returns the `(local, remote)` addresses to use when sending to `key_server` without an IKE
+    /// SA.
     fn path_to(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
         if self.local.port() == NAT_TRAVERSAL_PORT {
             key_server.set_port(NAT_TRAVERSAL_PORT);
@@ -215,8 +221,9 @@ impl Membership {
         !self.keys.is_empty()
     }
 
-    /// Returns whether this member joined at the start of an epoch, while running members still
-    /// send with keys that it lacks.
+    /// Returns whether this member's first keys are not active yet. This happens if it joins just
+    /// after the group has replaced all keys. Existing members then still send with the old keys,
+    /// which this member lacks.
     pub fn awaits_activation(&self) -> bool {
         self.awaited_activation.is_some()
     }
@@ -232,8 +239,8 @@ impl Membership {
         mode == FailureMode::FailClosed && self.registered.is_none() && !self.added_later
     }
 
-    /// Returns whether the group's traffic may leave unencrypted, because its policy is not yet
-    /// known and the member does not fail closed.
+    /// Returns whether the group's traffic can be sent as plaintext (fail-open) because the group's
+    /// policy is not yet known.
     pub fn is_exposed(&self, mode: FailureMode) -> bool {
         self.registered.is_none() && !self.is_closed(mode)
     }
@@ -257,8 +264,8 @@ impl Membership {
         self.send_registration_check(now, entropy);
         self.changed |= self.awaited_activation.take_if(|at| *at <= now).is_some();
         if !self.is_registering() {
-            // Skip the soft limits while an attempt is scheduled, so that they do not override its
-            // backoff.
+            // Check the keys' soft lifetimes only if no registration is scheduled. Otherwise the
+            // check would override the retry backoff.
             if self.next_attempt.is_none() {
                 self.check_soft_limits(now);
             }
@@ -428,7 +435,7 @@ impl Membership {
         self.keys.expire(now);
         let since = |association, family| self.keys.active_since(association, family);
         self.list.update(&self.policy.rules, now, since);
-        // Record the active key now, because no timer may fire before it expires.
+        // Update `could_send` now, because the active key might expire before the next timer fires.
         self.could_send |= self.keys.has_active(now);
         self.changed = true;
     }
@@ -438,8 +445,8 @@ impl Membership {
         if self.could_send && !can_send {
             self.events.push_back(MemberEventKind::KeysExpired);
             if self.keys.is_empty() && self.next_attempt.is_none() {
-                // The keys arrived too close to their expiry for a soft-expiry registration to be
-                // scheduled.
+                // Schedule a registration now. None was scheduled at soft expiry, because the keys
+                // arrived with too little lifetime left.
                 let timing = self.settings.timing;
                 let delay = timing.retry_initial + jitter::up_to(timing.jitter, entropy);
                 self.request_registration(now, RegistrationReason::TrafficKeyExpiry, delay);

@@ -21,8 +21,8 @@ pub(super) struct GroupPolicy {
     /// Whether the rules come from an explicit access list. Otherwise they are derived from the
     /// SAs' traffic selectors.
     pub(super) has_access_list: bool,
-    /// Traffic selectors of SAs that arrived without an association number. The index serves as the
-    /// number.
+    /// Traffic selectors of the SAs that arrived without an association number (the ID that links
+    /// rules to SAs). Each entry's index is used as its association number.
     implicit_associations: Vec<(TrafficSelector, TrafficSelector)>,
     /// Whether the group is receive-only, so that its members send plaintext.
     pub(super) receive_only: bool,
@@ -37,8 +37,8 @@ pub(super) struct GroupPolicy {
 }
 
 impl GroupPolicy {
-    /// Builds a new policy from a registration's complete GSA. Keeps only the implicit association
-    /// numbers, which existing keys refer to.
+    /// Builds a new policy from the complete GSA payload of a registration. Only
+    /// `implicit_associations` is carried over, because installed keys refer to its entries.
     pub(super) fn rebuild(&self, gsa: &GroupSecurityAssociation) -> Self {
         let mut policy = Self {
             implicit_associations: self.implicit_associations.clone(),
@@ -48,8 +48,10 @@ impl GroupPolicy {
         policy
     }
 
-    /// Merges `gsa` into the policy. Settings that `gsa` omits keep their values, except for the
-    /// delays of a group without an access list.
+    /// Merges `gsa` into the policy. Omitted settings keep their current values.
+    ///
+    /// There is one exception. If the group has no access list, omitted activation and deactivation
+    /// delays are reset.
     pub(super) fn update(&mut self, gsa: &GroupSecurityAssociation) {
         self.assign_association_numbers(gsa);
         let group_wide = gsa.group_wide.as_ref();
@@ -67,8 +69,8 @@ impl GroupPolicy {
             self.add_rules_from_selectors(gsa);
         }
         if !self.has_access_list {
-            // Omitted delays are reset (RFC 9838 §4.4.3.1.1). The getvpn key server always includes
-            // them.
+            // Reset both delays, so that an omitted delay takes its default (RFC 9838 §4.4.3.1.1).
+            // The getvpn key server never omits them.
             self.activation_delay = Duration::ZERO;
             self.deactivation_delay = None;
         }
@@ -100,10 +102,11 @@ impl GroupPolicy {
         }
     }
 
-    /// Adds the protected flows of a rejected GSA. They have no keys, so their traffic is blocked.
+    /// Adds protect rules for the flows in a rejected GSA payload. These flows have no keys, so
+    /// their traffic is blocked.
     ///
-    /// Does nothing if either policy has an explicit access list. Such a list can also exempt
-    /// flows, so it must be applied entirely or not at all.
+    /// Does nothing if this policy or `rejected` has an explicit access list. An access list can
+    /// also exempt flows, so it must not be applied in part.
     pub(super) fn block_rejected_flows(&mut self, rejected: &GroupSecurityAssociation) {
         let group_wide = rejected.group_wide.as_ref();
         let has_access_list = group_wide.is_some_and(|policy| policy.access_list.is_some());
@@ -116,10 +119,11 @@ impl GroupPolicy {
         }
     }
 
-    /// Returns the data SA policies of the already merged `gsa`, each with its association number.
+    /// Returns each data SA policy in `gsa` with its association number (the ID that links rules to
+    /// SAs). Call `update` with `gsa` first.
     ///
-    /// Without getvpn's private attribute, policies with equal selectors belong to the same
-    /// association, even across messages.
+    /// The number comes from a getvpn-specific attribute. If the attribute is missing, policies
+    /// with equal selectors share a number, even across messages.
     pub(super) fn associations<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,
@@ -179,10 +183,10 @@ impl GroupPolicy {
     }
 }
 
-/// Returns `(old, new)` numbers for each association that is only in `before` and has a replacement
-/// in `after`.
+/// Compares two access lists and returns the changed association numbers as `(old, new)` pairs.
 ///
-/// A key server gives an association a new number whenever any of its parameters changes.
+/// An association number links rules to SAs. The key server assigns a new number whenever an SA
+/// parameter changes.
 pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16, u16)> {
     let number = |rule: &Rule| match rule.action {
         Action::Protect { association } => Some(association),
@@ -211,8 +215,11 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
     replaced
 }
 
-/// Ensures that hellos are encrypted in each address family that has a member-to-member rule, even
-/// if that rule covers only some ports.
+/// Adds a rule that encrypts hello packets, unless an existing rule already does. A hello is an
+/// empty UDP datagram that announces a new member to its peers.
+///
+/// This applies to each address family that has a member-to-member rule, even a rule limited to
+/// other ports.
 fn allow_hellos(rules: &mut Vec<Rule>) {
     for family in [Family::V4, Family::V6] {
         let mut of_family = rules.iter().filter(|it| it.selector.family() == family);

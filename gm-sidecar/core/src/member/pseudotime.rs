@@ -1,14 +1,16 @@
-//! The member's estimate of the group's pseudotime, a millisecond clock that the key server
-//! includes in every message.
+//! The member's estimate of the group's pseudotime. Pseudotime is a millisecond clock that the key
+//! server includes in every message.
 //!
-//! A registration sets the estimate. A rekey only moves it forward, because the rekey's timestamp
-//! is a lower bound. An older timestamp is ambiguous: the message may have been delayed in transit,
-//! retransmitted or held back by an attacker, or the estimate may be ahead. The member then queries
-//! a key server and accepts the response if it arrives within [`TIME_QUERY_TIMEOUT`]. An attacker
-//! who delays or drops datagrams can therefore skew the estimate by at most half of that timeout.
+//! A registration sets the estimate. A rekey can only increase it, because the rekey's timestamp is
+//! a lower bound.
 //!
-//! Until the response arrives, the difference is treated as the message's age, and relative times
-//! in the message count from its creation. A late retransmission of a rekey thus takes effect at
+//! A timestamp below the estimate is ambiguous. The estimate might be too high. Or the rekey might
+//! have been delayed by the network, by retransmission or by an attacker. The member therefore
+//! queries a key server, and accepts a response within [`TIME_QUERY_TIMEOUT`]. By delaying or
+//! dropping datagrams, an attacker can skew the estimate by at most half of that timeout.
+//!
+//! Until the response arrives, the member assumes that the rekey was delayed. It measures the
+//! rekey's relative times from the rekey's timestamp. A late retransmission thus takes effect at
 //! the same instant on all members.
 
 use std::time::{Duration, Instant};
@@ -24,9 +26,9 @@ pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Correction {
-    /// The estimate was ahead, so deadlines move later by this amount.
+    /// The local pseudotime was ahead of the key server's. Deadlines move later by this amount.
     Later(Duration),
-    /// The estimate was behind, so deadlines move earlier by this amount.
+    /// The local pseudotime was behind the key server's. Deadlines move earlier by this amount.
     Earlier(Duration),
 }
 
@@ -62,8 +64,8 @@ impl PseudotimeEstimate {
         });
     }
 
-    /// Advances the estimate if a rekey's timestamp is ahead of it. Returns the age of the rekey
-    /// according to the estimate.
+    /// Moves the local pseudotime forward to a rekey's timestamp if the timestamp is later. Returns
+    /// the estimated age of the rekey.
     pub(super) fn advance(&mut self, now: Instant, milliseconds: u64) -> Duration {
         let ours = self.current.map(|estimate| estimate.milliseconds_at(now));
         match ours.and_then(|ours| ours.checked_sub(milliseconds)) {

@@ -47,7 +47,7 @@ pub struct GroupSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Protocol {
     GIkev2,
-    /// GDOI, which ignores the identities and proposals of [`GroupSettings`].
+    /// GDOI. The identities and proposals in [`GroupSettings`] are not used with this protocol.
     Gdoi(GdoiIdentities),
 }
 
@@ -76,12 +76,13 @@ impl Protocol {
 pub struct Timing {
     /// Initial backoff after all key servers have failed. It doubles with each round.
     pub retry_initial: Duration,
-    /// Maximum backoff between rounds, before ±50% jitter. It bounds how long members take to
-    /// return after a long outage.
+    /// Maximum backoff after all key servers have failed, before ±50% jitter is applied. This
+    /// limits the time to re-register after a long outage.
     pub retry_max: Duration,
     /// Retry delay after an authorization failure, which only a change on the key server can fix.
     pub retry_unauthorized: Duration,
-    /// Maximum random delay before re-registering on a trigger that affects all members at once.
+    /// Maximum random delay before re-registering. It spreads the load when an event affects all
+    /// members at once.
     pub jitter: Duration,
     /// Minimum interval between registrations triggered by unknown SPIs, which an attacker can
     /// forge. It doubles while the unknown SPIs persist.
@@ -124,9 +125,9 @@ impl GroupSettings {
                 patterns.any(|pattern| pattern.matches(identity))
             }
             Protocol::Gdoi(names) => {
-                // With a pre-shared key, accept any address identity, because a key server behind
-                // NAT presents its private address. The key already authenticates the configured
-                // address.
+                // With a pre-shared key, accept any IP address as the identity, because a key
+                // server behind NAT presents its private address. The pre-shared key already
+                // authenticates the key server.
                 (identity.is_address() && self.gdoi_certificate.is_none())
                     || gdoi::phase1::identity_matches_address(identity, address.ip())
                     || names.key_servers.contains(identity)

@@ -1,10 +1,11 @@
-//! Detects pseudotime skew from authenticated packets that arrive outside the time window.
+//! Detection of clock skew, based on authenticated packets that fail the time-based anti-replay
+//! check.
 //!
-//! Such packets may also be replays or come from a single skewed sender, so they first trigger only
-//! a rate-limited query to a key server. If rejected packets outnumber accepted packets for several
-//! seconds, the local estimate is wrong and the member re-registers to reset it.
+//! Such packets might be replays, or come from one sender with a wrong clock. At first, the member
+//! therefore only sends a rate-limited pseudotime query to a key server. If most packets fail for
+//! several seconds, the local pseudotime is wrong. The member then re-registers to reset it.
 
-/// Number of one-second samples with rejected packets before skew is reported.
+/// Threshold for reporting clock skew. Packets must be rejected in this many one-second intervals.
 const MIN_SKEWED_SAMPLES: u8 = 3;
 
 /// Minimum number of one-second samples between pseudotime queries, so that one skewed sender
@@ -27,7 +28,8 @@ pub(super) struct SkewDetector {
     rejected: u64,
     accepted: u64,
     majority_streak: u8,
-    /// Number of samples with rejected packets since skew was last reported.
+    /// Number of one-second intervals in which packets were rejected. Reset when clock skew is
+    /// reported.
     skewed_samples: u8,
     cooldown: u8,
 }
@@ -42,8 +44,9 @@ impl SkewDetector {
         allowed
     }
 
-    /// Samples the cumulative counts of packets rejected by the time window and of accepted
-    /// packets. Restarts detection after reporting skew.
+    /// Records the cumulative packet counts and returns the detected clock skew. `rejected` counts
+    /// failures of the time-based anti-replay check. Detection starts over once skew has been
+    /// reported.
     pub(super) fn sample(&mut self, rejected: u64, accepted: u64) -> Skew {
         let (newly_rejected, newly_accepted) = (
             rejected.saturating_sub(self.rejected),

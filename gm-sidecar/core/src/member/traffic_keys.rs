@@ -36,12 +36,12 @@ const REKEY_PROPAGATION_TIME: Duration = Duration::from_secs(2);
 /// The volume limit of a TEK and its usage tracking.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Volume {
-    /// Limit in inner bytes, or `None` if unlimited.
+    /// Maximum number of plaintext bytes that the key may encrypt, or `None` if unlimited.
     pub(super) limit: Option<u64>,
-    /// Soft limit at which the key server is notified, in thousandths of the byte and packet
-    /// limits.
+    /// Soft limit as a per-mille fraction of the hard byte and packet limits (800 means 80%). The
+    /// member notifies the key server when usage reaches it.
     soft_permille: u64,
-    /// Time and sealed byte count of the previous sample.
+    /// Time of the previous usage check, and the total bytes encrypted by then.
     last_sample: Option<(Instant, u64)>,
     /// Whether the key has reached its soft limit.
     nearly_exhausted: bool,
@@ -49,15 +49,15 @@ pub(super) struct Volume {
     reported: bool,
 }
 
-/// Cumulative packets and bytes sealed with one SA.
+/// Total packets and bytes encrypted with one SA.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SealedTotals {
     pub packets: u64,
-    /// Inner bytes.
+    /// Total size of the inner packets.
     pub bytes: u64,
 }
 
-/// One TEK with its policy and times.
+/// A TEK with its policy and its activation and expiry times.
 struct TrafficKey {
     spi: Spi,
     association: u16,
@@ -67,8 +67,10 @@ struct TrafficKey {
     anti_replay: AntiReplay,
     numbering: SequenceNumbering,
     encapsulation: Encapsulation,
-    /// Whether a newer SA of the same association replaces this SA. Otherwise SAs coexist, for
-    /// example one per sender, and each is accepted until it is deleted or expires (RFC 9838 §2.6).
+    /// Whether a newer SA for the same traffic replaces this SA.
+    ///
+    /// If `false`, several SAs coexist, for example one per sender. Each stays valid for receiving
+    /// until it is deleted or expires (RFC 9838 §2.6).
     replaceable: bool,
     senders: SenderIdGrant,
     volume: Volume,
@@ -77,7 +79,7 @@ struct TrafficKey {
     activate_at: Instant,
     /// Time at which this member starts sending with the key, if earlier than `activate_at`.
     early_activation: Option<Instant>,
-    /// Whether this is the association's first key in a new epoch.
+    /// Whether this is one of the first keys issued after a group reset (a new epoch).
     starts_epoch: bool,
     /// End of the key's lifetime.
     expires: Instant,
@@ -101,8 +103,8 @@ pub(super) struct TrafficKeys {
 }
 
 impl TrafficKey {
-    /// Returns the association number and address family. Keys that share both replace one another
-    /// at rollover.
+    /// Returns the association number and address family. At rollover, a key only replaces keys
+    /// with the same pair of values.
     fn lineage(&self) -> (u16, Family) {
         (self.association, self.family)
     }
@@ -122,7 +124,7 @@ impl TrafficKey {
             .map_or(self.activate_at, |at| at.min(self.activate_at))
     }
 
-    /// Returns whether the key is neither retired nor scheduled for deletion before its activation.
+    /// Returns `false` if the key is retired, or if it will be deleted before it activates.
     fn will_be_used(&self) -> bool {
         self.retired.is_none() && self.deleted.is_none_or(|at| self.activate_at < at)
     }
@@ -157,7 +159,8 @@ impl TrafficKeys {
             .retain(|key| key.spi != new.spi || key.secret == new.secret);
         match self.keys.iter_mut().find(|key| key.spi == new.spi) {
             Some(existing) => {
-                // Only a staged key may be rescheduled. An active key keeps its activation time.
+                // Keep the activation time if the key is already active. Only a pending key can be
+                // rescheduled.
                 if existing.activate_at <= now {
                     new.activate_at = existing.activate_at;
                 }
@@ -177,10 +180,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Moves the keys of replaced associations to their new numbers.
+    /// Updates each key's association number (the ID that links rules to SAs). `replaced` holds
+    /// `(old, new)` pairs.
     ///
-    /// The access list refers only to the new numbers, whose own keys are not active yet. The old
-    /// keys keep traffic flowing until then.
+    /// The new access list uses only the new numbers. Renumbering lets the old keys carry traffic
+    /// until the new keys activate.
     pub(super) fn renumber(&mut self, replaced: &[(u16, u16)]) {
         for key in &mut self.keys {
             if let Some((_, new)) = replaced.iter().find(|(old, _)| *old == key.association) {
@@ -196,11 +200,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Retires all SAs that are not in `candidates`. They are accepted for another `grace`, or
-    /// deleted immediately if `grace` is `None`.
+    /// Retires all SAs that are not in `candidates`. Retired SAs can still receive during the grace
+    /// period. If `grace` is `None`, they are deleted immediately.
     ///
-    /// During a policy change or at the start of an epoch, no candidate may be active yet. The
-    /// current keys then stay in use until a candidate activates, as on all other members.
+    /// After a policy change or a group reset, the new keys might not be active yet. All members
+    /// then keep sending with the current keys until a new key activates.
     pub(super) fn retire_others(
         &mut self,
         candidates: &[CandidateKey],
@@ -227,8 +231,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Returns whether `candidates` come from a key server with stale state. That is the case if a
-    /// candidate was already deleted here, or if another installed key outlives all candidates.
+    /// Returns whether the installed keys are newer than `candidates`, which indicates a stale key
+    /// server.
+    ///
+    /// The result is `true` if this member has already deleted one of the candidates. It is also
+    /// `true` if an installed key is missing from the candidates and expires after all of them.
     pub(super) fn is_newer_than(&self, candidates: &[CandidateKey]) -> bool {
         let existing = |spi| self.keys.iter().find(|key| key.spi == spi);
         let deleted =
@@ -249,8 +256,8 @@ impl TrafficKeys {
         self.senders = SenderIdGrant::default();
     }
 
-    /// Orders the keys and recomputes when each stops being used for sending and is deleted. Call
-    /// after every change.
+    /// Sorts the keys and recomputes `stop_sending_at` and `delete_at` for each. Call after every
+    /// change to the keys.
     pub(super) fn update_schedule(&mut self, deactivation_delay: Option<Duration>) {
         self.retire_superseded(deactivation_delay.unwrap_or_default());
         // Among keys with the same activation time, treat the key that expires last as the newest.
@@ -306,7 +313,7 @@ impl TrafficKeys {
         self.expired_spis.contains(&spi)
     }
 
-    /// Returns the next time at which [`TrafficKeys::expire`] removes a key.
+    /// Returns the next time at which [`TrafficKeys::remove_expired`] removes a key.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
         self.keys.iter().map(|key| key.delete_at).min()
     }
@@ -401,11 +408,11 @@ impl TrafficKeys {
     }
 }
 
-/// The Sender-IDs granted by one registration.
+/// The Sender-IDs assigned to this member in one registration.
 ///
-/// They are unique only for the keys of that registration and of subsequent rekeys. With older keys
-/// they may belong to another member: key servers restart Sender-ID allocation in each epoch, while
-/// the previous epoch's keys may still be in use (RFC 9838 §2.5).
+/// Use them only with keys from that registration or from later rekeys. Another member might use
+/// the same IDs with older keys. Key servers restart Sender-ID allocation after a group reset,
+/// while the old keys can still be in use (RFC 9838 §2.5).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SenderIdGrant {
     /// One Sender-ID per queue of the packet path.

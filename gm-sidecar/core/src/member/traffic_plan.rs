@@ -21,7 +21,7 @@ pub enum Treatment {
     },
 }
 
-/// The list that a plan entry comes from.
+/// The source of an entry in the merged access list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// The local bypass list. Its selectors describe outbound packets, so inbound packets are
@@ -42,25 +42,27 @@ pub struct PlanEntry {
 /// The merged policy of all groups of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrafficPlan {
-    /// Whether fail-close is active because a group has never been registered. All traffic that is
-    /// not explicitly allowed is then dropped.
+    /// Whether the member is failing closed because it has not yet registered with one of its
+    /// groups. All traffic is then dropped unless explicitly allowed.
     pub closed: bool,
-    /// Whether unmatched traffic passes unencrypted although a never-registered group might protect
-    /// it. This happens if the member fails open, or if the group was added at runtime.
+    /// Whether the member is failing open because it has not yet registered with one of its groups.
+    /// Traffic that the group might protect then passes unencrypted. This happens in fail-open
+    /// mode, and for a group added at runtime.
     pub exposed: bool,
     /// Flows that may pass unencrypted while `closed` is set, with this member as the source.
     pub allow_plaintext: Vec<Selector>,
     /// The merged access list: local bypass entries, then each group's list. The first match wins.
     pub entries: Vec<PlanEntry>,
-    /// Flows without an entry that peers may encrypt during an access list transition. Their ESP
-    /// packets must reach the member. This list does not affect whether plaintext is allowed.
+    /// Additional flows for which inbound ESP must be accepted. They are not in `entries`, but
+    /// peers might encrypt them while the access list is changing. This field does not affect
+    /// whether plaintext is allowed.
     pub inbound_only: Vec<Selector>,
 }
 
 impl TrafficPlan {
-    /// Returns the plan that applies before the first registration.
+    /// Returns the traffic policy to enforce before the first registration.
     ///
-    /// If `closed` is set, it drops everything except `allow_plaintext`. Otherwise it drops
+    /// If `closed` is set, the policy drops everything except `allow_plaintext`. Otherwise it drops
     /// nothing.
     pub fn before_registration(closed: bool, allow_plaintext: Vec<Selector>) -> Self {
         Self {
@@ -72,8 +74,8 @@ impl TrafficPlan {
         }
     }
 
-    /// Returns the entries in order as `(encrypt, selector)` pairs, for routing into or around the
-    /// data path.
+    /// Returns the outbound rules in order, as `(encrypt, selector)` pairs. They decide which flows
+    /// are routed to the TUN device.
     ///
     /// Receive-only flows are sent as plaintext, so `encrypt` is false for them.
     pub fn outbound(&self) -> impl Iterator<Item = (bool, &Selector)> {
@@ -86,13 +88,13 @@ impl TrafficPlan {
         })
     }
 
-    /// Returns whether applying `next` can safely be delayed. That is the case if both plans fail
-    /// closed with the same plaintext exceptions.
+    /// Returns whether the switch to `next` can safely be delayed. It can if `self` and `next` both
+    /// fail closed and have the same plaintext exceptions.
     pub fn can_delay_switch_to(&self, next: &Self) -> bool {
         self.closed && next.closed && self.allow_plaintext == next.allow_plaintext
     }
 
-    /// Returns whether `next` may send any flow as plaintext that this plan encrypts.
+    /// Returns whether switching to `next` could turn a currently encrypted flow into plaintext.
     pub fn is_loosened_by(&self, next: &Self) -> bool {
         let no_longer_protected = |flow: &Selector| {
             !next

@@ -45,9 +45,9 @@ enum Mode {
 pub enum StartAction {
     /// Spawn a process, then call [`Lifecycle::handle_spawn`] or [`Lifecycle::handle_exit`].
     Spawn,
-    /// Poll again after this delay, or when the member is retired.
+    /// Poll again after this delay, or as soon as restarts are disabled.
     Backoff(Duration),
-    /// Nothing is left to start: the member is running or retired.
+    /// No action is needed, because the process is running or restarts are disabled.
     Done,
 }
 
@@ -77,7 +77,7 @@ impl Lifecycle {
         }
     }
 
-    /// Retires the member and returns the next step in stopping its process.
+    /// Disables restarts and returns the next action for stopping the process.
     pub fn poll_stop(&mut self, now: Instant) -> StopAction {
         self.retire();
         let Process::Running { pid } = self.process else {
@@ -111,7 +111,8 @@ impl Lifecycle {
         };
     }
 
-    /// Disables restarts. A running process carries traffic until the next agent replaces it.
+    /// Disables restarts. A running process keeps handling traffic until a new node agent replaces
+    /// it.
     pub fn retire(&mut self) {
         if self.mode == Mode::Supervised {
             self.mode = Mode::Retired;

@@ -1,25 +1,28 @@
-//! Pacing of member starts when an agent takes over from a previous one.
+//! Rolling restart of the member processes when a new node agent replaces the old one.
 
 use std::time::{Duration, Instant};
 
 use super::KEYS_TIMEOUT;
 
-/// Maximum number of members that are replaced concurrently. With more, a member would wait for a
-/// CPU in the middle of changing its pod's firewall rules.
+/// Maximum number of member processes to replace concurrently. The limit avoids CPU contention,
+/// which could stall a member halfway through a firewall update.
 const MAX_CONCURRENT: usize = 4;
-/// Maximum time for which one member delays the start of another.
+/// Maximum time to wait for one member's keys before starting the next member.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A takeover in progress. `M` is the caller's handle to a started member.
+/// State of a rolling restart that replaces the old node agent's member processes. `M` is the
+/// caller's handle to a started member.
 #[derive(Debug)]
 pub struct Takeover<M> {
-    /// `None` if no previous agent is running. Its pods then have no members, so nothing waits.
+    /// Deadline for all members to receive their keys. `None` if the old node agent is not running,
+    /// in which case members start without waiting.
     deadline: Option<Instant>,
     started: Vec<M>,
 }
 
 impl<M> Takeover<M> {
-    /// Begins a takeover. `has_predecessor` is whether the previous agent still runs its members.
+    /// Starts taking over from the old node agent. Set `has_predecessor` if the old agent is still
+    /// running its member processes.
     pub fn new(now: Instant, has_predecessor: bool) -> Self {
         Self {
             deadline: has_predecessor.then(|| now + KEYS_TIMEOUT),
@@ -27,7 +30,8 @@ impl<M> Takeover<M> {
         }
     }
 
-    /// Returns the member that should have keys before another one starts, and a deadline for it.
+    /// Returns a member to wait for, and a deadline. Start the next member once the returned member
+    /// has keys or the deadline passes.
     pub fn blocker(&self, now: Instant) -> Option<(&M, Instant)> {
         let member = self.started.iter().rev().nth(MAX_CONCURRENT - 1)?;
         Some((member, self.deadline?.min(now + STEP_TIMEOUT)))
@@ -38,7 +42,8 @@ impl<M> Takeover<M> {
         self.started.push(member);
     }
 
-    /// Returns the members that should have keys before the agent is ready, and their deadline.
+    /// Returns all started members and a deadline. The node agent reports ready once these members
+    /// have keys or the deadline passes.
     pub fn finish(self) -> Option<(Vec<M>, Instant)> {
         Some((self.started, self.deadline?))
     }

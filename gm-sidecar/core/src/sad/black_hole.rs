@@ -1,9 +1,11 @@
 //! Detection of path MTU black holes: paths that drop large packets without sending an ICMP error.
 //!
-//! The only symptom is TCP retransmission. When a flow sends the same large segment a third time in
-//! a row, the segment is split into smaller segments. If these arrive, the sender continues with
-//! further large segments. If it then stalls again, the smaller size is recorded as the path MTU.
-//! An outage is not mistaken for a black hole, because large segments pass again once it ends.
+//! The only symptom is TCP retransmission. When a flow sends the same large segment three times in
+//! a row, the member splits that segment into smaller ones. If they arrive, TCP goes back to
+//! sending large segments. If the flow then stalls again, the member records the smaller size as
+//! the path MTU.
+//!
+//! A temporary outage does not lower the MTU, because large segments get through after the outage.
 //!
 //! A healthy flow costs one lookup in a small table per packet.
 
@@ -15,17 +17,17 @@ use crate::ip::header::{Fragment, Header};
 /// Size in bytes of a packet or TCP payload that every path is assumed to carry. Smaller packets
 /// are not tracked.
 pub(super) const LARGE_PACKET_THRESHOLD: usize = 1100;
-/// Outer packet sizes that are tried in turn for a stalled segment. The first size still fits a
-/// 1280-byte inner IPv6 packet.
+/// Path MTUs to try, in order, when TCP keeps retransmitting a large segment. The first value
+/// leaves room for a 1280-byte inner IPv6 packet.
 const PROBE_SIZES: [u16; 3] = [1376, 1280, 576];
 /// Smallest probe size for IPv6 (RFC 8200 §5).
 const IPV6_MIN_MTU: u16 = 1280;
 /// Number of slots in the flow table. A power of two.
 const FLOW_SLOTS: usize = 128;
-/// Minimum idle time for a retransmission to count as a timeout. Faster retransmissions repair
-/// isolated losses and do not indicate an MTU problem.
+/// Minimum TCP retransmission timeout (RTO). Earlier retransmissions are ignored, because they
+/// repair isolated losses and do not indicate an MTU problem.
 const MIN_RTO: Duration = Duration::from_millis(20);
-/// How long a retransmitting flow is protected from losing its slot to another flow.
+/// Time to keep a retransmitting TCP flow in the flow table before a colliding flow can evict it.
 const SLOT_HOLD_TIME: Duration = Duration::from_secs(4);
 
 /// The black hole detector's decision for a TCP segment.
@@ -70,16 +72,17 @@ struct TrackedFlow {
     next: u32,
     /// Sequence number of the most recently retransmitted segment.
     stalled_seq: u32,
-    /// Number of consecutive retransmissions of the stalled segment.
+    /// Number of consecutive retransmissions of the TCP segment at `stalled_seq`.
     retransmissions: u8,
-    /// Outer packet size into which the stalled segment was last split, or 0 if it was sent whole.
+    /// Path MTU that was last tried for the retransmitted TCP segment, or 0 if the segment was not
+    /// split.
     probe_size: u16,
-    /// The probe size that reached the peer, and when that was observed.
+    /// Size and time of the last successful path MTU probe.
     successful_probe: Option<(u16, Instant)>,
     /// Time of the flow's last large segment.
     last_sent: Instant,
-    /// The flow's idle time before the second retransmission, which approximates its retransmission
-    /// timeout.
+    /// Estimated TCP retransmission timeout. It is measured as the idle time before the second
+    /// retransmission.
     observed_rto: Duration,
 }
 
@@ -113,7 +116,7 @@ impl BlackHoleDetector {
     }
 }
 
-/// Handles a new flow, a sequence gap or a retransmission.
+/// Updates the path MTU black hole detector for a new TCP flow, a sequence gap or a retransmission.
 #[cold]
 fn observe_slow_path(
     slot: &mut Option<TrackedFlow>,
@@ -181,8 +184,8 @@ fn observe_slow_path(
     }
 }
 
-/// Returns the next probe size below `tried` and the path MTU. After the last size, returns 0 to
-/// send the segment whole.
+/// Returns the next path MTU to try. The result is smaller than both `tried` and the current MTU
+/// (`outer`). Returns 0 if no smaller size is left, which means "do not split the TCP segment".
 fn next_probe_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
     let min_size = match family {
         Family::V4 => 0,

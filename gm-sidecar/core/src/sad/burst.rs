@@ -1,9 +1,8 @@
-//! Batching of sealed packets, so that one system call sends many.
+//! Batching of encrypted packets, so that one system call sends many.
 //!
-//! A *burst* is a GSO batch: contiguous packets with the same route and size, of which only the
-//! last may be shorter. Several bursts are open at once, so interleaved small packets to many
-//! members are still batched. Packets on one route stay in order, because a full burst is sent
-//! before another is opened for that route.
+//! A *burst* is a GSO batch: contiguous packets with the same route and size. Only the last packet
+//! can be shorter. Several bursts are open at once, so packets are batched even if their
+//! destinations alternate. Each route has at most one open burst, which keeps its packets in order.
 
 use super::Route;
 
@@ -13,10 +12,11 @@ pub const MAX_SEGMENTS: usize = 64;
 const MAX_BURST_LEN: usize = 65_507;
 /// Size of a burst's buffer, which must hold the largest IP packet.
 const BUFFER_LEN: usize = 65_535;
-/// Number of packets after which all open bursts are flushed. A packet that waited while thousands
-/// of later packets were sent would fall behind the receivers' replay windows.
+/// Maximum number of packets to process before all GSO batches are flushed. Without a limit, a
+/// queued packet could be overtaken by thousands of others and fall outside the receiver's replay
+/// window.
 const MAX_PACKETS_BETWEEN_FLUSHES: usize = 512;
-/// Maximum number of simultaneously open bursts.
+/// Maximum number of GSO batches that are being filled at the same time.
 const MAX_BURSTS: usize = 8;
 
 pub(super) struct Burst {

@@ -54,7 +54,7 @@ impl SenderCounter {
     }
 }
 
-/// Counts the [`Totals`] of one key or one queue.
+/// Atomic packet and byte counters for one key or one queue. They are read as [`TrafficTotals`].
 #[derive(Debug, Default)]
 pub struct TrafficCounters {
     sent_packets: AtomicU64,
@@ -87,13 +87,13 @@ impl TrafficCounters {
 /// Cumulative traffic of one key or one queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Packets sealed.
+    /// Number of packets encrypted.
     pub sent_packets: u64,
-    /// Inner bytes of the sealed packets.
+    /// Bytes sent, measured before encryption.
     pub sent_bytes: u64,
-    /// Packets opened and accepted.
+    /// Number of packets decrypted and accepted.
     pub received_packets: u64,
-    /// Inner bytes of the accepted packets.
+    /// Bytes accepted, measured after decryption.
     pub received_bytes: u64,
 }
 
@@ -102,14 +102,15 @@ pub struct Totals {
 #[derive(Debug, Default)]
 pub struct CounterRegistry {
     senders: BTreeMap<(KeyFingerprint, SenderId), Arc<SenderCounter>>,
-    /// Counters of keys with sequential numbering, shared by all Sender-IDs.
+    /// One counter for each key that uses sequential ESP sequence numbers. All Sender-IDs of the
+    /// key share that counter.
     sequences: BTreeMap<KeyFingerprint, Arc<SenderCounter>>,
     totals: BTreeMap<KeyFingerprint, Arc<TrafficCounters>>,
 }
 
 impl CounterRegistry {
-    /// Returns the IV counter for this key and Sender-ID, creating it if necessary. An existing
-    /// counter keeps the IV format limit and numbering scheme that it was created with.
+    /// Returns the IV counter for this key and Sender-ID, creating it if necessary. `format` and
+    /// `numbering` are ignored if the counter already exists.
     pub fn sender_counter(
         &mut self,
         key: KeyFingerprint,
@@ -120,7 +121,7 @@ impl CounterRegistry {
         let new = || match numbering {
             SequenceNumbering::PerSender => Arc::new(SenderCounter::new(format.max_counter())),
             SequenceNumbering::Sequential => {
-                // The 32-bit ESP sequence number must not wrap.
+                // Cap the counter, so that the 32-bit ESP sequence number cannot wrap.
                 let last = format.max_counter().min(u32::MAX.into());
                 let counter = self.sequences.entry(key);
                 Arc::clone(counter.or_insert_with(|| Arc::new(SenderCounter::new(last))))

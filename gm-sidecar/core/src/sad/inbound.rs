@@ -22,8 +22,8 @@ pub struct RejectedPacket {
     pub reason: DropReason,
     /// The packet's SPI, if its ESP header could be parsed.
     pub spi: Option<Spi>,
-    /// The sender, if the packet was authentic but failed an anti-replay check. During a replay
-    /// flood, only some packets are attributed.
+    /// The packet's sender, if the packet was authentic but failed an anti-replay check.
+    /// Identifying the sender is rate-limited, so this is often `None` during a replay flood.
     pub offender: Option<Offender>,
 }
 
@@ -36,7 +36,7 @@ pub struct Inbound {
     unicast_copies: bool,
     pending_totals: Option<PendingTotals>,
     attribution_limiter: AttributionLimiter,
-    /// The offender to report if the current packet is rejected.
+    /// The sender of the current packet, if the packet failed an anti-replay check.
     offender: Option<Offender>,
 }
 
@@ -66,17 +66,16 @@ impl Inbound {
         }
     }
 
-    /// Sets whether to accept multicast packets inside ESP packets with a unicast destination.
+    /// Sets whether to accept a multicast inner packet inside a unicast ESP packet.
     ///
-    /// Senders replicate multicast this way when the network does not support it. By default such
-    /// packets are dropped, because the outer and inner destinations differ (RFC 5374 §3.1, address
-    /// preservation).
+    /// Senders use such packets on networks without multicast support. They are dropped by default,
+    /// because the outer and inner destinations differ (RFC 5374 §3.1, address preservation).
     pub fn accept_unicast_copies(&mut self, copies: bool) {
         self.unicast_copies = copies;
     }
 
-    /// Removes the replay windows of SAs that are no longer installed. This does not enable
-    /// replays, because a key is never reinstalled under its old SPI.
+    /// Removes the replay windows of SAs that are no longer installed. This is safe, because a
+    /// removed key is never reinstalled with the same SPI.
     pub fn retain(&mut self, installed: &InstalledPlane) {
         self.windows
             .retain(self.queue, |owner| installed.has_window_owner(owner));
@@ -109,7 +108,7 @@ impl Inbound {
         }
     }
 
-    /// Opens one ESP packet in place and returns the byte range of the inner packet.
+    /// Decrypts one ESP packet in place and returns the byte range of the inner packet.
     #[inline]
     pub fn handle(
         &mut self,
@@ -152,8 +151,8 @@ impl Inbound {
         if sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
         }
-        // Sequential SAs use one replay window, because the sequence numbers continue when the
-        // Sender-ID changes.
+        // Use one replay window for the whole SA if it has sequential numbering. Its sequence
+        // numbers do not restart when the Sender-ID changes.
         let (window_sender, number) = match sa.numbering {
             SequenceNumbering::PerSender => (sender, counter),
             SequenceNumbering::Sequential => (SenderId(0), esp_header.sequence().into()),
@@ -252,8 +251,10 @@ impl Inbound {
     }
 }
 
-/// Finds the SA for `spi`. Groups allocate SPIs independently, so a collision is resolved by
-/// matching the outer addresses, which equal the inner addresses, against each group's rules.
+/// Finds the SA for `spi`.
+///
+/// Two groups can use the same SPI. In that case, this function picks the group whose rules match
+/// the outer addresses. This works because the outer addresses are copies of the inner ones.
 fn find_sa<'i>(
     installed: &'i InstalledPlane,
     outer: &OuterHeader,

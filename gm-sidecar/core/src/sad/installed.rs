@@ -28,7 +28,7 @@ pub enum InstallError {
     #[error("SPI {spi} occurs twice in the group with index {group}")]
     DuplicateSpi { spi: Spi, group: usize },
     /// A Sender-ID does not fit its IV field, or the field width is invalid.
-    #[error("SA {spi}: Sender-ID {sender_id:?} does not fit {bits} bits")]
+    #[error("SA {spi}: Sender-ID {sender_id:?} does not fit into {bits} bits")]
     SenderId {
         spi: Spi,
         sender_id: Option<SenderId>,
@@ -53,8 +53,8 @@ pub struct InstalledSa {
     /// The split of the IV into Sender-ID and counter.
     pub iv: IvFormat,
     pub aead: Box<dyn PacketAead>,
-    /// This member's Sender-IDs and their IV counters, selected per queue by [`Self::sender`].
-    /// Empty if the member does not send with this SA.
+    /// This member's Sender-IDs and their IV counters. [`Self::sender_for_queue`] selects one for
+    /// each queue. Empty if the member does not send with this SA.
     pub senders: Vec<(SenderId, Arc<SenderCounter>)>,
     pub counters: Arc<TrafficCounters>,
     pub anti_replay: AntiReplay,
@@ -96,9 +96,9 @@ impl InstalledSa {
                 )
             })
             .collect();
-        // Sender-IDs are granted consecutively, so this puts each at the index of the queue on
-        // which peers receive it ([`Queues::for_sender`]). A flow then stays on the same queue in
-        // both directions.
+        // Sort the Sender-IDs so that a flow uses the same queue in both directions. Peers choose
+        // the receive queue from the Sender-ID ([`QueueCount::queue_for_sender`]). The IDs are
+        // consecutive, so each queue gets exactly one.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
         Ok(Self {
@@ -123,7 +123,7 @@ impl InstalledSa {
     }
 
     /// Returns the Sender-ID and IV counter for `queue`, or `None` if this member does not send
-    /// with the SA. Queues without their own Sender-ID share the first.
+    /// with the SA. Falls back to the first Sender-ID if there are more queues than Sender-IDs.
     #[inline]
     pub fn sender(&self, queue: usize) -> Option<&(SenderId, Arc<SenderCounter>)> {
         self.senders.get(queue).or_else(|| self.senders.first())
@@ -136,7 +136,8 @@ impl InstalledSa {
         }
     }
 
-    /// Returns whether `bytes` more can be sealed within the SA's volume limit.
+    /// Returns whether the SA can encrypt this many additional bytes without exceeding its volume
+    /// limit.
     #[inline]
     pub fn has_volume_for(&self, bytes: usize) -> bool {
         let sealed = self.counters.sent_bytes.load(Ordering::Relaxed);
@@ -167,7 +168,8 @@ struct InstalledGroup {
 pub struct InstalledPlane {
     generation: u64,
     access_list: AccessList,
-    /// The inactive access lists of ongoing transitions, each with its group index.
+    /// The previous or upcoming access list of each group that is switching lists, as
+    /// `(group index, list)`.
     transition_lists: Vec<(u16, AccessList)>,
     groups: Vec<InstalledGroup>,
     by_spi: Vec<InstalledSa>,
@@ -288,8 +290,8 @@ impl InstalledPlane {
 
     /// Returns the policy verdict for an outbound packet from the TUN device.
     ///
-    /// A packet that only the previous access list protects was already queued when the list
-    /// changed. It is still encrypted, which all members accept during the transition.
+    /// The access list can change while a packet is queued. The packet is still encrypted if the
+    /// previous list required it. All members accept such packets during the change.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
@@ -297,8 +299,8 @@ impl InstalledPlane {
         }
     }
 
-    /// Returns whether a transition list maps `flow` to `sa`. A peer may switch access lists
-    /// slightly earlier or later than this member.
+    /// Returns whether the previous or upcoming access list maps `flow` to `sa`. This tolerates
+    /// peers that switch lists slightly earlier or later than this member.
     pub fn is_allowed_in_transition(&self, flow: &Flow, sa: &InstalledSa) -> bool {
         let expected = Verdict::Protect {
             group: sa.group,
@@ -308,7 +310,7 @@ impl InstalledPlane {
             .any(|verdict| verdict == expected)
     }
 
-    /// Returns the `Protect` verdicts of the transition lists for `flow`.
+    /// Looks up `flow` in the previous or upcoming access lists and returns the `Protect` verdicts.
     fn transition_verdicts(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
         self.transition_lists
             .iter()
@@ -345,7 +347,7 @@ impl InstalledPlane {
         &rest[..count]
     }
 
-    /// Returns whether `owner` identifies the replay windows of an installed SA.
+    /// Returns whether the SA identified by `owner` is installed.
     pub(super) fn has_window_owner(&self, owner: WindowOwner) -> bool {
         self.by_spi(owner.spi())
             .iter()

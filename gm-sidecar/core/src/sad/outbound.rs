@@ -28,7 +28,7 @@ use crate::spd::{FlowCache, Verdict};
 /// Maximum length of an IP packet in bytes.
 const MAX_PACKET_LEN: usize = 65_535;
 
-/// The result of processing a packet from the TUN device.
+/// The result of processing an outbound packet from the TUN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The packet was sealed into this many ESP packets.
@@ -59,7 +59,7 @@ struct SealContext<'a> {
     counter: &'a SenderCounter,
     sealer: Sealer,
     route: Route,
-    /// Hash of the inner flow.
+    /// Hash that identifies the inner packet's flow.
     flow: u64,
     /// Path MTU for outer packets, in bytes.
     outer_mtu: u16,
@@ -77,8 +77,8 @@ impl SealContext<'_> {
 }
 
 impl Outbound {
-    /// Creates an outbound path that counts drops in `drops` and spreads flows over `source_ports`
-    /// UDP source ports.
+    /// Creates the outbound packet processor. Dropped packets are counted in `drops`.
+    /// `source_ports` is the number of UDP source ports used for load balancing.
     pub fn new(drops: Arc<DropCounters>, source_ports: u32) -> Self {
         Self {
             bursts: Bursts::new(),
@@ -131,7 +131,7 @@ impl Outbound {
         }
     }
 
-    /// Sends all pending bursts.
+    /// Sends all queued ESP packets.
     pub fn flush(&mut self, now: Instant, sink: &mut dyn PacketSink) {
         self.bursts.flush(|burst| self.stats.send(burst, now, sink));
     }
@@ -191,8 +191,8 @@ impl Outbound {
         sealed
     }
 
-    /// Runs MTU black hole detection on a TCP packet. Returns the inner size to split the packet
-    /// into, if any.
+    /// Runs path MTU black hole detection on a TCP packet. If the packet should be split, returns
+    /// the maximum size of each resulting inner packet.
     #[inline]
     fn check_black_hole(
         &mut self,
@@ -421,8 +421,8 @@ impl Outbound {
     }
 }
 
-/// Returns whether this is an IPv6 packet within the minimum MTU, which its sender cannot be asked
-/// to shrink.
+/// Returns whether `packet` is an IPv6 packet of at most 1280 bytes. An ICMP error cannot make an
+/// IPv6 sender go below that size.
 fn is_within_ipv6_min_mtu(packet: &[u8], header: &Header) -> bool {
     header.family == Family::V6 && packet.len() <= IPV6_MIN_MTU
 }

@@ -1,12 +1,12 @@
-//! Parsing and validation of ICMP "fragmentation needed" (RFC 1191 §4) and "packet too big"
-//! (RFC 8201 §4) errors about ESP packets.
+//! Parsing and validation of ICMP errors caused by oversized ESP packets: "fragmentation needed"
+//! (RFC 1191 §4) and "packet too big" (RFC 8201 §4).
 //!
-//! Routers send these errors to the source of the quoted packet. When a gateway encrypts for hosts
-//! behind it, that source is a host that cannot interpret the quoted ESP packet.
+//! Routers send these errors to the ESP packet's source address. If a gateway encrypted the packet,
+//! that address belongs to a host behind the gateway. The host cannot interpret an error about ESP.
 //!
-//! ICMP errors are unauthenticated, so an error is accepted only if the quoted SPI, Sender-ID and
-//! addresses match this member's traffic (RFC 4301 §8.2.1). An on-path attacker can still forge an
-//! error, but the minimum path MTU limits the damage ([`super::PathMtu`]).
+//! ICMP errors are unauthenticated. The member accepts one only if the quoted SPI, Sender-ID and
+//! addresses match its own traffic (RFC 4301 §8.2.1). An on-path attacker can still forge an error,
+//! but the minimum path MTU limits the damage ([`super::PathMtuCache`]).
 
 use std::net::IpAddr;
 
@@ -26,20 +26,20 @@ const MTU_PLATEAUS: [u16; 6] = [8166, 4352, 2002, 1492, 1006, 576];
 /// An ICMP "packet too big" error that quotes an ESP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathMtuReport {
-    /// Outer source address of the quoted packet.
+    /// Outer source address of the ESP packet that caused the ICMP error.
     pub source: IpAddr,
     pub destination: IpAddr,
     pub encapsulation: Encapsulation,
     pub spi: Spi,
-    /// The IV of the quoted packet, if the quote is long enough.
+    /// The IV of the original ESP packet, if the ICMP error includes enough of that packet.
     pub iv: Option<[u8; 8]>,
     /// The next-hop MTU in bytes.
     pub mtu: u16,
 }
 
 impl PathMtuReport {
-    /// Parses an IP packet as an ICMP "packet too big" error. Returns `None` for other or corrupt
-    /// packets, and if the quote is too short to contain an SPI.
+    /// Parses an IP packet as an ICMP "packet too big" error. Returns `None` if the packet is of
+    /// another type, is corrupt, or is too short to contain the original packet's SPI.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let header = Header::parse(packet).ok()?;
         let body = packet.get(header.header_length..header.total_length)?;
@@ -66,7 +66,7 @@ impl PathMtuReport {
             0 => *MTU_PLATEAUS.iter().find(|size| **size < quote.length)?,
             mtu => mtu,
         };
-        // The report is bogus if the quoted packet fits the reported MTU.
+        // Ignore the ICMP error as bogus if the original packet fits the reported MTU.
         if mtu >= quote.length {
             return None;
         }
@@ -85,7 +85,7 @@ impl PathMtuReport {
         })
     }
 
-    /// Returns whether this member could have sent the quoted packet.
+    /// Returns whether this member could have sent the packet that caused the ICMP error.
     pub fn quotes_own_packet(&self, installed: &InstalledPlane) -> bool {
         let family = Family::from_address(self.destination);
         let (source, destination) = (

@@ -1,9 +1,9 @@
 //! Path MTU probing: periodically sets DF on a packet that could otherwise be fragmented.
 //!
-//! Routers fragment packets silently, and only the destination host reassembles them. A gateway
-//! that decrypts for hosts behind it sees reassembled packets only if it uses conntrack. Setting DF
-//! on an occasional large packet makes the router return an ICMP error, so that later packets are
-//! fragmented before they are sealed.
+//! Routers fragment packets silently, and normally only the destination host reassembles them. A
+//! decrypting gateway reassembles them only if it uses conntrack. With DF set, the router returns
+//! an ICMP error instead. The member then knows the path MTU and fragments later packets before
+//! encrypting them.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -25,11 +25,12 @@ impl PmtuProbes {
         Self(Box::new([None; DESTINATION_SLOTS]))
     }
 
-    /// Returns whether the current packet to `destination` should be a probe, and records the probe
-    /// if so.
+    /// Returns whether a path MTU probe to `destination` is due. If so, records that a probe was
+    /// sent.
     pub(super) fn is_due(&mut self, destination: IpAddr, now: Instant) -> bool {
         if destination.is_multicast() {
-            // Routers send no ICMP errors for IPv4 multicast.
+            // Never probe a multicast destination, because routers send no ICMP errors for IPv4
+            // multicast.
             return false;
         }
         let number = address_to_u128(destination);

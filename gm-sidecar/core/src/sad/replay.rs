@@ -1,9 +1,10 @@
 //! Sliding anti-replay windows, one per SA and Sender-ID.
 //!
-//! The IV counter is authenticated, so only group members can advance a window. The number of
-//! windows is bounded: a full table evicts a window with the CLOCK (second chance) algorithm, which
-//! approximates LRU. The affected sender gets a new window with its next packet. The policy's time
-//! window, if any, still limits which packets can be replayed after an eviction.
+//! The IV counter is authenticated, so only group members can advance a window.
+//!
+//! The number of windows is bounded. A full table evicts a window with the CLOCK (second chance)
+//! algorithm, which approximates LRU. The affected sender's next packet creates a new window. After
+//! an eviction, time-based anti-replay still limits replays if the policy enables it.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use crate::esp::{SenderId, Spi};
 
 const RING_WORDS: usize = 64;
 const WORD_BITS: u64 = 64;
-/// Size of the replay window in packets. One word of the ring is reserved for clearing (RFC 6479).
+/// Size of the replay window in packets. It is one word smaller than the bitmap, because the window
+/// advances by clearing whole words (RFC 6479).
 pub(super) const WINDOW_SIZE: u64 = (RING_WORDS as u64 - 1) * WORD_BITS;
 
 /// The replay window of one sender on one SA.
@@ -91,8 +93,9 @@ impl SenderWindow {
     }
 }
 
-/// Identifies the SA that a replay window belongs to: the SPI followed by a prefix of the key
-/// fingerprint. The fingerprint is needed because SPIs can collide across groups or be reused.
+/// Unique identifier of an SA, used to look up its replay windows. It consists of the SPI and a
+/// prefix of the key fingerprint. The SPI alone is not enough, because SPIs can be reused or
+/// collide across groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WindowOwner(u64);
 
@@ -108,7 +111,7 @@ impl WindowOwner {
     }
 }
 
-/// Identifies an SA by its SPI alone.
+/// Builds an SA identifier from an SPI, without a key fingerprint.
 impl From<Spi> for WindowOwner {
     fn from(spi: Spi) -> Self {
         Self(u64::from(spi.0) << 32)
@@ -132,13 +135,13 @@ pub struct ReplayTable {
 }
 
 impl ReplayTable {
-    /// Maximum memory per window in bytes: the entry plus its share of the B-tree index, whose
-    /// nodes may be half empty.
+    /// Maximum memory per replay window, in bytes. It includes the overhead of the B-tree index,
+    /// assuming half-empty nodes.
     pub const BYTES_PER_WINDOW: usize =
         size_of::<Entry>() + 3 * size_of::<((WindowOwner, SenderId), usize)>();
 
-    /// Creates an empty table for up to `capacity` windows (at least 1) of
-    /// [`Self::BYTES_PER_WINDOW`] each.
+    /// Creates an empty table. `capacity` is the maximum number of replay windows and is raised to
+    /// at least 1. Each window needs up to [`Self::BYTES_PER_WINDOW`].
     pub fn new(capacity: usize) -> Self {
         Self {
             indices: BTreeMap::new(),

@@ -8,7 +8,7 @@ use crate::ip::checksum;
 use crate::ip::header::IPV4_HEADER_LEN;
 use crate::ip::protocol;
 
-/// The destination and outer header fields shared by all packets of a burst.
+/// The destination and outer header fields shared by a batch of ESP packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
     /// IP version of both the inner and the outer header.
@@ -25,18 +25,20 @@ pub struct Route {
     pub traffic_class: u8,
     /// Time to live or hop limit, copied from the inner packet.
     pub hop_limit: u8,
-    /// Index of the UDP source port. All packets of an inner flow use the same index.
+    /// Index into the member's pool of UDP source ports. All packets of an inner flow use the same
+    /// port.
     pub source_port_index: u32,
     /// The outer DF flag. For IPv4 it is copied from the inner packet (RFC 4301 §8.1) and also set
     /// on path MTU probes. Always true for IPv6.
     pub dont_fragment: bool,
-    /// Whether the outer packet exceeds the path MTU and must be fragmented. Only set for inner
-    /// IPv6 packets within the minimum MTU.
+    /// Whether the outer packet exceeds the path MTU and must be fragmented. Set only if the inner
+    /// packet is IPv6 and at most 1280 bytes long.
     pub fragment_outer: bool,
 }
 
 impl Route {
-    /// Builds the outer IPv4 header, with DF set, for a raw ESP packet of `payload` bytes.
+    /// Builds the outer IPv4 header for a raw ESP packet, with DF set. `payload` is the ESP
+    /// packet's length in bytes.
     pub fn ipv4_header(&self, payload: usize) -> [u8; IPV4_HEADER_LEN] {
         let mut header = [0; IPV4_HEADER_LEN];
         let (IpAddr::V4(source), IpAddr::V4(destination)) = (self.source, self.destination) else {
@@ -58,10 +60,10 @@ impl Route {
     }
 }
 
-/// The result of sending a burst.
+/// The result of sending a batch of ESP packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SendOutcome {
-    /// The kernel accepted the burst.
+    /// The kernel accepted the packets.
     Sent,
     /// The kernel returned an error.
     Failed,

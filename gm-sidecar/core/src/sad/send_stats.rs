@@ -1,4 +1,4 @@
-//! Accounting for the results of sending bursts.
+//! Counters for sent and dropped ESP packets.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,7 +25,7 @@ impl SendStats {
         }
     }
 
-    /// Sends a burst and records the result.
+    /// Sends a batch of ESP packets and updates the counters.
     pub(super) fn send(&mut self, burst: &mut Burst, now: Instant, sink: &mut dyn PacketSink) {
         let Some(route) = burst.route() else { return };
         match sink.send(route, burst.bytes(), burst.segment_size()) {

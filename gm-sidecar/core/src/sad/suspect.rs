@@ -47,8 +47,8 @@ impl SuspectPacket<'_> {
         Some(self.to_offender(packet, &opened.ok()?, Offence::Replayed))
     }
 
-    /// Returns the offender record for an opened packet. Prefers the inner source address, because
-    /// the outer address is not authenticated.
+    /// Builds the drop record for a decrypted packet. Uses the inner source address if possible,
+    /// because the outer address is not authenticated.
     #[cold]
     pub(super) fn to_offender(
         &self,

@@ -52,7 +52,8 @@ pub struct ReplayWindows {
 }
 
 impl ReplayWindows {
-    /// Creates one table per queue, with a combined capacity of `senders` windows.
+    /// Creates one replay table per queue. `senders` is the maximum number of replay windows across
+    /// all tables.
     pub fn new(senders: usize, queues: Queues) -> Self {
         let count = usize::from(queues.count());
         let table = || Mutex::new(ReplayTable::new(senders.div_ceil(count)));
@@ -68,7 +69,7 @@ impl ReplayWindows {
         self.table(self.queues.for_sender(sender))
     }
 
-    /// Removes from the table of `queue` the windows of all SAs for which `keep` returns `false`.
+    /// Prunes one queue's replay windows. A window is removed if `keep` returns `false` for its SA.
     pub(super) fn retain(&self, queue: usize, keep: impl FnMut(WindowOwner) -> bool) {
         self.table(queue).retain(keep);
     }
@@ -100,8 +101,8 @@ impl ReplayWindows {
     }
 
     fn table(&self, queue: usize) -> MutexGuard<'_, ReplayTable> {
-        // Every index from `Queues::for_sender` has a table. Ignore lock poisoning, so that a panic
-        // in one thread does not spread to the other threads.
+        // Ignore lock poisoning, so that a panic in one thread does not spread to the others. The
+        // index is in bounds, because there is one table per queue.
         self.tables[queue]
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -93,10 +93,12 @@ pub(in crate::datapath) fn send_each(
     Ok(())
 }
 
-/// Sends `burst` on a packet socket to the interface and MAC address in `to`, bypassing the IP
-/// stack. Splits the burst into packets of `segment_size` bytes (the last may be shorter) and
-/// prefixes each with the IPv4 header from `header(length)`. Returns the number of bytes of `burst`
-/// that were sent.
+/// Sends a batch of packets on a packet socket, bypassing the IP stack. `to` holds the interface
+/// and the destination MAC address.
+///
+/// `burst` is split into packets of `segment_size` bytes, and the last one can be shorter. The
+/// `header` closure builds each packet's IPv4 header from the payload length. Returns the number of
+/// bytes sent from `burst`.
 pub(in crate::datapath) fn send_frames(
     socket: RawFd,
     to: &libc::sockaddr_ll,

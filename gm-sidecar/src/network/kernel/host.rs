@@ -20,8 +20,8 @@ use crate::network::routing_plan::{
 };
 
 impl RtnetlinkClient {
-    /// Reads the host's addresses and main routing table, classified by whether they use the
-    /// protected `interfaces`. Also returns the number of our installed routes.
+    /// Reads the host's addresses and main routing table. Classifies each entry by whether its
+    /// interface is protected. Also returns the number of routes that this member installed.
     pub(in crate::network) async fn read_host(
         &self,
         interfaces: &[String],
@@ -45,7 +45,7 @@ impl RtnetlinkClient {
                 }
             }
         }
-        // Skip default routes, which do not locate a specific network.
+        // Collect the destination networks of the routes, except default routes.
         let networks = |unprotected: bool| -> Vec<_> {
             let matching = egress_routes
                 .iter()
@@ -158,8 +158,8 @@ fn classify_route(route: &RouteMessage, protected: &[u32]) -> Option<EgressRoute
     })
 }
 
-/// Converts a kernel route and returns it with its metric. A route without a single plain next hop
-/// becomes a `throw` route.
+/// Converts a netlink route message to `(metric, route)`. Anything other than a simple unicast
+/// route with one next hop becomes a `throw` route.
 fn convert_route(route: &RouteMessage) -> Option<(u32, Route)> {
     let destination = destination_of(route).filter(|it| !is_link_local(it.addr()))?;
     let (mut device, mut gateway, mut mtu, mut preferred_source) = (None, None, None, None);

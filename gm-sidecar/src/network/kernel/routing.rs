@@ -72,8 +72,8 @@ impl RtnetlinkClient {
         check_result(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
     }
 
-    /// Removes all rules and routes with our protocol number, and all routes in `table` and
-    /// `table + 1`.
+    /// Removes all rules and routes that carry the member's routing protocol number. Also flushes
+    /// the routing tables with IDs `table` and `table + 1`.
     pub(in crate::network) async fn remove_owned(&self, table: u32) -> Result<(), NetworkError> {
         self.remove_rules(|_| true).await?;
         self.remove_routes(|route| {
@@ -134,8 +134,8 @@ impl RtnetlinkClient {
         Ok(())
     }
 
-    /// Returns the number of our rules, and whether third-party rules exist between `preference`
-    /// and the main table's rule.
+    /// Counts the member's routing rules. Also returns whether any third-party rule has a
+    /// preference in `preference..MAIN_RULE_PREFERENCE`.
     pub(in crate::network) async fn count_rules(
         &self,
         preference: u32,
@@ -233,8 +233,8 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
     message.header.protocol = ROUTE_PROTOCOL;
     message.header.destination_prefix_length = route.destination.prefix_len();
     let (kind, scope, device) = match route.kind {
-        // Use universe scope. With link scope, the kernel would resolve other routes' next hops
-        // through this route and send their traffic into the TUN device.
+        // Use universe scope, so that the kernel does not resolve next hops through this route.
+        // With link scope, traffic of other routes would enter the TUN device.
         RouteKind::Tunnel => (RouteType::Unicast, RouteScope::Universe, Some(tun)),
         RouteKind::TunnelMulticast => (RouteType::Multicast, RouteScope::Universe, Some(tun)),
         RouteKind::Local => (RouteType::Local, RouteScope::Host, Some(LOOPBACK_INDEX)),
@@ -281,7 +281,7 @@ pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
             RouteAttribute::Destination(address) => ip_address(address),
             _ => None,
         });
-    // A default route has no destination attribute.
+    // Fall back to the unspecified address, because a default route has no destination attribute.
     let address = explicit.or(match route.header.address_family {
         AddressFamily::Inet => Some(Ipv4Addr::UNSPECIFIED.into()),
         AddressFamily::Inet6 => Some(Ipv6Addr::UNSPECIFIED.into()),

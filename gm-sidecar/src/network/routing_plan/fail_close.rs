@@ -1,9 +1,9 @@
-//! Fail-close routing, which blocks protected traffic while the firewall rules are missing. Some
-//! tools flush the host's entire ruleset before loading their own.
+//! Fail-close routing, which blocks protected traffic even if the firewall rules are missing. Other
+//! tools can remove those rules by flushing the host's ruleset.
 //!
-//! Before the first registration, all traffic for the protected interfaces is routed into the TUN
-//! device, where it is dropped for lack of a key. If the process exits and the device disappears,
-//! `prohibit` routes reject that traffic.
+//! Until the first registration, all traffic for the protected interfaces is routed into the TUN
+//! device. The member has no keys yet and drops that traffic. If the member exits and the device
+//! disappears, `prohibit` routes reject the traffic.
 
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
@@ -15,9 +15,11 @@ use super::{
     entry_rules, rule_sources,
 };
 
-/// IPv4 multicast range (RFC 5771 §3), exempt from fail-close routing. Applications join groups on
-/// the interface that the route selects, and the join must still be valid once the policy arrives.
-/// IPv6 needs no exemption, because its multicast routes precede all rules.
+/// IPv4 multicast range (RFC 5771 §3), which is exempt from fail-close routing.
+///
+/// A route lookup selects the interface on which an application joins a group. That interface must
+/// still be correct after the policy arrives. IPv6 needs no exemption, because the kernel consults
+/// IPv6 multicast routes first.
 const IPV4_MULTICAST: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
@@ -36,8 +38,8 @@ impl RoutingPlan {
     }
 }
 
-/// Returns the final rules of the fail-close state, which route everything except `allow_clear`
-/// into the TUN device.
+/// Builds the fail-close routing rules, which go last in the rule list. They route traffic into the
+/// TUN device unless `plan.allow_plaintext` exempts it.
 pub(super) fn rules(
     plan: &TrafficPlan,
     names: &RoutingParams,
@@ -86,8 +88,8 @@ pub(super) fn add_routes(
     }
 }
 
-/// Returns the networks routed through protected interfaces. Returns none if third-party rules
-/// follow ours, because those rules could route packets differently.
+/// Returns the networks that are routed through protected interfaces. The list is empty if
+/// third-party routing rules follow ours, because those rules could select other interfaces.
 fn destinations(host: &HostNetwork, family: Family) -> Vec<IpNet> {
     if host.has_later_rules {
         return Vec::new();

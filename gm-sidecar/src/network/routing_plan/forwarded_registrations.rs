@@ -1,8 +1,8 @@
-//! Forwards registrations to a key server behind this gateway.
+//! Forwards registration traffic to a key server behind this gateway.
 //!
-//! A gateway intercepts UDP port 4500 for protected addresses, to decrypt ESP for the hosts behind
-//! it. Registrations use the same port. If the local bypass list has an entry for a key server,
-//! packets to that server are forwarded instead.
+//! A gateway intercepts UDP port 4500 to decrypt ESP for protected hosts. Registration uses the
+//! same port and would be intercepted too. This module exempts the key servers that are in the
+//! local bypass list.
 
 use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
@@ -11,8 +11,8 @@ use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
 use super::transit::ESP_IN_UDP_PORT;
 use super::{HostNetwork, MAIN_TABLE, RoutingParams, Rule};
 
-/// Returns the rules that forward registrations. They must precede the rules that intercept transit
-/// ESP.
+/// Builds the routing rules that forward registration traffic to key servers. These rules must
+/// precede the rules that intercept ESP.
 pub(super) fn rules(plan: &TrafficPlan, names: &RoutingParams, host: &HostNetwork) -> Vec<Rule> {
     let mut rules = Vec::new();
     for entry in &plan.entries {

@@ -23,8 +23,8 @@ pub(super) fn rules(
         return Vec::new();
     }
     let encapsulations = [(UDP, Some(ESP_IN_UDP_PORT)), (ESP, None)];
-    // ESP that is not for hosts behind this gateway uses the main table, so that it is not
-    // encrypted twice.
+    // Try the transit table first, which intercepts ESP for hosts behind this gateway. Route all
+    // other ESP through the main table to avoid encrypting it twice.
     let tables = [params.transit_table(), MAIN_TABLE];
     let mut rules = Vec::new();
     for interface in &params.interfaces {

@@ -21,7 +21,8 @@ use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
 use queue::{DeliveryStep, RecipientQueue};
 
-/// Delay before the next batch is sent while the previous batch is unacknowledged.
+/// Interval between batches of unicast rekeys. Acknowledgements let the key server send more before
+/// the interval ends.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of a rekey transmission: one member or the multicast group.
@@ -103,7 +104,7 @@ impl RekeyDelivery {
         self.rekeys.is_empty()
     }
 
-    /// Returns how many members have acknowledged rekey `number`, or `None` if that rekey is not
+    /// Returns how many members have acknowledged the given rekey, or `None` if that rekey is not
     /// being delivered.
     pub fn acknowledged_count(&self, number: u64) -> Option<u32> {
         self.rekeys
@@ -112,7 +113,7 @@ impl RekeyDelivery {
             .map(|rekey| rekey.acknowledged)
     }
 
-    /// Records a member's acknowledgement of rekey `number`. Returns `false` if the acknowledgement
+    /// Records that a member acknowledged the given rekey. Returns `false` if the acknowledgement
     /// is a duplicate or unexpected.
     pub fn handle_acknowledgement(
         &mut self,
@@ -137,15 +138,16 @@ impl RekeyDelivery {
         is_new
     }
 
-    /// Stops waiting for the old registration of a member that re-registered. Rekeys whose
-    /// acknowledgement was already overdue count as missed.
+    /// Cancels pending rekeys for a member that has re-registered. `registration_id` is the
+    /// member's old ID. A rekey counts as missed if its acknowledgement was already overdue.
     pub fn handle_reregistration(&mut self, now: Instant, registration_id: u64) {
         let mut missed = false;
         for rekey in &mut self.rekeys {
             let DeliveryMode::Unicast(queue) = &mut rekey.mode else {
                 continue;
             };
-            // Later rekeys are queued behind the first overdue rekey, so they count as missed too.
+            // Once one acknowledgement is overdue, count all later rekeys as missed too. They were
+            // queued behind the overdue rekey.
             missed |= queue.is_ack_overdue(registration_id);
             if queue.remove(registration_id) {
                 if missed {
@@ -177,8 +179,8 @@ impl RekeyDelivery {
             let number = self.rekeys[index].number;
             let removed = match group.sent.get(number).filter(|sent| !sent.delivered) {
                 Some(sent) => self.send_due(now, index, sent, group, send),
-                // The rekey was dropped in favour of newer rekeys, or another primary finished
-                // delivering it.
+                // Abandon the delivery. Either newer rekeys displaced this rekey, or another
+                // primary has finished delivering it.
                 None => self.rekeys[index].abandon(),
             };
             removed
@@ -265,8 +267,8 @@ impl RekeyDelivery {
         removed
     }
 
-    /// Unblocks a member's next rekey after the member was removed from the queue of the rekey at
-    /// `index`. Does nothing if an earlier rekey is still pending for that member.
+    /// Schedules a member's next queued rekey. `index` identifies the rekey that just finished for
+    /// this member. Does nothing if an earlier rekey is still pending for the member.
     fn unblock_next_rekey(&mut self, index: usize, registration_id: u64) {
         let mut pending = self
             .rekeys
@@ -282,7 +284,7 @@ impl RekeyDelivery {
     }
 
     fn next_due(&self, now: Instant) -> Option<Instant> {
-        // Overdue transmissions wait for the next batch.
+        // Defer overdue transmissions to the start of the next batch.
         let next_batch = self
             .batch_started_at
             .map_or(now, |began| began + BATCH_INTERVAL)

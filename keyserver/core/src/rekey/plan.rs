@@ -1,7 +1,7 @@
-//! Plans a key change: builds the [`Rekey`] command, including its final datagrams, against the
-//! current state.
+//! Builds the Raft command ([`Rekey`]) for a key change. The command includes the finished rekey
+//! datagrams.
 //!
-//! All random values and timestamps are chosen during planning. No part of a plan is used before
+//! This step, called planning, chooses all random values and timestamps. None of them is used until
 //! the command is committed.
 
 mod gdoi;
@@ -36,13 +36,14 @@ use crate::state::traffic_key::TrafficKey;
 /// member can decrypt traffic until those keys activate.
 const EVICTION_ACTIVATION_DELAY_MS: u64 = 1_000;
 
-/// Time for all members to re-register before the keys of a new epoch activate. Members use the
-/// previous epoch's keys until then. The delay covers the members' registration jitter and a second
-/// attempt.
+/// Activation delay of new traffic keys when all members must re-register (a new epoch). Members
+/// use the old keys until then. The delay allows for registration jitter and one retry.
 const EPOCH_ACTIVATION_DELAY_MS: u64 = 10_000;
 
-/// Maximum number of key tree keys that one message replaces. Each key is wrapped under up to four
-/// other keys at 52 bytes each, and a payload holds at most 65,535 bytes.
+/// Maximum number of LKH keys that one rekey message replaces.
+///
+/// Each new key is sent in up to four wrapped copies of 52 bytes. A payload holds at most 65,535
+/// bytes.
 const MAX_REPLACED_KEYS: usize = 300;
 
 /// A requested change to a group's keys or policy.
@@ -52,33 +53,33 @@ pub enum KeyChange {
     Scheduled(RekeyTask),
     /// Resynchronises the members' pseudotime with the key server's.
     ResyncTime {
-        /// How far the members' pseudotime may be ahead. Staged keys that members may have
-        /// activated early as a result become current.
+        /// Maximum lead of the members' pseudotime over the key server's. The rekey activates any
+        /// future keys that members may already be using.
         ahead: Duration,
     },
     Policy(Box<GroupPolicy>),
-    /// Makes the staged traffic keys current now. With `replace`, deletes all old keys and
-    /// generates new keys.
+    /// Triggers a rekey that activates the next, pre-distributed traffic keys. If `replace` is set,
+    /// replaces all traffic keys with new ones instead.
     Trigger {
         /// Whether old keys are deleted.
         replace: bool,
     },
     /// Replaces the key encryption key.
     RotateKek,
-    /// Replaces the G-IKEv2 KEK and deletes the GDOI KEK, because a removed member may know the
+    /// Replaces the G-IKEv2 KEK and deletes the GDOI KEK. Used when a removed member might know the
     /// GDOI KEK.
     RotateKekAndResetGdoi,
-    /// A new epoch that relies on no stored counter, because the state may come from an old
-    /// snapshot.
+    /// Replaces all keys and makes all members re-register. Relies on no stored counter, because
+    /// the state may come from an old snapshot.
     Reset {
-        /// Whether to advance the SPI counter past the SPIs that may have been allocated after the
-        /// snapshot.
+        /// Whether to skip ahead in the SPI sequence. This avoids reusing SPIs that were allocated
+        /// after the restored snapshot was taken.
         skip_spis: bool,
     },
     /// Evicts the member with this identity, even if it has re-registered in the meantime.
     Evict {
         identity: MemberIdentity,
-        /// Members that the same rekey excludes. They are not added to the list of evicted members.
+        /// Additional members to exclude with this rekey. They are not recorded as evicted.
         others: Vec<MemberIdentity>,
     },
 }
@@ -215,7 +216,8 @@ impl RekeyDraft<'_> {
             KeyChange::Scheduled(RekeyTask::KeyEncryptionKey)
             | KeyChange::RotateKek
             | KeyChange::RotateKekAndResetGdoi => self.replace_rekey_sa(&[])?,
-            // No change is needed, because every rekey message announces the next signing key.
+            // Leave the rekey unchanged, because every rekey message already announces the next
+            // signing key.
             KeyChange::Scheduled(RekeyTask::AnnounceSigningKey) => {}
             KeyChange::ResyncTime { ahead } => {
                 let member_time =
@@ -227,8 +229,8 @@ impl RekeyDraft<'_> {
             }
             KeyChange::Scheduled(RekeyTask::AdoptSigningKey) => {
                 self.rekey.adopts_signing_key = true;
-                // GDOI distributes the signing key together with the KEK, so a new signing key
-                // needs a new KEK.
+                // If GDOI is enabled, also replace the KEK. GDOI can only distribute a signing key
+                // together with a KEK.
                 let needs_new_kek = self.policy.registration.gdoi.is_some();
                 self.rekey.rekey_sa = needs_new_kek.then(|| self.new_rekey_sa());
             }
@@ -237,8 +239,8 @@ impl RekeyDraft<'_> {
                 if *skip_spis {
                     self.skip_spis();
                 }
-                // The state may lack members that are running, so the delay also applies to a group
-                // that looks empty.
+                // Delay key activation even if the group looks empty, because running members could
+                // be missing from the restored state.
                 let reset_ms = u64::try_from(RESET_ACTIVATION_DELAY.as_millis());
                 self.begin_epoch(delay_ms.max(reset_ms.unwrap_or(u64::MAX)))?;
             }
@@ -281,8 +283,8 @@ impl RekeyDraft<'_> {
         }
     }
 
-    /// Replaces the Rekey SA so that the `excluded` members cannot obtain the new keys. Also
-    /// excludes as many previously departed members as fit in one message.
+    /// Replaces the Rekey SA, and withholds the new keys from the given members. Members that left
+    /// earlier are excluded too, as far as the message size allows.
     fn replace_rekey_sa(&mut self, excluded: &[&Member]) -> Result<(), PlanError> {
         let mut sa = self.new_rekey_sa();
         let (group, tree) = (self.group, self.group.tree.tree());
@@ -297,21 +299,23 @@ impl RekeyDraft<'_> {
         )?;
         sa.tree = change.as_ref().map(TreeUpdate::from);
         if !excluded.is_empty() || change.is_some() {
-            // A re-registration changes the key tree and invalidates this plan. The next plan then
-            // excludes the new registration.
+            // Require the key tree to be unchanged at commit. If a member re-registers first, the
+            // rekey is rebuilt to exclude the new registration.
             self.rekey.expected.next_key_id = Some(tree.next_key_id());
         }
         self.rekey.rekey_sa = Some(sa);
         Ok(())
     }
 
-    /// Retires all traffic keys and generates new current and staged keys for every SA.
+    /// Schedules all traffic keys for deletion, and generates new current and future keys for every
+    /// SA.
     fn replace_traffic_keys(&mut self, activation_delay_ms: u64) -> Result<(), PlanError> {
         self.retire(self.group.associations.keys());
         self.start_chains(activation_delay_ms, |_| true)
     }
 
-    /// Starts an epoch whose traffic keys activate after `delay_ms`.
+    /// Starts a new epoch, which replaces all keys and makes all members re-register. The new
+    /// traffic keys activate after `delay_ms`.
     fn begin_epoch(&mut self, delay_ms: u64) -> Result<(), PlanError> {
         self.rekey.adopts_signing_key = self.group.next_signing_key.is_some();
         self.rekey.rekey_sa = Some(self.new_rekey_sa());
@@ -320,7 +324,7 @@ impl RekeyDraft<'_> {
     }
 
     fn epoch_delay_ms(&self) -> u64 {
-        // An empty group needs no delay, because no member uses the old keys.
+        // Skip the activation delay for an empty group, because no member uses the old keys.
         match self.group.members.count_in_epoch(self.group.epoch) {
             0 => 0,
             _ => EPOCH_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
@@ -330,9 +334,11 @@ impl RekeyDraft<'_> {
     fn change_policy(&mut self) -> Result<(), PlanError> {
         let (old, new) = (&self.group.policy, self.policy);
         self.rekey.policy = Some(Box::new(new.clone()));
-        // Three changes require a new epoch. With a different Sender-ID length, the IVs of old and
-        // new members would overlap under one key. Sender-IDs are only assigned at registration.
-        // G-IKEv2 members must leave a group that becomes GDOI-only.
+        // Replace all keys and make all members re-register (a new epoch) if any of these changed:
+        //
+        // * The Sender-ID length. Old and new members would otherwise use overlapping IVs.
+        // * Whether Sender-IDs are needed. They are only assigned at registration.
+        // * Whether the group is GDOI-only. G-IKEv2 members must leave such a group.
         if new.sender_id_bits != old.sender_id_bits
             || new.needs_sender_ids() != old.needs_sender_ids()
             || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
@@ -350,9 +356,9 @@ impl RekeyDraft<'_> {
         if new.rekey.transport != old.rekey.transport
             || new.registration.gdoi != old.registration.gdoi
         {
-            // The rekey transport and the GDOI KEK settings are part of the Rekey SA's policy, so
-            // replace the Rekey SA. No member is excluded, because this message also carries
-            // traffic keys (RFC 9838 §3.2.1).
+            // Replace the Rekey SA, because its policy includes the rekey transport and the GDOI
+            // KEK settings. Do not exclude any member, because this rekey also carries traffic keys
+            // (RFC 9838 §3.2.1).
             self.rekey.rekey_sa = Some(self.new_rekey_sa());
         }
         Ok(())
@@ -378,8 +384,8 @@ impl RekeyDraft<'_> {
         Ok(())
     }
 
-    /// Retires keys that no sender uses any more, because their successor has been active for
-    /// longer than the deactivation delay.
+    /// Schedules unused traffic keys for deletion. A key is unused once a newer key has been active
+    /// for the deactivation delay.
     fn retire_superseded(&mut self) {
         let delay_ms = u64::from(self.policy.deactivation_delay_ms);
         let cutoff = self.time.minus_millis(delay_ms);
@@ -404,12 +410,12 @@ impl RekeyDraft<'_> {
     }
 }
 
-/// Plans the key tree change that excludes the `required` and `departed` leaves. Returns `None` if
-/// there is no leaf to exclude.
+/// Computes the LKH key tree update that excludes members. Returns `None` if there is no leaf to
+/// exclude.
 ///
-/// If the replaced keys would not fit in one message, only the lowest departed leaves are excluded.
-/// The remaining leaves stay marked for the next rekey, so that a backlog of departures cannot
-/// block an eviction.
+/// All leaves in `required` are excluded. Leaves in `departed` are excluded, lowest first, only as
+/// far as the message size allows. The rest wait for the next rekey, so that departed members
+/// cannot delay an eviction.
 fn plan_tree_exclusion(
     tree: &KeyTree,
     required: &[u32],

@@ -21,7 +21,7 @@ pub enum RekeyTask {
     AnnounceSigningKey,
     /// Start signing with the next signing key, which has been announced to the members.
     AdoptSigningKey,
-    /// Add traffic keys to the key chains that have too few staged keys.
+    /// Generate traffic keys for the SAs that have too few future keys.
     TrafficKeys,
     /// Rotate traffic keys that are close to their volume limit.
     TrafficKeyVolume,
@@ -83,7 +83,7 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
 fn next_signing_key_step(group: &Group) -> Option<(LogTime, RekeyTask)> {
     let current = group.signing_key.as_ref()?;
     let next = group.next_signing_key.as_ref()?;
-    // Changing the algorithm needs a new epoch, because a member only accepts the signature
+    // Make all members re-register if the signature algorithm changes. A member only accepts the
     // algorithm that it received at registration (RFC 9838 §4.4.2.1.1).
     if current.algorithm != next.algorithm {
         return Some((LogTime::ZERO, RekeyTask::Epoch));
@@ -97,28 +97,28 @@ fn next_signing_key_step(group: &Group) -> Option<(LogTime, RekeyTask)> {
     })
 }
 
-/// Returns whether senders must switch to the chain's next key early because of the volume limit.
+/// Returns whether the current traffic key's volume limit forces an early switch to the next key.
 pub(super) fn is_volume_exhausted(group: &Group, chain: Option<&KeyChain>, time: LogTime) -> bool {
     let delay_ms = u64::from(group.policy.activation_delay_ms);
     chain.is_some_and(|chain| chain.is_volume_exhausted(time, delay_ms))
 }
 
-/// Returns the activation time for the successor of a key that expires at `expires_at`. The old key
-/// still decrypts packets for the deactivation delay after the switch.
+/// Returns when the next traffic key activates, given the old key's expiry time. The two keys
+/// overlap by the deactivation delay, so the old key can still decrypt packets.
 pub(super) fn successor_activation_time(group: &GroupPolicy, expires_at: LogTime) -> LogTime {
     expires_at.minus_millis(u64::from(group.deactivation_delay_ms))
 }
 
-/// Returns how many milliseconds before its activation a key is sent, if the policy stages no keys
-/// in advance.
+/// Returns the time between sending a key and activating it, in milliseconds. Applies only if
+/// `prestaged_keys` is zero.
 fn lead_time_ms(group: &GroupPolicy) -> u64 {
     u64::from(group.rekey.lead_time_seconds)
         .saturating_mul(1_000)
         .max(u64::from(group.activation_delay_ms))
 }
 
-/// Returns when a key chain needs another key. With *k* pre-staged keys, this is when the *k*-th
-/// key from the end activates.
+/// Returns when an SA needs another traffic key. With pre-staging, that is as soon as fewer than
+/// `prestaged_keys` future keys remain.
 pub(super) fn chain_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -> LogTime {
     let live: Vec<_> = chain
         .into_iter()

@@ -62,8 +62,8 @@ impl KeyServer {
                 gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
                     && sent.has_gdoi_sequence(acknowledgement.sequence)
             })?;
-            // Also try the previous KEK, because the rekey may have replaced the KEK that it was
-            // sent under.
+            // Verify with both the current and the previous KEK. A rekey that replaces the KEK is
+            // acknowledged with the previous KEK.
             let mut keks = keying_material::gdoi_keks(&group.rekey_sa.as_ref()?.keying_material);
             let authentic = keks.any(|bytes| {
                 let kek = gikev2::Secret::from_slice(bytes);
@@ -79,7 +79,8 @@ impl KeyServer {
         }
     }
 
-    /// Records a member's authenticated acknowledgement of rekey `number`.
+    /// Records that a member acknowledged the given rekey. The caller must have authenticated the
+    /// acknowledgement.
     fn record_acknowledgement(
         &mut self,
         now: Instant,
@@ -102,10 +103,10 @@ impl KeyServer {
     }
 }
 
-/// Finds the GDOI member that sent an acknowledgement from `remote`.
+/// Finds the GDOI member that sent an acknowledgement, preferably by the packet's source address.
 ///
-/// The acknowledgement identifies the member by its local address. That address differs from the
-/// registered identity if the member uses a certificate or is behind a NAT.
+/// The ID in the acknowledgement is the member's local address. That ID differs from the registered
+/// identity if the member uses a certificate or is behind NAT.
 fn find_ack_sender<'a>(
     group: &'a Group,
     claimed: &MemberIdentity,

@@ -45,8 +45,8 @@ pub enum AdminRequest {
         /// Identity or registration ID.
         member: String,
     },
-    /// Evicts `member` and excludes the members in `others` with the same rekey. All these members
-    /// must be registered.
+    /// Evicts `member`. The same rekey also excludes `others`, but does not record them as evicted.
+    /// All named members must be registered.
     EvictTogether {
         group: String,
         member: String,
@@ -95,8 +95,8 @@ pub enum AdminError {
     /// This key server lost leadership while the change was pending, so the change may or may not
     /// be committed.
     #[error(
-        "this key server ceased to be the primary before the change was confirmed; the change may \
-         still be applied, so check the group's status before retrying"
+        "this key server lost leadership before the change was confirmed; the change may still be \
+         applied, so check the group's status before retrying"
     )]
     OutcomeUnknown,
     #[error("there is no group {0:?}")]
@@ -108,18 +108,20 @@ pub enum AdminError {
     )]
     MemberNotFound { group: String, member: String },
     /// No evicted identity matches the given name.
-    #[error("{member:?} is not evicted from group {group:?}; check the list of evicted members")]
+    #[error(
+        "{member:?} has not been evicted from group {group:?}; check the list of evicted members"
+    )]
     NotEvicted { group: String, member: String },
     #[error(
         "group {0:?} has no keys yet; they are created once its signing key has been generated"
     )]
     NoKeys(String),
     /// The key is not valid for the group's signature algorithm.
-    #[error("the signing key is not a PKCS#8 key for {0}")]
+    #[error("the signing key is not a PKCS#8 key for the algorithm {0}")]
     SigningKey(&'static str),
     #[error("{0}")]
     Rejected(CommandError),
-    /// The change could not be planned.
+    /// The rekey for the requested change could not be built.
     #[error("failed to plan the rekey: {0}")]
     Plan(String),
 }
@@ -168,7 +170,8 @@ impl AdminRequests {
         ticket
     }
 
-    /// Issues a ticket and immediately queues `response` for it.
+    /// Queues the response to an admin request that needs no Raft commit. Returns the ID under
+    /// which the response is polled.
     fn respond_immediately(&mut self, response: AdminResponse) -> AdminTicket {
         let ticket = self.issue_ticket(None);
         self.respond(ticket, Ok(response));
@@ -185,8 +188,8 @@ impl AdminRequests {
         }
     }
 
-    /// Responds to the request that is waiting for the applied command `key`. Not used for rekey
-    /// commands.
+    /// Completes the admin request whose Raft command has just been applied. `key` identifies the
+    /// command. Not used for rekey commands.
     pub(super) fn handle_applied(&mut self, key: &CommandKey, outcome: &Outcome) {
         let Some((&ticket, _)) = self
             .pending
@@ -197,8 +200,8 @@ impl AdminRequests {
         };
         let response = match outcome {
             Outcome::Refused(error) => Err(AdminError::Rejected(*error)),
-            // The group got its first keys while the command was pending, so the administrator must
-            // retry.
+            // Return an error so that the administrator retries. The group received its first keys
+            // while the command was pending.
             Outcome::Superseded => Err(AdminError::Plan(
                 "the group was modified concurrently".to_owned(),
             )),
@@ -314,12 +317,12 @@ impl KeyServer {
         Ok(ticket)
     }
 
-    /// Proposes the PKCS#8 DER signing key that
-    /// [`AuditEvent::SigningKeyNeeded`](crate::audit::AuditEvent::SigningKeyNeeded) requested.
+    /// Submits a newly generated signing key (PKCS#8 DER) to Raft. Call this in response to
+    /// [`AuditEvent::SigningKeyNeeded`](crate::audit::AuditEvent::SigningKeyNeeded).
     ///
     /// Fails with [`AdminError::SigningKey`] if the key does not match the group's algorithm. Fails
-    /// with [`AdminError::NotPrimary`] if this key server has lost leadership, in which case the
-    /// new primary requests its own key.
+    /// with [`AdminError::NotPrimary`] if this key server has lost leadership. The new primary then
+    /// requests another key.
     pub fn handle_signing_key(
         &mut self,
         now: Instant,

@@ -45,8 +45,8 @@ fn merged_admission(state: &State) -> AdmissionSettings {
         .map(|group| &group.policy.registration)
         .collect();
     if policies.is_empty() {
-        // Use the default policy, so that a member can authenticate and learn that its group does
-        // not exist.
+        // Use the default policy if there are no groups. A member can then authenticate and learn
+        // that its group does not exist.
         policies.push(&default_policy);
     }
     let mut proposals = Vec::new();

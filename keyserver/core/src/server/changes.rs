@@ -19,12 +19,13 @@ use crate::rekey::schedule::{self, RekeyTask};
 use crate::state::command::{Action, CommandKey, ExcludedMember};
 use crate::state::group::Group;
 
-/// Maximum time to wait for the remaining members to receive the new KEK after an eviction, before
-/// new traffic keys are sent.
+/// Maximum wait for the new KEK to reach the remaining members after an eviction, in milliseconds.
+/// New traffic keys are sent after this wait.
 const EVICTION_KEK_TIMEOUT_MS: u64 = 500;
-/// Delay before a failed rekey plan is retried.
+/// Retry delay after the key server fails to build a rekey.
 pub(super) const PLAN_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Time that the caller has to generate a signing key before the key is requested again.
+/// Timeout for generating a rekey signing key. After this timeout, the key server requests a key
+/// again.
 const SIGNING_KEY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The primary's pending key changes and deliveries for one group. Not replicated: a new primary
@@ -41,7 +42,7 @@ pub(super) struct GroupWork {
     pub(super) all_acknowledged: bool,
     /// Registration IDs of the members that may lack the active access list, or `None` if unknown.
     pub(super) missing_access_list: Option<BTreeSet<u64>>,
-    /// Number of the first rekey under the active access list.
+    /// Sequence number of the first rekey that used the current access list.
     pub(super) access_list_first_rekey: u64,
     /// The pending command that removes members with expired certificates.
     pub(super) expiry_command: Option<CommandKey>,
@@ -103,7 +104,8 @@ impl KeyServer {
         work.queued.push_back(QueuedChange { change, ticket });
     }
 
-    /// Starts the next queued or scheduled change in each of `groups` that has no change in flight.
+    /// Starts the next queued or scheduled key change for each of the given groups. Skips groups
+    /// that already have a change in flight.
     pub(super) fn start_changes(
         &mut self,
         now: Instant,
@@ -168,7 +170,7 @@ impl KeyServer {
         self.plan_and_propose(now, group_id, &change, request, entropy);
     }
 
-    /// Returns a planner for the present state of a group.
+    /// Creates a planner, which builds rekeys from the group's current state.
     pub(super) fn planner(&self, now: Instant, group_id: u32) -> RekeyPlanner<'_> {
         let work = self.work.get(&group_id);
         let group = self.state.group(group_id);
@@ -299,15 +301,15 @@ impl KeyServer {
             return;
         };
         let response = match outcome {
-            // Requeue the change. Either it was planned against an outdated state, or a placeholder
-            // was just registered and can now be evicted.
+            // Requeue the key change. Either the change was built from outdated state, or it evicts
+            // an unregistered identity that has just been given a placeholder registration.
             Outcome::Superseded
             | Outcome::Refused(CommandError::SpiTaken)
             | Outcome::Registered { .. } => {
                 work.queued.push_front(request);
                 return;
             }
-            // The member was already evicted while this request was queued.
+            // Report success, because the member was evicted while this request was queued.
             Outcome::Refused(CommandError::Evicted) => Ok(self.already_evicted_response(group_id)),
             Outcome::Rekeyed { generation, number } => {
                 let sent = number.and_then(|number| self.sent_rekey(group_id, number));

@@ -26,8 +26,8 @@ impl KeyServer {
         let (time, unix_ms) = (self.state.time(), self.state.unix_ms());
         self.clock = LogClock::new(now, self.unix_clock.read(now), time, unix_ms);
         if self.role != Role::NoQuorum {
-            // The role is already known, so subsequent commands are live and not replayed from
-            // disk.
+            // Tell the clock that log replay is over. This key server already has a Raft role, so
+            // later commands are live and do not come from disk.
             self.clock.handle_primary_change();
         }
         self.update_admission();
@@ -85,7 +85,8 @@ impl KeyServer {
         outcome
     }
 
-    /// Updates the estimate of replicated time from a command that was just applied.
+    /// Updates the local estimate of the cluster-wide clock. Uses the timestamp of the command that
+    /// was just applied.
     fn observe_time(&mut self, now: Instant, command: &Command) {
         self.applied_at = now;
         if command.proposer == self.endpoint.name {
@@ -95,8 +96,8 @@ impl KeyServer {
                 .last_own_command_at
                 .max(created_at.unwrap_or(self.last_own_command_at));
         }
-        // Synchronise only to the current primary. A command from an earlier primary or from
-        // another secondary may be old.
+        // Synchronise the clock only with the current primary. Commands from a former primary or
+        // from another secondary may have old timestamps.
         let from_primary = matches!(&self.role, Role::Secondary { primary: Some(primary) }
             if *primary == command.proposer);
         let age_ms = self.unix_clock.read(now).checked_sub(command.unix_ms);
@@ -105,9 +106,11 @@ impl KeyServer {
         self.last_proposer = (!self.clock.is_starting()).then(|| command.proposer.clone());
     }
 
-    /// Runs the local side effects of an applied command. `first_apply` is false for a duplicate
-    /// command. `excluded` is the result of [`Self::excluded_identities`] from before the command
-    /// was applied.
+    /// Runs the local side effects of an applied command.
+    ///
+    /// `first_apply` is false for a duplicate command. `excluded` lists the identities that the
+    /// command evicts. Get this list from [`Self::identities_evicted_by`] before applying the
+    /// command.
     fn run_side_effects(
         &mut self,
         now: Instant,
@@ -118,8 +121,8 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) {
         match &command.action {
-            // The caller handles `Delivered`, because that needs the state from before the command
-            // was applied.
+            // Do nothing here. The caller handles `Delivered`, because only the caller sees the
+            // state before the command is applied.
             Action::Tick | Action::Delivered { .. } => {}
             Action::Register(register) => {
                 if let Outcome::Registered {

@@ -26,7 +26,7 @@ const fn carries_traffic_keys(sent: &SentRekey) -> bool {
     )
 }
 
-/// A rekey that the command being applied marks as delivered.
+/// A rekey whose delivery has finished, as reported by a `Delivered` command.
 pub(super) struct FinishedDelivery {
     group_id: u32,
     sent: SentRekey,
@@ -34,8 +34,10 @@ pub(super) struct FinishedDelivery {
 }
 
 impl GroupWork {
-    /// Updates the set of members that may lack the access list after `sent` was delivered. A
-    /// member that acknowledged `sent` has the list, because a rekey only omits the list if all
+    /// Updates the set of members that may lack the access list. Called when a rekey has been
+    /// delivered.
+    ///
+    /// Every member that acknowledged the rekey has the list. A rekey omits the list only if all
     /// members already have it.
     fn update_missing_access_list(
         &mut self,
@@ -68,8 +70,8 @@ impl GroupWork {
 }
 
 impl KeyServer {
-    /// Returns the identities of the members that `command` excludes. Call this before applying the
-    /// command, which removes them from the member table.
+    /// Returns the identities of the members that `command` evicts. Call this before applying the
+    /// command, because applying it removes these members from the member table.
     pub(super) fn excluded_identities(&self, command: &Command) -> Vec<String> {
         let Action::Rekey(rekey) = &command.action else {
             return Vec::new();
@@ -82,8 +84,8 @@ impl KeyServer {
             .collect()
     }
 
-    /// Emits the audit event for a committed rekey and, on the primary, queues its delivery.
-    /// `evicted` lists the identities that the rekey excludes.
+    /// Emits the audit event for a committed rekey. On the primary, also queues the rekey for
+    /// delivery. `evicted` lists the identities that the rekey evicts.
     pub(super) fn handle_committed_rekey(
         &mut self,
         now: Instant,
@@ -147,8 +149,9 @@ impl KeyServer {
     pub(super) fn resume_deliveries(&mut self, now: Instant) {
         for (group_id, group) in self.state.groups() {
             let work = self.work.entry(*group_id).or_default();
-            // Make the next rekey carry all keys and the access list. The last rekey may have
-            // carried no traffic keys, or members may not send acknowledgements.
+            // If the group has had a rekey, put all keys and the access list in the next one. The
+            // last rekey may have carried no traffic keys, and some members might never send
+            // acknowledgements.
             let last = group.sent.last();
             work.all_acknowledged = last.is_none();
             work.missing_access_list = last.is_none().then(BTreeSet::new);
@@ -161,7 +164,7 @@ impl KeyServer {
         }
     }
 
-    /// Sends the due transmissions of all rekeys that are being delivered.
+    /// Sends all rekey messages and retransmissions that are due.
     pub(super) fn deliver_rekeys(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let busy = self.work.iter().filter(|(_, work)| !work.is_idle());
         let groups: Vec<u32> = busy.map(|(group_id, _)| *group_id).collect();
@@ -222,9 +225,10 @@ impl KeyServer {
         }
     }
 
-    /// Builds the transmits that send `datagrams` to the member at `remote`. `registered_at` is the
-    /// address of the key server that the member registered with. Returns nothing for a placeholder
-    /// registration.
+    /// Builds the outgoing datagrams for the member at `remote`. `registered_at` is the key server
+    /// address that the member used to register.
+    ///
+    /// Returns an empty list for a placeholder registration, which has no real address.
     fn build_transmits<'a>(
         &self,
         remote: SocketAddr,
@@ -255,13 +259,16 @@ impl KeyServer {
         datagrams.into_iter().map(transmit).collect()
     }
 
-    /// Returns rekey `number` of a group, if the replicated state still has it.
+    /// Looks up a group's rekey by sequence number. Returns `None` if the replicated state no
+    /// longer has the rekey.
     pub(super) fn sent_rekey(&self, group_id: u32, number: u64) -> Option<&SentRekey> {
         self.state.group(group_id)?.sent.get(number)
     }
 
-    /// Returns the rekey that `action` marks as delivered. Call this before applying the action,
-    /// which drops the rekey from the state if newer rekeys exist.
+    /// Returns the rekey that `action` marks as delivered.
+    ///
+    /// Call this before applying the action. Applying it drops the rekey from the state if newer
+    /// rekeys exist.
     pub(super) fn delivery_finished_by(&self, action: &Action) -> Option<FinishedDelivery> {
         let Action::Delivered {
             group_id,
@@ -279,8 +286,10 @@ impl KeyServer {
         })
     }
 
-    /// Handles a finished delivery: emits the audit event and removes members that missed too many
-    /// rekeys. `sent_by_self` is set if this key server proposed the `Delivered` command.
+    /// Handles the end of a rekey's delivery. Emits the audit event and removes members that missed
+    /// too many rekeys.
+    ///
+    /// `sent_by_self` is true if this key server proposed the `Delivered` command.
     pub(super) fn finish_delivery(
         &mut self,
         now: Instant,
@@ -305,12 +314,13 @@ impl KeyServer {
         {
             work.update_missing_access_list(group, sent, unacknowledged);
             if group.sent.last().map(|last| last.number) == Some(sent.number) {
-                // A member whose old registration is gone does not count, because re-registering
-                // gives it all keys.
+                // Ignore registrations that no longer exist. A member that registers again receives
+                // all keys.
                 let all_have_keys = unacknowledged
                     .iter()
                     .all(|id| group.members.get(*id).is_none());
-                // Multicast rekeys are not acknowledged, so their arrival is unknown.
+                // Count only unicast rekeys as received, because members do not acknowledge
+                // multicast rekeys.
                 let unicast = sent.transport == RekeyTransport::Unicast;
                 let mut addressed = group.members.iter().filter(|it| sent.has_recipient(it));
                 work.all_acknowledged = all_have_keys

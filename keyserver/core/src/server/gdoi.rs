@@ -38,8 +38,8 @@ pub(super) struct GdoiServer {
 /// A policy offer to a GDOI member, with the keys to send once the member accepts.
 struct PolicyOffer {
     group_id: u32,
-    /// The group's generation at the time of the offer. If the generation changes, `keys` may be
-    /// stale.
+    /// The group's generation (version counter) when the policy was offered. If the generation
+    /// changes, `keys` may be stale.
     generation: u64,
     keys: KeyDownload,
     identity: MemberIdentity,
@@ -47,7 +47,7 @@ struct PolicyOffer {
 }
 
 impl KeyServer {
-    /// Enables GDOI for members with one of these pre-shared keys, in groups whose policy allows
+    /// Enables GDOI with the given pre-shared keys. Applies only to groups whose policy allows
     /// GDOI. A later call replaces the keys.
     pub fn serve_gdoi(&mut self, keys: Box<dyn PreSharedKeys>) {
         if let Some(gdoi) = &mut self.gdoi {
@@ -171,7 +171,8 @@ impl KeyServer {
             }
         };
         let Some(gdoi) = &mut self.gdoi else { return };
-        // The call fails on a stale handle, which means that the member abandoned the exchange.
+        // Record the policy offer only if it was sent. Sending fails if the member has abandoned
+        // the exchange.
         if gdoi
             .responder
             .offer(handle, payloads.policy, entropy)
@@ -232,8 +233,8 @@ impl KeyServer {
             remote: offer.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
             acknowledgement_key: SecretBytes::new(Vec::new()),
-            // GDOI members receive no IKEv2 messages, so they must not disable IKE fragmentation
-            // for the group.
+            // Record the member as supporting IKE fragmentation. GDOI members receive no IKEv2
+            // messages, and `false` would disable fragmentation for the whole group.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
             tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, entropy),
@@ -245,8 +246,8 @@ impl KeyServer {
         }
     }
 
-    /// Sends the keys to the GDOI member that is waiting for the committed command `key`, if there
-    /// is such a member.
+    /// Sends the group keys to a GDOI member once its `Register` command is committed. `key`
+    /// identifies the command. Does nothing if no member is waiting.
     pub(super) fn complete_gdoi_registration(
         &mut self,
         key: &CommandKey,
@@ -259,8 +260,8 @@ impl KeyServer {
         };
         let group = self.state.group(offer.group_id);
         let granted = registration::id_from_outcome(outcome).and_then(|registration_id| {
-            // If the keys changed between the offer and the commit, the member must restart its
-            // registration.
+            // Reject the registration if the keys have changed since the policy was offered. The
+            // member must then register again.
             let group = group.filter(|group| group.generation == offer.generation);
             let member = group.and_then(|group| group.members.get(registration_id));
             group.zip(member).ok_or(RejectionCause::TimedOut)

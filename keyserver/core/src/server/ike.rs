@@ -23,13 +23,14 @@ use crate::state::spi::DataSpi;
 /// Maximum time for a registration to be committed. Shorter than the IKE responder's own timeout.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum time that a registration waits for its group to be created and get its first keys, which
-/// happens while the first members start. Shorter than the timeout after which a member tries the
-/// next key server.
+/// Maximum time that a registration waits for its group to exist and have keys. A new group is
+/// created while its first members are starting.
+///
+/// This is shorter than a member's timeout for failing over to the next key server.
 const GROUP_READY_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// Local registration state: the pending requests, the registrations made over each IKE SA, and the
-/// rate limiter.
+/// Registration state that is local to this key server. Holds the pending requests, the completed
+/// registrations of each IKE SA, and the rate limiter.
 #[derive(Debug, Default)]
 pub(super) struct Registrations {
     deferred: Vec<IncomingRegistration>,
@@ -105,7 +106,8 @@ impl KeyServer {
                     self.audit
                         .push_back(AuditEvent::Authenticated { identity, remote });
                 }
-                // This key server never rekeys in-band. It only sends GSA_REKEY messages.
+                // Ignore this event. This key server rekeys only with GSA_REKEY messages, never
+                // over a member's IKE SA.
                 Event::InbandRekeyed { .. } => {}
                 Event::Closed { ike_sa, .. } => {
                     self.registrations.sessions.remove(&ike_sa);
@@ -163,8 +165,11 @@ impl KeyServer {
         }
     }
 
-    /// Authorises and proposes a registration. Returns the command key and the group ID, or `None`
-    /// if the registration was granted without a quorum.
+    /// Authorises a registration and proposes it to Raft. Returns the command's ID and the group
+    /// ID.
+    ///
+    /// Returns `None` if there is no quorum and this key server accepted the registration on its
+    /// own.
     fn propose_registration(
         &mut self,
         now: Instant,
@@ -217,8 +222,8 @@ impl KeyServer {
         Ok((group_id, group))
     }
 
-    /// Returns the name of the group that a member requested, or the identifier that the member
-    /// sent if the group does not exist.
+    /// Returns the name of the requested group. If the group does not exist, returns the requested
+    /// identifier as text.
     pub(super) fn requested_group_name(&self, group: &Identification) -> String {
         let id = group.group_id();
         id.map_or_else(|| group.to_string(), |id| self.group_name(id))
@@ -256,8 +261,9 @@ impl KeyServer {
         };
         let (registration_id, sender_ids) = (grant.registration_id, grant.keys.sender_ids.clone());
         let handle = peer.handle;
-        // The call fails on a stale handle, which means that the member abandoned the exchange. The
-        // member's next registration replaces the committed record.
+        // Track the registration only if the response was sent. Sending fails if the member has
+        // abandoned the exchange. In that case, the member's next registration replaces the
+        // committed one.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
             let session = self.registrations.sessions.entry(handle.ike_sa());
             session.or_default().push((group_id, registration_id));

@@ -1,8 +1,9 @@
-//! Reapplies evictions that the other key servers lost because they were restored from snapshots
+//! Reapplies evictions that were lost when the other key servers were restored from snapshots
 //! (ADR 16).
 //!
-//! The key server that still had the evictions has discarded its log and joined the restored
-//! cluster. It proposes the evictions itself, whether or not it is the primary.
+//! This code runs on the key server that still had the evictions. That server has discarded its
+//! Raft log and joined the restored cluster. It proposes the evictions itself, even if it is not
+//! the primary.
 
 use std::time::Instant;
 
@@ -23,7 +24,8 @@ pub struct Eviction {
     pub identity: MemberIdentity,
 }
 
-/// Evictions that the replicated state may lack.
+/// Evictions to reapply, because a restore from a snapshot may have removed them from the
+/// replicated state.
 #[derive(Debug, Default)]
 pub(super) struct LostEvictions {
     pending: Vec<Eviction>,
@@ -31,8 +33,8 @@ pub(super) struct LostEvictions {
 }
 
 impl KeyServer {
-    /// Returns every eviction that this key server knows, including evictions that it has yet to
-    /// reapply.
+    /// Returns all known evictions. Includes evictions that were lost in a snapshot restore and are
+    /// not reapplied yet.
     pub fn evictions(&self) -> Vec<Eviction> {
         let mut all = self.lost_evictions.pending.clone();
         for group in self.state.groups().values() {
@@ -57,8 +59,10 @@ impl KeyServer {
         !self.lost_evictions.pending.is_empty()
     }
 
-    /// Proposes the next command needed to reapply a lost eviction: a placeholder registration or
-    /// the eviction rekey.
+    /// Proposes the next Raft command to reapply an eviction that was lost in a snapshot restore.
+    ///
+    /// If the identity is not registered, the command creates a placeholder registration. Otherwise
+    /// the command is the eviction rekey.
     pub(super) fn reapply_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let lost = &mut self.lost_evictions;
         let in_flight = lost.in_flight.as_ref();

@@ -17,11 +17,12 @@ use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
 use crate::state::key_tree::JOIN_ENTROPY_LEN;
 
-/// The address of a placeholder registration. Nothing is sent to this address.
+/// Dummy member address, used when an identity is registered only in order to evict it. Nothing is
+/// sent to this address.
 const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 impl KeyServer {
-    /// Returns the admin response for a member that is already evicted.
+    /// Builds the admin API response to an eviction request when the member is already evicted.
     pub(super) fn already_evicted_response(&self, group_id: u32) -> AdminResponse {
         let group = self.state.group(group_id);
         AdminResponse::Rekeyed(RekeyAccepted {
@@ -30,9 +31,11 @@ impl KeyServer {
         })
     }
 
-    /// Proposes a placeholder registration so that `identity` can be evicted. If the primary
-    /// changes before the eviction, the placeholder is removed like any member that stops
-    /// acknowledging rekeys.
+    /// Proposes a placeholder registration for `identity`, because only registered members can be
+    /// evicted.
+    ///
+    /// The primary may change before the eviction. The placeholder is then removed like any member
+    /// that stops acknowledging rekeys.
     pub(super) fn register_placeholder(
         &mut self,
         now: Instant,

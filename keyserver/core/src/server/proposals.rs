@@ -59,7 +59,7 @@ impl ProposalQueue {
         self.pending.remove(key).is_some()
     }
 
-    /// Stops proposing the command `key`.
+    /// Stops proposing the command with the given idempotency key.
     pub(super) fn withdraw(&mut self, key: &CommandKey) {
         self.pending.remove(key);
     }
@@ -104,8 +104,8 @@ impl ProposalQueue {
         }
     }
 
-    /// Returns the next command that `allowed` accepts. The first time a command is returned, its
-    /// timestamp is advanced to `time`.
+    /// Returns the next command for which the predicate returns true. On a command's first attempt,
+    /// advances its timestamp to `time`.
     pub(super) fn poll(
         &mut self,
         time: Option<LogTime>,
@@ -136,8 +136,8 @@ impl ProposalQueue {
 }
 
 impl KeyServer {
-    /// Schedules a retry, with the same idempotency key, of a proposal that was rejected, was lost
-    /// or has an unknown outcome.
+    /// Schedules a retry of a proposal that was rejected, was lost or has an unknown outcome. The
+    /// retry uses the same idempotency key.
     pub fn handle_proposal_failed(&mut self, now: Instant, proposal: &CommandKey) {
         self.proposals.mark_failed(now, proposal);
     }
@@ -166,9 +166,10 @@ impl KeyServer {
         }
     }
 
-    /// Proposes a tick if this primary has had no command applied for `TICK_INTERVAL`, so that
-    /// secondaries learn the time. Commands from secondaries do not count, because clocks only
-    /// synchronise to the primary.
+    /// Proposes a `Tick` command, which tells the secondaries the primary's time.
+    ///
+    /// Does nothing if a command from this primary was applied in the last `TICK_INTERVAL`.
+    /// Commands from secondaries do not count, because clocks synchronise only with the primary.
     pub(super) fn tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now >= self.last_own_command_at + TICK_INTERVAL && !self.proposals.has_tick() {
             self.propose(now, Action::Tick, entropy);
@@ -185,7 +186,8 @@ impl KeyServer {
         self.propose_at(now, self.group_time(now), action, entropy)
     }
 
-    /// Proposes an action with `time` as the proposer's estimate of replicated time.
+    /// Proposes an action to Raft with an explicit timestamp. `time` is this key server's estimate
+    /// of the cluster-wide clock.
     pub(super) fn propose_at(
         &mut self,
         now: Instant,

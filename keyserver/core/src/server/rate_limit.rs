@@ -19,7 +19,7 @@ use crate::log_time::LogTime;
 /// Number of registrations that a member may make in a burst. This allows for a process that
 /// crashes and restarts.
 const BURST_SIZE: u64 = 10;
-/// Time in milliseconds after which a member may make one more registration.
+/// Refill interval of the token bucket, in milliseconds. Each refill allows one more registration.
 const REFILL_INTERVAL_MS: u64 = 5_000;
 
 /// A token bucket for the registrations of each member in each group.

@@ -28,7 +28,7 @@ pub(super) struct ReplicationQueue {
 pub(super) struct QueuedRekey {
     /// Per-group sequence number of the rekey.
     pub(super) number: u64,
-    /// Datagrams that notify the members that the rekey excludes.
+    /// Datagrams that tell excluded members about their removal from the group.
     pub(super) exclusion_notices: Vec<Transmit>,
     /// A Raft log index at or after the rekey's entry.
     index: u64,
@@ -36,7 +36,8 @@ pub(super) struct QueuedRekey {
 }
 
 impl ReplicationQueue {
-    /// Queues rekey `number` until all reachable key servers have the log up to `index`.
+    /// Queues the rekey with the given sequence number. The rekey waits until all reachable key
+    /// servers have replicated the Raft log up to `index`.
     pub(super) fn push(
         &mut self,
         now: Instant,
@@ -70,9 +71,11 @@ impl ReplicationQueue {
 }
 
 impl KeyServer {
-    /// Returns the log index that all other reachable key servers must have before the next rekey
-    /// is sent, or `None` if no rekey is waiting. Call [`Self::handle_replicated`] as soon as they
-    /// reach that index.
+    /// Returns the Raft log index that must be replicated before the next rekey is sent. Returns
+    /// `None` if no rekey is waiting.
+    ///
+    /// Call [`Self::update_replicated_index`] as soon as all other reachable key servers have this
+    /// index.
     pub fn pending_replication_index(&self) -> Option<u64> {
         let queued = self
             .work

@@ -1,9 +1,12 @@
-//! Replaces all keys when the stored state may be older than what members have seen (ADR 16).
+//! Replaces all keys when the stored state may have been rolled back (ADR 16).
 //!
-//! A disk or a virtual machine can be restored from a snapshot undetectably. Its Sender-ID and
-//! Message ID counters are then too low, and using them would repeat AES-GCM nonces. Unless a
-//! running key server confirms the state, a new primary therefore starts a new epoch with random
-//! keys in every group before it commits anything else.
+//! A key server cannot detect that its disk or virtual machine was restored from a snapshot. After
+//! a restore, the Sender-ID and Message ID counters are too low. Using them would repeat AES-GCM
+//! nonces.
+//!
+//! A new primary therefore needs a running key server to confirm that the state is up to date.
+//! Otherwise the primary gives every group new random keys and makes all members re-register (a new
+//! epoch). It commits nothing else until then.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -23,24 +26,25 @@ use crate::state::group::Group;
 /// restarts the reset.
 #[derive(Debug, Default)]
 pub(super) struct KeyReset {
-    /// The only command that may be proposed now.
+    /// The key reset's pending Raft command. No other command may be proposed during the reset.
     pub(super) in_flight: Option<CommandKey>,
-    /// Whether the reset's first command was committed, which implies that all earlier log entries
-    /// are applied.
+    /// Whether the first command of the key reset was committed. If so, all earlier Raft log
+    /// entries have been applied.
     caught_up: bool,
     /// IDs of the groups whose keys have been replaced.
     completed_groups: BTreeSet<u32>,
-    /// Whether the SPI counter, which all groups share, has moved past the SPIs that members may
-    /// hold.
+    /// Whether the SPI counter has been advanced to skip SPIs that members might still use. All
+    /// groups share this counter.
     spis_skipped: bool,
     pub(super) retry_at: Option<Instant>,
 }
 
 impl KeyServer {
-    /// Makes this key server replace all keys before it commits anything else as primary.
+    /// Starts a key reset. As primary, this key server then replaces all keys before it commits
+    /// anything else.
     ///
-    /// Call this before [`Self::handle_role`] makes it the primary, unless enough of the key
-    /// servers that voted for it had [up-to-date state](Self::is_current).
+    /// Call this after winning an election, before [`Self::handle_role_update`]. No reset is needed
+    /// if enough voters had [up-to-date state](Self::is_state_up_to_date).
     pub fn start_reset(&mut self) {
         self.state_is_current = false;
         self.reset = Some(KeyReset::default());
@@ -64,14 +68,16 @@ impl KeyServer {
         self.role == Role::Primary && self.reset.is_none()
     }
 
-    /// Returns whether the keys of a group still come from a state that may be outdated.
+    /// Returns whether a key reset is in progress and has not yet replaced this group's keys.
     pub(super) fn is_reset_pending(&self, group_id: u32) -> bool {
         let reset = self.reset.as_ref();
         reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
     }
 
-    /// Proposes a tick on a secondary whose state may be stale. The commit confirms the state,
-    /// because a primary only accepts the tick when no key reset is pending.
+    /// Checks that this secondary's state is up to date, by proposing a `Tick` command.
+    ///
+    /// The primary accepts the command only if no key reset is pending. A commit therefore proves
+    /// that the state is not stale.
     pub(super) fn confirm_state(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
@@ -83,7 +89,8 @@ impl KeyServer {
         }
     }
 
-    /// Proposes the next command of the reset, or finishes it.
+    /// Proposes the next Raft command of the key reset. Ends the reset once all groups have new
+    /// keys.
     pub(super) fn continue_reset(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let Some(reset) = &self.reset else { return };
         let in_flight = reset.in_flight.as_ref();
@@ -133,8 +140,8 @@ impl KeyServer {
         }
     }
 
-    /// Updates the state confirmation and the reset progress after a command proposed by this
-    /// process was applied.
+    /// Handles an applied command that this key server proposed. On a secondary, a `Tick` marks the
+    /// local state as up to date. During a key reset, records the reset's progress.
     pub(super) fn handle_own_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
             self.state_is_current = true;
@@ -153,9 +160,10 @@ impl KeyServer {
     }
 }
 
-/// Returns the action that cancels the group's first undelivered rekey, if any. That rekey may have
-/// been uncommitted when the snapshot was taken, and a different message may have been sent under
-/// its Message ID since.
+/// Builds the action that cancels the group's first undelivered rekey, if there is one.
+///
+/// The state may come from a restored snapshot, in which this rekey was still uncommitted. A
+/// different message may since have used the same Message ID.
 fn cancel_delivery(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered().next()?;
     let addressed = group

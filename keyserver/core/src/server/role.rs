@@ -20,8 +20,8 @@ impl KeyServer {
         if self.role != Role::Primary {
             self.reset = None;
         }
-        // Drop pending ticks, because a primary's tick publishes the time, whereas a secondary's
-        // tick confirms its state.
+        // Drop pending `Tick` commands, because their purpose depends on the role. A primary uses
+        // them to publish its time. A secondary uses them to check that its state is up to date.
         self.proposals
             .withdraw_matching(|action| matches!(action, Action::Tick));
         self.timers.request_full_scan();
@@ -29,7 +29,8 @@ impl KeyServer {
             .handle_role_change(&self.role, &self.state);
         self.update_quorum_state(now);
         self.clock.handle_primary_change();
-        // The new primary's first command may have been applied before this role update arrived.
+        // Synchronise the clock now if the new primary's first command was applied before this role
+        // update arrived.
         if let Role::Secondary {
             primary: Some(primary),
         } = &self.role
@@ -41,9 +42,8 @@ impl KeyServer {
         if was_primary {
             self.work.clear();
             self.admin_requests.fail_all(&AdminError::OutcomeUnknown);
-            // Drop the commands that only a primary proposes, and let the next primary decide
-            // again. If retried after hours of outage, they could apply a stale rekey plan or
-            // delete a group that has since been recreated.
+            // Drop pending primary-only commands, and let the next primary decide again. A retry
+            // after hours of outage could apply an outdated rekey or delete a recreated group.
             self.proposals.withdraw_matching(is_primary_decision);
         }
         match self.role {
@@ -73,8 +73,9 @@ impl KeyServer {
     }
 }
 
-/// Returns whether `action` is a decision of the primary. `RemoveMembers` is not, because a leaving
-/// member may have notified only this key server.
+/// Returns whether `action` must be withdrawn when this key server stops being the primary.
+///
+/// `RemoveMembers` is kept, because a leaving member may have notified only this key server.
 const fn is_primary_decision(action: &Action) -> bool {
     match action {
         Action::PutGroup(_)

@@ -53,8 +53,8 @@ impl KeyServer {
             }),
             next_rekey_ms: next.map(|(due, _)| due.millis_since(time)),
             keys_left_ms: keys_left_ms(group, time),
-            // Tasks that are due immediately have a due time of zero, so they are not reported as
-            // overdue.
+            // Do not report a task as overdue if its due time is zero. Zero means "run
+            // immediately".
             rekey_overdue_ms: next
                 .filter(|(due, _)| *due != LogTime::ZERO)
                 .map_or(0, |(due, _)| time.millis_since(due)),
@@ -153,7 +153,7 @@ impl KeyServer {
             .and_then(|work| work.delivery.acknowledged_count(sent.number));
         let acknowledged = match (sent.delivered, self.role == Role::Primary) {
             (true, _) => Some(sent.addressed.saturating_sub(sent.silent)),
-            // The count is zero while the rekey is still waiting for replication.
+            // Report zero acknowledgements while the rekey is still waiting for replication.
             (false, true) => Some(acknowledged_so_far.unwrap_or(0)),
             (false, false) => None,
         };
@@ -190,8 +190,8 @@ fn keys_left_ms(group: &Group, time: LogTime) -> Option<u64> {
 }
 
 fn member_activity(group: &Group, member: &Member) -> MemberActivity {
-    // Multicast rekeys are not acknowledged. This includes the rekey that switches the group to
-    // unicast.
+    // Expect an acknowledgement only if the last rekey was unicast. The rekey that switches a group
+    // to unicast is itself still multicast.
     let last = group.sent.last().filter(|sent| sent.has_recipient(member));
     let ack_expected = last.is_none_or(|sent| sent.transport == RekeyTransport::Unicast);
     match (

@@ -1,11 +1,13 @@
-//! Handles pseudotime queries and registration checks from members. Both use the same exchange.
+//! Responds to members' pseudotime queries. Members use the same exchange to check that they are
+//! still registered.
 //!
-//! While a key server's virtual machine is suspended, its monotonic clock and the group's
-//! pseudotime stop, but the members' clocks keep running. A member that registers afterwards gets
-//! the key server's time, so packets between it and older members fall outside the replay window.
+//! Suspending a key server's virtual machine stops its monotonic clock and the group's pseudotime.
+//! The members' clocks keep running. A member that registers afterwards gets the key server's
+//! lagging time. Packets between new and old members then fall outside the replay window.
 //!
-//! When a member reports a later time, a rekey makes all members query the pseudotime. That rekey
-//! changes no key, except that a staged key that some members already use becomes current for all.
+//! If a member reports a later time than the key server's, the primary sends a rekey that makes all
+//! members query the pseudotime. This rekey creates no keys. However, if some members already use
+//! the next traffic key, the rekey activates that key for all members.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,8 +27,8 @@ use crate::state::membership::Member;
 /// Clock skew below this threshold is harmless and is ignored.
 const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Time after a rekey during which a member that is ahead triggers no further resync, because the
-/// member may not have corrected its pseudotime yet.
+/// Minimum time between a rekey and the next pseudotime resync, in milliseconds. Members need this
+/// time to correct their pseudotime.
 const RESYNC_COOLDOWN_MS: u64 = 60_000;
 
 /// The wall clock, extrapolated with the monotonic clock between readings.
@@ -48,8 +50,8 @@ impl UnixClock {
     }
 }
 
-/// Groups that need a pseudotime resync, with how far their members may be ahead of this key
-/// server.
+/// Pending pseudotime resyncs. Maps each group ID to the largest clock skew between a member and
+/// this key server.
 #[derive(Debug, Default)]
 pub(super) struct ClockResyncs(BTreeMap<u32, Duration>);
 
@@ -58,8 +60,8 @@ impl ClockResyncs {
         self.0.get(&group_id).copied()
     }
 
-    /// Requests a resync for a group with a member that is `ahead`. Returns `true` if no resync was
-    /// pending for the group.
+    /// Schedules a pseudotime resync for a group. `skew` is how far a member's clock is ahead of
+    /// this key server's clock. Returns `true` if no resync was pending for the group.
     fn request(&mut self, group_id: u32, ahead: Duration) -> bool {
         let known = self.0.get(&group_id).copied();
         self.0
@@ -74,12 +76,13 @@ impl ClockResyncs {
 }
 
 impl KeyServer {
-    /// Returns this key server's estimate of replicated time.
+    /// Returns this key server's estimate of the cluster-wide clock, which is replicated through
+    /// the Raft log.
     pub fn log_time(&self, now: Instant) -> LogTime {
         self.clock.read(now)
     }
 
-    /// Returns the replicated time that this key server may send to members or write into commands.
+    /// Returns the cluster-wide time to use in Raft commands and in messages to members.
     pub(super) fn group_time(&self, now: Instant) -> LogTime {
         match self.role {
             Role::Primary => self.clock.read(now),
@@ -87,13 +90,15 @@ impl KeyServer {
         }
     }
 
-    /// Handles a `gap` between this host's clocks. Call this every few seconds, and before handling
-    /// datagrams.
+    /// Handles a time jump on this host. `gap` is the size of the jump. Call this every few
+    /// seconds, and before handling datagrams.
     ///
-    /// A gap means that the host was suspended, its clock was set, or it was restored from a memory
-    /// snapshot. These cases are indistinguishable, so the state is treated as stale. A primary
-    /// replaces all keys, which also resynchronises the members' pseudotime. The pseudotime does
-    /// not follow the wall clock, which can be set to any value.
+    /// A jump has three possible causes: the host was suspended, the wall clock was set, or a
+    /// memory snapshot was restored. The key server cannot tell these apart, so it treats its state
+    /// as stale. A primary replaces all keys, which also resynchronises the members' pseudotime.
+    ///
+    /// The pseudotime does not follow the wall clock, because the wall clock can be set to any
+    /// value.
     pub fn handle_suspension(&mut self, now: Instant, gap: Duration, entropy: &mut dyn Entropy) {
         if gap < CLOCK_SKEW_THRESHOLD {
             return;
@@ -107,8 +112,8 @@ impl KeyServer {
         self.advance(now, entropy);
     }
 
-    /// Responds to a pseudotime query or a registration check. Returns `false` if the datagram is
-    /// neither.
+    /// Responds to a member's pseudotime query. The query may also ask whether the member is still
+    /// registered. Returns `false` for any other datagram.
     pub(super) fn handle_time_query(
         &mut self,
         now: Instant,
@@ -121,7 +126,8 @@ impl KeyServer {
         else {
             return false;
         };
-        // A secondary that has just started knows neither the time nor the latest registrations.
+        // Respond only if the state and the clock are up to date. A secondary that has just started
+        // knows neither the time nor the latest registrations.
         let can_respond = match self.role {
             Role::Primary => true,
             Role::Secondary { .. } => self.state_is_current && self.clock.is_synced_to_primary(),
@@ -178,8 +184,8 @@ impl KeyServer {
     }
 }
 
-/// Returns whether a member with this Rekey SA SPI and next Message ID has every rekey, or will
-/// still be sent the missing rekeys.
+/// Returns whether a member has all rekeys, apart from rekeys that are still being delivered. The
+/// Rekey SA SPI and the next Message ID are the values that the member reported.
 fn is_up_to_date(group: &Group, member: &Member, (spi, next_message_id): (RekeySpi, u32)) -> bool {
     let has_all = group
         .rekey_sa

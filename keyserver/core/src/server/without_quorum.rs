@@ -31,12 +31,12 @@ use crate::state::command::{Action, CommandKey};
 use crate::state::group::Group;
 use crate::state::sender_id::{MAX_SENDER_IDS_PER_REGISTRATION, SenderIdAllocator};
 
-/// Time without a quorum after which this key server accepts degraded registrations. A normal
-/// failover is faster, and waiting for it saves members a second registration.
+/// Delay after losing the Raft quorum before this key server registers members on its own. Such
+/// members must register again later, so the delay is longer than a normal failover.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a rejected first attempt is remembered. Before the member retries here, it tries all
-/// other key servers, each of which may time out.
+/// How long to remember a registration that was rejected for lack of a quorum. The member tries all
+/// other key servers before it retries here, and each attempt may time out.
 const RETRY_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
 /// other members.
@@ -47,13 +47,14 @@ const MAX_IKE_SAS_PER_MEMBER: usize = 4;
 const RESERVED_IDS_PER_MEMBER: u32 = 16;
 /// Number of Sender-IDs to reserve for a small group.
 const SMALL_GROUP_RESERVED_IDS: u32 = 256;
-/// One reservation takes at most the epoch's Sender-ID capacity divided by this value.
+/// Divisor that limits one Sender-ID reservation to 1/256 of the group's Sender-ID space.
 const RESERVATION_CAPACITY_DIVISOR: u64 = 256;
-/// Minimum size of a Sender-ID reservation. A group whose capacity only allows a smaller
-/// reservation gets none.
+/// Minimum number of Sender-IDs in a reservation. If a group's Sender-ID space is too small for
+/// this minimum, nothing is reserved.
 const MIN_RESERVED_IDS: u32 = 16;
 
-/// State for operating without a quorum: the reserved Sender-IDs and the degraded registrations.
+/// State for operating without a Raft quorum. Holds the reserved Sender-IDs and the members that
+/// registered during the outage.
 pub(super) struct DegradedMode {
     /// The time at which the quorum was lost, or `None` while there is a quorum.
     quorum_lost_at: Option<Instant>,
@@ -62,10 +63,10 @@ pub(super) struct DegradedMode {
     blocks: BTreeMap<u32, SenderIdBlock>,
     /// Sender-ID reservations that are proposed but not applied yet, keyed by group ID.
     pending_reservations: BTreeMap<u32, CommandKey>,
-    /// The time of each member's last rejected attempt, keyed by group ID and identity.
+    /// The time of each member's last rejected registration, keyed by group ID and member identity.
     rejected_at: BTreeMap<(u32, MemberIdentity), Instant>,
-    /// Members that registered without a quorum, keyed by the IKE SA that is deleted when the
-    /// quorum returns.
+    /// Members that registered without a quorum, keyed by IKE SA. These IKE SAs are deleted when
+    /// the quorum returns.
     members: BTreeMap<IkeSaHandle, DegradedRegistration>,
 }
 
@@ -75,11 +76,12 @@ struct DegradedRegistration {
     groups: BTreeSet<u32>,
 }
 
-/// A range of one epoch's Sender-IDs that only this key server may grant.
+/// A range of Sender-IDs that only this key server may assign. The range is valid for one epoch,
+/// that is, until all members must re-register.
 struct SenderIdBlock {
     epoch: u64,
     remaining: Range<u32>,
-    /// Whether no more Sender-IDs can be reserved in this epoch.
+    /// Whether further reservations are impossible until the group's Sender-ID counter restarts.
     is_last: bool,
 }
 
@@ -95,8 +97,8 @@ impl DegradedMode {
         }
     }
 
-    /// Discards all Sender-ID reservations, which may no longer belong to this key server after the
-    /// state was replaced. Returns the pending reservation commands.
+    /// Discards all Sender-ID reservations, and returns the pending reservation commands. After a
+    /// state restore, the reserved IDs may no longer belong to this key server.
     pub(super) fn discard_reservations(&mut self) -> impl Iterator<Item = CommandKey> + use<> {
         self.blocks.clear();
         std::mem::take(&mut self.pending_reservations).into_values()
@@ -113,15 +115,16 @@ impl DegradedMode {
         self.members.remove(&ike_sa);
     }
 
-    /// Returns when to report the quorum as lost, because the outage has outlasted a normal
-    /// failover.
+    /// Returns the deadline for reporting the loss of the quorum. The deadline leaves time for a
+    /// normal failover.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.quorum_lost_at
             .filter(|_| !self.loss_reported)
             .map(|lost_at| lost_at + QUORUM_LOSS_TIMEOUT)
     }
 
-    /// Returns the number of reserved Sender-IDs that remain for a group in `epoch`.
+    /// Returns how many reserved Sender-IDs a group has left. Returns zero if the IDs were reserved
+    /// in another epoch (Sender-ID allocation period).
     pub(super) fn sender_ids_left(&self, group_id: u32, epoch: u64) -> u32 {
         self.blocks
             .get(&group_id)
@@ -141,7 +144,7 @@ impl DegradedMode {
     }
 
     /// Records a registration attempt. Returns whether the same member was rejected within
-    /// `RETRY_WINDOW`.
+    /// `REGISTRATION_RETRY_WINDOW`.
     fn record_attempt(&mut self, now: Instant, group_id: u32, identity: &MemberIdentity) -> bool {
         self.rejected_at
             .retain(|_, at| now.saturating_duration_since(*at) < RETRY_WINDOW);
@@ -149,8 +152,8 @@ impl DegradedMode {
         self.rejected_at.insert(member, now).is_some()
     }
 
-    /// Records a degraded registration over `ike_sa`. Returns an older IKE SA to delete if the
-    /// member now has too many.
+    /// Records a registration that was accepted without a quorum. If the member now has too many
+    /// IKE SAs, returns an older one to delete.
     fn record_registration(
         &mut self,
         ike_sa: IkeSaHandle,
@@ -174,9 +177,9 @@ impl DegradedMode {
 
     /// Takes Sender-IDs from the group's reserved block.
     ///
-    /// Returns `None` if there is no block, even if no Sender-ID is requested. A block shows that
-    /// this key server has had a quorum since startup, so it knows the time and which keys have
-    /// expired.
+    /// Returns `None` if there is no block, even if no Sender-ID is requested. Only a block proves
+    /// that this key server has had a quorum since startup. Otherwise the key server may not know
+    /// the time or which keys have expired.
     fn take_sender_ids(&mut self, group_id: u32, epoch: u64, requested: u32) -> Option<Vec<u32>> {
         let requested = requested.min(MAX_SENDER_IDS_PER_REGISTRATION);
         let block = self.blocks.get_mut(&group_id)?;
@@ -216,8 +219,9 @@ impl KeyServer {
         }
     }
 
-    /// Reserves Sender-IDs for `groups` and makes members with a degraded registration re-register.
-    /// Runs while there is a quorum.
+    /// Reserves Sender-IDs for the given groups, for use if the quorum is lost. Also forces
+    /// re-registration of the members that registered during the last outage. Runs only while there
+    /// is a quorum.
     pub(super) fn prepare_for_lost_quorum(
         &mut self,
         now: Instant,
@@ -261,8 +265,8 @@ impl KeyServer {
             Outcome::SenderIdsSetAside { first, count } => {
                 (*first..first.saturating_add(*count), false)
             }
-            // The reservation failed. Keep the rest of the previous block if it belongs to this
-            // epoch, and stop reserving.
+            // Stop reserving Sender-IDs, because the reservation failed. Keep the unused IDs of the
+            // previous block if they are still valid.
             _ => (previous.map_or(0..0, |block| block.remaining), true),
         };
         let block = SenderIdBlock {
@@ -295,8 +299,8 @@ impl KeyServer {
         let lost_at = self.degraded.quorum_lost_at;
         let quorum_lost = lost_at
             .is_some_and(|lost_at| now.saturating_duration_since(lost_at) >= QUORUM_LOSS_TIMEOUT);
-        // A member that already has a degraded registration on this IKE SA is rejected. It must try
-        // another key server for a full registration.
+        // Reject a member that has already registered without a quorum on this IKE SA. The member
+        // must try another key server for a full registration.
         if !quorum_lost
             || !is_retry
             || group.policy.registration.without_quorum == WithoutQuorum::Refuse
@@ -316,8 +320,8 @@ impl KeyServer {
         self.registrations
             .rate_limiter
             .record(time, group_id, identity);
-        // The call fails on a stale handle, which means that the member abandoned the exchange. Its
-        // Sender-IDs are not reused.
+        // Track the registration only if the response was sent. Sending fails if the member has
+        // abandoned the exchange. The allocated Sender-IDs are not reused in that case.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
             self.responder.keep_ike_sa(ike_sa, until);
             if let Some(oldest) = self
@@ -366,7 +370,7 @@ fn has_current_keys(group: &Group, time: LogTime) -> bool {
         .all(|(_, _, chain)| chain.current(time).is_some())
 }
 
-/// Returns the longest lifetime among the traffic keys in `grant`.
+/// Returns the longest traffic key lifetime in a registration response.
 fn max_key_lifetime(grant: &Grant) -> Duration {
     let lifetimes = grant.gsa.policies.iter().filter_map(|policy| match policy {
         SaPolicy::Data(data) => data.lifetime_seconds,

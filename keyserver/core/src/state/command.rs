@@ -1,9 +1,10 @@
 //! Commands for the replicated Raft log.
 //!
-//! A command carries everything needed to apply it. Timestamps, random keys and final message bytes
-//! are chosen before it is proposed, so that every key server computes the same result. A rekey
-//! records the state that it was planned against in its [`RekeyPrecondition`]. Any other state
-//! rejects it with [`Outcome::Superseded`](crate::outcome::Outcome).
+//! A command carries everything needed to apply it. The proposer chooses the timestamps, random
+//! keys and message bytes in advance, so every key server computes the same result.
+//!
+//! A rekey command describes the expected state in a [`RekeyPrecondition`]. If the actual state
+//! differs, the rekey is rejected with [`Outcome::Superseded`](crate::outcome::Outcome).
 
 use std::net::SocketAddr;
 
@@ -31,7 +32,7 @@ pub struct CommandKey(pub [u8; 16]);
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Command {
     pub key: CommandKey,
-    /// The proposer's estimate of replicated time.
+    /// The cluster-wide time, as estimated by the key server that proposed the command.
     pub time: LogTime,
     /// The proposer's wall clock in UNIX milliseconds. Used for display and to measure downtime
     /// after a restart.
@@ -42,8 +43,8 @@ pub struct Command {
 }
 
 impl Command {
-    /// Returns whether the command has a timestamp. The tick that a secondary proposes to confirm
-    /// its state has no timestamp.
+    /// Returns whether the command has a timestamp. A secondary's `Tick` command has none, because
+    /// it only checks that the secondary's state is up to date.
     pub fn has_timestamp(&self) -> bool {
         self.time != LogTime::ZERO
     }
@@ -70,7 +71,8 @@ impl Command {
 /// The state change that a command performs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Action {
-    /// Only advances replicated time, so that the other key servers can synchronise their clocks.
+    /// A heartbeat that only advances the cluster-wide time. The other key servers use it to
+    /// synchronise their clocks.
     Tick,
     /// Creates a group, or updates the policy of a group that has no keys yet.
     PutGroup(Box<GroupPolicy>),
@@ -110,8 +112,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// Returns the group policy in this action, if any. The policy's GDOI settings are encoded
-    /// separately, as an extension after the command.
+    /// Returns the group policy in this action, if any. The encoder uses this to append the
+    /// policy's GDOI settings to the encoded command.
     fn policy(&self) -> Option<&GroupPolicy> {
         match self {
             Self::PutGroup(policy) => Some(policy),
@@ -165,8 +167,8 @@ pub struct SetSigningKey {
 pub struct Register {
     pub group_id: u32,
     pub identity: MemberIdentity,
-    /// The other names in the member's certificate, plus markers such as the certificate's expiry
-    /// time.
+    /// The other names in the member's certificate. The list also holds synthetic entries that
+    /// encode metadata, such as the certificate's expiry time.
     pub other_names: Vec<MemberIdentity>,
     /// Number of Sender-IDs requested. Zero for a receive-only member.
     pub sender_ids: u32,
@@ -179,7 +181,8 @@ pub struct Register {
     pub acknowledgement_key: SecretBytes,
     /// Whether the member supports IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
-    /// SPIs of the traffic keys for which the member has almost reached the policy's volume limit.
+    /// SPIs of the traffic keys that are close to their traffic volume limit, as reported by the
+    /// member.
     pub used_traffic_keys: Vec<DataSpi>,
     /// Random bytes for generating the keys on the member's path in the key tree.
     pub tree_entropy: SecretBytes,
@@ -204,13 +207,13 @@ pub enum RekeyReason {
     SigningKey,
     /// An administrator requested the rekey.
     Triggered,
-    /// An administrator requested the rekey and the removal of all old keys.
+    /// An administrator requested a rekey that also deletes all old keys.
     Replaced,
     /// First step of an eviction: replaces the key encryption key.
     Eviction,
     /// Second step of an eviction: replaces the traffic keys.
     EvictionTrafficKeys,
-    /// A new epoch starts, and all members must re-register.
+    /// The group restarts with new keys and Sender-IDs (a new epoch). All members must re-register.
     Epoch,
 }
 
@@ -232,14 +235,16 @@ impl RekeyReason {
     }
 }
 
-/// The state a rekey was planned against.
+/// The state that a rekey expects. The rekey is rejected if the state has changed since the rekey
+/// was built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RekeyPrecondition {
-    /// Generation of the group.
+    /// The group's generation, a counter of key and policy changes.
     pub generation: u64,
     /// Number of SPIs allocated so far across all groups.
     pub spis_allocated: u64,
-    /// Next Key ID of the key tree, when the rekey changes the tree or wraps keys with it.
+    /// The key tree's next Key ID. Set only if the rekey changes the tree or uses the tree's keys
+    /// for key wrapping.
     pub next_key_id: Option<u32>,
 }
 
@@ -247,17 +252,18 @@ pub struct RekeyPrecondition {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Rekey {
     pub group_id: u32,
-    /// The state that the rekey was planned against.
+    /// The expected state. The rekey is rejected if the actual state differs.
     pub expected: RekeyPrecondition,
     pub reason: RekeyReason,
     /// The new policy that takes effect with this rekey, if any.
     pub policy: Option<Box<GroupPolicy>>,
-    /// Security associations that this rekey creates. The policy's other SAs continue to exist.
+    /// Security associations that this rekey creates. Existing SAs that are still in the policy are
+    /// kept.
     pub new_associations: Vec<NewAssociation>,
     /// The Rekey SA that replaces the current one.
     pub rekey_sa: Option<NewRekeySa>,
     pub traffic_keys: Vec<NewTrafficKey>,
-    /// Staged traffic keys whose activation time changes.
+    /// Not-yet-active traffic keys that get a new activation time.
     pub rescheduled: Vec<RescheduledKey>,
     /// Traffic keys that are deleted early, with their deletion times.
     pub retired: Vec<(DataSpi, LogTime)>,
@@ -269,7 +275,7 @@ pub struct Rekey {
 }
 
 impl Rekey {
-    /// Returns the registrations that this rekey excludes.
+    /// Returns the members that this rekey excludes from the group.
     pub(crate) fn excluded(&self) -> impl Iterator<Item = &ExcludedMember> {
         self.rekey_sa.iter().flat_map(|sa| &sa.excluded)
     }
@@ -296,10 +302,10 @@ pub struct NewRekeySa {
     pub keying_material: SecretBytes,
     /// Expiry time, by which the Rekey SA must be replaced.
     pub ends: LogTime,
-    /// The excluded registrations. The first entry is evicted, and the remaining members may
-    /// register again.
+    /// The members to exclude from the group. The first member is also barred from registering
+    /// again. The other members are only removed.
     pub excluded: Vec<ExcludedMember>,
-    /// The key tree change that enforces the exclusion.
+    /// The key tree update that locks out the excluded members.
     pub tree: Option<TreeUpdate>,
 }
 
@@ -316,12 +322,12 @@ impl NewRekeySa {
     }
 }
 
-/// A member that a rekey excludes. The member is sent the rekey once, so that it stops immediately
-/// if it is well-behaved.
+/// A member that a rekey excludes from the group. The key server still sends it the rekey once, so
+/// that a well-behaved member stops immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExcludedMember {
     pub registration_id: u64,
-    /// The key server address and port that the member registered at.
+    /// The key server address and port that the member used to register.
     pub local: SocketAddr,
     /// The member's last known address.
     pub remote: SocketAddr,
@@ -340,7 +346,7 @@ impl From<&Member> for ExcludedMember {
 /// A traffic encryption key created by a rekey.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NewTrafficKey {
-    /// Number of the security association that the key belongs to.
+    /// Numeric ID of the key's security association.
     pub association: u16,
     /// IP version: 4 or 6.
     pub family: u8,
@@ -352,7 +358,7 @@ pub struct NewTrafficKey {
     pub ends: LogTime,
 }
 
-/// New activation and expiry times for a staged traffic key.
+/// New activation and expiry times for a traffic key that is not active yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RescheduledKey {
     pub spi: DataSpi,
@@ -367,8 +373,11 @@ pub struct RescheduledKey {
 pub struct RekeyDatagrams {
     /// SPI of the Rekey SA that protects the datagrams.
     pub spi: RekeySaSpi,
-    /// Message ID of the GSA_REKEY. The GROUPKEY-PUSH sequence number is one higher. The datagrams
-    /// of a key reset carry [`RESET_MESSAGE_ID`](gikev2::rekey::RESET_MESSAGE_ID) instead.
+    /// Message ID of the GSA_REKEY. The GROUPKEY-PUSH uses this value plus one as its sequence
+    /// number.
+    ///
+    /// A rekey that resets all keys after a possible state rollback carries
+    /// [`RESET_MESSAGE_ID`](gikev2::rekey::RESET_MESSAGE_ID) instead.
     pub message_id: u32,
     /// The datagrams, without non-ESP marker.
     pub datagrams: Vec<Vec<u8>>,

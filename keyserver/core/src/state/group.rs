@@ -41,23 +41,24 @@ pub struct Group {
     pub associations: Associations,
     pub tree: GroupTree,
     pub members: Membership,
-    /// The Sender-ID allocator for the current epoch.
+    /// The Sender-ID allocator. It restarts whenever all members must re-register.
     pub sender_ids: SenderIdAllocator,
     pub sent: SentRekeys,
     /// Whether a member was evicted and the new traffic keys have not been sent yet.
     pub eviction_pending: bool,
-    /// Whether a new epoch is needed because a registration found the Sender-IDs exhausted.
+    /// Whether the Sender-IDs are exhausted. The group must then start a new epoch, in which all
+    /// members re-register.
     pub epoch_wanted: bool,
-    /// Whether a KEK rekey must free the key tree leaves of departed members, because a
-    /// registration found the tree full.
+    /// Whether a registration failed because the key tree is full. A KEK rekey must then free the
+    /// leaf nodes of former members.
     pub exclusion_wanted: bool,
-    /// The replicated time at which the group's pseudotime is zero. `None` until the first member
+    /// The cluster-wide time at which the group's pseudotime is zero. `None` until the first member
     /// registers.
     pub pseudotime_origin: Option<LogTime>,
     pub rekeys: BTreeMap<RekeyReason, u64>,
 }
 
-/// Values from outside the group that are needed to apply a command to it.
+/// Timestamps and the next registration ID, which a group needs to apply a command.
 pub(super) struct ApplyContext {
     pub(super) time: LogTime,
     /// The command's timestamp, according to its proposer's clock.
@@ -96,20 +97,23 @@ impl Group {
             .map_or(0, |origin| time.millis_since(origin))
     }
 
-    /// Returns the next signing key's public key, to announce to members before it is used. Returns
-    /// `None` if the algorithm changes, because that requires a new epoch instead.
+    /// Returns the public part of the next signing key, which is announced to members in advance.
+    ///
+    /// Returns `None` if the signature algorithm changes. In that case all members must re-register
+    /// instead.
     pub fn announced_signing_key(&self) -> Option<&[u8]> {
         let (current, next) = (self.signing_key.as_ref()?, self.next_signing_key.as_ref()?);
         (current.algorithm == next.algorithm).then_some(next.public_key.as_slice())
     }
 
-    /// Returns whether an administrator's change can start now: the group has keys, and no eviction
-    /// is unfinished.
+    /// Returns whether a key change can start now. This requires that the group has keys and that
+    /// no eviction is in progress.
     pub fn accepts_changes(&self) -> bool {
         self.rekey_sa.is_some() && !self.eviction_pending
     }
 
-    /// Returns the members that registered in the current epoch.
+    /// Returns the members that have registered since the last group-wide re-registration (the
+    /// current epoch).
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members
             .iter()
@@ -119,8 +123,8 @@ impl Group {
     /// Sets the policy of a group without keys.
     pub(super) fn put_policy(&mut self, policy: &GroupPolicy) -> Outcome {
         if self.rekey_sa.is_some() {
-            // The group got its keys after this command was proposed. A policy change now needs a
-            // rekey to reach the members.
+            // Reject a policy change, because the group got its keys after this command was
+            // proposed. Only a rekey can now deliver a new policy to the members.
             return if self.policy == *policy {
                 Outcome::Done
             } else {
@@ -135,8 +139,8 @@ impl Group {
         Outcome::Done
     }
 
-    /// Sets the signing key directly if the group has no keys yet. Otherwise stores it as the next
-    /// signing key, for a rekey to announce.
+    /// Sets the rekey signing key. The key takes effect immediately if the group has no Rekey SA
+    /// yet. Otherwise a rekey must first announce the key to the members.
     pub(super) fn set_signing_key(&mut self, change: &SetSigningKey) -> Outcome {
         if let Some(current) = &self.signing_key {
             if current.label == change.label && current.public_key == change.public_key {

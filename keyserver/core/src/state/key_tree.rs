@@ -107,8 +107,8 @@ impl GroupTree {
         &self.tree
     }
 
-    /// Returns a copy of the tree for planning. Does not fail in practice, because an exported tree
-    /// can always be imported.
+    /// Clones the key tree, for use while building a rekey. This does not fail in practice, because
+    /// it only exports and reimports the nodes.
     pub fn duplicate(&self) -> Result<KeyTree, KeyTreeError> {
         let nodes = self.tree.export().map(|(position, key_id, key)| TreeNode {
             position,
@@ -131,8 +131,8 @@ impl GroupTree {
         Some(leaf)
     }
 
-    /// Gives the member on `leaf` a new leaf key taken from `entropy`. The inner keys on its path
-    /// are kept, because the member already knows them.
+    /// Replaces the leaf key of a member that re-registers. The new key comes from `entropy`. The
+    /// keys of the ancestor nodes are kept, because the member already knows them.
     pub(crate) fn rejoin(&mut self, leaf: u32, entropy: &SecretBytes) -> Option<()> {
         let position = TreePosition::leaf(leaf);
         if !self.tree.contains(leaf) {
@@ -154,7 +154,7 @@ impl GroupTree {
         self.tree.apply(&change).ok()
     }
 
-    /// Applies a planned update to the tree.
+    /// Applies an update to the key tree.
     pub(crate) fn apply(&mut self, update: &TreeUpdate) -> Result<(), KeyTreeError> {
         self.tree.apply(&update.to_change())?;
         self.free_leaf_hint = update.removed_leaves().fold(self.free_leaf_hint, u32::min);
@@ -175,7 +175,7 @@ impl std::fmt::Debug for GroupTree {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             formatter,
-            "GroupTree({} leaves)",
+            "GroupKeyTree({} leaves)",
             self.tree.leaves().count()
         )
     }
@@ -216,8 +216,8 @@ impl<'de> Deserialize<'de> for GroupTree {
     }
 }
 
-/// An entropy source that reads the random bytes carried in a command. It holds enough bytes for
-/// any registration.
+/// An entropy source that reads the random bytes of a `Register` command. The command always
+/// carries enough bytes.
 struct CommandEntropy<'a>(&'a [u8]);
 
 impl<'a> CommandEntropy<'a> {

@@ -14,14 +14,15 @@ pub struct Member {
     /// The registration ID, which is unique across all groups and never reused.
     pub registration_id: u64,
     pub identity: MemberIdentity,
-    /// The other names in the member's certificate, plus markers for the certificate's expiry time
-    /// and for GDOI use.
+    /// The other names in the member's certificate. The list also holds synthetic entries that
+    /// record the certificate's expiry time and the member's use of GDOI.
     pub other_names: Vec<MemberIdentity>,
     /// Index of the member's leaf in the key tree.
     pub leaf: u32,
-    /// The epoch in which the member registered. A member of an earlier epoch must re-register.
+    /// Value of the group's epoch counter when the member registered. The member must re-register
+    /// once the counter increases.
     pub epoch: u64,
-    /// The key server address and port that the member registered at.
+    /// The key server address and port that the member used to register.
     pub local: SocketAddr,
     /// The address to which the member's unicast rekeys are sent.
     pub remote: SocketAddr,
@@ -56,8 +57,8 @@ impl Member {
         self.other_names.iter().any(MemberIdentity::is_gdoi_marker)
     }
 
-    /// Returns whether the member may know the GDOI KEK. The key tree cannot revoke access to that
-    /// KEK.
+    /// Returns whether the member might know the GDOI KEK. An LKH rekey cannot revoke a member's
+    /// access to the GDOI KEK.
     pub fn may_know_gdoi_kek(&self) -> bool {
         self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::gdoi_capable_marker())
     }
@@ -68,8 +69,8 @@ impl Member {
 pub struct Membership {
     members: BTreeMap<u64, Member>,
     by_identity: BTreeMap<MemberIdentity, u64>,
-    /// Key tree leaves of departed members, which know keys that are still in use. The next
-    /// exclusion rekey frees these leaves.
+    /// Key tree leaf nodes of former members. These members still know keys that are in use. The
+    /// next LKH rekey that excludes members frees these nodes.
     departed: BTreeSet<u32>,
     /// Identities that were evicted and may not register again.
     evicted: BTreeSet<MemberIdentity>,
@@ -119,7 +120,7 @@ impl Membership {
         self.members.values()
     }
 
-    /// Returns the number of members that registered in `epoch`.
+    /// Returns how many members registered while the group's epoch counter had the given value.
     pub fn count_in_epoch(&self, epoch: u64) -> u32 {
         self.tally.by_epoch.get(&epoch).copied().unwrap_or(0)
     }
@@ -129,7 +130,7 @@ impl Membership {
         self.tally.without_fragmentation == 0
     }
 
-    /// Returns the members that failed to acknowledge at least their latest rekey.
+    /// Returns the members that did not acknowledge their latest rekey.
     pub fn unresponsive(&self) -> impl Iterator<Item = &Member> {
         self.tally.missing.iter().filter_map(|id| self.get(*id))
     }
@@ -150,8 +151,8 @@ impl Membership {
         self.members.get(self.by_identity.get(identity)?)
     }
 
-    /// Returns the members that registered under another name with a certificate that also contains
-    /// `identity`.
+    /// Finds the members that have `identity` as an additional name in their certificate. These
+    /// members registered under a different name.
     pub fn by_alternative_name<'a>(
         &'a self,
         identity: &'a MemberIdentity,
@@ -168,7 +169,7 @@ impl Membership {
         })
     }
 
-    /// Returns the key tree leaves of departed members that have not been freed yet.
+    /// Returns the key tree leaf nodes that are still allocated to former members.
     pub fn departed_leaves(&self) -> &BTreeSet<u32> {
         &self.departed
     }
@@ -184,15 +185,16 @@ impl Membership {
         self.members.insert(member.registration_id, member);
     }
 
-    /// Removes a member and marks its key tree leaf as departed until the leaf's keys are replaced.
+    /// Removes a member. Its leaf node in the key tree stays allocated until the member's keys are
+    /// replaced.
     pub(super) fn mark_departed(&mut self, registration_id: u64) -> Option<Member> {
         let member = self.remove(registration_id)?;
         self.departed.insert(member.leaf);
         Some(member)
     }
 
-    /// Removes a member without marking its key tree leaf as departed, for example because a new
-    /// registration takes over the leaf.
+    /// Removes a member, but does not schedule its key tree leaf to be freed. Used, for example,
+    /// when a new registration takes over the leaf.
     pub(super) fn remove(&mut self, registration_id: u64) -> Option<Member> {
         let member = self.members.remove(&registration_id)?;
         self.tally.remove_member(&member);
@@ -213,20 +215,23 @@ impl Membership {
         self.evicted.remove(identity);
     }
 
-    /// Removes `leaves` from the departed set after the keys on their paths were replaced.
+    /// Releases key tree leaf nodes of former members. Call this after replacing the keys that
+    /// those members knew.
     pub(super) fn free_leaves(&mut self, leaves: impl Iterator<Item = u32>) {
         for leaf in leaves {
             self.departed.remove(&leaf);
         }
     }
 
-    /// Clears the departed leaves, for use when the key tree is replaced.
+    /// Forgets the leaf nodes of all former members. Call this when the key tree is replaced.
     pub(super) fn clear_departed(&mut self) {
         self.departed.clear();
     }
 
-    /// Updates the missed-rekey counters after a delivery. `is_recipient` selects the members that
-    /// were sent the rekey, and `unacknowledged` lists the members that did not acknowledge it.
+    /// Updates each member's count of missed rekeys after a rekey has been delivered.
+    ///
+    /// `is_recipient` selects the rekey's recipients. `unacknowledged` lists the recipients that
+    /// sent no acknowledgement.
     pub(super) fn update_missed_rekeys(
         &mut self,
         unacknowledged: &[u64],

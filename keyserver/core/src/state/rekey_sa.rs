@@ -6,8 +6,8 @@ use super::spi::RekeySaSpi;
 use crate::log_time::LogTime;
 use crate::secret::SecretBytes;
 
-/// Message ID at which a Rekey SA is replaced regardless of its age, so that Message IDs never
-/// wrap.
+/// Message ID that triggers replacement of the Rekey SA, regardless of the SA's age. This prevents
+/// Message ID wraparound.
 pub const MESSAGE_ID_LIMIT: u32 = 1 << 31;
 
 /// The Rekey SA of a group.

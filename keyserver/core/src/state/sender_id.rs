@@ -1,19 +1,20 @@
-//! Sender-ID allocation. No Sender-ID is granted twice within a group's epoch (RFC 9838 §2.5).
+//! Sender-ID allocation (RFC 9838 §2.5). A Sender-ID is not reused until all keys are replaced and
+//! all members re-register (a new epoch).
 //!
-//! Registrations receive Sender-IDs in ascending order from zero. Blocks for use without a quorum
-//! are reserved from the top of the range. Only the key server that reserved a block grants from
-//! it, and it needs no Raft commit to do so.
+//! Members normally receive Sender-IDs in ascending order from zero. Each key server also reserves
+//! blocks at the top of the range, for use when there is no quorum. Only a block's owner assigns
+//! IDs from the block. This needs no Raft commit.
 
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of Sender-IDs granted to one registration.
 pub const MAX_SENDER_IDS_PER_REGISTRATION: u32 = 16;
 
-/// All reservations together take at most the epoch's Sender-ID capacity divided by this value, so
-/// that crash-looping key servers cannot exhaust the epoch.
+/// Divisor that limits all reservations together to a quarter of the Sender-ID space. This stops
+/// crash-looping key servers from exhausting the Sender-IDs.
 const RESERVED_SHARE_DIVISOR: u64 = 4;
 
-/// Allocates the Sender-IDs of one epoch of a group.
+/// A group's Sender-ID allocator. It restarts whenever all members must re-register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderIdAllocator {
     next: u64,
@@ -22,13 +23,13 @@ pub struct SenderIdAllocator {
 }
 
 impl SenderIdAllocator {
-    /// Returns the number of Sender-IDs granted to committed registrations.
+    /// Returns the number of Sender-IDs allocated so far, not counting reserved blocks.
     pub fn used(&self) -> u64 {
         self.next
     }
 
-    /// Returns the total number of Sender-IDs, used or not, that committed registrations can be
-    /// granted.
+    /// Returns the size of the Sender-ID space minus the reserved blocks. The result includes IDs
+    /// that are already allocated.
     pub fn unreserved_capacity(&self, bits: u8) -> u64 {
         Self::capacity(bits).saturating_sub(self.set_aside)
     }
@@ -38,8 +39,8 @@ impl SenderIdAllocator {
         1 << bits
     }
 
-    /// Allocates `requested` Sender-IDs, capped at [`MAX_SENDER_IDS_PER_REGISTRATION`]. Returns
-    /// `None` if too few remain in the epoch.
+    /// Allocates the requested number of Sender-IDs, up to [`MAX_SENDER_IDS_PER_REGISTRATION`].
+    /// Returns `None` if too few IDs remain.
     pub(crate) fn grant(&mut self, requested: u32, bits: u8) -> Option<Vec<u32>> {
         let count = u64::from(requested.min(MAX_SENDER_IDS_PER_REGISTRATION));
         let end = self
@@ -54,8 +55,8 @@ impl SenderIdAllocator {
         Some(granted)
     }
 
-    /// Reserves `count` consecutive Sender-IDs and returns the lowest. Returns `None` if too few
-    /// can be reserved in the epoch.
+    /// Reserves a block of consecutive Sender-IDs and returns the lowest ID. Returns `None` if too
+    /// few IDs remain or the reservation limit would be exceeded.
     pub(crate) fn reserve(&mut self, count: u32, bits: u8) -> Option<u32> {
         let capacity = Self::capacity(bits);
         let reserved = self

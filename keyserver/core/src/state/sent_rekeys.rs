@@ -11,24 +11,25 @@ use crate::state::command::{RekeyDatagrams, RekeyReason};
 /// Maximum number of rekeys retained for delivery. Older rekeys are abandoned.
 const MAX_RETAINED_REKEYS: usize = 4;
 
-/// A committed rekey with its final datagrams.
+/// A committed rekey, with its ready-to-send datagrams.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SentRekey {
     /// Per-group sequence number of the rekey, starting at 1.
     pub number: u64,
     pub reason: RekeyReason,
     pub message: RekeyDatagrams,
-    /// The transport that carries the datagrams. This is the transport from before the rekey,
-    /// because members only learn of a transport change from this message.
+    /// The transport for this rekey: unicast or multicast. A rekey that changes the transport still
+    /// uses the old one, because members do not know of the change yet.
     pub transport: RekeyTransport,
-    /// The replicated time at which the rekey was committed.
+    /// The commit time, on the cluster-wide clock.
     pub committed: LogTime,
     /// The commit time in UNIX milliseconds, for display.
     pub committed_unix_ms: u64,
-    /// The epoch whose members receive the rekey.
+    /// Value of the group's epoch counter before this rekey. Only members that registered with the
+    /// same value receive the rekey.
     pub epoch: u64,
-    /// Exclusive upper bound on the recipients' registration IDs. Later members already received
-    /// the new keys at registration.
+    /// Exclusive upper bound on the recipients' registration IDs. Members that registered after the
+    /// rekey already have the new keys.
     pub before_registration: u64,
     /// Number of recipients at the time of the commit.
     pub addressed: u32,
@@ -39,12 +40,12 @@ pub struct SentRekey {
 }
 
 impl SentRekey {
-    /// Returns whether this rekey's GSA_REKEY may carry `message_id` on the wire.
+    /// Returns whether a Message ID from the wire can refer to this rekey's GSA_REKEY.
     pub fn has_message_id(&self, message_id: u32) -> bool {
         self.message.message_id == message_id || self.may_be_reset(message_id)
     }
 
-    /// Returns whether this rekey's GROUPKEY-PUSH may carry `sequence` on the wire.
+    /// Returns whether a sequence number from the wire can refer to this rekey's GROUPKEY-PUSH.
     pub fn has_gdoi_sequence(&self, sequence: u32) -> bool {
         self.message.message_id.checked_add(1) == Some(sequence) || self.may_be_reset(sequence)
     }

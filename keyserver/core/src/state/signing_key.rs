@@ -30,21 +30,22 @@ pub struct SigningKeyAnnouncement {
     /// Number of the first rekey that carried the next signing key. All later rekeys and
     /// registration responses carry the key too.
     pub first_rekey: u64,
-    /// Deadline of the announcement: the expiry of the last traffic key from before `first_rekey`.
-    /// Any member that is still active by then has received a newer rekey or has re-registered.
+    /// Deadline for announcing the next signing key. At this time, all traffic keys from before the
+    /// announcement have expired. Any member that is still active has therefore received a newer
+    /// rekey or has re-registered.
     pub until: LogTime,
     /// Registration IDs of the members that have not confirmed the next signing key.
     pub unaware: BTreeSet<u64>,
 }
 
 impl SigningKeyAnnouncement {
-    /// Returns whether all remaining members are known to have the next signing key.
+    /// Returns whether all current members are known to have the next signing key.
     pub fn is_known_to_all(&self, members: &Membership) -> bool {
         self.unaware.iter().all(|id| members.get(*id).is_none())
     }
 
-    /// Records that all recipients of `rekey`, except the members in `unacknowledged`, now have the
-    /// next signing key.
+    /// Records that the rekey's recipients now have the next signing key. Skips the recipients that
+    /// sent no acknowledgement.
     pub(super) fn record_delivery(
         &mut self,
         rekey: &SentRekey,

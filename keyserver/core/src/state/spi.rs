@@ -83,7 +83,8 @@ impl SpiAllocator {
         self.allocated
     }
 
-    /// Returns the next SPIs in allocation order, each with the counter value after its allocation.
+    /// Returns the next SPIs in order, without allocating them. Each item also holds the counter
+    /// value that allocating this SPI would produce.
     pub fn upcoming(&self) -> impl Iterator<Item = (DataSpi, u64)> + '_ {
         let seed = self.seed.unwrap_or_default();
         (self.allocated..=u64::from(u32::MAX)).filter_map(move |counter| {
@@ -92,8 +93,8 @@ impl SpiAllocator {
         })
     }
 
-    /// Allocates `spis` if they are exactly the next SPIs in order. Otherwise returns `false` and
-    /// changes nothing.
+    /// Marks the given SPIs as allocated. Returns `false` and changes nothing if they are not the
+    /// next SPIs in allocation order.
     pub(crate) fn allocate(&mut self, spis: impl Iterator<Item = DataSpi>) -> bool {
         let mut allocated = self.allocated;
         {

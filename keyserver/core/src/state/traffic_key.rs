@@ -21,8 +21,8 @@ pub struct TrafficKey {
     pub activates: LogTime,
     /// The time at which the key expires.
     pub ends: LogTime,
-    /// The time at which receivers remove the key if it was deleted early. The key never outlives
-    /// `ends`.
+    /// The early deletion time, if the key was deleted before its normal expiry. Receivers remove
+    /// the key at the earlier of the two times.
     pub retired: Option<LogTime>,
     /// Whether a member has almost reached the policy's volume limit for this key.
     pub used: bool,
@@ -45,7 +45,7 @@ pub struct KeyChain {
 }
 
 impl KeyChain {
-    /// Returns all keys that have not been pruned.
+    /// Returns all keys in the chain, including expired keys that have not been removed yet.
     pub fn keys(&self) -> &[TrafficKey] {
         &self.keys
     }
@@ -58,20 +58,21 @@ impl KeyChain {
             .find(|key| key.activates <= time && key.expires_at() > time)
     }
 
-    /// Returns the keys that activate after `time` and are not retired.
+    /// Returns the keys that activate after `time`. Skips keys that are scheduled for early
+    /// deletion.
     pub fn staged(&self, time: LogTime) -> impl Iterator<Item = &TrafficKey> {
         self.keys
             .iter()
             .filter(move |key| key.activates > time && key.retired.is_none())
     }
 
-    /// Returns the last key in the chain that is not retired.
+    /// Returns the newest key that is not scheduled for early deletion.
     pub fn last(&self) -> Option<&TrafficKey> {
         self.keys.iter().rev().find(|key| key.retired.is_none())
     }
 
-    /// Returns whether the key that will be current `delay_ms` after `time` is close to its volume
-    /// limit and must be replaced early.
+    /// Returns whether the active key is close to its traffic volume limit and must be replaced
+    /// early. Checks the key that is active at `time + delay_ms`.
     pub fn is_volume_exhausted(&self, time: LogTime, delay_ms: u64) -> bool {
         self.current(time.plus_millis(delay_ms))
             .is_some_and(|key| key.used)
@@ -96,7 +97,8 @@ impl KeyChain {
 pub struct Association {
     /// The SA's number, which is never reused within the group.
     pub number: u16,
-    /// The SA's policy. Only the order and the lifetimes can change while the SA exists.
+    /// The SA's policy. Only the SA's lifetimes and its position in the access list can change
+    /// later.
     pub policy: SecurityAssociationPolicy,
     /// Whether the SA was removed from the policy and remains only until its keys expire.
     pub removed: bool,
@@ -105,8 +107,8 @@ pub struct Association {
 }
 
 impl Association {
-    /// Returns whether this SA can keep its keys under `policy`, because at most the order and the
-    /// lifetimes differ.
+    /// Returns whether this SA can keep its keys under a new policy. Only the lifetimes and the
+    /// position in the access list may differ.
     pub fn is_compatible_with(&self, policy: &SecurityAssociationPolicy) -> bool {
         let current = &self.policy;
         !self.removed
@@ -135,7 +137,7 @@ fn encrypted_families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item 
     [4, 6].into_iter().filter(encrypts)
 }
 
-/// An active SA and one address family that it encrypts. Each such pair needs a key chain.
+/// A pair of an active SA and an IP version. Each pair needs its own sequence of traffic keys.
 pub(crate) struct KeyChainSlot<'a> {
     pub(crate) association: &'a Association,
     pub(crate) family: u8,
@@ -160,13 +162,14 @@ impl Associations {
         self.iter().filter(|association| !association.removed)
     }
 
-    /// Finds the active SA that can keep its keys under `policy`.
+    /// Finds the active SA that matches `policy`, ignoring the lifetimes and the position in the
+    /// access list. Such an SA can keep its keys.
     pub fn find_compatible(&self, policy: &SecurityAssociationPolicy) -> Option<&Association> {
         self.active()
             .find(|association| association.is_compatible_with(policy))
     }
 
-    /// Returns the highest SA number assigned so far.
+    /// Returns the highest numeric ID that has been assigned to an SA in this group.
     pub fn highest_number(&self) -> u16 {
         self.highest
     }
@@ -181,7 +184,7 @@ impl Associations {
         })
     }
 
-    /// Returns every pair of SA and address family that needs keys under the active policy.
+    /// Returns the key chains that the active policy requires: one per SA and encrypted IP version.
     pub(crate) fn chain_slots(&self) -> impl Iterator<Item = KeyChainSlot<'_>> {
         self.active().flat_map(|association| {
             encrypted_families(&association.policy).map(move |family| KeyChainSlot {
@@ -233,8 +236,8 @@ impl Associations {
         true
     }
 
-    /// Updates the order and lifetimes of the SAs that are compatible with `policies`, and marks
-    /// all other SAs as removed.
+    /// Applies new SA policies. An SA that can keep its keys gets the new lifetimes and access list
+    /// position. All other SAs are marked as removed.
     pub(super) fn apply_policies(&mut self, policies: &[SecurityAssociationPolicy]) {
         for association in self.by_number.values_mut() {
             match policies
@@ -256,7 +259,8 @@ impl Associations {
             .retain(|_, it| !it.removed || it.chains.values().any(|chain| !chain.keys.is_empty()));
     }
 
-    /// Drops all traffic keys at the start of a new epoch, so that they are no longer distributed.
+    /// Drops all traffic keys, so that they are no longer distributed. Called when all members must
+    /// re-register.
     pub(super) fn drop_keys(&mut self) {
         self.chains_mut().for_each(|chain| chain.keys.clear());
     }

@@ -1,8 +1,8 @@
-//! A TLS connection to a peer that multiplexes concurrent requests.
+//! A multiplexed TLS connection to another key server.
 //!
-//! Responses may arrive in any order. If requests are pending and the peer sends no response for
-//! [`UNRESPONSIVE_TIMEOUT`], the connection is closed, so that it is re-established soon after a
-//! network partition heals.
+//! Requests run concurrently, and responses may arrive in any order. The connection closes if
+//! pending requests get no response at all for [`UNRESPONSIVE_TIMEOUT`]. This allows a quick
+//! reconnect after a network partition heals.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,8 @@ use super::stats::TrafficCounter;
 use crate::raft_types::NodeId;
 use crate::storage::NodeIdentity;
 
-/// How long requests may be pending without any response before the connection is closed.
+/// Timeout for detecting an unresponsive peer. The connection closes if requests are pending and no
+/// response arrives for this long.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 const SEND_QUEUE_CAPACITY: usize = 128;
 
@@ -42,8 +43,10 @@ pub enum CallError {
     Rejected(PeerRejection),
 }
 
-/// Enables `TCP_NODELAY` for low latency, and TCP keepalive and a user timeout to detect a dead
-/// peer within 30 s. A dead peer occupies a connection slot until it is detected.
+/// Sets the TCP options of a peer connection.
+///
+/// `TCP_NODELAY` lowers latency. Keepalive and `TCP_USER_TIMEOUT` detect a dead peer within 30 s.
+/// Until then, a dead peer counts towards the connection limit.
 pub(crate) fn configure_socket(stream: &TcpStream) {
     let socket = SockRef::from(stream);
     let keepalive = TcpKeepalive::new()
@@ -67,7 +70,8 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct Shared {
     pending: Mutex<PendingRequests>,
-    /// Time at which the first request since the last response was sent.
+    /// Start of the current wait for a response. Set when a request is sent, and cleared by any
+    /// response.
     awaiting_response_since: Mutex<Option<Instant>>,
     /// Notified when the peer requests a replacement connection.
     renewal: Notify,
@@ -77,8 +81,8 @@ struct Shared {
 }
 
 impl Connection {
-    /// Spawns a task that reads and writes frames on `stream`. `counter` counts the messages in
-    /// both directions.
+    /// Spawns a task that reads and writes frames on `stream`. The task records sent and received
+    /// messages in the traffic counter.
     pub(super) fn start<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         stream: S,
         counter: Arc<TrafficCounter>,
@@ -175,7 +179,8 @@ async fn receive<R: AsyncRead + Unpin>(
             Body::Answer(response) => {
                 *lock(&shared.awaiting_response_since) = None;
                 if let Some(sender) = lock(&shared.pending).remove(&frame.id) {
-                    // The send fails only if the caller has stopped waiting for the response.
+                    // Ignore a send error, which means that the caller has stopped waiting for the
+                    // response.
                     drop(sender.send(*response));
                 }
             }

@@ -1,8 +1,8 @@
-//! Wire format between key servers. A frame consists of a length, a version and one message.
+//! Wire format for messages between key servers. A frame consists of a length, a version and one
+//! message.
 //!
-//! Every frame carries the cluster ID (incarnation) and the node IDs of the sender and the target.
-//! A frame that reaches the wrong node or another cluster is therefore rejected before it is
-//! processed.
+//! Every frame carries the cluster ID, the sender's node ID and the target's node ID. The receiver
+//! rejects frames for another node or cluster before it processes them.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use crate::storage::NodeIdentity;
 
 /// Version of the frame format.
 pub(crate) const VERSION: u8 = 3;
-/// Maximum frame length in bytes. Peers are already authenticated, so this limit protects against
-/// bugs.
+/// Maximum frame length in bytes. The limit guards against bugs rather than attacks, because peers
+/// are already authenticated.
 pub(crate) const MAX_FRAME_LEN: usize = 64 << 20;
 /// Initial size of a frame's receive buffer in bytes. The buffer doubles each time it fills.
 const INITIAL_BUFFER_LEN: usize = 64 << 10;
@@ -65,8 +65,8 @@ impl Frame {
 pub(crate) enum Body {
     Request(Box<PeerRequest>),
     Answer(Box<Result<PeerResponse, PeerRejection>>),
-    /// Sent by the accepting side to request a replacement for a connection that will soon be
-    /// closed.
+    /// A request from the TLS server that asks the client to reconnect, because this connection
+    /// will soon be closed.
     Renew,
 }
 
@@ -83,7 +83,7 @@ pub(crate) enum PeerRequest {
     Propose(CommandBytes),
 }
 
-/// The sender's details, included in a hello request.
+/// Information that a key server sends about itself when it queries a peer's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     pub node: KeyServerNode,
@@ -100,7 +100,8 @@ pub(crate) struct SnapshotChunk {
     pub(crate) vote: Vote,
     #[serde(with = "raft_layout")]
     pub(crate) meta: SnapshotMeta,
-    /// Always zero. The wire format has a length byte here for a name that is always empty.
+    /// A reserved byte, always zero. In the wire format, it is the length prefix of an unused name
+    /// field.
     pub(crate) reserved: u8,
     pub(crate) transfer: u64,
     pub(crate) offset: u64,
@@ -116,12 +117,13 @@ pub(crate) enum PeerResponse {
     Vote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     PreVote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     TransferLeader(#[serde(with = "raft_layout")] TransferLeaderResponse<Types>),
-    /// Acknowledges a snapshot chunk. Only the last chunk's acknowledgement contains a response.
+    /// The acknowledgement of a snapshot chunk. Holds Raft's result for the last chunk, and `None`
+    /// for all earlier chunks.
     Snapshot(#[serde(with = "raft_layout")] Option<SnapshotResponse<Types>>),
     Propose(Result<AppliedCommand, ProposalFailure>),
 }
 
-/// The response to a hello request: the responding node's identity and cluster state.
+/// A node's identity and cluster state, sent in response to `PeerRequest::Hello`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloResponse {
     pub node_id: NodeId,
@@ -131,8 +133,8 @@ pub struct HelloResponse {
     pub incarnation: Option<Incarnation>,
     /// Whether the node's Raft log is initialized.
     pub initialised: bool,
-    /// Name of the key server that bootstraps the cluster, according to the responding node's
-    /// configuration.
+    /// Name of the first key server in the responder's configuration. That key server bootstraps
+    /// the cluster.
     pub founder: String,
 }
 
@@ -159,18 +161,22 @@ pub enum ProposalFailure {
 pub enum PeerRejection {
     /// The two nodes belong to different clusters.
     #[error(
-        "the peer belongs to incarnation {0}, which is a different Raft cluster; the state of two clusters cannot be merged"
+        "the peer belongs to a different Raft cluster (ID {0}); the state of two clusters cannot be merged"
     )]
     Incarnation(Incarnation),
-    /// A sender without a cluster ID sent a request other than hello.
-    #[error("the peer accepts only hello requests from a key server that has not joined a cluster")]
+    /// The sender has not joined a cluster, so it is only allowed to query the peer's identity.
+    #[error(
+        "this key server has not joined a Raft cluster yet, so the peer answers only identity queries"
+    )]
     NoIncarnation,
-    /// The node at this address has a different node ID than the frame's target.
-    #[error("found node {0:016x} at this address; the expected node lost its volume or moved")]
+    /// The frame reached the wrong node. Holds the ID of the node that received it.
+    #[error(
+        "unexpected Raft node {0:016x} at this address; the expected node lost its volume or changed its address"
+    )]
     OtherNode(NodeId),
     /// An administrator removed the sender from the cluster.
     #[error(
-        "this key server was removed from the group; delete it, or empty its dataDirectory to let it join again"
+        "this key server was removed from the group; delete the key server, or empty its dataDirectory to let it join again"
     )]
     Removed,
     #[error("Raft has stopped on the peer: {0}")]
@@ -215,10 +221,10 @@ pub(crate) fn encode(frame: &Frame) -> Result<Zeroizing<Vec<u8>>, FrameError> {
     Ok(out)
 }
 
-/// Reads one frame and returns it with its size on the wire.
+/// Reads one frame. Returns the frame and its size on the wire.
 ///
-/// Before the buffer grows, `reserve` is called with the number of additional bytes and may deny
-/// them. There is no timeout while waiting for a frame to start.
+/// Calls `reserve` with the number of additional bytes before growing the buffer. The read fails if
+/// `reserve` returns `false`. The timeout starts only with the frame's first byte.
 pub(crate) async fn read<R: AsyncRead + Unpin>(
     reader: &mut R,
     reserve: impl Fn(usize) -> bool,
@@ -251,8 +257,8 @@ async fn read_with_timeout<R: AsyncRead + Unpin>(
     }
 }
 
-/// Reads `length` bytes. After the initial allocation, the buffer is at most twice the size of the
-/// data received so far.
+/// Reads a frame body of the given length. The buffer doubles as data arrives. Beyond its initial
+/// size, it is never more than twice as large as the received data.
 async fn read_body<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,

@@ -1,4 +1,4 @@
-//! Implements openraft's network traits on top of [`Peers`].
+//! Implements openraft's network traits on top of [`PeerPool`].
 
 use std::future::Future;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! Tracks the source IP addresses of peers, as a fallback for DNS.
 //!
-//! DNS servers cache a negative response for up to 30 s if a name is queried before it exists. A
-//! key server contacts its peers as soon as it starts, so they can reach it at its source address
-//! in the meantime. Its certificate is still verified against the host name.
+//! If a name is queried before it exists, DNS servers cache the negative response for up to 30 s. A
+//! new key server contacts its peers as soon as it starts. The peers can therefore use the source
+//! address of that connection until DNS works. They still verify the new server's certificate
+//! against its host name.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +20,8 @@ const MAX_ENTRIES: usize = 16;
 pub(crate) struct PeerAddresses(Arc<Mutex<BTreeMap<String, IpAddr>>>);
 
 impl PeerAddresses {
-    /// Records that the peer advertising `endpoint` connected from `source`.
+    /// Records the source IP address of a peer's connection. `endpoint` is the peer's advertised
+    /// `host:port`.
     pub(crate) fn record(&self, endpoint: &str, source: IpAddr) {
         let mut seen = lock(&self.0);
         if seen.len() >= MAX_ENTRIES && !seen.contains_key(endpoint) {
@@ -28,7 +30,8 @@ impl PeerAddresses {
         seen.insert(endpoint.to_owned(), source.to_canonical());
     }
 
-    /// Returns the peer's last observed IP address combined with the port of `endpoint`.
+    /// Returns the fallback address for a peer's advertised `host:port`. The host is replaced by
+    /// the peer's last seen source IP address.
     pub(crate) fn address(&self, endpoint: &str) -> Option<SocketAddr> {
         let port = endpoint.rsplit_once(':')?.1.parse().ok()?;
         let seen = lock(&self.0);

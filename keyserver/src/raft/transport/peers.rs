@@ -31,11 +31,12 @@ pub struct Peers(Arc<Shared>);
 struct Shared {
     store: Store,
     tls: watch::Receiver<Arc<ClientConfig>>,
-    /// Counter of connections that were replaced before they expired.
+    /// Metric that counts renewals, in which a new connection replaces one that has not expired
+    /// yet.
     renewed: Counter,
     traffic: TrafficCounters,
     peer_addresses: PeerAddresses,
-    /// This key server's details, sent in hello requests.
+    /// This key server's details, which it sends whenever it queries a peer's identity.
     introduction: Mutex<Option<Introduction>>,
     /// Last rejection logged for each peer, used to suppress duplicate log lines.
     logged_rejections: Mutex<HashMap<String, String>>,
@@ -43,9 +44,11 @@ struct Shared {
 }
 
 impl Peers {
-    /// Creates a pool that sends frames with the node identity of `store`. Each new connection uses
-    /// the current value of `tls`. `renewed` counts connections that were replaced while still
-    /// working.
+    /// Creates a connection pool.
+    ///
+    /// `store` provides the node ID and cluster ID for outgoing frames. `tls` provides the latest
+    /// TLS configuration for each new connection. `renewed` is incremented whenever a working
+    /// connection is replaced.
     pub fn new(store: Store, tls: watch::Receiver<Arc<ClientConfig>>, renewed: Counter) -> Self {
         Self(Arc::new(Shared {
             store,
@@ -69,13 +72,13 @@ impl Peers {
         self.0.peer_addresses.clone()
     }
 
-    /// Sets the details of this key server that are included in hello requests.
+    /// Sets the details that this key server sends about itself when it queries a peer's identity.
     pub fn set_introduction(&self, introduction: Introduction) {
         *lock(&self.0.introduction) = Some(introduction);
     }
 
-    /// Logs that the peer at `address` rejected this key server, unless the same reason was logged
-    /// last time.
+    /// Logs that a peer rejected this key server. Suppresses the message if the peer gave the same
+    /// reason last time.
     pub(crate) fn log_rejection(&self, address: &str, refusal: &PeerRejection) {
         let message = refusal.to_string();
         let mut logged = lock(&self.0.logged_rejections);

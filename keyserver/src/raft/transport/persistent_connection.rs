@@ -1,11 +1,12 @@
-//! A connection to a peer that reconnects after a failure and is replaced before it expires.
+//! A persistent connection to a peer. It reconnects after a failure and renews itself before it
+//! expires.
 //!
-//! A connection is closed when the peer's certificate expires. It is replaced while still working
-//! (make before break) when the peer requests that or the local credentials change. Pending
-//! requests complete on the old connection.
+//! A connection closes when the peer's certificate expires. A renewal starts when the peer asks for
+//! one or the local credentials change. The new connection opens before the old one closes (make
+//! before break), and pending requests complete on the old one.
 //!
-//! New credential files reach the key servers at different times, and new connections may fail
-//! until all key servers have them. The old connection therefore stays in use for up to
+//! New credential files reach the key servers at different times. New connections may fail until
+//! all key servers have the files. The old connection therefore stays in use for up to
 //! [`CREDENTIAL_GRACE_PERIOD`].
 
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::{certificates, messages};
 /// A class of Raft traffic that has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Channel {
-    /// Votes, heartbeats, leadership transfer, hello.
+    /// Votes, heartbeats, leadership transfers and identity queries.
     Control,
     Log,
     Snapshot,
@@ -40,8 +41,8 @@ pub(crate) enum Channel {
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a connection may stay open after the credentials it was established with are replaced.
-/// Kubernetes can take two minutes to propagate a Secret to every node.
+/// How long an existing connection may stay open after the TLS credentials change. Kubernetes can
+/// take two minutes to propagate a Secret to every node.
 pub(crate) const CREDENTIAL_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 /// The state of a persistent connection.
@@ -60,9 +61,11 @@ pub(super) struct PersistentConnection {
 }
 
 impl PersistentConnection {
-    /// Spawns a task that stays connected to `address`, using `resolver` and the current
-    /// credentials in `tls`. `renewed` counts connections that were replaced while still working,
-    /// and `counter` counts the traffic.
+    /// Spawns a task that keeps a connection to `address` open. Each connection attempt uses the
+    /// latest TLS configuration.
+    ///
+    /// `renewed` is incremented whenever a working connection is replaced. `counter` records the
+    /// traffic.
     pub(super) fn start(
         address: &str,
         channel: Channel,
@@ -96,7 +99,7 @@ impl Drop for PersistentConnection {
     }
 }
 
-/// An authenticated connection and its deadline, which is no later than the expiry of the peer's
+/// An authenticated connection and its expiry time. The connection never outlives the peer's
 /// certificate.
 struct AuthenticatedConnection {
     connection: Arc<Connection>,
@@ -112,8 +115,8 @@ struct ConnectionTask {
     state: watch::Sender<ConnectionState>,
     resolver: Resolver,
     backoff: Duration,
-    /// The reachability that was last logged. Only the control channel logs it, and only on a
-    /// change.
+    /// Whether the last log message reported the peer as reachable. Used to log only changes. Only
+    /// the control connection logs reachability.
     logged_reachable: Option<bool>,
 }
 
@@ -130,8 +133,8 @@ impl ConnectionTask {
         }
     }
 
-    /// Publishes `current` and replaces it whenever renewal is needed. Returns the reason when a
-    /// connection closes without a replacement.
+    /// Makes a connection available to callers and renews it as needed. Runs until a connection
+    /// closes without a replacement, then returns the close reason.
     async fn maintain(&mut self, mut current: AuthenticatedConnection) -> String {
         loop {
             self.backoff = INITIAL_BACKOFF;
@@ -179,7 +182,7 @@ impl ConnectionTask {
         let limit = CONNECT_TIMEOUT.as_millis();
         match tokio::time::timeout(CONNECT_TIMEOUT, self.handshake()).await {
             Ok(result) => result.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no connection within {limit} ms")),
+            Err(_) => Err(format!("connection attempt timed out after {limit} ms")),
         }
     }
 
@@ -236,7 +239,7 @@ async fn wait_for_close(authenticated: &AuthenticatedConnection) -> String {
 /// Waits until the credentials are replaced.
 pub(crate) async fn wait_for_new_credentials<T>(credentials: &mut watch::Receiver<T>) {
     if credentials.changed().await.is_err() {
-        // The sender was dropped, so the credentials can never change again.
+        // Wait forever. The watch channel has closed, so the credentials can never change again.
         std::future::pending().await
     }
 }

@@ -1,8 +1,8 @@
 //! Logs the pre-vote round that precedes an election.
 //!
 //! A node that stops receiving heartbeats sends a pre-vote request to every voter, including the
-//! primary. A live primary rejects the request, as does every voter that still receives its
-//! heartbeats. An election starts only if a majority grants the pre-vote.
+//! primary. A live primary rejects the request. So does every voter that still receives the
+//! primary's heartbeats. An election starts only if a majority grants the pre-vote.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -32,13 +32,14 @@ pub(super) struct PreVoteLog {
 /// The pre-votes sent since the last message from the leader.
 struct PreVoteRound {
     last_contact: LeaderContact,
-    /// Whether each queried peer granted the pre-vote, by name. `None` means no response.
+    /// Pre-vote results, keyed by peer name: `Some(true)` if granted, `Some(false)` if rejected,
+    /// `None` if the peer has not responded.
     responses: BTreeMap<String, Option<bool>>,
     election_logged: bool,
 }
 
 impl PreVoteLog {
-    /// Creates a logger that reads the last message from the primary from `leader_contact`.
+    /// Creates a pre-vote logger. `leader_contact` reports when the primary's last message arrived.
     pub(super) fn new(leader_contact: watch::Receiver<Option<LeaderContact>>) -> Self {
         Self {
             leader_contact,
@@ -46,9 +47,11 @@ impl PreVoteLog {
         }
     }
 
-    /// Records a pre-vote request to `node`. Each peer is logged once per primary outage.
+    /// Records that a pre-vote request was sent to a peer. While the primary stays unresponsive,
+    /// logs only the first request to each peer.
     pub(super) fn record_request(&self, target: NodeId, node: &KeyServerNode) {
-        // Before the first election there is no primary whose absence could be logged.
+        // Log nothing if no primary has contacted this node yet, because no primary has gone
+        // missing.
         let Some(last_contact) = *self.leader_contact.borrow() else {
             return;
         };
@@ -77,7 +80,7 @@ impl PreVoteLog {
         }
     }
 
-    /// Records whether the key server `name` granted the pre-vote.
+    /// Records whether the named key server granted the pre-vote.
     pub(super) fn record_response(&self, name: &str, granted: bool) {
         if let Some(round) = &mut *lock(&self.round)
             && let Some(response) = round.responses.get_mut(name)
@@ -86,7 +89,8 @@ impl PreVoteLog {
         }
     }
 
-    /// Logs the start of an election, once per primary outage.
+    /// Logs the start of an election. While the primary stays unresponsive, logs only the first
+    /// election.
     pub(super) fn record_election(&self, term: u64) {
         let mut round = lock(&self.round);
         let Some(round) = round.as_mut().filter(|round| !round.election_logged) else {

@@ -13,20 +13,20 @@ const DNS_FALLBACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// DNS resolver for one `host:port`.
 ///
-/// A lookup that outlives its connection attempt is reused by the next attempt, so an unresponsive
-/// DNS server cannot cause blocked threads to pile up.
+/// If a connection attempt times out during a lookup, the next attempt waits for the same lookup.
+/// Blocked threads therefore do not pile up when the DNS server is unresponsive.
 pub(crate) struct Resolver {
     address: String,
     peer_addresses: PeerAddresses,
-    /// Whether the observed address was tried before the DNS results last time. The order
-    /// alternates while they disagree.
+    /// Whether the last attempt tried the peer's source IP address before the DNS results. If DNS
+    /// does not return that address, the order alternates between attempts.
     observed_first: bool,
     pending_lookup: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
 }
 
 impl Resolver {
-    /// Creates a resolver for `address` that falls back to `peer_addresses` when the DNS lookup
-    /// fails.
+    /// Creates a resolver for a peer's `host:port`. If DNS fails, the resolver falls back to the
+    /// peer's last seen source IP address.
     pub(super) fn new(address: &str, peer_addresses: PeerAddresses) -> Self {
         Self {
             address: address.to_owned(),
@@ -36,16 +36,17 @@ impl Resolver {
         }
     }
 
-    /// Returns the peer's addresses from DNS and its last observed source address. Fails with an
-    /// error that includes the host name if neither is available. Cancel-safe.
+    /// Returns the addresses to try: the DNS results and the peer's last seen source address.
+    ///
+    /// Fails if there are none. The error includes the host name. Cancel-safe.
     pub(crate) async fn addresses(&mut self) -> io::Result<Vec<SocketAddr>> {
         let Some(observed) = self.peer_addresses.address(&self.address) else {
             return self.resolve().await;
         };
         match tokio::time::timeout(DNS_FALLBACK_TIMEOUT, self.resolve()).await {
             Ok(Ok(mut addresses)) => {
-                // Either the DNS cache or the observed address is stale, so alternate which is
-                // tried first.
+                // Add the peer's last seen source address if DNS did not return it. Put it first on
+                // every second attempt, because either this address or the DNS result is stale.
                 if !addresses.contains(&observed) {
                     self.observed_first = !self.observed_first;
                     let index = if self.observed_first {
@@ -61,10 +62,12 @@ impl Resolver {
         }
     }
 
-    /// Resolves the host name through DNS. Fails with an error that includes the name if it does
-    /// not exist yet or the lookup fails. Cancel-safe.
+    /// Resolves the host name through DNS.
+    ///
+    /// Fails if the name does not exist yet or the lookup fails. The error includes the host name.
+    /// Cancel-safe.
     async fn resolve(&mut self) -> io::Result<Vec<SocketAddr>> {
-        // An IP address literal needs no lookup.
+        // Skip the DNS lookup if the host is an IP address.
         if let Ok(address) = self.address.parse() {
             return Ok(vec![address]);
         }

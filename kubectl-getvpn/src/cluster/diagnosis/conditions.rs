@@ -19,7 +19,8 @@ use serde_json::Value;
 use super::finding::{Finding, Recorder, Severity};
 use super::resource::Resource;
 
-/// Condition types that are healthy when `True`. All others but `Reconciling` then mean a problem.
+/// Condition types for which `True` is healthy. For all other types except `Reconciling`, `True`
+/// indicates a problem.
 const POSITIVE_TYPES: &[&str] = &[
     READY,
     KEY_SERVERS_AVAILABLE,
@@ -33,7 +34,7 @@ const POSITIVE_TYPES: &[&str] = &[
     VERSION_CURRENT,
     MIGRATED,
 ];
-/// Condition types whose problems are errors rather than warnings.
+/// Condition types that are reported as errors when unhealthy, rather than as warnings.
 const ERROR_TYPES: &[&str] = &[
     KEYS_CURRENT,
     KEY_SERVERS_AVAILABLE,
@@ -41,17 +42,19 @@ const ERROR_TYPES: &[&str] = &[
     ACCEPTED,
     TRAFFIC_UNENCRYPTED,
 ];
-/// Reasons that are errors in a condition of any type.
+/// Condition reasons that are reported as errors, regardless of the condition type.
 const ERROR_REASONS: &[&str] = &[KEY_SERVER_MISMATCH, NODE_AGENT_UNAVAILABLE];
 
-/// Reasons that cause a warning even in a healthy condition, each with its runbook.
+/// Pairs of condition reason and runbook name. These reasons cause a warning even if the condition
+/// is healthy.
 const AT_RISK_REASONS: &[(&str, &str)] = &[
     ("QuorumAtRisk", "quorum-at-risk"),
     ("KeyServersCutOff", "quorum-at-risk"),
     ("SenderSpaceLow", "sender-space-low"),
 ];
 
-/// Remedies for reasons that the object's Events do not explain.
+/// Suggested fixes, by condition reason. For all other reasons, the user is referred to the
+/// object's Events.
 const REMEDIES: &[(&str, &str)] = &[
     (
         MIGRATING,
@@ -75,7 +78,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
 ];
 
-/// The GroupMembers in the row of a named group, or the error from listing them.
+/// The part of a group's JSON output that lists its GroupMembers. Holds an error if listing failed.
 #[derive(Deserialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
 enum GroupRow {
@@ -103,7 +106,7 @@ pub(super) fn check(resource: &Resource, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Checks the conditions of the GroupMembers in a group's row.
+/// Checks the status conditions of a group's GroupMembers. `row` is the group's JSON output.
 pub(super) fn check_group_members(group: &str, row: &Value, findings: &mut Vec<Finding>) {
     let mut recorder = Recorder::new("GetVpnGroup", group, findings);
     match GroupRow::deserialize(row) {
@@ -137,7 +140,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
         let (type_, status) = (condition.type_.as_str(), condition.status.as_str());
         let (reason, message) = (condition.reason.as_str(), &condition.message);
         let is_positive = POSITIVE_TYPES.contains(&type_);
-        // `Ready` usually repeats the reason of a more specific condition, but not always.
+        // Skip the `Ready` condition only if a more specific condition has the same reason.
         let is_duplicate = type_ == READY
             && conditions.iter().any(|other| {
                 other.type_ != READY && other.type_ != RECONCILING && other.reason == reason
@@ -180,7 +183,7 @@ fn lookup(table: &[(&str, &'static str)], reason: &str) -> Option<&'static str> 
 }
 
 fn default_remedy(kind: &str, name: &str) -> String {
-    // A GroupMember in another namespace is named `NAMESPACE/NAME`.
+    // Convert `NAMESPACE/NAME` to `NAME -n NAMESPACE` for a GroupMember in another namespace.
     let name = match name.split_once('/') {
         Some((namespace, name)) => format!("{name} -n {namespace}"),
         None => name.to_owned(),

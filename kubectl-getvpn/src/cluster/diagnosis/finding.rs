@@ -7,7 +7,7 @@ use serde::Serialize;
 pub enum Severity {
     /// Traffic is dropped or unencrypted, or soon will be.
     Error,
-    /// Any other problem.
+    /// A problem that is less severe than an error.
     Warning,
 }
 
@@ -23,7 +23,7 @@ pub struct Finding {
     pub remedy: String,
 }
 
-/// A recorder of findings about one object.
+/// A helper that records the problems found in one Kubernetes object.
 pub(super) struct Recorder<'a> {
     object: String,
     findings: &'a mut Vec<Finding>,

@@ -6,13 +6,15 @@ use serde_json::Value;
 
 use super::finding::{Finding, Recorder};
 
-/// The checked fields of a row from [`crate::cluster::resources::key_server_rows`].
+/// The key server status fields that the diagnosis needs. Parsed from the output of
+/// [`crate::cluster::resources::fetch_key_server_rows`].
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Row {
     Failed {
         group: String,
-        /// The pod; `None` if the error applies to all key servers of the group.
+        /// Name of the key server pod; `None` if the failure affects all of the group's key
+        /// servers.
         name: Option<String>,
         error: String,
         #[serde(default)]
@@ -27,7 +29,7 @@ enum Row {
 
 pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
     match Row::deserialize(row) {
-        // The user lacks a permission, which is not a problem of the group.
+        // Ignore permission errors, because they say nothing about the group's health.
         Ok(Row::Failed {
             forbidden: true, ..
         }) => {}

@@ -7,7 +7,7 @@ use super::finding::{Finding, Recorder};
 use super::snapshot::Snapshot;
 use crate::cluster::table::array_items;
 
-/// Drop reasons of the data path that indicate a problem, each with its remedy.
+/// Pairs of packet drop reason and suggested fix. Only reasons that indicate a problem are listed.
 const DROP_REMEDIES: &[(&str, &str)] = &[
     (
         "outside_time_window",
@@ -35,8 +35,8 @@ const DROP_REMEDIES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Time for which a source of unencrypted packets is reported. An older one has stopped sending or
-/// started encrypting.
+/// How long a sender is still reported after its last unencrypted packet. By then it has stopped
+/// sending or started encrypting.
 const RECENT_SECONDS: u64 = 600;
 
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
@@ -56,8 +56,9 @@ pub(super) fn check<'a>(
         let mut recorder = Recorder::new("Pod", pod, findings);
         match Report::deserialize(json) {
             Ok(report) => {
-                // Older members omit this list, which `Report` cannot distinguish from an empty
-                // one. Without it, all drops are reported regardless of their age.
+                // Look for `lastOffenders` in the raw JSON, because `Report` parses a missing list
+                // as empty. Members of older releases omit the list, so their drops are reported
+                // regardless of age.
                 let lists_senders =
                     array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
                 check_report(&report, &mut recorder);
@@ -121,7 +122,7 @@ fn check_unencrypted_drops(report: &Report, lists_senders: bool, recorder: &mut 
         }
         let mut message =
             format!("the firewall dropped {count} unencrypted packets of protected flows");
-        // Senders are recorded only for inbound packets.
+        // Name the senders only for inbound drops, because the member records no others.
         if rule == "clear_inbound" && lists_senders {
             let senders = recent_senders(report);
             if senders.is_empty() {
@@ -133,7 +134,7 @@ fn check_unencrypted_drops(report: &Report, lists_senders: bool, recorder: &mut 
     }
 }
 
-/// Describes each source that sent unencrypted packets within [`RECENT_SECONDS`].
+/// Formats the sources that sent unencrypted packets in the last [`RECENT_SENDER_WINDOW_SECONDS`].
 fn recent_senders(report: &Report) -> Vec<String> {
     report
         .groups

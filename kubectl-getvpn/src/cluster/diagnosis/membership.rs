@@ -19,7 +19,8 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
         .filter(|resource| resource.kind() == "GroupMember")
         .map(|resource| resource.as_member().cloned())
         .collect();
-    // A GroupMember from a newer release may select any pod. Its parse failure is already reported.
+    // Skip these checks if a GroupMember cannot be parsed, because it could select any pod. It may
+    // come from a newer release. The parse failure is reported elsewhere.
     let Some(members) = members else {
         return;
     };
@@ -58,7 +59,8 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Reports pods whose GroupMember was deleted and that no other GroupMember selects.
+/// Reports orphaned pods. A pod is orphaned if its GroupMember was deleted and no other GroupMember
+/// selects it.
 fn check_orphans(snapshot: &Snapshot, members: &SelectorIndex<'_>, findings: &mut Vec<Finding>) {
     let mut orphans: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let pods = snapshot.pods.iter();

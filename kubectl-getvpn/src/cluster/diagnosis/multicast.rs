@@ -1,6 +1,7 @@
-//! Checks for members that miss multicast rekeys, and whether the group should use unicast instead.
+//! Finds members that do not receive multicast rekeys. Recommends unicast if most members are
+//! affected.
 //!
-//! Multicast rekeys are not acknowledged, so only the members' reports show whether they arrive.
+//! The check uses the members' status reports, because multicast rekeys are not acknowledged.
 
 use crds::member_report::{GroupReport, Report};
 use crds::v1alpha1::{GetVpnGroup, RekeyTransport};
@@ -8,9 +9,10 @@ use kube::ResourceExt;
 
 use super::finding::{Finding, Recorder};
 
-/// Maximum time between two members receiving copies of the same rekey.
+/// Maximum difference between the arrival times of one rekey at two members.
 const MAX_SPREAD_SECONDS: f64 = 60.0;
-/// Number of registrations without any rekey that rules out coincidence.
+/// Threshold for reporting a member: it has registered this many times without accepting a single
+/// rekey. Fewer times could be a coincidence.
 const REGISTRATION_THRESHOLD: u64 = 3;
 
 pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &mut Vec<Finding>) {
@@ -68,8 +70,8 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
     }
 }
 
-/// Returns whether a member missed the rekey that others received `latest_rekey_age` seconds ago,
-/// or keeps re-registering because it receives none.
+/// Returns whether a member missed the latest rekey, or has registered repeatedly without receiving
+/// any rekey. `latest_rekey_age` is in seconds.
 fn misses_rekeys(member: &GroupReport, latest_rekey_age: Option<f64>) -> bool {
     let missed_latest = latest_rekey_age.is_some_and(|latest| {
         let is_older = |age: f64| age > latest + MAX_SPREAD_SECONDS;

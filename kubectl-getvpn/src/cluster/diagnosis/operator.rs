@@ -1,5 +1,5 @@
-//! Checks that an operator manages a namespace. Without one, conditions become stale and new pods
-//! get no sidecar.
+//! Checks that a running operator watches the namespace. Otherwise status conditions become stale
+//! and new pods get no sidecar.
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
@@ -12,18 +12,18 @@ const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 /// The flag and the environment variable that restrict an operator to some namespaces.
 const WATCH_OPTION: (&str, &str) = ("--watch-namespace", "GETVPN_WATCH_NAMESPACES");
 
-/// The operator objects that are visible to the user.
+/// The operator's pods and leader election Leases, as far as RBAC lets the user see them.
 #[derive(Clone, Debug, Default)]
 pub struct Operators {
-    /// Operator pods; `None` if the user may not list them.
+    /// Operator pods; `None` if the user lacks permission to list them.
     pub pods: Option<Vec<Pod>>,
-    /// Leader election Leases; `None` if the user may not list them.
+    /// Leader election Leases; `None` if the user lacks permission to list them.
     pub leases: Option<Vec<Lease>>,
 }
 
 impl Operators {
-    /// Returns a finding if no operator manages `namespace` at `now`, in seconds of Unix time.
-    /// Objects that the user may not list are assumed to be healthy.
+    /// Returns a finding if no operator manages `namespace`. `now` is the Unix time in seconds.
+    /// Pods and Leases that cannot be listed are assumed to be healthy.
     pub fn check(&self, namespace: &str, now: i64) -> Option<Finding> {
         let error = |reason: &str, message: String, remedy: &str| {
             Some(Finding {

@@ -32,7 +32,8 @@ pub(super) fn check(pod: &Pod, findings: &mut Vec<Finding>) {
             recorder.error(reason, &message, &remedy);
         }
     }
-    // An unscheduled pod has no container statuses yet.
+    // Also check the `PodScheduled` condition, because an unscheduled pod has no container
+    // statuses.
     for condition in status.conditions.iter().flatten() {
         if condition.type_ == "PodScheduled" && condition.status == "False" {
             recorder.error(

@@ -23,7 +23,8 @@ enum Parsed {
 }
 
 impl Resource {
-    /// Parses an object according to its `kind`. A failure is kept and reported as a finding.
+    /// Parses an object according to its `kind`. A parse error is stored in the result, so that the
+    /// diagnosis can report it.
     pub fn parse(json: Value) -> Self {
         let parsed = match json["kind"].as_str().unwrap_or_default() {
             "GetVpnGroup" => Deserialize::deserialize(&json).map(Parsed::Group),
@@ -74,7 +75,8 @@ impl Resource {
         Ok(conditions.map(Vec::as_slice).unwrap_or_default())
     }
 
-    /// Returns the namespaces that share a group, or the namespace that a GroupMember refers to.
+    /// Returns related namespaces. For a GetVpnGroup, these are the namespaces that use it. For a
+    /// GroupMember, this is `groupRef.namespace`.
     pub fn linked_namespaces(&self) -> impl Iterator<Item = &str> {
         let shared = self
             .as_group()

@@ -11,8 +11,8 @@ use super::resource::Resource;
 
 /// The state collected from one namespace.
 ///
-/// Key server rows and member reports are stored as JSON, because `sysdump` writes them unchanged.
-/// They are parsed before they are checked, and a parse failure is a finding.
+/// Key server statuses and member reports are kept as raw JSON, because the support bundle includes
+/// them unchanged. The checks parse this JSON and report any parse error.
 #[derive(Debug, Default)]
 pub struct Snapshot {
     /// GetVpnGroups, SecurityAssociations and GroupMembers.
@@ -21,17 +21,19 @@ pub struct Snapshot {
     pub pods: Vec<Pod>,
     /// Pods that are neither key servers nor members.
     pub other_pods: Vec<ObjectMeta>,
-    /// Labels of the pods that workloads create when they are scaled up or scheduled.
+    /// Pod template labels of the namespace's Deployments, StatefulSets and CronJobs.
     pub template_labels: Vec<BTreeMap<String, String>>,
     /// Key server StatefulSets whose pods the API server rejects, each with the error.
     pub create_failures: Vec<(String, String)>,
     /// Whether the namespace has the label `getvpn.dev/injection=protect`.
     pub has_protect_label: bool,
-    /// The reason why no operator manages the namespace, if none does.
+    /// The problem to report if no operator manages the namespace.
     pub operator_finding: Option<Finding>,
-    /// Rows from [`crate::cluster::resources::key_server_rows`].
+    /// The status of each key server as JSON, from
+    /// [`crate::cluster::resources::fetch_key_server_rows`].
     pub key_servers: Vec<Value>,
-    /// Pod names, each with its member's [`crds::member_report::Report`].
+    /// Pairs of pod name and member status. The status is a [`crds::member_report::Report`] as
+    /// JSON.
     pub members: Vec<(String, Value)>,
     /// Pods whose running member could not be queried, each with the error.
     pub unreachable_members: Vec<(String, String)>,

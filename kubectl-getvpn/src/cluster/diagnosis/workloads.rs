@@ -1,4 +1,5 @@
-//! Checks for pods that do not exist, because a workload is idle or the API server rejects them.
+//! Checks why expected pods are missing. Either the workload is idle, or the API server refuses to
+//! create the pods.
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
@@ -8,8 +9,10 @@ use super::finding::{Finding, Recorder};
 use super::resource::Resource;
 use super::snapshot::Snapshot;
 
-/// Reports rejected key server pods. Also removes the finding that a selector matches no pod, if a
-/// workload would create one that it matches.
+/// Reports key server pods that the API server refuses to create.
+///
+/// Also suppresses the "selector matches no pod" finding if the selector matches a workload's pod
+/// template.
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
     let members = snapshot.resources.iter().filter_map(Resource::as_member);
     for member in members.filter(|member| matches_template(snapshot, member)) {
@@ -25,7 +28,8 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Returns whether a GroupMember's selector has labels and matches a workload's pod template.
+/// Returns whether a GroupMember's pod selector matches any workload's pod template. An empty
+/// selector never matches.
 fn matches_template(snapshot: &Snapshot, member: &GroupMember) -> bool {
     let Some(selector) = &member.spec.pod_selector else {
         return false;

@@ -31,10 +31,10 @@ pub const KEY_SERVER_COLUMNS: &[Column] = &[
     Column::wide("ERROR", "/error"),
 ];
 
-/// Returns one row per key server, combining its own status with the primary's view of it.
+/// Returns one table row per key server. A row combines the server's own status with the peer
+/// status that the primary reports.
 ///
-/// Fails like [`list_groups`]. A group with unreachable key servers yields error rows instead of
-/// failing.
+/// Fails only if [`list_groups`] fails. Unreachable key servers get rows with the error.
 pub async fn key_server_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -42,7 +42,7 @@ pub async fn key_server_rows(
     Ok(key_server_rows_for(connection, list_groups(connection, name).await?).await)
 }
 
-/// Returns the [`key_server_rows`] of these groups.
+/// Returns one table row per key server of the given groups. See [`fetch_key_server_rows`].
 pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGroup>) -> Vec<Value> {
     let mut rows = Vec::new();
     for group in groups {
@@ -70,7 +70,8 @@ pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGrou
             .flat_map(|status| &status.peers)
             .collect();
         for (pod, status) in &statuses {
-            // Prefer the primary's view, because only the primary tracks reachability.
+            // Prefer the peer status reported by the primary key server, because only the primary
+            // tracks reachability.
             let peer = seen
                 .iter()
                 .copied()
@@ -82,7 +83,8 @@ pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGrou
     rows
 }
 
-/// Builds a key server's row from the group's status, its peers' view of it and its own response.
+/// Builds the table row for one key server. `response` is the status that the server itself
+/// returned. `peer` is the server's entry in a Raft peer list.
 fn build_row(
     group: &GetVpnGroup,
     pod: &str,

@@ -76,8 +76,8 @@ impl Session {
         Ok(check_exit_code(findings.is_empty()))
     }
 
-    /// Collects snapshots of the selected namespaces, the namespaces of the groups they join, and
-    /// the namespaces that join their groups.
+    /// Collects diagnostic snapshots of the selected namespaces and of related namespaces. Two
+    /// namespaces are related if one defines a group that the other uses.
     async fn collect_related_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
         let mut snapshots = self.collect_snapshots().await?;
         let objects = snapshots.values().flat_map(|snapshot| &snapshot.resources);
@@ -125,8 +125,8 @@ impl Session {
         for pod in connection.list::<Pod>(Some(&selector), "list pods").await? {
             let (name, pod_namespace) = (pod.name_any(), pod.namespace().unwrap_or_default());
             let snapshot = snapshots.entry(pod_namespace.clone()).or_default();
-            // Query only running members. For stopped members, the container state gives the
-            // reason.
+            // Query only running members. A stopped member is diagnosed from its container status
+            // instead.
             if member::has_running_member(&pod) {
                 match member::fetch_state(&connection.with_namespace(&pod_namespace), &name).await {
                     Ok(state) => snapshot.members.push((name, state)),
@@ -152,7 +152,8 @@ impl Session {
         Ok(snapshots)
     }
 
-    /// Lists the custom resources untyped, so that one invalid object does not fail its whole list.
+    /// Lists getvpn's custom resources as `DynamicObject`s. With typed lists, one invalid object
+    /// would fail the whole request.
     async fn list_resources(&self) -> Result<Vec<Resource>, ClusterError> {
         let (connection, mut resources) = (&self.connection, Vec::new());
         for kind in [

@@ -90,7 +90,7 @@ impl Session {
         if pairs.iter().all(|(_, _, flow)| flow.is_none()) {
             let names: Vec<&str> = members.iter().map(|it| it.pod.as_str()).collect();
             return Err(CommandError::usage(format!(
-                "group {group} protects nothing between any two of {}, so there is nothing to test; `kubectl getvpn encrypt-status POD` shows the rules",
+                "group {group} encrypts no traffic between the pods {}, so there is nothing to test; `kubectl getvpn encrypt-status POD` shows the rules",
                 names.join(", ")
             )));
         }
@@ -137,8 +137,8 @@ impl Session {
         Ok(check_exit_code(success))
     }
 
-    /// Probes each Service whose endpoints are all in `members`, using one of the `clients` per
-    /// namespace.
+    /// Probes the Services that are backed only by group members. Each Service port is probed once
+    /// per namespace, from a pod in `clients`.
     async fn probe_services(
         &self,
         policy: &GroupPolicy,
@@ -165,7 +165,8 @@ impl Session {
         for namespace in namespaces {
             let mut targets = BTreeMap::new();
             for from in clients.iter().filter(|it| it.namespace == *namespace) {
-                // A connection to the client itself would not be encrypted.
+                // Treat the probing pod's own endpoint as unprotected, because traffic within a pod
+                // is not encrypted.
                 let is_protected = |endpoint: &Endpoint| {
                     let to = members
                         .iter()

@@ -29,7 +29,7 @@ const EPHEMERAL_PORT: u16 = 32_768;
 struct Explanation {
     from: String,
     to: String,
-    /// The Service and its port, if the packet goes through one.
+    /// The Service name and port, if the packet is addressed to a Service.
     service: Option<String>,
     result: String,
 }
@@ -123,8 +123,8 @@ async fn resolve_host(
     }
 }
 
-/// Resolves a `service/NAME` reference or a cluster IP to its Service. Returns `None` for a
-/// headless Service, which the caller resolves to one of its pods.
+/// Looks up a Service by `service/NAME` or by cluster IP. Returns `None` for a headless Service.
+/// The caller then picks one of that Service's pods.
 async fn resolve_service(
     connection: &Connection,
     text: &str,
@@ -152,8 +152,8 @@ async fn resolve_service(
     Ok(Some(found).filter(|it| !cluster_addresses(it).is_empty()))
 }
 
-/// Translates `original` into one packet per matching Service endpoint, each paired with the
-/// Service's `NAME:PORT`.
+/// Applies the Service's DNAT to a packet, once for each matching endpoint. Returns each translated
+/// packet with the Service's `NAME:PORT`.
 async fn expand_to_endpoints(
     connection: &Connection,
     service: &Service,

@@ -21,7 +21,7 @@ impl Session {
         let members: Vec<GroupMember> = self.connection.list(None, "list GroupMembers").await?;
         if members.is_empty() {
             return Err(CommandError::usage(
-                "there is no GroupMember, so nothing is encrypted or observed; see `kubectl getvpn protect`",
+                "there is no GroupMember, so no traffic is encrypted or monitored; create one with `kubectl getvpn protect`",
             ));
         }
         let peers = self.load_peer_index().await;
@@ -73,7 +73,8 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Builds the index of peer names. Peers that the user may not list are shown by IP address.
+    /// Builds an index from IP address to pod, Service or node name. Objects that cannot be listed
+    /// are omitted, so the output shows their IP addresses.
     async fn load_peer_index(&self) -> PeerIndex {
         let (connection, params) = (&self.connection, ListParams::default());
         let pods = connection
@@ -95,7 +96,7 @@ impl Session {
     }
 }
 
-/// Describes the observation period and any gaps in the flow data.
+/// Describes how long unencrypted flows have been monitored, and whether any data is missing.
 fn describe_coverage(status: Option<&ExposureStatus>) -> String {
     let Some(status) = status else {
         return "not observed; flows are reported only by running pods that a member-to-member rule covers"

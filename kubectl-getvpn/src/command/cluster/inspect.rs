@@ -18,7 +18,7 @@ const MEMBER_KEY_COLUMNS: &[Column] = &[
     Column::new("SENT", "/sentPackets"),
     Column::new("RECEIVED", "/receivedPackets"),
 ];
-/// Columns for the most recent senders of packets that a member dropped.
+/// Columns of the table that lists the sources of recently dropped packets.
 const OFFENDER_COLUMNS: &[Column] = &[
     Column::new("DROPPED-FROM", "/source"),
     Column::new("SENDER-ID", "/senderID"),
@@ -27,7 +27,7 @@ const OFFENDER_COLUMNS: &[Column] = &[
     Column::new("LAST-SEEN-S", "/lastSeenSeconds"),
     Column::new("NAME", "/sourceName"),
 ];
-/// Columns of the merged access list of a member.
+/// Columns of the table that shows a member's effective ACL (local entries and group rules).
 const ACCESS_LIST_COLUMNS: &[Column] = &[
     Column::new("NUMBER", "/number"),
     Column::new("FROM", "/origin"),
@@ -168,8 +168,8 @@ impl Session {
     }
 }
 
-/// Returns the most recent senders of dropped packets in a group. Returns `None` if there are none,
-/// or if the sidecar is too old to report them.
+/// Returns the sources of recently dropped packets for one group. Returns `None` if the list is
+/// empty or missing. Older sidecars do not report it.
 fn last_offenders(group: &Value) -> Option<&[Value]> {
     let last = group["lastOffenders"].as_array()?;
     (!last.is_empty()).then_some(last.as_slice())

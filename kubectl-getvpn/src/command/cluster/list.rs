@@ -67,7 +67,8 @@ impl ListKind {
 }
 
 impl Session {
-    /// Prints a list. A group that could not be queried appears as a row with an error and no name.
+    /// Runs a list command and prints the result. If a group cannot be queried, its row has an
+    /// `error` field instead of a `name` field.
     pub(super) async fn list(
         &self,
         list: ListKind,
@@ -110,8 +111,10 @@ impl Session {
         render(self.output, rows, &columns)
     }
 
-    /// Prints a list, then prints each new or changed row. Watches only the groups, because their
-    /// status changes whenever key servers, members or keys change.
+    /// Prints a table, then keeps printing new and changed rows.
+    ///
+    /// Only GetVpnGroup objects are watched. Any change to key servers, members or keys also
+    /// updates the group's status.
     async fn watch(&self, list: ListKind, group: Option<&str>) -> Result<ExitCode, CommandError> {
         if !self.output.is_table() {
             let message = "--watch is for tables, with `-o table` or `-o wide`";

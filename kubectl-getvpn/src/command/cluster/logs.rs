@@ -15,7 +15,7 @@ use crate::cluster::key_servers::{host_group_name, list_pods, require_managed_ke
 use crate::cluster::{member, reference, resources};
 use crate::command::CommandError;
 
-/// Number of node agent log lines to search for one pod's entries.
+/// Number of log lines to fetch from a node agent before filtering them by pod.
 const AGENT_LOG_SEARCH_LINES: i64 = 20_000;
 
 /// Returns request parameters for the last `lines` lines of a container's log.
@@ -30,7 +30,7 @@ pub(super) fn tail_params(container: &str, lines: i64) -> LogParams {
 impl Session {
     pub(super) async fn logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
         let pods = self.connection.namespaced_api::<Pod>();
-        // `KIND/NAME` is unambiguous, but a bare name may refer to a pod or a group.
+        // Look up a bare name as a pod first, then as a group. `KIND/NAME` needs no guessing.
         let (name, named_pod) = match (name.contains('/'), reference::group(name)) {
             (true, Ok(group)) => (group, None),
             (has_kind, _) => {
@@ -58,7 +58,7 @@ impl Session {
                 (vec![name.to_owned()], container)
             }
             None => {
-                // This lookup also reports the error if no such group exists.
+                // Treat the name as a group, and fail if that group does not exist.
                 let group = resources::get_group(&self.connection, name).await?;
                 require_managed_key_servers(&group)?;
                 let host = host_group_name(&group);
@@ -84,8 +84,8 @@ impl Session {
                         try_println!("[{pod}] {line}");
                     }
                 }
-                // Continue with the remaining pods. Their logs are most useful when one pod has
-                // failed to start.
+                // Print the error and continue. If one pod failed to start, the other pods' logs
+                // are especially useful.
                 Err(source) => {
                     let error = ClusterError::api(format!("read the log of {pod}"))(source);
                     runtime::print_error!("error: {error}");
@@ -96,7 +96,8 @@ impl Session {
         Ok(code)
     }
 
-    /// Prints the last `tail` lines about a pod's member from the recent log of its node agent.
+    /// Prints the node agent's recent log lines that mention `pod`. `tail` limits the number of
+    /// lines.
     async fn print_agent_log(&self, pod: &Pod, tail: i64) -> Result<ExitCode, CommandError> {
         let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
         let parameters = tail_params(member::AGENT_CONTAINER, AGENT_LOG_SEARCH_LINES);

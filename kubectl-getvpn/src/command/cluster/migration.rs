@@ -68,8 +68,8 @@ impl Session {
         })))
     }
 
-    /// Returns the table row for an object's migration. With `retry`, first restarts the migration
-    /// if it was rolled back.
+    /// Builds the migration table row for a group or GroupMember. If `retry` is set and the
+    /// migration was rolled back, also requests a retry.
     async fn migration_row<K: NamespacedResource>(
         &self,
         object: &K,

@@ -13,7 +13,8 @@ use crate::cluster::table::render_structured;
 use crate::command::CommandError;
 
 impl Session {
-    /// Prints the companion NetworkPolicies as a `List` for `kubectl apply`.
+    /// Prints additional NetworkPolicies that allow encrypted traffic. The output is a `List` for
+    /// `kubectl apply`.
     pub(super) async fn network_policies(&self) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         let policies: Vec<NetworkPolicy> = connection.list(None, "list NetworkPolicies").await?;

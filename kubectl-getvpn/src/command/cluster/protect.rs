@@ -71,8 +71,8 @@ impl Session {
             &plan.group.name.clone(),
         );
         if plan.existing.is_none() {
-            // Create the group last. A rerun checks only for the group, so the SecurityAssociation
-            // must already exist by then.
+            // Create the SecurityAssociation before the group. Once the group exists, a rerun of
+            // this command creates neither.
             create_if_missing::<SecurityAssociation>(connection, &association).await?;
             create_if_missing::<GetVpnGroup>(connection, &group).await?;
         } else if migration.is_some() {
@@ -102,7 +102,8 @@ impl Session {
         }
         for namespace in &namespaces {
             create_if_missing::<GroupMember>(connection, &plan.member(namespace)).await?;
-            // Reset the direction, which an interrupted `unprotect` may have left at `InboundOnly`.
+            // Reset the GroupMember's `direction`. An interrupted `unprotect` command can leave it
+            // set to `InboundOnly`.
             set_direction(
                 &connection.with_namespace(namespace),
                 MemberDirection::Inherit,
@@ -177,8 +178,8 @@ impl Session {
         if !wait_for_migrations(connection, &migrating, deadline).await? {
             return Ok(check_exit_code(false));
         }
-        // Stop injecting members into new pods. Keep the GroupMember until the existing pods have
-        // left the group.
+        // Disable injection so that new pods do not join the group. Keep the GroupMember until the
+        // existing pods have left.
         for namespace in &targets.namespaces {
             let namespaced = connection.with_namespace(namespace);
             label_namespace(connection, namespace, None).await?;
@@ -200,7 +201,7 @@ impl Session {
                 }
                 Ok(pods.first().map_or(Ok(()), |first| {
                     Err(format!(
-                        "{} are still members{}",
+                        "{} pods are still members{}",
                         pods.len(),
                         recreate_hint(first)
                     ))
@@ -290,8 +291,8 @@ async fn create_if_missing<K: NamespacedResource>(
     Ok(())
 }
 
-/// Applies the merge patch that `change` computes for a group, retrying on conflict. Returns the
-/// group, if it exists.
+/// Applies a merge patch to a group, retrying on conflict. The `change` callback computes the
+/// patch. Returns the resulting group, or `None` if it does not exist.
 async fn patch_group(
     group_connection: &Connection,
     name: &str,

@@ -35,7 +35,7 @@ impl Session {
         let connection = &self.connection;
         let pod = &reference::resolve_pod(connection, pod).await?;
         if dry_run {
-            // Check that the sidecar responds, as a real run would require.
+            // Query the sidecar even in a dry run, so that an unreachable sidecar is reported.
             member::fetch_state(connection, pod).await?;
             try_println!("{pod} would register again with all its groups. Nothing was changed.");
         } else {
@@ -108,8 +108,8 @@ impl Session {
     }
 }
 
-/// Registers `pods`, [`MAX_CONCURRENT_REGISTRATIONS`] at a time, and calls `report` for each
-/// success. Returns the number of failures.
+/// Re-registers the pods with at most [`MAX_CONCURRENT_REGISTRATIONS`] in flight. Calls `report`
+/// after each success. Returns the number of failures.
 async fn register_concurrently<'a, F>(
     pods: &'a [String],
     register: impl Fn(&'a str) -> F,
@@ -173,8 +173,8 @@ fn registration_count(state: &Value, group: i32) -> Option<u64> {
     entry["registrations"].as_u64()
 }
 
-/// Returns the names of the group's gateway and VM GroupMembers, which have no pod selector and are
-/// not referenced by any pod.
+/// Returns the names of the GroupMembers that represent the group's gateways and VMs. Such a
+/// GroupMember has no pod selector, and no pod label refers to it.
 fn gateway_names(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -> Vec<String> {
     let without_pods = |name: &String| {
         let label = labels::membership_key(name);

@@ -42,7 +42,8 @@ impl Recording {
     }
 
     fn write_frame(&mut self, frame: &Frame<'_>) -> Result<(), LabError> {
-        // Skip the core's loopback device, which is not a lab link.
+        // Skip frames from the loopback device, because the capture file covers only the links
+        // between lab nodes.
         let Some(interface_id) = self.interface_ids.get(&frame.interface) else {
             return Ok(());
         };
@@ -67,8 +68,8 @@ pub(super) fn capture(
         state,
         move |(audit, recording), frame| {
             if seen == count {
-                // The send result is irrelevant: if the time limit expired first, the receiver is
-                // no longer waiting.
+                // Signal that the packet limit is reached. Ignore a send error, which means that
+                // the capture has already timed out.
                 let _ = done_tx.send(());
                 return Ok(());
             }
@@ -80,7 +81,8 @@ pub(super) fn capture(
         },
     )?;
     runtime::print_error!("capturing for {} s", duration.as_secs());
-    // This also returns early if the capture fails, because that closes the channel.
+    // Wait for the packet limit or the timeout. A capture failure also ends the wait, because it
+    // closes the channel.
     let _ = done_rx.recv_timeout(duration);
     let ((audit, recording), dropped) = live.finish()?;
     if let Some(recording) = recording {

@@ -19,7 +19,7 @@ fn find_member<'a>(lab: &'a Lab, name: &str) -> Result<&'a Node, LabError> {
         return Ok(node);
     }
     Err(LabError::Usage(format!(
-        "{name} is a key server; only members are evicted"
+        "{name} is a key server; only members can be evicted or admitted"
     )))
 }
 

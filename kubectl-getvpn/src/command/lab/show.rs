@@ -84,8 +84,8 @@ fn key_server_table(key_servers: &[Value], wide: bool) -> String {
         let role = match (&server["running"], &status["role"]) {
             (Value::Bool(false), _) => "Down".to_owned(),
             (_, Value::Null) => "NoAnswer".to_owned(),
-            // Show non-voters as learners, because they cannot become primary even if all voters
-            // are down.
+            // Show a Raft non-voter as "Learner" instead of "Secondary". It cannot become primary,
+            // even if all voters are down.
             _ if is_non_voter(server) => "Learner".to_owned(),
             (_, role) => display_value(role),
         };
@@ -125,8 +125,8 @@ fn is_non_voter(server: &Value) -> bool {
     status["role"] == "Secondary" && array_items(&status["peers"]).any(is_learner)
 }
 
-/// Returns the REGISTERED cell for a member and group, including the reason if the member is not
-/// registered.
+/// Formats the value of the REGISTERED column for one member and group. Includes the reason if the
+/// member is not registered.
 fn registration_cell(member: &Value, group: &Value) -> String {
     let keys = group["trafficKeys"].as_array();
     match (&member["running"], &group["registered"]) {
@@ -147,7 +147,8 @@ fn member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String
     let mut rows = vec![header_row(headings, wide.then_some("TRAFFIC KEYS"))];
     for member in members {
         let status = &member["status"];
-        // Total the data path drops, the firewall's plaintext drops and the unmatched packets.
+        // Compute three totals: packets dropped by the data path, plaintext packets dropped by the
+        // firewall, and packets whose source matches no rule.
         let firewall = &status["guard"];
         let drops =
             [&status["drops"], &firewall["drops"], &firewall["unmatched"]].map(sum_counters);

@@ -24,7 +24,8 @@ pub(super) fn wildcard_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec
     let trailing = mask.trailing_ones();
     let length = u8::try_from(32_u32.saturating_sub(trailing)).ok()?;
     let mut starts = vec![address & !mask];
-    // Each wildcard bit above the trailing run of ones doubles the number of prefixes.
+    // Expand each non-contiguous wildcard bit to both 0 and 1. Each such bit doubles the number of
+    // prefixes.
     for bit in (trailing..32).filter(|bit| mask & (1 << bit) != 0) {
         starts.extend(starts.clone().iter().map(|start| start | (1 << bit)));
         if starts.len() > MAX_PREFIXES {

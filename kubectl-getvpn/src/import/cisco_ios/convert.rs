@@ -23,23 +23,25 @@ use super::note::{Note, Notes, Severity};
 use crate::import::yaml::Node;
 use name::NameAllocator;
 
-/// The conversion plan for a group with at least one key server configuration in the input.
+/// An IOS group to convert, with the configurations of its key servers. There is always at least
+/// one key server.
 struct GroupPlan<'a> {
     /// Name of the GetVpnGroup.
     name: String,
     identity: GroupIdentity,
     /// The configurations of the group's key servers. The first entry provides the policy.
     servers: Vec<(&'a Device, &'a Group, &'a Server)>,
-    /// Key server addresses by ordinal; `None` if unknown.
+    /// Key server addresses, indexed by StatefulSet ordinal. An unknown address is `None`.
     addresses: Vec<Option<IpAddr>>,
-    /// The group's ACLs in a form that GDOI can express. Set only if routers will join the group.
+    /// The group's ACLs, rewritten to use only what GDOI supports. Set only if routers will join
+    /// the group.
     split: Option<routers::SplitPolicy>,
 }
 
 impl<'a> GroupPlan<'a> {
     /// Returns the first key server, whose configuration provides the group's policy.
     fn first_server(&self) -> (&'a Device, &'a Group, &'a Server) {
-        // A plan is always created with one key server, so the index is valid.
+        // Index directly, because `servers` is never empty.
         self.servers[0]
     }
 }
@@ -61,7 +63,8 @@ pub(super) fn build_objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> 
     objects
 }
 
-/// Builds one plan per group identity, collecting all of that group's key servers.
+/// Groups the key server configurations by their IOS group identity. Returns one `GroupPlan` for
+/// each identity.
 fn build_plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<GroupPlan<'a>> {
     let mut plans: Vec<GroupPlan<'a>> = Vec::new();
     let mut names = NameAllocator::default();
@@ -126,8 +129,8 @@ pub(super) fn validate_output(import: &Import) -> Vec<Note> {
     );
     let mut notes: Vec<Note> = validation
         .rejections()
-        // A missing group is not an error, because its key server configuration may be imported
-        // separately.
+        // Ignore references to a missing group, because the user may import that group's key server
+        // configuration separately.
         .filter(|rejection| rejection.reason != Reason::GroupNotFound)
         .map(|rejection| {
             note(

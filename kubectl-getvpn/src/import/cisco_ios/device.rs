@@ -10,7 +10,8 @@ use super::service::Service;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Device {
-    /// Index of this configuration's source file in `Notes`.
+    /// Index of the input file that this configuration came from, as assigned by
+    /// `Notes::add_source`.
     pub(super) source: usize,
     pub(super) hostname: Option<String>,
     /// The `crypto gdoi group` blocks.
@@ -48,7 +49,7 @@ pub(super) struct Device {
 pub(super) struct AccessList {
     /// Successfully parsed entries, in order.
     pub(super) entries: Vec<AclEntry>,
-    /// Entries that failed to parse: line number, whether the entry is a `permit`, and the error.
+    /// ACL entries that failed to parse, as (line number, is `permit`, error message).
     pub(super) parse_errors: Vec<(usize, bool, String)>,
 }
 
@@ -97,9 +98,10 @@ pub(super) struct CryptoIdentity {
 pub(super) struct IkeSettings {
     /// ISAKMP policies and IKEv2 proposals, highest priority first.
     pub(super) policies: Vec<IkePolicy>,
-    /// Whether members authenticate with a pre-shared key, by `crypto ikev2 profile` name.
+    /// Map from `crypto ikev2 profile` name to whether the profile authenticates members with a
+    /// pre-shared key.
     pub(super) profiles: BTreeMap<String, bool>,
-    /// Numbers of the lines that configure a pre-shared key.
+    /// Line numbers of the commands that configure a pre-shared key.
     pub(super) pre_shared_key_lines: Vec<usize>,
     /// Peers that have a host-specific `crypto isakmp key`.
     pub(super) peers: Vec<Ipv4Addr>,
@@ -116,7 +118,7 @@ pub(super) struct IkePolicy {
     /// Priority number; the lowest is tried first.
     pub(super) number: u32,
     pub(super) encryption: Option<String>,
-    /// Hash or pseudorandom function as written.
+    /// Name of the hash or PRF algorithm, as it appears in the IOS configuration.
     pub(super) hash: Option<String>,
     /// Whether peers authenticate with a pre-shared key; `None` for IKEv2 proposals, which do not
     /// specify this.
@@ -143,9 +145,10 @@ pub(super) struct Keepalive {
 pub(super) struct Group {
     pub(super) line: usize,
     pub(super) name: String,
-    /// The command that enters this group's configuration mode.
+    /// The IOS command that opens this block, such as `crypto gdoi group NAME`.
     pub(super) command: String,
-    /// A member's commands that name its key servers or restrict its protocol and algorithms.
+    /// Member-side IOS commands in this group. They set the key server addresses, the protocol and
+    /// the accepted algorithms.
     pub(super) client_commands: Vec<String>,
     pub(super) identity: Option<GroupIdentity>,
     /// The `server local` block, present if this router is a key server.
@@ -161,9 +164,9 @@ pub(super) struct Group {
 /// A group's identifier on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GroupIdentity {
-    /// Set with `identity number`.
+    /// A numeric group ID, from the IOS command `identity number`.
     Number(u32),
-    /// Set with `identity address ipv4`.
+    /// An IPv4 address used as group ID, from the IOS command `identity address ipv4`.
     Address(Ipv4Addr),
 }
 
@@ -230,7 +233,7 @@ pub(super) struct CryptoMap {
     pub(super) line: usize,
     /// Name of the crypto map.
     pub(super) name: String,
-    /// The command that enters this entry's configuration mode.
+    /// The IOS command that opens this crypto map entry, such as `crypto map NAME 10 gdoi`.
     pub(super) command: String,
     /// The group named by `set group`.
     pub(super) group: Option<String>,

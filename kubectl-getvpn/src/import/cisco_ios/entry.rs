@@ -27,7 +27,8 @@ pub(super) struct AclEntry {
     pub(super) destination: AclEndpoint,
     /// Match conditions that getvpn rules do not support, such as `established`.
     pub(super) conditions: Vec<String>,
-    /// The error for a partly parsed `permit` entry. The unparsed fields match any packet.
+    /// The parse error, if this `permit` entry was only partly parsed. Fields that were not parsed
+    /// are wildcards.
     pub(super) parse_error: Option<ParseError>,
     /// The entry's explicit sequence number, if any.
     pub(super) sequence: Option<u32>,
@@ -100,8 +101,7 @@ impl<'a> WordCursor<'a> {
     }
 }
 
-/// Returns the initial entry that the parser fills in: a `deny` for all packets of the address
-/// family.
+/// Returns a `deny any any` entry as the starting point for the parser.
 fn initial_entry(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> AclEntry {
     let anywhere = AclEndpoint::from_nets(vec![address::any(ipv6)]);
     AclEntry {
@@ -133,8 +133,8 @@ pub(super) fn parse_extended(
     Ok(entry)
 }
 
-/// Parses the protocol, addresses, ports and conditions of an extended entry. On error, `entry`
-/// keeps the fields parsed so far.
+/// Parses the protocol, addresses, ports and match options of an extended ACL entry into `entry`.
+/// On error, the fields parsed so far remain set.
 fn parse_selector(
     entry: &mut AclEntry,
     words: &mut WordCursor<'_>,

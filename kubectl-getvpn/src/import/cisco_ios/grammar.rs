@@ -57,7 +57,7 @@ impl Mode {
         Self::Interface,
     ];
 
-    /// Returns the submode that the command `words` enters from this mode, if any.
+    /// Returns the IOS submode that a command enters, if any. `self` is the current mode.
     pub(super) fn submode(self, words: &[String]) -> Option<Self> {
         let word = |index: usize| words.get(index).map_or("", String::as_str);
         let mode = match (self, word(0), word(1), word(2)) {
@@ -90,7 +90,8 @@ impl Mode {
         let first = words.first()?;
         let known = |words: &[String]| match_patterns(self.commands(), words);
         match self {
-            // A leading number is the ACL entry's sequence number.
+            // Treat a leading number as the ACL entry's sequence number, and match the remaining
+            // words.
             Self::AccessList if first.parse::<u32>().is_ok() => {
                 let (number, entry) = words.split_first()?;
                 let mut entry = known(entry)?;
@@ -203,9 +204,10 @@ pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
         .is_some_and(|keyword| !exact || keyword.len() == word.len())
 }
 
-/// Returns whether a GET VPN command lacks required arguments in every mode that recognises it.
+/// Returns whether a known GET VPN command is missing required arguments. The command counts as
+/// complete if any IOS mode accepts it as is.
 pub(super) fn is_incomplete(words: &[String]) -> bool {
-    // Skip the keyring mode, because it accepts any word as a peer name.
+    // Ignore the IKEv2 keyring mode, because its `peer` command accepts any word as a name.
     let matched: Vec<MatchedCommand> = Mode::ALL
         .iter()
         .filter(|mode| **mode != Mode::Ikev2Keyring)

@@ -17,8 +17,8 @@ pub(super) enum Prompt {
 pub(super) fn strip_prompt(line: &str) -> (Prompt, &str) {
     let mut found = Prompt::None;
     let mut rest = line;
-    // There may be several prefixes: email quoting adds `>`, and an empty command leaves its prompt
-    // before the next prompt.
+    // Strip prefixes in a loop, because a line can have several. Examples are email quoting
+    // (`> R1#`) and the prompt left by an empty command (`R1#R1#`).
     while let Some((prompt, after)) = rest.trim_start().split_once(['#', '>']) {
         let (host, mode) = match prompt.split_once('(') {
             Some((host, mode)) => (host, mode.strip_suffix(')')),
@@ -118,7 +118,8 @@ pub(super) fn banner_end(content: &str) -> Option<char> {
     let rest = content.strip_prefix("banner ")?;
     let (_, text) = rest.trim_start().split_once(char::is_whitespace)?;
     let text = text.trim_start();
-    // The console displays the Ctrl-C delimiter as `^C`.
+    // Treat the two characters `^C` as one banner delimiter, because the console displays Ctrl-C
+    // this way.
     let (end, rest) = match text.strip_prefix("^C") {
         Some(rest) => ('^', rest),
         None => {

@@ -23,8 +23,8 @@ impl fmt::Display for Severity {
     }
 }
 
-/// One difference from the original configuration, with the reason. A note never contains a key or
-/// a password.
+/// A message that tells the user how and why the imported resources differ from the IOS
+/// configuration. It never contains keys or passwords.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     /// Name of the input file.
@@ -96,7 +96,8 @@ impl Notes {
         }
     }
 
-    /// Adds a summary of omitted configuration, which is listed after the per-line notes.
+    /// Adds a file-level note about settings that were not imported. Such notes are listed after
+    /// the notes for individual lines.
     pub(super) fn add_summary(&mut self, source: usize, message: impl AsRef<str>) {
         let note = self.build_note(source, 0, Severity::Lost, message.as_ref());
         self.summaries.push(note);

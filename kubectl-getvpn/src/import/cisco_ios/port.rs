@@ -90,7 +90,7 @@ const PORTS: &[(&str, u16)] = &[
 /// Parses a protocol name or number. Returns `Some(None)` for any protocol, and `None` if `word` is
 /// invalid.
 pub(super) fn parse_protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
-    // Some IOS releases print `ip` (any protocol) as 0.
+    // Treat protocol number 0 as any protocol, because some IOS releases print `ip` as 0.
     if let Ok(number) = word.parse::<u8>() {
         return Some((number > 0).then_some(number));
     }

@@ -32,8 +32,8 @@ pub(super) struct Rule {
     pub(super) sequence: Option<u32>,
     /// `true` for `permit`, `false` for `deny`.
     pub(super) permit: bool,
-    /// Whether an unsupported condition was dropped, so that the rule matches more packets than the
-    /// ACL entry.
+    /// Whether this rule matches more packets than the original ACL entry. This happens when an
+    /// unsupported match condition is dropped.
     pub(super) widened: bool,
     /// IP protocol; `None` for any.
     pub(super) protocol: Option<u8>,
@@ -112,8 +112,11 @@ pub(super) enum AclRole {
     Member,
 }
 
-/// Expands an ACL to rules. Unsupported conditions never result in more plaintext: a `permit` loses
-/// its condition, and a conditional `deny` is omitted. Both cases add a note.
+/// Expands an ACL to rules.
+///
+/// If a `permit` entry has an unsupported match condition, the condition is dropped. If a `deny`
+/// entry has one, the whole entry is dropped. Neither case allows more plaintext, and both are
+/// reported in `notes`.
 pub(super) fn expand(
     device: &Device,
     list: &AccessList,
@@ -166,8 +169,8 @@ fn expand_entry(
         (false, _) => (Severity::Lost, DENY_OMITTED_NOTE),
     };
     let mut widened = false;
-    // Adds a note about an unsupported part of the entry, and returns whether to keep the entry
-    // without that part.
+    // This closure reports an unsupported part of the ACL entry. It returns `true` if the rest of
+    // the entry should still be imported.
     let mut note_and_keep = |problem: &str| {
         let message = format!("`{text}`: {problem}; {effect}");
         notes.add(device.source, entry.line, severity, message);
@@ -262,8 +265,10 @@ fn resolve_networks(device: &Device, endpoint: &AclEndpoint) -> Result<Vec<IpNet
     })
 }
 
-/// Collects the items of an object group and its nested groups with `add`. `kind` describes the
-/// group in error messages.
+/// Returns all items of an IOS object group, including those of nested groups.
+///
+/// The `add` callback appends one item to the result. `kind` is "networks" or "services", for error
+/// messages.
 fn flatten_object_group<T: Clone>(
     groups: &BTreeMap<String, ObjectGroup<T>>,
     kind: &str,
@@ -285,7 +290,7 @@ fn flatten_object_group<T: Clone>(
             ));
         }
         let Some(group) = groups.get(name) else {
-            return Err(format!("there is no object group of {kind} `{name}`"));
+            return Err(format!("there is no object group of {kind} named `{name}`"));
         };
         if let Some((line, problem)) = group.parse_errors.first() {
             return Err(format!(
@@ -296,7 +301,9 @@ fn flatten_object_group<T: Clone>(
             add(&mut items, item.clone());
         }
         if items.len() > MAX_RULES {
-            return Err(format!("the object group `{name}` is too large"));
+            return Err(format!(
+                "the object group `{name}` has too many entries to import"
+            ));
         }
         stack.extend(group.groups.iter().rev().map(|it| (it.as_str(), depth + 1)));
     }

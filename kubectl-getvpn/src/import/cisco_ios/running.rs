@@ -1,8 +1,8 @@
-//! Replays configuration text to reconstruct the IOS running configuration.
+//! Reconstructs the IOS running configuration by replaying commands as a router would.
 //!
-//! As on a router, a command belongs to the innermost mode that recognises it, and modifies the
-//! existing state. Re-entering a mode adds to it, and `no` removes commands. Indentation is used
-//! only to skip the commands of unrelated modes.
+//! Each command applies to the innermost configuration mode that recognises it. Entering a block
+//! again extends that block, and `no` removes commands. Indentation is used only to skip blocks
+//! that are unrelated to GET VPN.
 
 mod access_list;
 mod name;
@@ -19,15 +19,17 @@ pub(super) use name::canonical_interface_name;
 #[derive(Debug, Default)]
 struct RunningConfig {
     root: Statement,
-    /// Path to the current mode: the index of the open statement at each nesting level.
+    /// Position of the current configuration block in the statement tree, as one child index per
+    /// nesting level.
     mode_path: Vec<usize>,
-    /// Indentation of the command that entered the outermost mode or the current unrelated mode.
+    /// Indentation of the command that opened the current top-level block. That block may be
+    /// unrelated to GET VPN.
     indent: usize,
     /// Whether the current mode is unrelated to GET VPN.
     in_unrelated_mode: bool,
 }
 
-/// A command that may continue on the next line.
+/// A command that is buffered because the next input line might continue it.
 struct PendingCommand {
     line: usize,
     indent: usize,
@@ -107,11 +109,12 @@ fn is_continuation(previous: &[String], words: &[String]) -> bool {
 }
 
 impl RunningConfig {
-    /// Returns the open statement at nesting level `depth`. Level 0 is the global mode.
+    /// Returns the enclosing configuration block at the given nesting depth. Depth 0 is the global
+    /// configuration.
     fn statement_at(&mut self, depth: usize) -> &mut Statement {
         let mut statement = &mut self.root;
         for index in self.mode_path.iter().take(depth) {
-            // Defensive check: the indices in the mode path should always be valid.
+            // Stop instead of panicking if an index is out of range. This should never happen.
             if *index >= statement.children.len() {
                 break;
             }
@@ -157,8 +160,8 @@ impl RunningConfig {
             }
         }
         let deeper = indent > self.indent;
-        // Require exact keywords inside unrelated modes. For example, `host` in a DHCP pool is not
-        // an abbreviation of `hostname`.
+        // Do not expand abbreviations inside blocks unrelated to GET VPN. For example, `host` in a
+        // DHCP pool does not mean `hostname`.
         let exact = self.in_unrelated_mode
             && (deeper || "hostname".starts_with(&word.to_ascii_lowercase()));
         let is_global =
@@ -171,8 +174,8 @@ impl RunningConfig {
             self.indent = indent;
             return apply(self, 0, matched.words);
         }
-        // `crypto map NAME` without a sequence number is valid only on an interface, so apply it to
-        // the last interface.
+        // Apply a bare `crypto map NAME` command to the last interface block. Without a sequence
+        // number, this command is valid only on an interface.
         let mut globals = self.root.children.iter();
         let interface = globals.rposition(|it| it.mode == Mode::Interface);
         if let (Some(index), Some(matched)) = (interface, Mode::Interface.match_command(bare))
@@ -206,7 +209,7 @@ impl RunningConfig {
         self.in_unrelated_mode = false;
     }
 
-    /// Adds a statement to the innermost open mode.
+    /// Appends a statement to the current configuration block and returns the statement's index.
     fn push(&mut self, line: usize, words: Vec<String>, mode: Mode) -> usize {
         let depth = self.mode_path.len();
         let children = &mut self.statement_at(depth).children;
@@ -265,14 +268,16 @@ impl RunningConfig {
         self.mode_path.push(index);
     }
 
-    /// Applies a `no` or `default` command by removing the matching statements from the current
-    /// mode. The `no` command itself is recorded, because it may disable a feature that is on by
-    /// default.
+    /// Applies an IOS command with a `no` or `default` prefix. Removes the matching statements from
+    /// the current block.
+    ///
+    /// A `no` command is also stored, because it can disable a feature that is on by default.
     fn remove(&mut self, line: usize, no: bool, mut words: Vec<String>) {
         let depth = self.mode_path.len();
         let mode = self.statement_at(depth).mode;
         if mode == Mode::Global && words.first().is_some_and(|word| word == "access-list") {
-            // `no access-list NUMBER` deletes the whole ACL, regardless of further arguments.
+            // Ignore further arguments, because `no access-list NUMBER` always deletes the whole
+            // ACL.
             words.truncate(2);
             let name = words.pop();
             self.root
@@ -302,8 +307,8 @@ impl RunningConfig {
     }
 }
 
-/// Returns whether a command found in global mode belongs to a GET VPN submode. IOS rejects such a
-/// command.
+/// Returns whether a top-level command is valid only inside a GET VPN submode. IOS rejects such a
+/// command at the top level.
 fn is_misplaced_command(words: &[String]) -> bool {
     words.len() > 1
         && [

@@ -35,7 +35,8 @@ impl Statement {
         self.words.get(from..).unwrap_or_default()
     }
 
-    /// Returns the line number and the name that the command refers to, which is its last word.
+    /// Returns the command's line number and last word. That word names a referenced object, such
+    /// as an ACL.
     pub(super) fn reference(&self) -> (usize, String) {
         (self.line, self.last_word().to_owned())
     }

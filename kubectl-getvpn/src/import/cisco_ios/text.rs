@@ -4,8 +4,8 @@
 /// including those of word processors.
 pub(super) fn lines(text: &str) -> Vec<String> {
     let text = text.trim_start_matches('\u{feff}');
-    // Terminal logs may end lines with `\r\r\n`, so split on `\r` only if the text has no line
-    // feeds.
+    // Split on `\r` only if the text contains no `\n`. Otherwise a terminal log's `\r\r\n` would
+    // count as several line endings.
     let end = if text.contains('\n') { '\n' } else { '\r' };
     text.split([end, '\u{b}', '\u{2028}', '\u{2029}'])
         .map(render_line)
@@ -21,7 +21,8 @@ fn render_line(line: &str) -> String {
             '\u{8}' => {
                 rendered.pop();
             }
-            // The pager uses a carriage return to overwrite its prompt.
+            // Discard the text before a carriage return if it contains a pager prompt such as
+            // `--More--`. The pager erases its prompt this way.
             '\r' if PAGER_PROMPTS.iter().any(|pager| rendered.contains(pager)) => rendered.clear(),
             '\r' => {}
             // Skip ANSI escape sequences such as `ESC [ 0 m`, which end with a letter.
@@ -53,7 +54,8 @@ fn normalize_char(c: char) -> Option<char> {
 /// Prompts that pagers print while waiting for a key press.
 const PAGER_PROMPTS: [&str; 4] = ["--More--", "-- More --", "<--- More --->", "---MORE---"];
 
-/// Strips a leading pager prompt, which remains in logs that dropped the backspace characters.
+/// Strips a leading pager prompt such as `--More--`. Some terminal logs lack the backspaces that
+/// would erase it.
 fn strip_pager_prompt(line: &str) -> String {
     let found = PAGER_PROMPTS
         .iter()

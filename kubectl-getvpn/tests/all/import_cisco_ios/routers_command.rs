@@ -52,7 +52,7 @@ fn router_keys_are_unique_private_and_never_overwritten() {
 
     let (code, resources, error) = import(home.path(), "01-key-server-unicast.cfg", flags);
     assert_eq!((code, resources.as_str()), (2, ""));
-    assert!(error.contains("name a new directory"), "{error}");
+    assert!(error.contains("specify a new directory"), "{error}");
     assert_eq!(read("psk.yaml"), table);
 }
 

@@ -1,5 +1,8 @@
-//! The feed of one group: its roster, its subscribers, and the barrier that holds back a new pod
-//! until the other members have acknowledged its addresses.
+//! Publishes a group's roster (the list of member pods and their addresses) to sidecars and node
+//! agents.
+//!
+//! A new pod is not admitted immediately. It first waits for the other members to acknowledge its
+//! addresses.
 
 mod reports;
 mod roster;
@@ -18,20 +21,19 @@ use crds::v1alpha1::MigrationStep;
 use super::Cluster;
 pub use reports::PodState;
 
-/// Maximum time a new pod waits for the other members to acknowledge its addresses. Afterwards the
-/// pod announces itself to them with hello packets.
+/// Maximum time that a new pod waits for the other members to acknowledge the pod's addresses.
+/// After the timeout, the pod sends them announcement ("hello") packets directly.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Delay before a new leader admits pods. It lets node agents connect and report pod addresses that
-/// the API server does not have yet.
+/// Time that a newly elected operator leader waits before admitting pods to a group. During this
+/// time, node agents connect and report pod addresses that the API server does not have yet.
 const LEADER_DELAY: Duration = Duration::from_secs(3);
 
-/// Interval for recomputing an admitted pod's list of members that have not yet applied its
-/// addresses.
+/// Interval for rechecking which members have not yet acknowledged a new pod's addresses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Allowance of pending join requests per stream, pooled across all streams. A join is pending
-/// until the operator sees its pod.
+/// Limit on pending join requests. The total limit is this value times the number of streams. A
+/// request is pending until the operator sees the joining pod.
 const MAX_PENDING_JOINS: usize = 4096;
 
 /// The authenticated peer of a stream.
@@ -41,22 +43,24 @@ pub enum Subscriber {
     Agent { node: String },
 }
 
-/// The feed of one group.
+/// A publish/subscribe topic that streams one group's membership updates to sidecars and node
+/// agents.
 #[derive(Debug)]
 pub struct Topic {
     group: String,
     publisher: Publisher,
     streams: BTreeMap<u64, Subscriber>,
-    /// The pods on the roster, by UID.
+    /// The group's member pods, by UID.
     pods: HashMap<String, PodEntry>,
-    /// The pods on the roster, grouped by namespace.
+    /// The group's member pods, by namespace.
     namespaces: BTreeMap<String, roster::NamespaceRoster>,
-    /// UIDs of pods with an unpublished migration step or address. The flag is true if the pod has
-    /// a new address.
+    /// Pods whose migration step or addresses have changed since the last publication, as
+    /// `(UID, has a new address)`.
     changed: Vec<(String, bool)>,
-    /// Join requests whose pod the operator has not seen yet, by stream ID and pod UID.
+    /// Join requests, keyed by stream ID and pod UID. A request stays here until the operator sees
+    /// the joining pod.
     joins: BTreeMap<(u64, String), Join>,
-    /// Barriers of the pods whose addresses some members have not yet acknowledged, by pod UID.
+    /// Pods that are waiting for other members to acknowledge the pod addresses, by UID.
     barriers: BTreeMap<String, Barrier>,
     /// The last report of each pod and when it arrived, by stream and UID.
     reports: HashMap<u64, HashMap<String, (Report, Instant)>>,
@@ -74,32 +78,35 @@ struct PodEntry {
     name: String,
     is_terminating: bool,
     step: MigrationStep,
-    /// Sequence number of the first feed message that contains the pod's current migration step.
+    /// Sequence number of the membership update that first announced the pod's current migration
+    /// step.
     step_since: u64,
     /// The pod's addresses, merged from the API server and the node agent.
     addresses: Vec<IpAddr>,
     /// The pod addresses that the node agent reported.
     agent_addresses: Vec<IpAddr>,
-    /// Sequence number of the first feed message that contains the pod's addresses.
+    /// Sequence number of the membership update that first announced the pod's addresses.
     addresses_since: u64,
-    /// ID of the stream over which the pod's member receives the feed.
+    /// ID of the stream that delivers membership updates for this pod.
     stream: Option<u64>,
-    /// Sequence number of the last feed message that the pod's member applied on an earlier stream.
+    /// Sequence number of the last membership update that the pod applied before its previous
+    /// stream was detached.
     applied: u64,
 }
 
 #[derive(Debug)]
 struct Barrier {
-    /// The deadline for admitting the pod. After admission, the time of the next refresh of
-    /// `behind`.
+    /// The deadline for admitting the pod to the group. Once the pod is admitted, the time at which
+    /// to recompute the list of lagging members.
     due: Instant,
-    /// Addresses of the lagging members, as last sent to the pod. `None` until the pod is admitted.
+    /// Addresses of the members that have not yet acknowledged the new pod. This is the list last
+    /// sent to the pod, or `None` until the pod is admitted.
     behind: Option<Vec<IpAddr>>,
 }
 
 impl Topic {
-    /// Creates the feed of `group` (`NAMESPACE/NAME`). `elected` is the time at which this operator
-    /// replica became the leader.
+    /// Creates the topic for `group` (`NAMESPACE/NAME`). `elected` is the time at which this
+    /// operator replica became the leader.
     pub fn new(group: String, elected: Instant, now: Instant) -> Self {
         Self {
             group,
@@ -133,7 +140,7 @@ impl Topic {
         self.remove_streams(|other, _| other == id);
     }
 
-    /// Returns whether the stream is still subscribed. The caller closes it otherwise.
+    /// Returns whether stream `id` is still subscribed. The caller must close unsubscribed streams.
     pub fn has_stream(&self, id: u64) -> bool {
         self.streams.contains_key(&id)
     }
@@ -233,15 +240,16 @@ impl Topic {
         }
     }
 
-    /// Admits pods and sends heartbeats. Returns all messages to send, each with its stream.
+    /// Admits waiting pods to the group and queues a heartbeat if one is due. Returns all queued
+    /// messages as `(stream ID, message)`.
     pub fn poll(&mut self, now: Instant) -> Vec<(u64, Line)> {
         if now >= self.last_sent + HEARTBEAT_INTERVAL {
             let line = self.publisher.update(Update::default());
             self.broadcast(line, now);
         }
         let (pods, publisher) = (&self.pods, &self.publisher);
-        // Only connected members can acknowledge, so a new pod does not wait for disconnected
-        // members.
+        // Make a new pod wait only for connected members, because disconnected members cannot
+        // acknowledge updates.
         let slowest = publisher
             .subscribers()
             .map(|id| publisher.applied(id))
@@ -253,7 +261,8 @@ impl Topic {
             all.filter(|(applied, ..)| *applied < publisher.sequence())
                 .collect::<Vec<_>>()
         });
-        // Refresh all barriers at the same time, so that one scan for lagging pods serves them all.
+        // Use one refresh time for all waiting pods, so that they share a single scan for lagging
+        // members.
         if self.next_refresh <= now {
             self.next_refresh = now + REFRESH_INTERVAL;
         }
@@ -291,7 +300,7 @@ impl Topic {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Returns when [`Self::poll`] is due.
+    /// Returns the time at which to call [`Self::poll`] next.
     pub fn next_timeout(&self, now: Instant) -> Instant {
         let barriers = self
             .barriers
@@ -303,8 +312,7 @@ impl Topic {
 }
 
 impl PodEntry {
-    /// Returns the sequence number of the last feed message that the pod's member is known to have
-    /// applied.
+    /// Returns the sequence number of the last membership update acknowledged for this pod.
     fn applied(&self, publisher: &Publisher) -> u64 {
         let current = self.stream.map(|id| publisher.applied(id));
         self.applied.max(current.unwrap_or(0))

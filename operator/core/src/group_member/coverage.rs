@@ -14,13 +14,14 @@ use crate::conditions::ConditionUpdate;
 use crate::expand::{covers, expand_rule};
 use crate::lists::{join, join_truncated, sorted_unique};
 
-/// Condition type, present only while true: pods send unencrypted traffic without an explicit
-/// exemption.
+/// Condition type reporting that pods send unencrypted traffic without an explicit exemption. The
+/// condition is omitted when false.
 pub const TRAFFIC_UNENCRYPTED: &str = "TrafficInClear";
-/// Reason of the `TrafficInClear` condition: no permit rule covers any address of some pod.
+/// `TrafficInClear` condition reason: at least one pod is entirely outside the permit rules'
+/// address ranges.
 pub const NO_PERMIT_RULE: &str = "NoPermitRule";
-/// Reason of the `TrafficInClear` condition: permit rules cover only some addresses of each
-/// affected pod. Usually one IP family is missing from the rules.
+/// `TrafficInClear` condition reason: the permit rules cover some, but not all, of a pod's
+/// addresses. Usually the rules lack one IP family.
 pub const ADDRESS_WITHOUT_PERMIT_RULE: &str = "AddressWithoutPermitRule";
 
 /// The interface that carries the addresses listed in a pod's status.
@@ -53,11 +54,11 @@ pub struct UncoveredPod<'a> {
     pub fully_uncovered: bool,
 }
 
-/// Returns the pods with an address that no permit rule covers, sorted by name.
+/// Finds pods that have an address outside all permit rules. The result is sorted by name.
 ///
-/// Ignores traffic that is intentionally unencrypted because of a Deny rule, the GroupMember's
-/// `bypass` list or `direction`. Returns no pods if the group encrypts nothing, or only multicast,
-/// which any member may receive.
+/// Ignores intentional exemptions: Deny rules and the GroupMember's `bypass` and `direction`
+/// fields. The result is empty if the group encrypts nothing. It is also empty if the group
+/// encrypts only multicast, because any member may receive multicast.
 pub fn uncovered_pods<'a>(
     policy: &GroupPolicy,
     member: &GroupMember,
@@ -69,7 +70,8 @@ pub fn uncovered_pods<'a>(
         MemberDirection::InboundOnly => true,
         MemberDirection::Bidirectional | MemberDirection::InboundOptional => false,
     };
-    // The pod status lists only the addresses of `eth0`, so other interfaces cannot be checked.
+    // Skip the check if the member uses an interface other than `eth0`. The pod status lists only
+    // the addresses of `eth0`.
     if sends_plaintext || spec.interfaces.iter().any(|name| name != POD_INTERFACE) {
         return Vec::new();
     }
@@ -119,7 +121,7 @@ pub fn uncovered_pods<'a>(
     found
 }
 
-/// Returns the `TrafficInClear` condition if [`uncovered_pods`] finds any pods.
+/// Returns the `TrafficInClear` condition if [`find_uncovered_pods`] finds any pods.
 pub fn unencrypted_traffic_condition(
     policy: &GroupPolicy,
     member: &GroupMember,
@@ -173,7 +175,7 @@ pub fn bypass_rules(flow: &Flow) -> Vec<Rule> {
             destination_ports: flow.destination_ports.clone(),
             mirror: Mirror::Auto,
         };
-        // Expansion cannot fail, because admission has already validated the flow.
+        // Ignore errors, because the API server has already validated the flow.
         rules.extend(expand_rule(&rule).unwrap_or_default());
     }
     rules

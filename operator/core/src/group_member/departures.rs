@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use crds::admin::status::MemberRow;
 use crds::pod;
 
-/// Returns the pod name and row of each registered member whose pod no longer exists. `rows` is
-/// keyed by lowercase host name.
+/// Finds registered members whose pods no longer exist. Returns each member's pod name and status
+/// row. `rows` is keyed by lowercase host name.
 ///
-/// Gateways and VMs have identities of the same form, but only pods register from
-/// [`pod::IKE_PORT`]. A pod that registers through a Service uses a different port because of NAT,
-/// so a member also counts as a pod if `seen` returns true for its name. `exists` returns whether a
-/// pod, or a gateway's or VM's GroupMember, has a given name.
+/// An identity does not show whether a member is a pod, gateway or VM. A member counts as a pod if
+/// its source port is [`pod::IKE_PORT`]. NAT changes that port when a pod registers through a
+/// Service, so a member also counts as a pod if `seen(name)` is true.
+///
+/// `exists(name)` must return true for an existing pod, and for the GroupMember of a gateway or VM.
 pub fn find_orphaned_members<'a>(
     rows: &'a BTreeMap<String, MemberRow>,
     namespace: &str,
@@ -29,8 +30,8 @@ pub fn find_orphaned_members<'a>(
 
 /// Returns whether `name` consists of dot-separated lowercase DNS labels.
 ///
-/// A member with a pre-shared key can claim any identity, and the name is used in the path of an
-/// API server request.
+/// The name must be validated because it becomes part of an API server URL. It is untrusted: a
+/// member with a pre-shared key can claim any identity.
 fn is_valid_pod_name(name: &str) -> bool {
     let allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     name.split('.')

@@ -1,5 +1,5 @@
-//! Derives Events from GroupMember status changes: one Event for each change that no other
-//! component reports.
+//! Builds Kubernetes Events from GroupMember status changes. Skips changes that another component
+//! already reports.
 
 use crds::v1alpha1::GroupMemberStatus;
 
@@ -9,8 +9,8 @@ use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
 use crate::conditions::{MIGRATION_FAILED, STALLED, find_transition};
 use crate::events::{PendingEvent, Reason};
 
-/// Returns the Events for a status change. A sidecar's failure to obtain keys is reported on its
-/// pod instead.
+/// Builds the Kubernetes Events for a GroupMember status change. Does not cover sidecars that fail
+/// to obtain keys, because those failures are reported on the pod.
 pub fn transition_events(
     before: &GroupMemberStatus,
     after: &GroupMemberStatus,
@@ -19,15 +19,15 @@ pub fn transition_events(
         |kind, status| find_transition(&before.conditions, &after.conditions, kind, status);
     let mut rejected = transition(STALLED, "True");
     let failed = rejected.take_if(|it| it.reason == MIGRATION_FAILED);
-    // The webhook already reports each host-network pod.
+    // Emit no Event for host-network pods, because the admission webhook already reports them.
     let not_allowed = transition(INJECTION_ALLOWED, "False")
         .filter(|condition| condition.reason != "HostNetwork");
     let not_injected = transition(REGISTERED, "False").filter(|condition| {
         [NO_SIDECAR, NODE_AGENT_UNAVAILABLE].contains(&condition.reason.as_str())
     });
     let unencrypted = transition(TRAFFIC_UNENCRYPTED, "True");
-    // Events that differ only in their note are merged into one series, so distinct actions keep
-    // these Events separate.
+    // Use different `action` values to keep Events with the same reason separate. Events that
+    // differ only in `note` would be merged into one series.
     [
         (Reason::ResourceRefused, "Validate", rejected),
         (Reason::MigrationFailed, "Migrate", failed),

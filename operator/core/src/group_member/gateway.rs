@@ -1,15 +1,20 @@
-//! Detects the GroupMembers of gateways and VMs, whose names pods may not use.
+//! Detects GroupMembers that represent a gateway or VM. Pods are not allowed to use the name of
+//! such a GroupMember.
 //!
-//! A GroupMember without a selector can serve either pods that reference it by name or a machine.
-//! It belongs to a machine once a certificate has been issued for it while no pod used it.
+//! A GroupMember without a selector has two possible uses: pods reference it by name, or it
+//! represents a gateway or VM. The second use is assumed if a certificate is issued while no pod
+//! uses the GroupMember.
 
 use crds::v1alpha1::GroupMember;
 
 use crate::conditions::ConditionUpdate;
 use crate::selection::{GATEWAY, is_gateway};
 
-/// Returns the condition that marks `member` as a gateway or VM, if it applies. `certified` is
-/// whether a certificate was issued for the GroupMember, and `has_pods` is whether any pod uses it.
+/// Builds the status condition that marks `member` as a gateway or VM. Returns `None` if it is
+/// neither.
+///
+/// `certified` is true if a certificate was issued for the GroupMember. `has_pods` is true if any
+/// pod uses the GroupMember.
 pub fn gateway_condition(
     member: &GroupMember,
     certified: bool,

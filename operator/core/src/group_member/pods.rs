@@ -14,11 +14,11 @@ use crate::selection::{PodLabels, SelectorIndex};
 /// Grace period in seconds during which a new pod may be without keys.
 const STARTUP_GRACE_SECONDS: i64 = 60;
 
-/// Reason reported for a pod and its GroupMember while the node agent that should run the pod's
-/// member is down.
+/// Status reason: the node agent that should encrypt a pod's traffic is down. Reported for both the
+/// pod and the GroupMember.
 pub const NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
 
-/// The state of a pod that has a member, either as a sidecar or on its node.
+/// The state of a member pod. Either a sidecar or the node agent encrypts the pod's traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberPod {
     pub name: String,
@@ -34,7 +34,7 @@ pub struct MemberPod {
     pub runs_to_completion: bool,
     /// Whether the member is ready, meaning that it has keys and can receive traffic.
     pub ready: bool,
-    /// Whether the node agent runs the pod's member, instead of a sidecar.
+    /// Whether the pod uses the node agent instead of a sidecar.
     pub on_node: bool,
     /// The sidecar's image, or `None` if the pod has no sidecar container.
     pub sidecar_image: Option<String>,
@@ -44,8 +44,10 @@ pub struct MemberPod {
     pub no_tun_device: bool,
 }
 
-/// Returns the GroupMembers that `pod` belongs to. These are the GroupMembers it was injected for
-/// and, if it is a member pod, any that select it now.
+/// Returns the GroupMembers that `pod` belongs to.
+///
+/// The result includes the GroupMembers recorded in the pod's labels at injection. For a pod that
+/// is labelled as a member, it also includes every GroupMember that currently selects the pod.
 pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
     let mut matched = if labels::role(&pod.metadata) == Some(labels::MEMBER) {
         members_selecting(&pod.metadata, members)
@@ -67,15 +69,15 @@ pub fn belongs_to_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -
         .any(|candidate| candidate.metadata.name.as_deref() == Some(member))
 }
 
-/// Returns whether a member pod's GroupMember was deleted and no other GroupMember selects the pod.
-/// Such a pod remains a member until it is restarted.
+/// Returns whether a member pod has no GroupMember left. This happens when the GroupMember is
+/// deleted and no other one selects the pod. The pod stays in the group until it is restarted.
 pub fn is_orphaned(pod: &Pod, members: &SelectorIndex<'_>) -> bool {
     labels::role(&pod.metadata) == Some(labels::MEMBER)
         && !is_finished_or_terminating(pod)
         && group_members_for_pod(pod, members).is_empty()
 }
 
-/// Returns whether the node agent runs the pod's member, instead of a sidecar.
+/// Returns whether the pod uses the node agent instead of a sidecar.
 pub fn has_member_on_node(pod: &Pod) -> bool {
     labels::annotation(&pod.metadata, ANNOTATION).is_some()
 }
@@ -95,14 +97,16 @@ pub fn has_sidecar(pod: &Pod) -> bool {
     added.flatten().any(|capability| capability == "NET_ADMIN")
 }
 
-/// Returns whether the pod's init container is still waiting for the member to become ready.
+/// Returns whether the injected init container is still waiting for the pod's encryption to be
+/// ready.
 fn waits_for_member(pod: &Pod) -> bool {
     let statuses = pod
         .status
         .iter()
         .flat_map(|it| &it.init_container_statuses)
         .flatten();
-    // An init container is ready once it has succeeded.
+    // Use `ready` to test for completion. Kubernetes marks an init container ready once it has
+    // succeeded.
     let mut waiting = statuses.filter(|status| status.name == WAIT_CONTAINER);
     waiting.any(|status| !status.ready)
 }
@@ -129,7 +133,8 @@ pub fn has_network(pod: &Pod) -> bool {
 pub fn workload(pod: &Pod) -> Option<(&str, &str)> {
     let owners = pod.metadata.owner_references.as_ref()?;
     let owner = owners.iter().find(|it| it.controller == Some(true))?;
-    // A Deployment's ReplicaSet is named `<deployment>-<pod-template-hash>`.
+    // Derive the Deployment name from the ReplicaSet name, which is
+    // `<deployment>-<pod-template-hash>`.
     let hash =
         labels::get(&pod.metadata, "pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
     Some(
@@ -197,7 +202,8 @@ fn is_finishing(pod: &Pod) -> bool {
     containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_terminated))
 }
 
-/// Counts the pods that the GroupMember named `member` selects but that cannot have a sidecar.
+/// Counts a GroupMember's selected pods that cannot have a sidecar. `member` is the GroupMember's
+/// name.
 pub fn count_outsiders<'a>(
     pods: impl IntoIterator<Item = &'a Pod>,
     member: &str,
@@ -213,9 +219,11 @@ pub fn count_outsiders<'a>(
         .count()
 }
 
-/// Returns the sorted names of the pods that the GroupMember named `member` selects but that the
-/// webhook never processed. Such pods predate the GroupMember or the namespace label, and send
-/// unencrypted traffic.
+/// Returns the sorted names of a GroupMember's selected pods that the webhook never processed.
+/// `member` is the GroupMember's name.
+///
+/// Such pods send unencrypted traffic. They were created before the GroupMember existed or before
+/// the namespace was labelled for injection.
 pub fn uninjected_pod_names<'a>(
     pods: impl IntoIterator<Item = &'a ObjectMeta>,
     member: &str,
@@ -292,22 +300,26 @@ impl MemberPod {
         })
     }
 
-    /// Returns whether the pod's member is registered.
+    /// Returns whether the pod is registered with a key server and has keys. The readiness probe
+    /// shows whether it has keys.
     ///
-    /// `listed` is whether the key servers list the member, or `None` if they cannot be queried.
-    /// The readiness probe shows whether the member has keys. The member's own report is ignored:
-    /// it may be stale, because another operator replica may have received a newer report.
+    /// `listed` is true if the pod is in the key servers' member list. It is `None` if the key
+    /// servers cannot be queried.
+    ///
+    /// The pod's own status report is ignored, because another operator replica may have received a
+    /// newer one.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
     }
 
-    /// Marks the pod as not ready because its node has no running agent to host the member.
+    /// Marks the pod as not ready because no agent is running on the pod's node.
     pub fn mark_agent_unavailable(&mut self) {
         self.ready = false;
         self.waiting_reason = Some(NODE_AGENT_UNAVAILABLE.to_owned());
     }
 
-    /// Returns whether the pod is still within its grace period for registering.
+    /// Returns whether the pod is within its startup grace period, during which it need not be
+    /// registered.
     pub fn is_starting(&self, now: &Time) -> bool {
         let created = self.created.as_ref().map(|created| created.0.as_second());
         created.is_some_and(|created| {

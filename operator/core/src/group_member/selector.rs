@@ -8,7 +8,8 @@ use crate::conditions::ConditionUpdate;
 use crate::labels;
 use crate::lists::{join, join_truncated, sorted_unique};
 
-/// Condition type, present only while true: no pod in the namespace matches the selector.
+/// Condition type reporting that no pod in the namespace matches the GroupMember's selector. The
+/// condition is omitted when false.
 pub const NO_MATCHING_PODS: &str = "NoMatchingPods";
 /// Reason of the `NoMatchingPods` condition.
 pub const SELECTOR_MATCHES_NO_POD: &str = "SelectorFitsNoPod";
@@ -23,8 +24,8 @@ const GENERATED_LABELS: [&str; 6] = [
     "statefulset.kubernetes.io/pod-name",
 ];
 
-/// Returns the `NoMatchingPods` condition if the selector matches none of the namespace's `pods`.
-/// Finished pods count as matches, because their workload will create similar pods.
+/// Builds the `NoMatchingPods` condition if the GroupMember's selector matches no pod in the
+/// namespace. A finished pod can still match, because its workload will create similar pods.
 pub fn no_matching_pods_condition(
     member: &GroupMember,
     pods: &[ObjectMeta],
@@ -45,8 +46,8 @@ pub fn no_matching_pods_condition(
             .filter(|(label, _)| include(label));
         join_truncated(sorted_unique(found.map(format_label)))
     };
-    // Prefer suggesting other values of the selector's own label keys, because a wrong value is the
-    // most likely mistake.
+    // First suggest pod labels that use the same keys as the selector. A wrong value is the most
+    // likely mistake.
     let suggestions = list_labels(&|label| match_labels.contains_key(label)).or_else(|| {
         list_labels(&|label| !GENERATED_LABELS.contains(&label) && !label.contains("getvpn.dev/"))
     });

@@ -23,7 +23,7 @@ use crate::lists::{join, join_truncated};
 use crate::rejection::{Reason, Rejection};
 use crate::versions::{self, ReportedVersion};
 
-/// Condition type: members can be injected into the selected pods.
+/// Condition type: the pods that the GroupMember selects can be injected.
 pub const INJECTION_ALLOWED: &str = "InjectionAllowed";
 /// Condition type: all pods are registered and have keys.
 pub const REGISTERED: &str = "Registered";
@@ -36,14 +36,15 @@ pub const SIDECAR_TOO_OLD: &str = "SidecarTooOld";
 /// Condition type: the group uses multicast rekeys, but a pod cannot receive multicast.
 pub const MULTICAST_UNAVAILABLE: &str = "MulticastUnavailable";
 
-/// Reason for [`REGISTERED`] and for an unhealthy pod: a selected pod has no sidecar.
+/// Status reason: a selected pod has no sidecar. Used in [`CONDITION_REGISTERED`] and in the list
+/// of unhealthy pods.
 pub(super) const NO_SIDECAR: &str = "NoSidecar";
-/// Reason for [`REGISTERED`]: the GroupMember has no pods.
+/// Reason used in [`CONDITION_REGISTERED`] when the GroupMember has no pods.
 const NO_PODS: &str = "NoPods";
-/// Reason for [`REGISTERED`]: all unregistered pods are still starting.
+/// Reason used in [`CONDITION_REGISTERED`] when all unregistered pods are still starting.
 pub const PODS_STARTING: &str = "PodsStarting";
-/// The reason that a member reports when a key server authenticates it but denies access to the
-/// group.
+/// Reason in a member's status report: the key server authenticated the member but denied access to
+/// the group.
 const NOT_AUTHORIZED: &str = "NotAuthorized";
 /// Maximum number of unhealthy pods listed in a status.
 const MAX_UNHEALTHY_PODS: usize = 10;
@@ -68,7 +69,7 @@ pub struct MemberStatusInputs<'a> {
     /// The members registered with the group's key servers, keyed by lowercase host name. `None` if
     /// the key servers could not be queried.
     pub registered: Option<&'a BTreeMap<String, MemberRow>>,
-    /// The pods' reports, keyed by `metadata.uid`.
+    /// The status reports received from member pods, keyed by pod UID.
     pub reports: &'a BTreeMap<String, MemberReport>,
     /// The sidecar image that is injected into new pods.
     pub sidecar_image: &'a str,
@@ -91,9 +92,9 @@ struct PodHealth<'a> {
     stale: bool,
     outdated: bool,
     fail_closed_active: bool,
-    /// Whether the pod sends traffic unencrypted that the group policy protects.
+    /// Whether the pod sends plaintext where the group policy requires encryption.
     exposed: bool,
-    /// The reason why the pod is unhealthy, if it is.
+    /// The reason why the pod is unhealthy, or `None` if it is healthy.
     reason: Option<String>,
 }
 
@@ -101,7 +102,8 @@ pub fn status(inputs: &MemberStatusInputs<'_>) -> GroupMemberStatus {
     status_with_conditions(inputs, Vec::new())
 }
 
-/// Computes the status and appends `extra_conditions`, which are present only while they are true.
+/// Computes a GroupMember's status and appends `extra_conditions`. The caller passes only
+/// conditions that are currently true.
 pub fn status_with_conditions(
     inputs: &MemberStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
@@ -144,8 +146,8 @@ fn format_selector(member: &GroupMember) -> Option<String> {
     Some(join(all, ",").chars().take(MAX_SELECTOR_LEN).collect())
 }
 
-/// Returns the addresses of the first `MAX_ADDRESSES` pods. Sorts by pod name, because the watch
-/// order is not stable.
+/// Returns the addresses of the first `MAX_ADDRESSES_IN_STATUS` pods. Sorts by pod name, because
+/// the watch order is not stable.
 fn addresses(pods: &[MemberPod]) -> Vec<String> {
     let mut known: Vec<_> = pods
         .iter()
@@ -217,8 +219,8 @@ fn condition_updates(
         };
         ConditionUpdate::new(STALLED, true, reason, rejection.field_message())
     });
-    // An outdated sidecar still works and is replaced when its pod restarts, so it does not affect
-    // `Ready`.
+    // Ignore outdated sidecars when computing `Ready`. They still work, and a pod restart replaces
+    // them.
     let problem = stalled
         .iter()
         .chain(&parts)
@@ -264,8 +266,8 @@ fn condition_updates(
     updates
 }
 
-/// Returns the `Registered` condition. Pods without a sidecar take precedence as the reason,
-/// because they send unencrypted traffic until a user intervenes.
+/// Builds the `Registered` condition. The reason `NoSidecar` takes precedence, because pods without
+/// a sidecar send unencrypted traffic until a user intervenes.
 fn registered_condition(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
@@ -319,8 +321,8 @@ fn injected_pods_condition(
     let unauthorized = unregistered
         .iter()
         .any(|pod| pod.reason.as_deref() == Some(NOT_AUTHORIZED));
-    // Jobs and rollouts create pods constantly, so pods that are still starting do not make the
-    // condition false.
+    // Keep `Registered` true while new pods are starting, because Jobs and rollouts create pods
+    // constantly.
     let previously_registered = was_registered(inputs);
     let is_starting = |pod: &&PodHealth<'_>| {
         (previously_registered || pod.pod.runs_to_completion) && pod.pod.is_starting(&inputs.now)
@@ -402,8 +404,8 @@ fn sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<Conditio
         .map(|message| ConditionUpdate::new(SIDECAR_TOO_OLD, true, "FeatureNotKnown", message))
 }
 
-/// Returns a message listing the pods that must enforce NetworkPolicies but whose sidecar is too
-/// old to do so.
+/// Returns a message listing the pods whose sidecar is too old to enforce NetworkPolicies. Returns
+/// `None` if there are no such pods or enforcement is off.
 fn network_policies_unsupported_message(inputs: &MemberStatusInputs<'_>) -> Option<String> {
     let enforces = |pod: &MemberPod| {
         let report = inputs.reports.get(&pod.uid);
@@ -416,8 +418,8 @@ fn network_policies_unsupported_message(inputs: &MemberStatusInputs<'_>) -> Opti
         .then(|| format!("`networkPolicies: Enforce` needs a newer sidecar: {pods}; restart them"))
 }
 
-/// Returns the `MulticastUnavailable` condition if pods cannot receive rekeys because their
-/// interface towards the key servers lacks multicast.
+/// Builds the `MulticastUnavailable` condition if a pod cannot receive multicast rekeys. This
+/// happens when the interface used to reach the key servers does not support multicast.
 fn multicast_unavailable_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
     let rekey = &inputs.group?.spec.rekey;
     if rekey.transport != RekeyTransport::Multicast {

@@ -18,8 +18,8 @@ pub fn member_warnings(member: &GroupMember) -> Vec<String> {
     warnings
 }
 
-/// Warns if a fail-closed machine allows no management access before its first registration, which
-/// could lock out its administrator.
+/// Warns if the administrator could be locked out of a gateway or VM. This can happen when
+/// fail-closed mode blocks SSH and HTTPS until the first registration.
 fn lockout_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let access = labels::annotation(&member.metadata, labels::MANAGEMENT_ACCESS);
@@ -29,7 +29,8 @@ fn lockout_warnings(member: &GroupMember) -> Vec<String> {
     }
     let fail_closed = spec.fail_closed.as_ref();
     let allowed = fail_closed.map(|fail_closed| fail_closed.allow_clear.as_slice());
-    // `bypass` flows are also allowed before registration, unless `localBypass` is `Exclude`.
+    // Include the `bypass` flows unless `localBypass` is `Exclude`, because they are also allowed
+    // before registration.
     let bypass = match fail_closed.map(|fail_closed| fail_closed.local_bypass) {
         Some(LocalBypass::Exclude) => &[],
         Some(LocalBypass::Include) | None => spec.bypass.as_slice(),
@@ -67,7 +68,8 @@ fn contains_any_port(ranges: &[PortRange], ports: &[u16]) -> bool {
     ranges.is_empty() || ranges.iter().any(contains)
 }
 
-/// Warns about `bypass` flows that fail-close drops until the first registration.
+/// Warns about each `bypass` flow that is blocked in fail-closed mode until the member first
+/// registers.
 fn blocked_bypass_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let Some(fail_closed) = &spec.fail_closed else {

@@ -39,7 +39,7 @@ spec:
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn')
       || object.spec.initContainers[0].name == 'getvpn'
-    message: "the sidecar `getvpn` must be the first of `initContainers`, or earlier containers would run unprotected"
+    message: "the sidecar `getvpn` must be the first entry in `initContainers`; otherwise earlier containers would run unprotected"
     reason: Forbidden
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn'
@@ -55,7 +55,7 @@ spec:
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn'
       || has(container.startupProbe))
-    message: "the sidecar `getvpn` must have a `startupProbe`, for which the other containers wait"
+    message: "the sidecar `getvpn` must have a `startupProbe`, so that the other containers wait for the sidecar"
     reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -28,7 +28,8 @@ pub struct InjectionInputs<'a> {
     pub no_tun_device: usize,
 }
 
-/// Returns whether the `InjectionAllowed` condition lets the webhook inject at least some pods.
+/// Returns whether any pods can be injected, based on the reason in the `InjectionAllowed`
+/// condition.
 pub fn can_inject_pods(condition: &ConditionUpdate) -> bool {
     matches!(condition.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
 }

@@ -9,8 +9,8 @@ use crate::rejection::Rejection;
 use crate::selection::name;
 use crate::sharing::GroupKey;
 
-/// The reason why a set of GroupMembers cannot be combined in one pod. The pod is rejected;
-/// conflicts are never resolved by name order.
+/// The reason why a set of GroupMembers cannot be combined in one pod. The webhook rejects the pod
+/// instead of picking one GroupMember by name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
@@ -19,9 +19,10 @@ pub enum Conflict {
     NoGroup { member: String, group: String },
     #[error(transparent)]
     NotAllowed(Rejection),
-    /// Node agents do not read users' Secrets, so they cannot use a pre-shared key.
+    /// A GroupMember with `placement: Node` references a group that uses a pre-shared key. Node
+    /// agents cannot get the key, because they do not read users' Secrets.
     #[error(
-        "GroupMember `{member}` has `placement: Node`, and group `{group}` authenticates by pre-shared key, which node agents cannot read; use certificates, or `placement: Sidecar`"
+        "GroupMember `{member}` has `placement: Node`, but node agents cannot read the pre-shared key of group `{group}`; use certificates or `placement: Sidecar`"
     )]
     PreSharedKeyOnNode { member: String, group: String },
     #[error(
@@ -50,7 +51,7 @@ pub enum Conflict {
         field: &'static str,
     },
     #[error(
-        "groups `{one}` and `{other}` both encrypt some packets: rule `{one_rule}` overlaps rule `{other_rule}`; a pod can join both groups only if their rules do not overlap"
+        "groups `{one}` and `{other}` have overlapping rules: rule `{one_rule}` overlaps rule `{other_rule}`; a pod can join both groups only if their rules do not overlap"
     )]
     Overlap {
         one: String,

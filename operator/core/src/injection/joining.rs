@@ -1,4 +1,5 @@
-//! Handles GroupMembers that start to select a pod after its creation.
+//! Determines the GroupMembers of a running pod. Handles GroupMembers that select the pod only
+//! after the pod was created.
 
 use crds::pod::{CONTAINER, PRE_SHARED_KEY_DIRECTORY};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember};
@@ -9,19 +10,19 @@ use crate::group::creation_order_key;
 use crate::group_member::pods::containers;
 use crate::selection::{has_membership_label, name};
 
-/// The GroupMembers that apply to a running pod, and those that cannot.
+/// The GroupMembers that select a running pod, split into applied and skipped ones.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodMemberships<'a> {
     pub members: Vec<&'a GroupMember>,
-    /// The GroupMembers that select the pod but whose groups it cannot join, oldest first.
+    /// The GroupMembers that were skipped because the pod cannot join their groups, oldest first.
     pub skipped: Vec<&'a GroupMember>,
 }
 
-/// Determines which of the GroupMembers that currently select `pod` apply to it.
+/// Decides which GroupMembers apply to a running pod. `selecting` lists the candidates.
 ///
-/// The GroupMembers that the pod was injected for always apply. The rest are added, oldest first,
-/// if the pod can join their groups without being recreated. A misconfigured GroupMember must not
-/// affect the pod's other groups.
+/// GroupMembers that were recorded at injection always apply. The others are considered oldest
+/// first. Each is skipped if the pod cannot join the group without being recreated. This keeps a
+/// misconfigured GroupMember from affecting the pod's other groups.
 pub fn resolve_memberships<'a>(
     pod: &Pod,
     selecting: &[&'a GroupMember],
@@ -34,7 +35,8 @@ pub fn resolve_memberships<'a>(
     let mut skipped = Vec::new();
     for member in later {
         let can_join = catalog.group_of(member).is_some_and(|group| {
-            // The sidecar identifies groups by ID, so the IDs must be unique within a pod.
+            // Skip this group if the pod already joined a group with the same ID. The sidecar
+            // identifies groups by ID.
             let mut joined_groups = members.iter().filter_map(|other| catalog.group_of(other));
             !joined_groups.any(|other| other.spec.group_id == group.spec.group_id)
                 && can_authenticate(pod, group)

@@ -15,7 +15,8 @@ use super::{Catalog, Decision, Template, decide, injected_annotation, sidecar};
 use crate::labels;
 use crate::selection::name;
 
-/// UID of the init container, unless the pod specifies a non-root user.
+/// Default user ID of the injected init container. Used if the pod does not specify a non-root
+/// user.
 const NONROOT_UID: u64 = 65_532;
 
 /// Returns whether `members` use `placement: Node`. All GroupMembers of a pod have the same
@@ -42,8 +43,8 @@ fn labels_and_annotations(members: &[&GroupMember], version: &str) -> [Vec<(Stri
     [patch::member_labels(&names), annotations]
 }
 
-/// Returns the merge patch that makes a running pod a member. Returns `None` unless the webhook
-/// would inject the pod with `placement: Node`.
+/// Builds the merge patch that adds a running pod to its groups. Returns `None` if the pod is not
+/// eligible for injection with `placement: Node`.
 pub fn join_patch(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<Value> {
     let Decision::Inject(injection) = decide(&json!(pod), catalog, template) else {
         return None;
@@ -56,11 +57,11 @@ pub fn join_patch(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Opti
         .then(|| metadata_patch(pod, labels.collect(), annotations.collect()))
 }
 
-/// Returns the merge patch that ends a running pod's membership, or `None` unless the pod has opted
-/// out.
+/// Builds the merge patch that removes a running pod from its groups. Returns `None` if the pod has
+/// not explicitly opted out.
 ///
-/// Losing all GroupMembers is not enough, because an accidental deletion must not disable
-/// encryption.
+/// Deleting the pod's GroupMembers does not count as opting out, because an accidental deletion
+/// must not disable encryption.
 pub fn leave_patch(pod: &Pod) -> Option<Value> {
     let pod_labels = pod.metadata.labels.as_ref()?;
     let is_on_node = pod.metadata.annotations.as_ref()?.contains_key(ANNOTATION);
@@ -129,8 +130,8 @@ pub(super) fn build_patch(
     patch
 }
 
-/// Returns the unprivileged init container that delays the other containers until the member is
-/// ready.
+/// Builds an unprivileged init container. It blocks the other containers until the pod's encryption
+/// is ready.
 fn wait_container(pod: &Value, template: &Template) -> Value {
     let first = &pod["spec"]["containers"][0];
     // Copy the first container's resources, so that the pod's effective requests, QoS class and
@@ -150,7 +151,8 @@ fn wait_container(pod: &Value, template: &Template) -> Value {
     json!({
         "name": WAIT_CONTAINER,
         "image": template.image,
-        // The agent has pulled this image, so the pod's namespace needs no pull secret.
+        // Reuse the image that was already pulled for the node agent, so that the pod's namespace
+        // needs no pull secret.
         "imagePullPolicy": if template.image_pull_policy == "Never" { "Never" } else { "IfNotPresent" },
         "args": ["wait"],
         "env": [{ "name": WAIT_VARIABLE, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": annotation } } }],

@@ -47,7 +47,8 @@ pub(super) fn build_patch(
     let mounted = sidecar::volumes(members, catalog, template).into_iter();
     let (volumes, mounts): (Vec<Value>, Vec<Value>) = mounted.unzip();
     let container = sidecar::container(members, catalog, template, mounts);
-    // If another webhook removed the sidecar container, the sidecar's volumes may still be present.
+    // Allow existing sidecar volumes if the pod was injected before. Another webhook may have
+    // removed only the sidecar container.
     let is_reinjection = pod["metadata"]["annotations"]
         .get(labels::INJECTED)
         .is_some();
@@ -88,7 +89,7 @@ pub(super) fn build_patch(
     Ok(patch)
 }
 
-/// Returns the labels for a pod that belongs to the GroupMembers `names`.
+/// Returns the labels for a member pod, given the names of the pod's GroupMembers.
 pub(super) fn member_labels(names: &[String]) -> Vec<(String, String)> {
     let memberships = names
         .iter()
@@ -97,8 +98,8 @@ pub(super) fn member_labels(names: &[String]) -> Vec<(String, String)> {
     memberships.chain([role]).collect()
 }
 
-/// Returns the value of the cluster autoscaler's safe-to-evict annotation: the volumes already
-/// listed, plus the sidecar's local volumes. The sidecar stores nothing that should block a
+/// Builds the value of the cluster autoscaler's `safe-to-evict-local-volumes` annotation. Appends
+/// the sidecar's local volumes to the existing value, because they hold nothing that should block a
 /// scale-down.
 fn safe_to_evict_volumes(pod: &Value, volumes: &[Value]) -> String {
     let existing = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT];
@@ -121,8 +122,8 @@ fn safe_to_evict_volumes(pod: &Value, volumes: &[Value]) -> String {
     names.join(",")
 }
 
-/// Returns the patch that labels a pod as an outsider, so that the GroupMembers that select the pod
-/// can count it.
+/// Builds the patch that labels a pod as selected but impossible to inject. The GroupMember status
+/// counts pods with this label.
 pub(super) fn mark_outsider(pod: &Value, members: &[&GroupMember]) -> Vec<AddOperation> {
     let mut patch = Vec::new();
     let role = pod["metadata"]["labels"][labels::ROLE].as_str();

@@ -44,20 +44,21 @@ pub struct Template {
     pub resources: Resources,
     /// The trace collector, if tracing is enabled.
     pub traces: Option<Collector>,
-    /// Whether node agents are installed. They run the members of pods with `placement: Node`.
+    /// Whether node agents are installed. Pods with `placement: Node` use a node agent instead of a
+    /// sidecar.
     pub node_agents: bool,
-    /// The pinned identity of the enrolment endpoint. If `None`, members trust the enrolment
-    /// ConfigMap in their namespace.
+    /// The pinned server name and CAs of the operator's certificate enrolment endpoint. If `None`,
+    /// each member trusts the values in the enrolment ConfigMap of its own namespace.
     pub operator: Option<OperatorIdentity>,
 }
 
-/// The identity that members use to authenticate the operator's enrolment endpoint.
+/// The expected TLS identity of the operator. Members verify it when they request a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorIdentity {
     /// The server name in the enrolment endpoint's certificate.
     pub name: String,
-    /// Fingerprints of the CAs that may issue the endpoint's certificate, now or after the next
-    /// rotation.
+    /// Fingerprints of the CAs that are trusted to issue the operator's server certificate.
+    /// Includes the CA for the next rotation.
     pub ca_fingerprints: Vec<String>,
 }
 
@@ -96,8 +97,8 @@ impl std::str::FromStr for TunDevice {
     }
 }
 
-/// A modification that stops a sidecar from protecting its pod. The admission policy runs the same
-/// checks.
+/// A defect in a sidecar's container spec that would leave the pod unprotected. The
+/// ValidatingAdmissionPolicy checks for the same defects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SidecarDefect {
     #[error(
@@ -105,7 +106,7 @@ pub enum SidecarDefect {
     )]
     Missing,
     #[error(
-        "the sidecar `getvpn` must be the first of `initContainers`, or earlier containers would run unprotected"
+        "the sidecar `getvpn` must be the first entry in `initContainers`; otherwise earlier containers would run unprotected"
     )]
     NotFirst,
     /// Without `restartPolicy: Always`, the sidecar would be an ordinary run-once init container.
@@ -116,7 +117,9 @@ pub enum SidecarDefect {
     /// Without `NET_ADMIN`, the sidecar cannot install firewall rules.
     #[error("the sidecar `getvpn` must have the capability NET_ADMIN")]
     Capability,
-    #[error("the sidecar `getvpn` must have a `startupProbe`, for which the other containers wait")]
+    #[error(
+        "the sidecar `getvpn` must have a `startupProbe`, so that the other containers wait for the sidecar"
+    )]
     StartupProbe,
 }
 
@@ -265,16 +268,18 @@ pub(super) fn container(
     if let (TunDevice::Resource(name), Some(resources)) =
         (&template.tun, container.get_mut("resources"))
     {
-        // Device plugin resources are requested through `limits` only.
+        // Request the TUN device under `limits`, as Kubernetes requires for device plugin
+        // resources.
         resources["limits"][name] = json!("1");
     }
     container
 }
 
-/// Returns the capabilities that the sidecar needs.
+/// Returns the Linux capabilities that the sidecar needs.
 ///
-/// ESP without UDP encapsulation needs a raw socket (`NET_RAW`). External key servers may require
-/// raw ESP without the operator knowing, and they use a port below 1024 (`NET_BIND_SERVICE`).
+/// ESP without UDP encapsulation needs `NET_RAW`. Groups with external key servers always get
+/// `NET_RAW`, because the operator does not know their encapsulation. They also get
+/// `NET_BIND_SERVICE`, because they use a port below 1024.
 fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'static str] {
     let mut groups = members.iter().filter_map(|member| catalog.group_of(member));
     let mut associations = catalog.associations.iter();
@@ -354,7 +359,7 @@ pub(super) fn volumes(
     volumes
 }
 
-/// Returns the group name and Secret name of each group that authenticates by pre-shared key.
+/// Returns `(group name, Secret name)` for each group that uses a pre-shared key.
 fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(&'a str, &'a str)> {
     members
         .iter()
@@ -368,7 +373,8 @@ fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(
         .collect()
 }
 
-/// Returns the settings that the pod's member needs before enrolment.
+/// Returns the settings that a member needs before it first contacts the operator: interfaces,
+/// failure mode and log level.
 pub(super) fn bootstrap_config(members: &[&GroupMember]) -> NodeMember {
     let interfaces = members.iter().flat_map(|member| &member.spec.interfaces);
     let is_open = |member: &&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
@@ -441,8 +447,9 @@ fn resources(members: &[&GroupMember], template: &Template) -> Value {
     Value::Object(value)
 }
 
-/// Returns the handler of the readiness probe. The container runtime needs about 50 ms of CPU time
-/// for each `exec`, so the kubelet uses HTTP if it may reach the pod.
+/// Returns the readiness probe handler: `httpGet` if the kubelet is allowed to reach the pod,
+/// otherwise `exec`. HTTP is preferred because each `exec` costs the container runtime about 50 ms
+/// of CPU time.
 fn readiness_handler(members: &[&GroupMember]) -> Value {
     if members.iter().any(|member| allows_kubelet_probes(member)) {
         json!({ "httpGet": { "path": "/readyz", "port": pod::METRICS_PORT, "scheme": "HTTP" } })

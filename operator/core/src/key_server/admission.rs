@@ -1,5 +1,5 @@
-//! Restricts key server settings, so that permission to edit groups cannot be escalated. A group
-//! may not run arbitrary images, mount unrelated Secrets, or accept every certificate from an
+//! Restricts key server settings to prevent privilege escalation by users who can edit groups. A
+//! group must not run arbitrary images, mount unrelated Secrets, or trust all certificates from an
 //! external CA.
 
 use crds::pod::key_server_identity;
@@ -16,18 +16,22 @@ pub const ANY_IMAGE: &str = "*";
 /// The operator's restrictions on key server settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyServerRestrictions {
-    /// Image repositories that are allowed in addition to that of the default key server image.
-    /// [`ANY_IMAGE`] allows all.
+    /// Additional allowed image repositories. The default key server image's repository is always
+    /// allowed. [`ANY_IMAGE`] allows every repository.
     pub images: Vec<String>,
-    /// Whether a violation rejects the group. If false, the group is served with a warning.
+    /// Whether to reject a group that violates the restrictions. If false, a violation only causes
+    /// a warning.
     pub is_restricted: bool,
 }
 
-/// Returns the settings of `host`, a group with its own key servers, that violate `restrictions`.
+/// Checks a group's key server settings against `restrictions` and returns the violations.
 ///
-/// `default_image` is the key server image for groups that specify none. `certificate_names` are
-/// the DNS names of the certificate in the group's user-provided Secret, if found. Groups that
-/// share key servers need no check, because they must always enable authorization.
+/// `host` is the group that owns the key servers. `default_image` is the operator's default key
+/// server image. `certificate_names` holds the DNS names in the user-provided certificate, if that
+/// certificate was found.
+///
+/// Groups that use another group's key servers need no check, because they must always enable
+/// authorization.
 pub fn find_violations(
     host: &GetVpnGroup,
     inputs: &KeyServerInputs,
@@ -71,7 +75,7 @@ pub fn find_violations(
 fn repository(image: &str) -> &str {
     let image = image.split_once('@').map_or(image, |(image, _)| image);
     match image.rsplit_once(':') {
-        // If a slash follows the colon, the colon introduces a registry port and not a tag.
+        // Strip the tag. Do not mistake a registry port (`host:5000/image`) for a tag.
         Some((repository, tag)) if !tag.contains('/') => repository,
         _ => image,
     }

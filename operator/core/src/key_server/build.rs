@@ -40,13 +40,13 @@ pub struct KeyServerObjects {
     pub config_map: ConfigMap,
     /// The headless Service that gives each key server its DNS name.
     pub peers: Service,
-    /// The Service that members can register through.
+    /// The Service that members can use for registration.
     pub register: Service,
     /// The PodDisruptionBudget, which allows one unavailable key server.
     pub disruption_budget: PodDisruptionBudget,
     /// The NetworkPolicy that restricts ingress to the key servers.
     pub network_policy: NetworkPolicy,
-    /// The StatefulSet, with the final desired replica count.
+    /// The key server StatefulSet. Its replica count is the target to reach at the end of scaling.
     pub stateful_set: StatefulSet,
 }
 
@@ -66,8 +66,8 @@ pub fn objects(inputs: &KeyServerInputs) -> KeyServerObjects {
     }
 }
 
-/// Returns the serialized name of a CRD enum variant whose values match those of the Kubernetes
-/// API.
+/// Returns the serialized name of an enum variant. Used for CRD enums that have the same values as
+/// a Kubernetes API field.
 fn variant_name(variant: impl Serialize) -> String {
     let value = serde_json::json!(variant);
     value

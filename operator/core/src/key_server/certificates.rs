@@ -22,7 +22,7 @@ pub struct DesiredCertificate {
     pub renew_before: u64,
 }
 
-/// The properties of an existing certificate that determine its renewal.
+/// The certificate properties that determine whether an existing certificate must be reissued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExistingCertificate {
     pub dns_names: Vec<String>,
@@ -74,8 +74,8 @@ pub fn reader(inputs: &KeyServerInputs) -> DesiredCertificate {
     }
 }
 
-/// Returns the reason to issue a new certificate at `now` (Unix seconds), or `None` if the existing
-/// certificate can stay.
+/// Returns why a new certificate must be issued, or `None` if the existing one can be kept. `now`
+/// is in Unix seconds.
 pub fn issue_reason(
     desired: &DesiredCertificate,
     existing: Option<&ExistingCertificate>,
@@ -94,8 +94,8 @@ pub fn issue_reason(
     (now >= end.saturating_sub(desired.renew_before)).then_some(IssueReason::Expiring)
 }
 
-/// Returns the number of seconds before expiry at which a certificate is renewed. The value is
-/// capped at half the lifetime, so that a new certificate is not immediately due.
+/// Returns how long before expiry to renew a certificate, in seconds. The value is capped at half
+/// the lifetime, so that a new certificate is not renewed immediately.
 pub fn renew_before(inputs: &KeyServerInputs) -> u64 {
     inputs
         .renew_before_seconds

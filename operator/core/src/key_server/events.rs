@@ -128,7 +128,8 @@ fn signing_key_event(
         .then(|| PendingEvent::new(Reason::SigningKeyRotated, "Rekey", note))
 }
 
-/// Adds Events for failures that need user action and that no other Event reports.
+/// Adds Kubernetes Events for the remaining failures that need user action: an overdue rekey, an
+/// unready signing key, or a `Stalled` group.
 fn push_failure_events(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
@@ -150,7 +151,8 @@ fn push_failure_events(
             current,
         ));
     }
-    // A rejected policy also sets `Stalled` with the same message, so skip the duplicate Event.
+    // Skip the Event for the `Stalled` condition if a policy rejection already reports the same
+    // message.
     let policy_message =
         find(&after.conditions, POLICY_ACCEPTED).map_or("", |policy| policy.message.as_str());
     if let Some(current) =

@@ -1,5 +1,5 @@
-//! The inputs for building a key server set's objects: the GetVpnGroup spec with all defaults
-//! applied.
+//! The settings used to build the key servers' Kubernetes objects. They are the GetVpnGroup spec
+//! with defaults applied.
 
 use std::borrow::Borrow;
 
@@ -25,7 +25,8 @@ pub struct Defaults {
     pub image_pull_policy: String,
     /// Names of the image pull Secrets, each in the group's namespace.
     pub image_pull_secrets: Vec<String>,
-    /// The operator's own namespace, from which the admin API may be reached.
+    /// The operator's namespace. Pods in this namespace are allowed to reach the key servers' admin
+    /// API.
     pub operator_namespace: String,
     /// The trace collector, if tracing is enabled.
     pub traces: Option<Collector>,
@@ -54,15 +55,17 @@ pub struct KeyServerInputs {
     pub port: u16,
     /// UDP port for registration with NAT traversal.
     pub nat_traversal_port: u16,
-    /// The group's `spec.keyServers`, for the remaining settings.
+    /// The group's `spec.keyServers`. It supplies the settings that have no dedicated field in this
+    /// struct.
     pub key_servers: KeyServers,
     /// Source of the IKE certificate, if any group on these key servers uses certificates.
     pub certificate: Option<IkeCertificateSource>,
     pub expired_members: ExpiredMembers,
-    /// Name of the Secret with pre-shared keys, if any group on these key servers uses them.
+    /// Name of the pre-shared key Secret, or `None` if no group on these key servers uses
+    /// pre-shared keys.
     pub pre_shared_keys: Option<String>,
-    /// Names of the groups whose member CAs are trusted: the owning group and the groups that share
-    /// its key servers.
+    /// Names of the certificate-authenticated groups on these key servers. The key servers trust
+    /// the CAs that issue these groups' member certificates.
     pub trusted_groups: Vec<String>,
     /// Lifetime of operator-issued certificates in seconds.
     pub certificate_lifetime_seconds: u64,
@@ -84,8 +87,10 @@ pub enum IkeCertificateSource {
 }
 
 impl KeyServerInputs {
-    /// Builds the inputs for the key servers that `host` owns and `guests` share. The guests must
-    /// already have passed [`guest_groups`].
+    /// Builds the inputs for a set of key servers.
+    ///
+    /// `host` is the group that owns the key servers. `guests` are the other groups that use them,
+    /// as returned by [`find_groups_sharing_key_servers`].
     ///
     /// # Errors
     /// Returns a rejection if the key server settings of `host` are invalid.
@@ -158,11 +163,12 @@ impl KeyServerInputs {
     }
 }
 
-/// Returns the groups that share the key servers of `host`, oldest first, and rejections for the
-/// incompatible groups.
+/// Finds the groups whose `keyServersFrom` references `host`. Returns the compatible groups, oldest
+/// first, and a rejection for each incompatible group.
 ///
-/// A key server set has one certificate and one pre-shared key per identity. In a conflict the host
-/// wins, then the older guest.
+/// Authentication settings must match: the key servers have a single certificate, and each identity
+/// has a single pre-shared key. In a conflict, `host` takes precedence, followed by the older
+/// group.
 pub fn guest_groups<'a>(
     host: &'a GetVpnGroup,
     groups: &'a [impl Borrow<GetVpnGroup>],
@@ -191,8 +197,8 @@ pub fn guest_groups<'a>(
     (accepted, rejected)
 }
 
-/// Checks that the authentication settings of `guest` are compatible with those of `first`, which
-/// already uses the key servers.
+/// Checks that two groups' authentication settings allow them to share key servers. `first` already
+/// uses the key servers, so a mismatch rejects `guest`.
 fn check_compatible_authentication(
     first: &GetVpnGroup,
     guest: &GetVpnGroup,
@@ -245,7 +251,7 @@ fn ike_certificate_source(groups: &[&GetVpnGroup]) -> Result<Option<IkeCertifica
         }
         (CertificateIssuer::Secret, None) => Err("issuer 'Secret' requires `secretRef`".to_owned()),
         (CertificateIssuer::CertManager, _) => Err(
-            "'CertManager' is not supported by this version; use 'Internal', or 'Secret' with a Secret that cert-manager manages"
+            "'CertManager' is not supported by this version; use issuer 'Internal', or use issuer 'Secret' and point `secretRef` at a cert-manager Secret"
                 .to_owned(),
         ),
     }

@@ -89,7 +89,8 @@ pub struct RaftCluster {
 /// A key server in the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftMember {
-    /// The pod ordinal, or `None` if the key server's name does not belong to the StatefulSet.
+    /// The StatefulSet pod ordinal, or `None` if the key server is not one of the StatefulSet's
+    /// pods.
     pub ordinal: Option<usize>,
     pub name: String,
     pub voter: bool,
@@ -100,8 +101,10 @@ pub struct RaftMember {
 }
 
 impl ObservedKeyServers {
-    /// Returns whether all key servers support read-only admin clients. Older versions grant full
-    /// access to a reader certificate, so none is issued while such a version runs.
+    /// Returns whether all key servers support read-only admin clients.
+    ///
+    /// The operator issues the read-only client certificate only if this is true, because older key
+    /// servers would give that certificate full access.
     pub fn all_support_readers(&self) -> bool {
         let supports_readers = |ordinal| {
             let server = self.servers.get(ordinal);
@@ -128,11 +131,11 @@ impl ObservedKeyServers {
         }
     }
 
-    /// Returns the ordinal and status of the primary.
+    /// Returns the pod ordinal and status of the primary key server.
     ///
-    /// Several key servers may claim the role, for example if one has another group's volume and
-    /// leads its own cluster. The claimant that the fewest peers reject wins, and the latest term
-    /// breaks ties.
+    /// Several key servers may claim to be primary. For example, a key server that mounts another
+    /// group's volume can lead a separate Raft cluster. In that case, picks the server rejected by
+    /// the fewest peers. The highest Raft term breaks ties.
     pub fn primary(&self) -> Option<(usize, &ServerStatus)> {
         let rejection_count = |name: &str| {
             let rejects = |status: &&ServerStatus| {
@@ -150,8 +153,8 @@ impl ObservedKeyServers {
             .max_by_key(|(_, status)| (Reverse(rejection_count(&status.name)), status.term))
     }
 
-    /// Returns the peers that the primary rejects. Without a primary, returns the peers that any
-    /// key server rejects.
+    /// Returns the Raft peers rejected by the primary key server. If there is no primary, returns
+    /// the peers rejected by any key server.
     pub fn rejected_peers(&self) -> impl Iterator<Item = &RefusedPeer> {
         let primary = self.primary().map(|(ordinal, _)| ordinal);
         let reporters = self
@@ -179,8 +182,8 @@ impl ObservedKeyServers {
         })
     }
 
-    /// Returns the names of partitioned key servers: they respond to the operator, but have no
-    /// quorum and are unreachable from the primary.
+    /// Returns the names of partitioned key servers. A partitioned server responds to the operator,
+    /// but it has no Raft quorum and the primary cannot reach it.
     pub fn partitioned_servers(&self, cluster: &RaftCluster) -> Vec<&str> {
         let unreachable = cluster.members.iter().filter(|member| !member.reachable);
         unreachable
@@ -207,7 +210,8 @@ impl RaftCluster {
         self.members.iter().filter(|member| member.voter)
     }
 
-    /// Counts the reachable voters, except the voter with the ordinal `excluded`.
+    /// Counts the Raft voters that the primary can reach. `excluded` is the pod ordinal of a voter
+    /// to leave out.
     pub fn reachable_voters(&self, excluded: Option<usize>) -> usize {
         self.voters()
             .filter(|voter| voter.reachable && (excluded.is_none() || voter.ordinal != excluded))
@@ -286,8 +290,8 @@ fn find_problem(status: &PodStatus) -> Option<PodProblem> {
         && scheduled.status == "False"
     {
         let message = scheduled.message.clone().unwrap_or_default();
-        // The scheduler uses the same condition for missing storage and missing nodes, so only the
-        // message distinguishes them.
+        // Inspect the message to tell a storage problem from other scheduling failures. The
+        // scheduler reports both as `PodScheduled=False`.
         let lowercase = message.to_ascii_lowercase();
         let storage_keywords = ["persistentvolume", "volume binding", "storageclass"];
         return Some(

@@ -1,16 +1,15 @@
-//! Distinguishes the objects that the operator owns from unrelated objects with the same name.
+//! Distinguishes operator-owned objects from unrelated objects with the same name.
 //!
-//! Every object that the operator creates has the labels of [`crate::labels::for_group`] or
-//! [`crate::labels::for_operator`]. Objects that are deleted with their group also have a
-//! controller reference to the group's `metadata.uid`. The operator owns an object if:
+//! The operator labels each object it creates with [`crate::labels::for_group`] or
+//! [`crate::labels::for_operator`]. Objects that are deleted with a group also get a controller
+//! reference to that group. The operator owns an object in either of two cases:
 //!
-//! * this exact group controls the object, regardless of its labels; or
-//! * the object has all of the operator's labels and no unrelated controller. This covers objects
-//!   restored from a backup, which have no owner or reference an earlier group with the same name
-//!   and a different UID.
+//! * The controller reference has the group's current UID. Labels are then ignored.
+//! * The object has all of the operator's labels and no unrelated controller. This covers objects
+//!   restored from a backup. Their owner reference is missing or has the group's old UID.
 //!
 //! A user's object cannot match by accident: it would need both
-//! `app.kubernetes.io/managed-by: getvpn-operator` and this group's label. Field managers are
+//! `app.kubernetes.io/managed-by: getvpn-operator` and the group's label. Field managers are
 //! ignored, because backups may lose them and users may edit the operator's objects.
 
 use std::fmt::Write as _;
@@ -19,17 +18,20 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 
 use crate::{labels, names};
 
-/// An object that the operator does not own but whose name it needs.
+/// A name collision: an unrelated object already has the name of an object that the operator must
+/// create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConflictingObject {
     pub kind: String,
     pub name: String,
-    /// The group that needs the name, or `None` if the operator itself needs it.
+    /// The group affected by the name collision, or `None` if the operator was creating an object
+    /// for its own use.
     pub group: Option<String>,
 }
 
 impl ConflictingObject {
-    /// Describes the existing object that occupies the name of `desired`.
+    /// Describes a name collision, given the kind and metadata of the object that the operator
+    /// wanted to create.
     pub fn from_desired(kind: &str, desired: &ObjectMeta) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -38,7 +40,7 @@ impl ConflictingObject {
         }
     }
 
-    /// Returns whether the key servers can run without the object that this conflict blocks.
+    /// Returns whether the key servers can run despite this name collision.
     pub fn is_optional(&self) -> bool {
         let group = self.group.as_deref().unwrap_or_default();
         match self.kind.as_str() {
@@ -79,8 +81,8 @@ pub fn conflict_message(conflicts: &[ConflictingObject]) -> String {
     message
 }
 
-/// Returns whether `existing` is the operator's instance of `desired`, and not an unrelated object
-/// with the same name.
+/// Returns whether the operator owns the live object `existing`. `desired` is the metadata that the
+/// operator would give an object of that name.
 pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
     let (ours, theirs) = (controller(desired), controller(existing));
     if let (Some(ours), Some(theirs)) = (ours, theirs)
@@ -94,10 +96,11 @@ pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
     adoptable && ours.is_some_and(|ours| labels::contains_all(labels::get_all(existing), ours))
 }
 
-/// Returns the owner references to apply to `existing`, which must satisfy [`is_owned`].
+/// Returns the owner references to set on an existing object. The object must satisfy [`is_owned`].
 ///
-/// An object can have only one controller. A reference to an earlier group with the same name is
-/// demoted to a plain owner reference, which Kubernetes then removes.
+/// If the group was recreated, the object may still list the old group as its controller. Only one
+/// controller is allowed, so the old reference gets `controller: false`. Kubernetes later removes
+/// that reference.
 pub fn owner_references(
     desired: &ObjectMeta,
     existing: &ObjectMeta,
@@ -116,8 +119,8 @@ pub fn owner_references(
     Some(owners)
 }
 
-/// Returns whether a PersistentVolumeClaim belongs to a key server of `group`. A StatefulSet copies
-/// its pod selector labels to its claims.
+/// Returns whether a PersistentVolumeClaim belongs to one of the group's key servers. Checks for
+/// the pod selector labels, which a StatefulSet copies to each claim.
 pub fn is_key_server_claim(group: &str, claim: &ObjectMeta) -> bool {
     labels::contains_all(labels::get_all(claim), &labels::key_servers(group))
 }

@@ -16,7 +16,7 @@ const MIN_HEX_DIGITS: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PreSharedKeyError {
     #[error(
-        "Secret `{0}` has no entries; put the key of the namespace's pods under `key`, in hexadecimal"
+        "Secret `{0}` has no entries; add an entry named `key` with the hex-encoded pre-shared key for this namespace's pods"
     )]
     Empty(String),
     #[error(
@@ -25,10 +25,11 @@ pub enum PreSharedKeyError {
     Malformed { secret: String, entry: String },
 }
 
-/// Renders the pre-shared keys file as YAML.
+/// Renders the entries of a Secret as the key servers' pre-shared keys file (YAML).
 ///
-/// The entry [`POD_KEY_ENTRY`] is the key for all sidecar pods in `namespace`. Any other entry is
-/// named after the host name of an external member or the IPv4 address of a router.
+/// The [`POD_KEY_ENTRY`] entry holds the key for all sidecar pods in `namespace`. For the remaining
+/// entries, the entry name identifies the member: an external member's host name or a router's IPv4
+/// address.
 pub fn render_file(
     secret: &str,
     namespace: &str,
@@ -43,7 +44,8 @@ pub fn render_file(
         .iter()
         .map(|(entry, key)| entry.len() + key.len() + 256);
     let mut file = Zeroizing::new(String::with_capacity(capacity.sum()));
-    // Write exact identities first, so that they take precedence over the pods' wildcard.
+    // Write exact identities first, so that they take precedence over the wildcard identity that
+    // matches all pods in the namespace.
     let (pods, named): (Vec<_>, Vec<_>) = entries
         .iter()
         .partition(|(entry, _)| *entry == POD_KEY_ENTRY);
@@ -69,8 +71,8 @@ pub fn render_file(
             Ok(_) => "Address",
             Err(_) => "FQDN",
         };
-        // Secret entry names contain only letters, digits, '-', '_' and '.', so they need no
-        // escaping.
+        // Write the identity without YAML escaping. Secret entry names contain only letters,
+        // digits, '-', '_' and '.'.
         write!(
             file,
             "- identity: {{ type: {kind}, value: \"{identity}\" }}\n  key: \"{digits}\"\n"

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::observed::{ObservedKeyServers, PodState, PodView, RaftCluster, RaftMember};
 
-/// Maximum lag, in Raft log entries, at which a key server still counts as caught up.
+/// Replication lag limit, in Raft log entries. A key server within this limit counts as caught up.
 const MAX_CAUGHT_UP_LAG: u64 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,9 +18,10 @@ pub struct RolloutGoal {
     pub template_hash: String,
     /// Whether the Raft cluster was ever bootstrapped. If so, its quorum must be preserved.
     pub bootstrapped: bool,
-    /// The previous number of key servers, inferred from their retained volumes. Used when the
-    /// StatefulSet is gone or the volumes predate the group, so that neither the StatefulSet nor
-    /// the status has the count.
+    /// The previous number of key servers, inferred from retained persistent volumes.
+    ///
+    /// Used when no other source has the count: the StatefulSet is gone, or the volumes are older
+    /// than the group.
     pub retained_replicas: usize,
     /// Whether the Raft cluster has had no primary for so long that it will not recover on its own.
     pub leaderless: bool,
@@ -39,7 +40,7 @@ pub struct RolloutPlan {
 pub enum RolloutStep {
     /// The key servers are in the desired state.
     Done,
-    /// The rollout waits for a change that needs no action from the operator.
+    /// No action is needed now. The rollout is waiting for the given reason.
     Wait(WaitReason),
     /// The primary with this ordinal must transfer leadership.
     TransferLeadership(usize),
@@ -82,8 +83,8 @@ pub enum WaitReason {
 pub fn plan(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServers) -> RolloutPlan {
     let Some(set) = &observed.set else {
         return RolloutPlan {
-            // Any retained volume may belong to a voter that the quorum needs. Start all of those
-            // key servers, then remove the surplus one at a time.
+            // Start a key server for every retained volume, because the Raft quorum may need any of
+            // them. Surplus key servers are later removed one at a time.
             replicas: goal.replicas.max(goal.retained_replicas),
             step: RolloutStep::Wait(WaitReason::StatefulSet),
         };
@@ -127,7 +128,8 @@ fn scale_down(
         if bootstrapped {
             return keep_replicas(RolloutStep::Wait(WaitReason::Primary));
         }
-        // The Raft cluster was never bootstrapped, so there is no quorum to preserve.
+        // Scale down in a single step. The Raft cluster was never bootstrapped, so there is no
+        // quorum to preserve.
         return RolloutPlan {
             replicas: goal.replicas,
             step: RolloutStep::Wait(WaitReason::StatefulSet),
@@ -176,7 +178,7 @@ fn plan_replacement(
         ordinal,
         uid: pod.uid.clone(),
     };
-    // Replacing a pod that is not running cannot reduce availability.
+    // First replace outdated pods that are not running, because this cannot reduce availability.
     if let Some((ordinal, pod)) = pods
         .iter()
         .find(|(_, pod)| is_outdated(pod) && pod.state == PodState::NotRunning)
@@ -200,8 +202,9 @@ fn plan_replacement(
         };
     }
     let Some(cluster) = cluster else {
-        // Do not disturb a quorum that may recover on its own. If the cluster stays leaderless, a
-        // bad template may be the cause, and replacing an unready pod cannot reduce availability.
+        // Without a primary, normally wait, because the quorum may recover on its own. If the
+        // cluster stays leaderless, replace an outdated pod that is not ready. Its template may be
+        // the cause, and replacing it cannot reduce availability.
         let first = outdated.iter().find_map(|ordinal| {
             let pod = pods.get(ordinal)?;
             let idle = pod.state != PodState::Ready;
@@ -212,7 +215,7 @@ fn plan_replacement(
     let Some(next) = next_to_replace(&outdated, &pods, cluster) else {
         return RolloutStep::Done;
     };
-    // All other key servers must be ready before this pod is taken down.
+    // Wait until all other key servers are ready before replacing this pod.
     let others = pods.iter().filter(|(ordinal, _)| **ordinal != next);
     for (ordinal, pod) in others {
         if pod.state != PodState::Ready {
@@ -261,13 +264,15 @@ fn next_to_replace(
     outdated.iter().copied().min_by_key(rank)
 }
 
-/// Returns the ordinal of a desired key server that is not in the Raft cluster.
+/// Returns the pod ordinal of the first key server that still has to join the Raft cluster.
 fn find_missing_member(goal: &RolloutGoal, cluster: &RaftCluster) -> Option<usize> {
     (0..goal.replicas).find(|ordinal| cluster.member(*ordinal).is_none())
 }
 
-/// Plans a leader transfer, or waits until a successor has caught up. A primary that is the only
-/// voter, as in a set of two, transfers its vote too.
+/// Returns a step that transfers Raft leadership, or a wait step if no successor has caught up.
+///
+/// With two key servers, the primary is the only voter. A sole voter hands over the voter role
+/// along with leadership.
 fn plan_leader_transfer(cluster: &RaftCluster, primary: usize) -> RolloutStep {
     let single_voter = cluster.voters().count() == 1;
     let has_successor = cluster.members.iter().any(|member| {

@@ -30,7 +30,8 @@ pub use status_inputs::{GroupStatusInputs, KeyServerHost, MemberCounts, Permanen
 /// Reason shared by several conditions while a group is being set up.
 const PROVISIONING: &str = "Provisioning";
 
-/// Maximum drift of the next rekey time, caused by clock jitter, that does not update the status.
+/// Tolerance for clock jitter, in seconds. The next rekey time in the status is updated only if it
+/// changes by more than this.
 const NEXT_REKEY_TOLERANCE_SECONDS: i64 = 15;
 
 /// Maximum length of `status.lastHandledRekeyRequest`, in characters.
@@ -43,8 +44,10 @@ pub fn status(inputs: &GroupStatusInputs<'_>) -> GetVpnGroupStatus {
     status_with_conditions(inputs, Vec::new())
 }
 
-/// Computes the status and adds `extra_conditions`. An extra condition replaces a computed
-/// condition only if that is `Ready=True`.
+/// Computes a group's status and adds `extra_conditions`.
+///
+/// If a computed condition has the same type as an extra one, the computed condition wins. The
+/// exception is `Ready=True`, which an extra condition overrides.
 pub fn status_with_conditions(
     inputs: &GroupStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
@@ -106,11 +109,12 @@ pub fn was_bootstrapped(status: &GetVpnGroupStatus) -> bool {
     key_servers.is_some_and(|key_servers| key_servers.term.is_some())
 }
 
-/// Returns the Raft cluster ID and the number of times that the cluster's state was lost.
+/// Returns the Raft cluster ID to record in the status, and how many times the Raft state has been
+/// lost.
 ///
-/// A new ID is adopted only once the new cluster serves the group and no key server reports the old
-/// ID. A single key server with a different ID may just have lost its volume or mounted the wrong
-/// volume.
+/// The recorded ID changes only when a new cluster is serving the group and no key server reports
+/// the old ID. One key server with a different ID is not enough, because that server may have lost
+/// its volume or mounted the wrong one.
 fn track_cluster_id(
     inputs: &GroupStatusInputs<'_>,
     previous: Option<&KeyServersStatus>,
@@ -209,8 +213,8 @@ fn last_known_role(previous: Option<&KeyServersStatus>, ordinal: usize) -> KeySe
         peers.find(|peer| peer.ordinal.0 == saturating_i32(ordinal))
     });
     match before.map(|peer| peer.role) {
-        // The key server is not known to be the primary now, so report a former primary as a
-        // secondary.
+        // Report a former primary as a secondary, because nothing confirms that it is still the
+        // primary.
         Some(KeyServerRole::Primary | KeyServerRole::Secondary) => KeyServerRole::Secondary,
         Some(KeyServerRole::Learner) | None => KeyServerRole::Learner,
     }
@@ -268,16 +272,19 @@ fn keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) ->
         next_rekey_time,
         last_rekey_acknowledged: last.and_then(|last| {
             let acknowledged = last.acknowledged?;
-            // The count changes constantly during a rekey, so publish it only when the rekey is
-            // complete.
+            // Publish the acknowledgement count only after the rekey completes, because the count
+            // changes constantly until then.
             last.complete
                 .then(|| format!("{acknowledged}/{}", last.addressed))
         }),
     }
 }
 
-/// Returns whether a generated signing key must be rotated: the `active` key is the key recorded in
-/// `known` and is at least `days` old. Zero `days` disables rotation.
+/// Returns whether a generated signing key is due for rotation.
+///
+/// `days` is the rotation interval, and 0 disables rotation. `known` describes the key recorded in
+/// the group's status. `active` is the fingerprint of the key in use. Returns false if these are
+/// different keys.
 pub fn rotation_due(known: &SigningKeyStatus, days: i32, active: Option<&str>, now: &Time) -> bool {
     const DAY_SECONDS: i64 = 86_400;
     let Some(created) = &known.created_time else {
@@ -288,8 +295,8 @@ pub fn rotation_due(known: &SigningKeyStatus, days: i32, active: Option<&str>, n
         && now.0.as_second().saturating_sub(created.0.as_second()) >= i64::from(days) * DAY_SECONDS
 }
 
-/// Formats a [`labels::REKEY_REQUESTED`] annotation value for the status. An overlong value is
-/// truncated and suffixed with the fingerprint of the full value.
+/// Shortens the value of [`labels::REKEY_REQUESTED_AT_ANNOTATION`] to fit in the group's status. A
+/// truncated value ends with a hash of the full value.
 pub fn truncate_rekey_request(value: &str) -> String {
     if value.chars().count() <= MAX_REKEY_REQUEST_LEN {
         return value.to_owned();

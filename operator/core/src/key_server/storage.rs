@@ -18,7 +18,7 @@ pub enum StorageStep {
     Done,
     /// Expansion must wait for a claim to be bound or for the StatefulSet to be deleted.
     Wait,
-    /// The named claims must be resized to the desired size.
+    /// The PersistentVolumeClaims with these names must be expanded.
     Expand(Vec<String>),
     /// The StatefulSet must be deleted, orphaning its pods, and then recreated.
     Recreate,
@@ -39,7 +39,8 @@ pub fn next_step(size: &str, claims: &[ClaimView], set: Option<&StatefulSetView>
         return StorageStep::Expand(names.collect());
     }
     if !unbound.is_empty() {
-        // The API server allows resizing only bound claims.
+        // Wait until the PersistentVolumeClaims are bound. The API server does not allow resizing
+        // an unbound claim.
         return StorageStep::Wait;
     }
     match set {

@@ -4,7 +4,8 @@ use crds::v1alpha1::{
     DeadPeerDetection, DeadPeerDetectionMode, GetVpnGroup, KeyServers, Registration,
 };
 
-/// Returns the warnings for a group with `members` members, one sentence each.
+/// Returns one-sentence warnings about a group's settings. `members` is the number of members in
+/// the group.
 pub fn group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String> {
     let spec = &group.spec;
     let key_servers = spec.key_servers.as_ref();
@@ -48,8 +49,8 @@ fn dead_peer_detection_warning(key_servers: &KeyServers) -> Option<String> {
     ))
 }
 
-/// Warns that two key servers add no redundancy for rekeys, because a majority of two would need
-/// both.
+/// Warns that `replicas: 2` gives no fault tolerance for rekeys. A Raft quorum of two voters would
+/// require both servers.
 fn two_replicas_warning(key_servers: &KeyServers) -> Option<String> {
     (key_servers.replicas == 2).then(|| {
         "`keyServers.replicas` 2 adds no redundancy for rekeys: only one key server votes, and \
@@ -69,8 +70,8 @@ fn interface_name_warning(key_servers: &KeyServers) -> Option<String> {
     })
 }
 
-/// Warns if `requestLimit` is below the member count. All members register at once when a group
-/// starts or all of its keys have expired.
+/// Warns if `registration.requestLimit` is too low for all members to register at once. They do so
+/// when the group starts or after all group keys expire.
 fn request_limit_warning(configured: &Registration, members: usize) -> Option<String> {
     let limit = usize::try_from(configured.request_limit).unwrap_or(0);
     (limit > 0 && limit < members).then(|| {
@@ -81,8 +82,8 @@ fn request_limit_warning(configured: &Registration, members: usize) -> Option<St
     })
 }
 
-/// Warns about registration lifetime fields, which exist only for imported policies and have no
-/// effect.
+/// Warns if `keyServerLifetimeSeconds` or `memberLifetimeSeconds` differs from its default. These
+/// fields have no effect. They exist only so that policies can be imported.
 fn unused_lifetimes_warning(configured: &Registration) -> Option<String> {
     let default = Registration::default();
     let mut fields = Vec::new();

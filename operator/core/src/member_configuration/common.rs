@@ -1,4 +1,4 @@
-//! The parts of a member's configuration that are the same for pods, gateways and labs.
+//! Builds the parts of a member's configuration that are common to pods, gateways and test labs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -30,16 +30,18 @@ pub struct LocalGroupSettings {
     /// Environment-specific flows that stay unencrypted. They precede the GroupMember's `bypass`
     /// flows.
     pub plaintext_flows: Vec<Flow>,
-    /// Addresses of the other members, if the environment tracks them.
+    /// Addresses of the other group members, for head-end replication of multicast. `None` if
+    /// unknown.
     pub peer_addresses: Option<Vec<IpAddr>>,
-    /// Addresses of the key servers, if the environment tracks them.
+    /// Source addresses of multicast rekeys, which are the key servers' addresses. `None` if
+    /// unknown.
     pub rekey_sources: Option<Vec<IpAddr>>,
 }
 
-/// Builds one group's section of a member's configuration.
+/// Builds one entry of the `groups` list in a member's configuration.
 ///
 /// # Errors
-/// Fails on a resource value that admission would have rejected.
+/// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
 pub fn group_config(
     group: &GetVpnGroup,
     member: &GroupMemberSpec,
@@ -94,7 +96,7 @@ pub fn external_key_servers(
     let mut numbered: Vec<_> = (0..).map(Ordinal).zip(&external.addresses).collect();
     let rank = |ordinal: &Ordinal| member.key_server_order.iter().position(|it| it == ordinal);
     numbered.sort_by_key(|(ordinal, _)| rank(ordinal).unwrap_or(usize::MAX));
-    // The API server has already validated the addresses and the port.
+    // Ignore parse errors, because the API server has already validated the addresses and the port.
     let socket_address = |address: &str| {
         Some(SocketAddr::new(
             address.parse().ok()?,
@@ -119,13 +121,14 @@ pub(super) fn member_config(
     let sidecars = members.iter().map(|member| &member.sidecar);
     let mtu = sidecars.clone().map(|sidecar| sidecar.mtu_bytes).max();
     let queues = sidecars.map(|sidecar| sidecar.packet_queues).max();
-    // The API server has already validated the ranges of both values.
+    // Ignore conversion errors, because the API server has already range-checked the MTU and the
+    // queue count.
     let mtu = mtu.and_then(|mtu| u16::try_from(mtu).ok());
     let queues = queues.and_then(|queues| u8::try_from(queues).ok());
     MemberConfig {
         name: name.to_owned(),
         interfaces: sorted_unique(interfaces.cloned()),
-        // All GroupMembers of a member have the same `localInterface`.
+        // Use the first `localInterface`, because all of these GroupMembers have the same value.
         local_interface: members
             .iter()
             .find_map(|member| member.local_interface.clone()),
@@ -150,12 +153,13 @@ pub(super) fn member_config(
     }
 }
 
-/// Builds the configuration of a member that is not in a pod. Like `allowClear` flows, the
-/// environment's `transit` flows pass before registration even if a GroupMember has
-/// `localBypass: Exclude`.
+/// Builds the configuration of a member outside a pod, such as a gateway or VM.
+///
+/// `transit` lists flows that are always allowed before registration, like `allowClear` flows.
+/// `localBypass: Exclude` does not block them.
 ///
 /// # Errors
-/// Fails on a resource value that admission would have rejected.
+/// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
 pub fn host_config(
     name: &str,
     identity: IdentityConfig,
@@ -201,8 +205,8 @@ pub(super) fn fqdn_identity(name: &str, namespace: &str) -> IdentityConfig {
     }
 }
 
-/// Returns the IKE identity that the member `name` in `namespace` presents to the key servers of
-/// `group`. This is the certificate subject if the group requires it, and otherwise the FQDN.
+/// Returns a member's IKE identity for `group`. This is the member's certificate subject if the
+/// group uses subject identities, and otherwise the member's FQDN.
 pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityConfig {
     if !group.spec.uses_subject_identity() {
         return fqdn_identity(name, namespace);
@@ -215,7 +219,8 @@ pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityCon
     }
 }
 
-/// Returns the IKE identity of the key servers that the group `host` owns.
+/// Returns the IKE identity of a set of key servers. `host` is the name of the group that owns
+/// them.
 pub fn key_server_identity(host: &str, namespace: &str) -> IdentityConfig {
     IdentityConfig {
         kind: IdentityKind::Fqdn,
@@ -227,7 +232,7 @@ pub(super) fn group_name(group: &GetVpnGroup) -> &str {
     group.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Appends each flow in `more` that `flows` does not already contain.
+/// Appends `more` to `flows`, skipping duplicates.
 pub(super) fn extend_unique(flows: &mut Vec<Flow>, more: &[Flow]) {
     for flow in more {
         if !flows.contains(flow) {
@@ -239,7 +244,7 @@ pub(super) fn extend_unique(flows: &mut Vec<Flow>, more: &[Flow]) {
 /// Converts `flows` to `bypass` or `allowClear` entries.
 ///
 /// # Errors
-/// Fails on a value that admission would have rejected.
+/// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
 pub(super) fn to_config_entries(flows: &[Flow]) -> Result<Vec<FlowEntry>, ValueError> {
     flows.iter().map(flow::to_config_entry).collect()
 }

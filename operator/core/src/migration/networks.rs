@@ -1,4 +1,5 @@
-//! Migrates a group's CIDR rules. Rekeys deliver each step to gateways, VMs and pods.
+//! Gradually enables or disables encryption for a group's CIDR-based rules. Gateways, VMs and pods
+//! receive each migration step in a rekey.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ pub fn goal(group: &GetVpnGroup) -> MigrationStep {
     }
 }
 
-/// Returns the stored status, if the group still has `migration`.
+/// Returns the group's `status.migration`, or `None` if `spec.migration` is not set.
 pub fn status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
     group
         .spec
@@ -31,8 +32,8 @@ pub fn status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
         .and(group.status.as_ref()?.migration.as_ref())
 }
 
-/// Returns the initial migration status once the policy has a permit rule. A group that already had
-/// permit rules starts at its goal.
+/// Returns a group's initial migration status, or `None` if the policy has no permit rule yet. A
+/// group that had permit rules before starts directly at the target step.
 pub fn start(
     controller: &MigrationPlanner<'_>,
     group: &GetVpnGroup,
@@ -48,7 +49,7 @@ pub fn start(
     Some(controller.start(is_new && permits.any(|it| !it.is_between_members())))
 }
 
-/// Modifies `policy` to put members at the migration `step`.
+/// Adjusts the direction and rules of `policy` to implement the given migration step.
 pub fn apply(policy: &mut GroupPolicy, step: MigrationStep) {
     policy.direction = match step {
         MigrationStep::InboundOnly => policy::Direction::ReceiveOnly,
@@ -147,8 +148,10 @@ fn describe_members(
     describe(problem, sorted_unique(names))
 }
 
-/// Returns a group's migration conditions. The group is `Migrated` only when all `members` are, but
-/// their pending migrations do not affect the group's `Ready`.
+/// Builds a group's migration conditions.
+///
+/// The `Migrated` condition is true only after all GroupMembers have also finished migrating. A
+/// migrating GroupMember does not affect the group's `Ready` condition.
 pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<ConditionUpdate> {
     let mut updates = super::conditions(status);
     if let Some(migrated) = updates

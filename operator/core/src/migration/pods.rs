@@ -21,8 +21,8 @@ use crate::lists::sorted_unique;
 const MIN_PROBE_ROUNDS: u32 = 3;
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
-/// Age in seconds below which a pod counts as new. An overdue migration step does not wait for new
-/// pods.
+/// Maximum age of a pod that counts as newly created, in seconds. If a migration step takes too
+/// long, it stops waiting for such pods.
 const NEW_POD_SECONDS: i64 = 15;
 /// Maximum age of a usable report. A migrating pod reports every second.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
@@ -42,8 +42,10 @@ pub fn goal(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
     }
 }
 
-/// Returns the `direction` for the pods' configuration. Returns `Inherit` while the spec's
-/// direction would put the pods below their current migration step.
+/// Returns the `direction` to write into the configuration of a GroupMember's pods.
+///
+/// This is normally `spec.direction`. While the pods are still migrating back to an earlier step,
+/// it is `Inherit`, so that they do not skip steps.
 pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
     match member.migration() {
         Some(status) if status.step.min(Bidirectional) > goal(group, member) => {
@@ -53,7 +55,7 @@ pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> Member
     }
 }
 
-/// Returns whether the GroupMember's pods currently reject connections from outsiders.
+/// Returns whether the GroupMember's pods currently reject connections from non-members.
 pub fn denies_outsiders(member: &GroupMember) -> bool {
     member.spec.outsiders == Outsiders::Deny
         && member.migration().is_none_or(|it| it.step == Strict)
@@ -66,7 +68,7 @@ pub struct MemberMigrationInputs<'a> {
     pub group: &'a GetVpnGroup,
     /// The group's GroupMembers in all allowed namespaces.
     pub members: &'a [&'a GroupMember],
-    /// The pods that are members through this GroupMember.
+    /// The member pods that belong to the migrating GroupMember.
     pub pods: &'a [&'a Pod],
     /// Names of the running pods that the GroupMember selects but that are not members yet.
     pub not_joined: &'a [String],
@@ -76,8 +78,8 @@ pub struct MemberMigrationInputs<'a> {
 
 impl MemberMigrationInputs<'_> {
     pub fn blockers(&self) -> MigrationBlockers {
-        // If new pods start continuously, there is never a moment when all pods have finished
-        // probing. An overdue step therefore ignores new pods.
+        // Stop waiting for newly created pods once the migration step has taken too long. With
+        // constant pod churn, some pod would always still be probing its peers.
         let is_overdue = self.controller.seconds_at_step(self.status) > 2 * NEW_POD_SECONDS;
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
@@ -124,7 +126,8 @@ impl MemberMigrationInputs<'_> {
             InboundOnly => {
                 let not_joined = self.not_joined.iter().map(|name| format!("`{name}`"));
                 let not_adopted = "open connections would break; close them, or set `migration.openConnections: Reset`";
-                // A pod that has just joined may be in neither `pods` nor `not_joined`.
+                // Always wait a few seconds at the first step. A pod that has just joined the group
+                // may be missing from both the `pods` and `not_joined` lists.
                 let is_early =
                     self.controller.seconds_at_step(self.status) < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
@@ -174,7 +177,8 @@ impl MemberMigrationInputs<'_> {
         }
     }
 
-    /// Returns a message listing the `pods` that have no recent report satisfying `predicate`.
+    /// Returns a message that lists the unconfirmed pods. A pod is confirmed if its latest status
+    /// report is recent and satisfies `predicate`.
     fn describe_unconfirmed(
         &self,
         description: &str,
@@ -197,7 +201,8 @@ impl MemberMigrationInputs<'_> {
         if step == Strict {
             return self.describe_unconfirmed(description, own_pods, |it| it.denies_outsiders);
         }
-        // Pods that joined the roster after the step was published already start with that step.
+        // Wait only for pods that were already members when the migration step was published. Newer
+        // pods receive the step when they join.
         let sequence = own_pods.iter().map(|it| it.step_since).max()?;
         let lagging = self.roster.iter().filter(|it| {
             it.addresses_since <= sequence && it.applied < sequence && !it.is_terminating
@@ -205,8 +210,8 @@ impl MemberMigrationInputs<'_> {
         describe(description, lagging.map(|it| self.display_name(it)))
     }
 
-    /// Returns the namespace, wave and migration status of each GroupMember that has not yet
-    /// reached its target level of encryption.
+    /// Lists the GroupMembers that are still migrating towards encryption, as
+    /// `(namespace, wave, status)`. A wave is a numbered batch of namespaces that migrate together.
     fn pending(&self) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
         self.members.iter().filter_map(|member| {
             let status = member
@@ -226,8 +231,8 @@ impl MemberMigrationInputs<'_> {
             .then(|| format!("wave {first} is not complete"))
     }
 
-    /// Returns the problems between `own_pods` and the peers that they exchange, or are about to
-    /// exchange, encrypted traffic with.
+    /// Collects the reported connectivity problems of this GroupMember's pods. `own_pods` holds
+    /// their UIDs. Considers only peers that already encrypt or are about to.
     fn problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, Problem)> {
         let wave = self.controller.spec.wave(self.namespace());
         let concurrent = self.pending().filter(|(_, other, it)| {
@@ -250,8 +255,9 @@ impl MemberMigrationInputs<'_> {
                 let Some(peer) = by_address.get(address) else {
                     continue;
                 };
-                // Each pod probes its peers itself, so a report from another GroupMember's pod must
-                // not trigger a rollback.
+                // Count probe failures only if this GroupMember's own pods report them. Every pod
+                // runs its own probes, so another GroupMember's report must not trigger a rollback
+                // here.
                 let pair = match problem {
                     Problem::NotAdopted { port, service }
                         if own_pods.contains(pod.uid) || own_pods.contains(peer.uid) =>
@@ -294,7 +300,8 @@ impl MemberMigrationInputs<'_> {
         describe("pods are no longer ready", sorted_unique(names))
     }
 
-    /// Returns why `outsiders: Deny` might cut off a client.
+    /// Returns why it is not yet safe to block connections from non-members (`outsiders: Deny`), or
+    /// `None` if it is safe.
     fn outsider_blocker(&self, own_pods: &[&PodState<'_>]) -> Option<String> {
         let hold = self.controller.spec.hold_seconds.unsigned_abs();
         let reports = || own_pods.iter().filter_map(|it| Some(it.report?.0));

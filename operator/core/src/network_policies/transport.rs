@@ -1,5 +1,5 @@
-//! Builds the NetworkPolicies that let getvpn's own traffic through the CNI when members enforce
-//! policies on the inner packets.
+//! Builds extra NetworkPolicies that make the CNI plugin allow getvpn's ESP and control traffic.
+//! They are needed when members enforce the user's NetworkPolicies on the packets inside ESP.
 
 use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
@@ -18,11 +18,11 @@ const PRODUCT_LABEL: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
 /// UDP port of encrypted packets (RFC 3948), and of rekeys.
 const ESP_PORT: u16 = 4500;
 
-/// Returns the companion of `policy` that allows ESP, registration and enrolment. Returns `None`
-/// for getvpn's own policies.
+/// Builds a NetworkPolicy that supplements `policy` by allowing ESP, key server registration and
+/// certificate enrolment. Returns `None` if getvpn generated `policy`.
 ///
-/// The companion covers only the member pods and the directions that `policy` covers, so it never
-/// isolates a pod that was unrestricted.
+/// The result selects the same member pods and has the same `policyTypes` as `policy`. It therefore
+/// never isolates a previously unrestricted pod.
 pub fn companion_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let name = policy.metadata.name.as_deref()?;
     let spec = policy.spec.as_ref()?;

@@ -1,7 +1,7 @@
 //! Builds the authorization rules that determine which members may join a group.
 //!
-//! Shared key servers accept the authentication methods of all their groups. Each group's rules
-//! must therefore be restricted to its own method.
+//! A group's rules must allow only that group's authentication method. Key servers that are shared
+//! also accept the other groups' methods.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use super::BuildError;
 use crate::group::name;
 use crate::{flow, names, sharing};
 
-/// Converts the group's `spec.authorization`. In pre-shared key mode, a certificate for an allowed
-/// name does not authorize a member.
+/// Builds the authorization rules from the group's `spec.authorization`. In `PreSharedKey` mode, a
+/// member that authenticates with a certificate is denied even if its name is allowed.
 pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildError> {
     let authorization = &group.spec.authorization;
     let mut identities = match authorization.mode {
@@ -29,8 +29,8 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
             patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
         }
     };
-    // GDOI routers with a pre-shared key identify themselves by address. Key servers do not apply
-    // this pattern to certificates.
+    // Also allow any IP address identity, because GDOI routers with a pre-shared key identify
+    // themselves by address. This wildcard never matches a member that uses a certificate.
     if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
         identities.extend(patterns(IdentityKind::Address, &["*".to_owned()]));
     }
@@ -45,8 +45,10 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
     })
 }
 
-/// Excludes operator-issued certificates of other groups, whose subjects name those groups. Has no
-/// effect with a user-provided CA, whose subject format the operator does not know.
+/// Restricts `authorization` to certificates issued for this group. An operator-issued certificate
+/// has the group name in its subject.
+///
+/// Does nothing if the user provides the CA, because the subject format is then unknown.
 pub(super) fn restrict_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
     let by_subject = group.spec.authorization.mode == AuthorizationMode::Certificate;
     if by_subject && sharing::has_internal_certificates(group) {
@@ -55,8 +57,10 @@ pub(super) fn restrict_to_own_certificates(group: &GetVpnGroup, authorization: &
     }
 }
 
-/// Restricts `authorization` to members in `namespaces`. This is necessary because a namespace's
-/// certificates stay valid after the group stops allowing the namespace.
+/// Restricts `authorization` to members in `namespaces`.
+///
+/// This locks out namespaces that were removed from the group, even though their member
+/// certificates are still valid.
 pub fn restrict_to_namespaces(
     group: &GetVpnGroup,
     authorization: &mut Authorization,
@@ -73,8 +77,8 @@ pub fn restrict_to_namespaces(
     };
 }
 
-/// Narrows the `allowed` patterns to subjects that the operator issues for `group` and whose common
-/// name ends with one of `suffixes`.
+/// Narrows certificate subject patterns so that they match only the operator-issued certificates of
+/// `group`. The common name must also end with one of `suffixes`.
 fn narrow_subjects(
     group: &GetVpnGroup,
     allowed: &[IdentityPattern],
@@ -94,22 +98,23 @@ fn narrow_subjects(
     patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
-/// Returns patterns that match exactly the subjects that both match `pattern` and end with
-/// `suffix`.
+/// Returns the intersection of two wildcard patterns, `pattern` and `*<suffix>`, as a list of
+/// patterns.
 fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
         .char_indices()
         .map(|(index, _)| pattern.split_at(index))
         .filter(|(_, rest)| subject_pattern(rest).matches(IdentityKind::DistinguishedName, suffix))
         .map(|(prefix, rest)| {
-            // Keep a leading `*`, because the wildcard may also match text before the suffix.
+            // If the rest of the pattern starts with `*`, keep that wildcard. It may also match
+            // text that precedes `suffix`.
             let star = if rest.starts_with('*') { "*" } else { "" };
             format!("{prefix}{star}{suffix}")
         })
         .collect();
     if found.is_empty() {
-        // The pattern matches no subject of this group. Keep a pattern that matches nothing,
-        // because an empty list would allow every member.
+        // Return a pattern that matches none of the group's certificates. An empty list would allow
+        // every member.
         found.push(format!("{pattern}{suffix}"));
     }
     found

@@ -1,5 +1,5 @@
-//! Converts a group's registration settings for both key servers and members, so that the key
-//! servers accept the members' proposals.
+//! Converts a group's `spec.registration` into key server and member settings. Using one source
+//! ensures that their IKE proposals match.
 
 use crds::policy::{
     GdoiPolicy, IkeEncryption, IkeKeyExchange, IkePrf, IkeProposal, RegistrationPolicy,

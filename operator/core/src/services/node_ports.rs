@@ -1,7 +1,8 @@
-//! Lets the clients of NodePort and LoadBalancer Services reach a member.
+//! Builds encryption exemptions so that clients of NodePort and LoadBalancer Services can reach
+//! member pods.
 //!
-//! A node source-NATs these clients to its own address. If a rule covers that address, the member
-//! would otherwise drop their packets for being unencrypted.
+//! Nodes apply SNAT to this traffic, so it arrives unencrypted from a node address. Without an
+//! exemption, the pod would drop the traffic if an encryption rule covers the node address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,8 +18,10 @@ use crate::bypass_pods::MAX_NETWORKS_PER_FLOW;
 use crate::group_member::pods::containers;
 use crate::labels;
 
-/// Returns bypass flows between the `nodes` within `networks` and the pod's ports that `services`
-/// expose outside the cluster. Node addresses beyond `MAX_NETWORKS_PER_FLOW` are ignored.
+/// Builds the bypass flows that let nodes forward external Service traffic to the pod unencrypted.
+///
+/// The flows cover only pod ports that a Service exposes outside the cluster. They include only
+/// node addresses inside `networks`, up to `MAX_NETWORKS_PER_FLOW` addresses.
 pub fn node_port_flows<'a>(
     pod: &Pod,
     services: impl IntoIterator<Item = &'a Service>,
@@ -47,7 +50,7 @@ pub fn node_port_flows<'a>(
                 protocol: match protocol {
                     ServiceProtocol::Tcp => Protocol::Tcp,
                     ServiceProtocol::Udp => Protocol::Udp,
-                    // A `Flow` cannot match SCTP ports.
+                    // Skip SCTP, because a `Flow` cannot match SCTP ports.
                     ServiceProtocol::Sctp => continue,
                 },
                 protocol_number: None,
@@ -61,7 +64,8 @@ pub fn node_port_flows<'a>(
     flows
 }
 
-/// Returns the pod's ports to which nodes forward a Service's external traffic with SNAT.
+/// Returns the pod ports that `service` exposes outside the cluster. Empty for
+/// `externalTrafficPolicy: Local`, because nodes then apply no SNAT.
 fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
     let Some(spec) = &service.spec else {
         return Vec::new();

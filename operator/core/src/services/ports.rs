@@ -1,4 +1,5 @@
-//! Converts Services to their representation in the feed.
+//! Converts Services into the format of the feed, the update stream that the operator sends to
+//! members.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,12 +13,14 @@ use super::{
 };
 use crate::fingerprint;
 
-/// A Service with at least one IP address, whether or not its endpoints are members.
+/// A Service, prepared for streaming to members. Every Service with an IP address is converted,
+/// even if no endpoint is a member.
 #[derive(Clone, Debug)]
 pub struct FeedService {
-    /// Whether the Service is one of its namespace's [`super::candidates`].
+    /// Whether [`super::find_services_for_dnat`] selected this Service.
     pub(crate) is_candidate: bool,
-    /// Whether member pods in the Service's namespace are, or may become, its endpoints.
+    /// Whether the Service has, or may later have, an endpoint that is a member pod in the same
+    /// namespace.
     pub(crate) targets_members: bool,
     pub(crate) cluster_addresses: Vec<IpAddr>,
     /// The addresses of all endpoints, ready or not.
@@ -25,7 +28,8 @@ pub struct FeedService {
     pub(crate) ports: BTreeMap<String, Port>,
 }
 
-/// Converts all Services of a namespace for the feed. `candidates` must be sorted by name.
+/// Converts a namespace's Services into the format that the operator streams to members.
+/// `candidates` lists the Services selected for DNAT and must be sorted by name.
 pub fn feed_services(
     services: &[&Service],
     slices: &[&EndpointSlice],

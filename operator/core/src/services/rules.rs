@@ -1,4 +1,5 @@
-//! Determines which Services the group's rules cover, whether or not their endpoints are members.
+//! Matches Services against the CIDRs in a group's traffic rules. A Service can match even if no
+//! endpoint is a member.
 
 use std::borrow::Borrow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,8 +18,8 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
 ];
 
-/// Returns the networks of all rules, both Permit and Deny. Once a packet is translated to an
-/// endpoint's address, the full rule list decides its treatment.
+/// Returns the source and destination CIDRs of all traffic rules. Deny rules are included, because
+/// the full rule list is evaluated only after Service DNAT.
 pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
     let networks = associations
         .iter()
@@ -27,9 +28,10 @@ pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<I
     sorted_unique(networks.filter_map(|network| parse_prefix(network).ok()))
 }
 
-/// Returns whether `networks` cover an address or endpoint of a Service. A Service without
-/// endpoints counts as covered, because it may gain covered endpoints that the node learns of
-/// before the members do.
+/// Returns whether any address or endpoint of a Service is in `networks`.
+///
+/// A Service without endpoints also counts as covered. It may later get an endpoint in `networks`,
+/// and the node could learn of that endpoint before the members do.
 pub(super) fn covers_service(
     networks: &[IpNet],
     addresses: &[IpAddr],
@@ -40,10 +42,13 @@ pub(super) fn covers_service(
         && (endpoints.is_empty() || addresses.iter().chain(endpoints).any(is_covered))
 }
 
-/// Returns the Service addresses that a pod lets its node translate, unless they target members.
+/// Returns the Service addresses for which a pod leaves DNAT to the node:
 ///
-/// These are the DNS servers, the API server, and each single-host prefix in a Deny rule of the
-/// pod's groups or in its GroupMembers' `bypass` and `allowClear` lists.
+/// * the DNS servers and the API server
+/// * /32 and /128 prefixes in the groups' Deny rules
+/// * /32 and /128 destinations in the GroupMembers' `bypass` and `allowClear` lists
+///
+/// The pod still performs DNAT itself if such a Service targets member pods.
 pub fn node_translated_addresses(
     members: &[&GroupMember],
     associations: &[impl Borrow<SecurityAssociation>],

@@ -25,7 +25,8 @@ use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
 use crate::status::now;
 
-/// Maximum age of the cached member list while the member count and key generation are unchanged.
+/// Maximum age of the cached member list. The list is refetched earlier if the member count or the
+/// key generation number changes.
 const MEMBER_LIST_TTL: Duration = Duration::from_secs(60);
 /// Entries of a signing key Secret: the encrypted PKCS#8 key in PEM, and its passphrase.
 const SIGNING_KEY_ENTRY: &str = "key.pem";
@@ -36,7 +37,7 @@ const PASSPHRASE_ENTRY: &str = "passphrase";
 pub(super) struct DesiredGroup<'a> {
     /// The policy to push; `None` while the group's resources fail validation.
     pub(super) policy: Option<&'a GroupPolicy>,
-    /// The namespaces that may have members; `None` if all may.
+    /// The namespaces from which members may register, or `None` if there is no restriction.
     pub(super) namespaces: Option<&'a BTreeSet<String>>,
 }
 
@@ -50,7 +51,8 @@ pub(super) struct SyncOutcome {
     pub(super) policy_rejection: Option<String>,
     /// The registered members, keyed by lowercase host name.
     pub(super) rows: Option<Arc<MemberRows>>,
-    /// Value of the rekey annotation that has been handled but is not recorded in the status yet.
+    /// The handled value of the `getvpn.dev/rekey-requested-at` annotation, to be recorded in the
+    /// group's status.
     pub(super) handled_rekey_request: Option<String>,
     /// Condition reason and message if the signing key could not be imported from its Secret.
     pub(super) signing_key_error: Option<(&'static str, String)>,
@@ -58,8 +60,8 @@ pub(super) struct SyncOutcome {
     pub(super) evicted: Option<EvictedStatus>,
 }
 
-/// Synchronizes the group with the primary key server. Updates `observed` with the group's new
-/// state and records progress in `outcome`, even on error.
+/// Synchronizes a group with the primary key server and stores the group's new status in
+/// `observed`. Results are written to `outcome`, so partial progress survives an error.
 pub(super) async fn sync_group(
     state: &ControllerState,
     group: &GetVpnGroup,
@@ -100,7 +102,8 @@ pub(super) async fn sync_group(
     };
     let server = observed.servers.get(&ordinal);
     let cluster_id = server.and_then(|server| server.formation.clone());
-    // Restore evictions early, before evicted members can register again.
+    // Restore the list of evicted members on the key servers first, before those members can
+    // register again.
     primary
         .restore_evictions(cluster_id.as_deref(), &view)
         .await?;
@@ -222,7 +225,8 @@ impl PrimarySession<'_> {
             return Ok(Some(("SecretNotFound", message)));
         };
         let version = secret.resource_version();
-        // Treat a key that is still being announced to members as already installed.
+        // During a signing key rotation, compare against the next key. It counts as installed even
+        // before all members have received it.
         let current = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
         let fingerprint = current.map(|key| key.fingerprint.clone());
         let seen = Some((version, fingerprint));
@@ -243,7 +247,8 @@ impl PrimarySession<'_> {
             label: reference.name.clone(),
             encrypted_pem: pem.to_string(),
             passphrase: passphrase.trim_end_matches(['\r', '\n']).to_owned(),
-            // Never replace a different key with the same label automatically.
+            // Fail instead of overwriting if the key servers have a different signing key with the
+            // same label.
             overwrite: false,
         };
         match self.client.import_signing_key(self.name, &request).await {
@@ -264,8 +269,8 @@ impl PrimarySession<'_> {
         }
     }
 
-    /// Rotates a generated signing key that is older than the group's rotation period. The age
-    /// counts from when its fingerprint was first seen, which the status records.
+    /// Rotates an auto-generated signing key once it is older than `rotationPeriodDays`. The age is
+    /// measured from the time that the key was first recorded in the group's status.
     async fn rotate_signing_key_if_due(&self, view: &GroupStatus) -> Result<(), Error> {
         let status = self.group.status.as_ref();
         let recorded = status.and_then(|status| status.signing_key.as_ref());
@@ -290,14 +295,14 @@ impl PrimarySession<'_> {
         Ok(())
     }
 
-    /// Triggers one rekey per value of the rekey annotation. Returns that value until the status
-    /// records it as handled.
+    /// Triggers one rekey when the `getvpn.dev/rekey-requested-at` annotation changes. Returns the
+    /// annotation value if it still has to be recorded in the group's status.
     async fn handle_rekey_request(&mut self) -> Result<Option<String>, Error> {
         let Some(request) = pending_rekey_request(self.group) else {
             return Ok(None);
         };
-        // Also track the request in memory, so that a failing status update does not cause repeated
-        // rekeys.
+        // Remember the handled annotation value in memory. Otherwise a failed status update would
+        // cause a second rekey.
         if self.group_state.rekey_request.as_ref() != Some(&request) {
             let result = self.client.rekey(self.name, &RekeyRequest::default()).await;
             result.admin_context("request a rekey")?;
@@ -337,7 +342,8 @@ impl PrimarySession<'_> {
     }
 }
 
-/// Returns the annotation's rekey request, unless the status records it as handled.
+/// Returns the value of the `getvpn.dev/rekey-requested-at` annotation, or `None` if it is absent
+/// or already handled.
 fn pending_rekey_request(group: &GetVpnGroup) -> Option<String> {
     let request = truncate_rekey_request(group.annotations().get(labels::REKEY_REQUESTED)?);
     let status = group.status.as_ref();
@@ -345,8 +351,8 @@ fn pending_rekey_request(group: &GetVpnGroup) -> Option<String> {
     (handled != Some(&request)).then_some(request)
 }
 
-/// Deletes groups that no longer have a GetVpnGroup from the key servers and from `observed`. A
-/// group whose resource fails validation is kept.
+/// Removes stale groups from the key servers and from `observed`. A group is stale if its
+/// GetVpnGroup was deleted. A GetVpnGroup that only fails validation is not stale.
 pub(super) async fn remove_stale_groups(
     state: &ControllerState,
     namespace: &str,
@@ -381,10 +387,11 @@ pub(super) async fn remove_stale_groups(
     server.groups.retain(|group| !removed.contains(&group.name));
 }
 
-/// Returns whether `object` defines the group with `group_id` on the key servers of `host`.
+/// Returns whether a GetVpnGroup corresponds to a group stored on the key servers. `group_id` is
+/// the stored group's ID. `host` names the GetVpnGroup that owns the key servers.
 ///
-/// The group ID of a resource is immutable. A different ID therefore belongs to a deleted resource
-/// whose state survived on retained volumes.
+/// `spec.groupID` is immutable. A different ID therefore means that a deleted GetVpnGroup left the
+/// stored group behind on retained volumes.
 fn defines_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
     object.metadata.deletion_timestamp.is_none()

@@ -28,8 +28,9 @@ impl From<Error> for KeyServerSetError {
 
 /// Checks the key server settings against the admission policy.
 ///
-/// If groups are restricted, fails with the first violation. Otherwise, as in older installations,
-/// returns the violations as warnings: pairs of object name and message.
+/// If the policy is enforced (`is_restricted`), the first violation is an error. Older
+/// installations do not enforce it. In that case each violation is returned as a warning: an object
+/// name and a message.
 pub(super) async fn validate(
     state: &ControllerState,
     host: &GetVpnGroup,

@@ -1,7 +1,7 @@
-//! Reports members whose pods are gone to the key servers.
+//! Tells the key servers which members no longer have a pod.
 //!
-//! Without the report, such members count as unresponsive until they have missed several rekeys.
-//! Those rekeys go to addresses that may already belong to other pods.
+//! Otherwise these members would count as unresponsive until they have missed several rekeys. Those
+//! rekeys would go to addresses that other pods may already use.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,8 +23,9 @@ use crate::controllers::shared_state::ControllerState;
 const MAX_POD_LOOKUPS: usize = 100;
 
 impl PrimarySession<'_> {
-    /// Reports members whose pods are gone to the key servers, and returns `rows` without them.
-    /// Failures are retried in the next reconcile.
+    /// Tells the key servers which members no longer have a pod. Returns the remaining members.
+    ///
+    /// The next reconcile retries a failed report.
     pub(super) async fn report_departures(&mut self, rows: Arc<MemberRows>) -> Arc<MemberRows> {
         let (namespace, group) = (self.namespace, self.name);
         let mut namespaces = BTreeSet::from([namespace]);

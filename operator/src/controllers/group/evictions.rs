@@ -1,5 +1,7 @@
-//! Records evictions in the group's status, so that they can be reapplied after all key servers
-//! lose their state or are restored from snapshots.
+//! Keeps a copy of the eviction list in the group's status.
+//!
+//! The operator reapplies the list if all key servers lose their state or are restored from
+//! snapshots.
 
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
@@ -15,8 +17,9 @@ use crate::error::{AdminContext as _, Error};
 const MAX_EVICTED_IDENTITIES: usize = 1_000;
 const MAX_IDENTITY_LEN: usize = 1_024;
 
-/// Returns whether the key servers may have lost evictions listed in `recorded`. If not, an
-/// identity that they no longer list was readmitted.
+/// Returns whether the key servers may have lost the evictions that the group's status records.
+///
+/// This distinguishes a lost eviction from a deliberate readmission.
 fn may_have_lost_evictions(
     recorded: &EvictedStatus,
     cluster_id: &str,

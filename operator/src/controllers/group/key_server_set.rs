@@ -50,8 +50,9 @@ pub(super) struct KeyServerSetState {
     pub(super) admission_warnings: Vec<(String, String)>,
 }
 
-/// Reads the state of the key servers of `host` into `set_state`. Partial results remain there on
-/// error.
+/// Fetches the current state of a group's key servers. `host` names the group that owns them.
+///
+/// Writes the results to `set_state`, which keeps partial results on error.
 pub(super) async fn observe(
     state: &ControllerState,
     namespace: &str,
@@ -65,8 +66,10 @@ pub(super) async fn observe(
     Ok(())
 }
 
-/// Performs one rollout step on the key servers of `host`, which `guests` share. The observed state
-/// remains in `set_state` on error.
+/// Performs one rollout step on a group's key servers.
+///
+/// `host` is the group that owns the key servers. `guests` are the other groups that use them.
+/// `set_state` keeps the fetched state even on error.
 pub(super) async fn reconcile(
     state: &ControllerState,
     host: &GetVpnGroup,
@@ -76,8 +79,8 @@ pub(super) async fn reconcile(
     group_state: &mut CachedGroupState,
 ) -> Result<(), KeyServerSetError> {
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
-    // Observe first, so that running key servers appear in the status and receive their policy even
-    // if a later step fails.
+    // Fetch the key servers' state first. Then running key servers appear in the status and receive
+    // their policy even if a later step fails.
     let observe_result = observe(state, &namespace, &group, set_state).await;
     let inputs =
         KeyServerInputs::new(host, guests, &state.defaults).map_err(KeyServerSetError::Rejected)?;
@@ -102,12 +105,12 @@ pub(super) async fn reconcile(
     let objects = objects(&inputs);
     apply_owned(state, &objects, &mut conflicts).await?;
     if observe_result.is_err() {
-        // Observe again, because the CAs of a new group were only just created.
+        // Retry the fetch. A new group had no CAs yet during the first attempt.
         observe(state, &namespace, &group, set_state).await?;
     }
     if !conflicts.iter().all(ConflictingObject::is_optional) {
-        // Stop before the StatefulSet, because a new pod would use a third-party object. Running
-        // key servers are unaffected.
+        // Do not apply the StatefulSet, because a new pod would use a conflicting object that the
+        // operator does not own. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
     }
     let mut goal = rollout_goal(host, &inputs, &set_state.observed, group_state);
@@ -138,8 +141,8 @@ pub(super) async fn reconcile(
                     .await
                     .map_err(KeyServerSetError::Failed);
             }
-            // Defer recreation during a scale-down. A new StatefulSet would stop all surplus key
-            // servers at once instead of one by one.
+            // Do not recreate the StatefulSet until the scale-down ends. A new StatefulSet would
+            // stop all surplus key servers at once instead of one by one.
             StorageStep::Recreate => Ok(()),
         };
     let applied = apply_stateful_set(state, &inputs, objects.stateful_set, &next).await;
@@ -154,8 +157,9 @@ pub(super) async fn reconcile(
     }
 }
 
-/// Reconciles the key servers' Secrets if their inputs changed or `check_interval` has elapsed.
-/// Returns the third-party Secrets with conflicting names.
+/// Reconciles the key servers' Secrets if their settings changed or `check_interval` has elapsed.
+///
+/// Returns the name conflicts with Secrets that the operator does not own.
 async fn reconcile_secrets(
     state: &ControllerState,
     inputs: &KeyServerInputs,
@@ -164,8 +168,8 @@ async fn reconcile_secrets(
     group_state: &mut CachedGroupState,
 ) -> Result<Vec<ConflictingObject>, Error> {
     let now = runtime::clock::now();
-    // Track the version of the pre-shared key Secret. Users edit it without changing the group, and
-    // new pods use the new key immediately.
+    // Treat a new `resourceVersion` of the pre-shared key Secret as a change. Users edit this
+    // Secret without changing the group, and new pods use the new key immediately.
     let psk_version = match &inputs.pre_shared_keys {
         Some(name) => {
             state
@@ -240,8 +244,10 @@ fn rollout_goal(
     }
 }
 
-/// Computes [`RolloutGoal::count_retained_volumes`] from the existing PVCs. The PVCs are read only
-/// if the cluster may shrink and they are the only record of how many Raft voters it had.
+/// Counts the existing key server PVCs for [`RolloutGoal::retained_replicas`].
+///
+/// The count matters only if the Raft cluster may shrink and nothing else records its previous
+/// number of voters. In all other cases, returns 0 without reading the PVCs.
 async fn count_retained_volumes(
     state: &ControllerState,
     host: &GetVpnGroup,
@@ -251,8 +257,8 @@ async fn count_retained_volumes(
     let created_before = match &observed.set {
         Some(set) if goal.bootstrapped || set.replicas <= goal.replicas => return Ok(0),
         None if goal.bootstrapped => None,
-        // Count only volumes left by an earlier group with the same name. This group's own volumes
-        // have no state yet.
+        // Count only volumes that are older than this group: a deleted group with the same name
+        // left them behind. Newer volumes hold no Raft state yet.
         _ => host.creation_timestamp(),
     };
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
@@ -280,9 +286,11 @@ async fn plan_storage_step(
     let Some(set) = &set_state.observed.set else {
         return Ok(StorageStep::Done);
     };
-    // A StatefulSet with the desired size may have adopted smaller PVCs from an earlier group with
-    // the same name. It never creates PVCs of another size itself. So once all PVCs match, skip the
-    // check until the StatefulSet is replaced or the desired size changes.
+    // Skip the size check if the PVCs were already verified for this StatefulSet and this size.
+    //
+    // One check is needed, because the StatefulSet may have adopted smaller PVCs from a deleted
+    // group with the same name. PVCs that the StatefulSet creates itself always have the right
+    // size.
     let desired = Some((set.uid.clone(), size.clone()));
     if group_state.verified_storage == desired {
         return Ok(StorageStep::Done);
@@ -358,8 +366,8 @@ async fn apply_stateful_set(
         .as_ref()
         .and_then(|existing| existing.spec.as_ref()?.replicas);
     let current_replicas = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
-    // Check for third-party PVCs first. A new key server would use any PVC with the expected name,
-    // and that PVC would be deleted with it.
+    // Before scaling up, check that no unrelated PVC has the name of a new key server's PVC. The
+    // key server would mount that PVC, and deleting the key server would delete the PVC too.
     let (client, new_ordinals) = (&state.context.client, current_replicas..next.replicas);
     fetch::check_claim_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
     let desired = with_replicas(desired, next.replicas);

@@ -14,8 +14,8 @@ use crate::context::Context;
 use crate::controllers::shared_state::CachedGroupState;
 use crate::status::now;
 
-/// Counts the members of `group`. `rows` is the key servers' member list, or `None` if they did not
-/// respond.
+/// Counts the members of `group`. `rows` lists the registered members; it is `None` if the key
+/// servers did not respond.
 pub(super) fn count(
     context: &Context,
     group: &GetVpnGroup,
@@ -41,8 +41,8 @@ pub(super) fn count(
                 .iter()
                 .any(belongs_to_group)
             {
-                // No GroupMember of this group selects the pod, but it is still a member if the key
-                // servers list it.
+                // Record the pod as orphaned if it is still registered with the key servers. No
+                // GroupMember of this group selects it.
                 if listed == Some(true) && is_orphaned(&pod, group_members) {
                     counts.orphaned_pods.push(name);
                 }
@@ -61,7 +61,8 @@ pub(super) fn count(
         counts.namespaces.insert(namespace);
     }
     if let Some(rows) = rows {
-        // Gateways and machines outside of the cluster are known only once they are registered.
+        // Add the registered members that are not pods, such as gateways and machines outside the
+        // cluster. The operator learns of them only when they register.
         counts.expected += rows.len().saturating_sub(registered_pods);
         let mut by_key_server: BTreeMap<String, usize> = BTreeMap::new();
         for row in rows.values() {

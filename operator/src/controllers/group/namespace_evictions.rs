@@ -14,10 +14,10 @@ use crate::cache::member_lists::MemberRows;
 use crate::error::{AdminContext as _, Error};
 
 impl PrimarySession<'_> {
-    /// Evicts the members outside the `admitted` namespaces and returns the remaining members.
+    /// Evicts every member whose namespace is not in `admitted`. Returns the remaining members.
     ///
-    /// If the active policy already rejects those namespaces, the members are then removed from the
-    /// eviction list. That lets the pods rejoin when their namespace is allowed again.
+    /// If the active policy already rejects those namespaces, the evicted members do not stay on
+    /// the eviction list. Their pods can then rejoin when the namespace is allowed again.
     pub(super) async fn evict_disallowed_members(
         &mut self,
         mut rows: Arc<MemberRows>,

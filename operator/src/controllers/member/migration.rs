@@ -1,5 +1,5 @@
-//! The parts of a GroupMember's status that come from the feed: its migration and its unencrypted
-//! flows.
+//! Computes two parts of a GroupMember's status from its pods' reports: the migration progress and
+//! the unencrypted flows.
 
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
@@ -35,8 +35,9 @@ impl AcceptedMember<'_> {
         self.policy.rules().any(Rule::is_between_members)
     }
 
-    /// Returns the next migration status. `without_member` names the selected pods that have not
-    /// joined the group.
+    /// Computes the GroupMember's next migration status.
+    ///
+    /// `unjoined_pods` lists the pods that match the selector but have not joined the group.
     pub(super) async fn next_migration_status(
         &self,
         without_member: &[String],
@@ -83,8 +84,8 @@ impl AcceptedMember<'_> {
             now: &now(),
         };
         let Some(status) = member.migration() else {
-            // Pods that already encrypt must keep encrypting, for example when their GroupMember is
-            // recreated.
+            // Skip the gradual migration if any pod already encrypts, because that pod must keep
+            // encrypting. This happens, for example, when a GroupMember is recreated.
             let has_members = self.pods.iter().any(|it| has_network(it));
             return Ok(Some(
                 controller.start(!not_joined.is_empty() && !has_members),

@@ -1,4 +1,5 @@
-//! Converts the cached pods and Services of each namespace into input for the feeds.
+//! Converts each namespace's cached pods and Services into the records that the operator streams to
+//! members.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use crate::cache::validation_cache::ValidatedNamespace;
 use crate::context::Context;
 use crate::enrolment::member_config;
 
-/// Incremental converter that tracks the source objects of each [`RosterPod`] and reconverts only
-/// those that changed.
+/// A converter from Kubernetes Pods to [`RosterPod`] records. It reuses the previous record if a
+/// pod and its namespace's settings are unchanged.
 #[derive(Default)]
 pub(super) struct NamespaceReader {
     sources: HashMap<String, (Arc<ValidatedNamespace>, Vec<Arc<Pod>>)>,

@@ -17,8 +17,8 @@ use crate::k8s::kube_requests;
 const NEXT_CA_SECRET: &str = "getvpn-operator-serving-next";
 const CERTIFICATE_ENTRY: &str = "ca.crt";
 const KEY_ENTRY: &str = "ca.key";
-/// Annotation set on both CA Secrets if the operator was first installed with a version that
-/// restricts groups.
+/// Annotation on both CA Secrets that enables `--restrict-groups` by default. Installations that
+/// predate this feature do not have it.
 const RESTRICTED_ANNOTATION: &str = "getvpn.dev/restricted-groups";
 
 type SecretData = BTreeMap<String, ByteString>;
@@ -28,7 +28,8 @@ pub(super) struct ServingCas {
     pub(super) current: Ca,
     /// Certificate of the next CA, in PEM.
     pub(super) next: String,
-    /// Whether the operator was first installed with a version that restricts groups.
+    /// Whether `--restrict-groups` applies by default. It is `false` if the operator was first
+    /// installed before that feature existed.
     pub(super) is_restricted: bool,
 }
 

@@ -18,8 +18,8 @@ use crate::clock;
 
 /// Total timeout for connecting and receiving the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum response size in bytes. A response contains at most the number of rejected spans and a
-/// reason.
+/// Maximum size of a trace collector's response, in bytes. Responses are small: they hold only a
+/// count of rejected spans and a reason.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// Minimum interval between warnings about export failures, since a collector may be down for a
 /// long time.

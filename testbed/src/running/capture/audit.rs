@@ -68,7 +68,8 @@ pub struct Audit {
     classifier: Classifier,
     canary: Vec<u8>,
     report: AuditReport,
-    /// Hash of the first packet seen with each IV, indexed by SPI and IV.
+    /// Map from SPI and IV to the hash of the first packet that used them. It distinguishes IV
+    /// reuse from duplicate packets.
     seen: HashMap<u32, HashMap<u64, u64>>,
 }
 

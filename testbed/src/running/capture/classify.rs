@@ -7,9 +7,10 @@ use crds::policy::{Action, GroupPolicy, Rule};
 use super::frame::{Packet, protocol, u16_at};
 use crate::state::{Lab, Node};
 
-/// Ports of IKE without the non-ESP marker.
+/// UDP ports for IKE (500) and GDOI (848). Messages on these ports have no non-ESP marker.
 const IKE_PORTS: [u16; 2] = [500, 848];
-/// Port of IKE with the non-ESP marker and of ESP in UDP (RFC 3948).
+/// The NAT traversal port (RFC 3948). It carries both UDP-encapsulated ESP and IKE messages, which
+/// start with the non-ESP marker.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
 /// ICMPv6 types of neighbour discovery, which never leave the link (RFC 4861).
 const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u8> = 133..=137;
@@ -76,7 +77,8 @@ impl Classifier {
                     .collect(),
             }
         };
-        // A host's traffic is encrypted by its first gateway member.
+        // For a LAN host, use the rules of its first gateway. That gateway encrypts the host's
+        // traffic.
         let hosts = lab.hosts.iter().filter_map(|host| {
             let member = lab.node(host.behind.first()?).ok()?;
             Some(sender(host, member))

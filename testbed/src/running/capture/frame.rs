@@ -33,15 +33,15 @@ pub struct Packet<'a> {
 }
 
 impl<'a> Packet<'a> {
-    /// Parses an IPv4 or IPv6 packet from an Ethernet frame. Returns `None` for other or malformed
+    /// Parses an IPv4 or IPv6 packet from an Ethernet frame. Returns `None` for non-IP or malformed
     /// frames.
     ///
-    /// The payload extends to the end of the frame if the packet is truncated or its length field
-    /// is 0, as in oversized GSO packets. AH is treated as payload, like ESP.
+    /// If the packet is truncated or its length field is 0, the payload runs to the end of the
+    /// frame. Oversized GSO packets have a length of 0. An AH header counts as payload, like ESP.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER_LEN..)?).ok()?;
-        // `skipped` is the length of all headers that etherparse consumed. It can exceed `start`,
-        // the offset of our payload.
+        // Track two offsets. `start` is where this function's payload begins. `skipped` is where
+        // etherparse's payload begins, which can be later, for example after an AH header.
         let (protocol, later_fragment, start, skipped) = match (EtherType(u16_at(frame, 12)?), &ip)
         {
             (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {
@@ -93,8 +93,10 @@ impl<'a> Packet<'a> {
     }
 }
 
-/// Skips the IPv6 extension headers. Returns the payload's protocol, whether it is a non-initial
-/// fragment, and its offset; or `None` if a header is malformed.
+/// Skips the IPv6 extension headers.
+///
+/// Returns a tuple: the payload protocol, whether the packet is a non-initial fragment, and the
+/// payload offset. Returns `None` if a header is malformed.
 fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
     use Ipv6ExtensionSlice::{Authentication, DestinationOptions, Fragment, HopByHop, Routing};
     let (mut next, mut start) = (ip.header().next_header(), ip.header().slice().len());
@@ -105,8 +107,8 @@ fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usiz
             }
             Fragment(header) => {
                 (next, start) = (header.next_header(), start + header.slice().len());
-                // The rest of a non-initial fragment is data, even if it looks like a header
-                // (RFC 8200 §4.5).
+                // Stop parsing at a non-initial fragment. Its remaining bytes are data, even if
+                // they look like a header (RFC 8200 §4.5).
                 if header.fragment_offset().value() != 0 {
                     return Some((next, true, start));
                 }
@@ -114,8 +116,8 @@ fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usiz
             Authentication(_) => break,
         }
     }
-    // A remaining hop-by-hop, routing, fragment or destination options header (RFC 8200 §4) means
-    // that parsing stopped early.
+    // Reject the packet if the next header is still an extension header: hop-by-hop, routing,
+    // fragment or destination options (RFC 8200 §4). That means parsing stopped early.
     let has_unparsed_header = matches!(next.0, 0 | 43 | 44 | 60);
     (!has_unparsed_header).then_some((next, false, start))
 }

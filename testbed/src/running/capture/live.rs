@@ -68,10 +68,10 @@ impl<J: Send + 'static> LiveCapture<J> {
         Ok(Self { thread, stop })
     }
 
-    /// Processes the packets received so far and stops the capture.
+    /// Stops the capture after processing all queued packets.
     ///
-    /// Returns the callback's state and the number of packets that the kernel dropped, or the error
-    /// that ended the capture.
+    /// Returns the final state of the per-frame callback and the kernel's packet drop count. Fails
+    /// if the capture thread hit an error.
     pub fn finish(self) -> Result<(J, u64), LabError> {
         drop(self.stop);
         join(self.thread)

@@ -11,9 +11,10 @@ pub(super) const VNET_HEADER_LEN: usize = 10;
 const GSO_UDP_L4: u8 = 5;
 const UDP_HEADER_LEN: usize = 8;
 
-/// Calls `sink` with each segment of a captured UDP GSO packet, or once with any other frame.
+/// Splits a UDP GSO packet into segments and passes each one to `sink`. Any other frame, including
+/// TCP GSO, is passed unchanged.
 ///
-/// `captured` starts with a `virtio_net_hdr`. TCP GSO packets are not split.
+/// `captured` must start with a `virtio_net_hdr`.
 pub(super) fn split(captured: &[u8], mut sink: impl FnMut(&[u8])) {
     let Some((header, frame)) = captured.split_at_checked(VNET_HEADER_LEN) else {
         return;

@@ -68,8 +68,8 @@ impl LabCa {
         })
     }
 
-    /// Writes the CA's certificate and key to `path` with the extensions `pem` and `key`, so that
-    /// members can be added later.
+    /// Saves the CA's certificate as `<path>.pem` and its key as `<path>.key`. Both are needed to
+    /// add members later.
     pub(super) fn save(&self, path: &Path) -> Result<(), LabError> {
         let key = Zeroizing::new(self.issuer.key().serialize_pem());
         write_private(&path.with_extension("pem"), self.certificate.as_bytes())?;

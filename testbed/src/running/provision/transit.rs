@@ -1,4 +1,4 @@
-//! Plaintext flows that a gateway member forwards for key servers and for other members'
+//! Traffic that a gateway forwards without ESP encryption: key server traffic and other members'
 //! registrations.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
@@ -11,8 +11,10 @@ use crate::plan::MemberPlan;
 use crate::site;
 
 impl Provisioner<'_> {
-    /// Returns the implicit bypass flows of a membership: the GroupMember's presets, and the Raft
-    /// and admin traffic of key servers behind this member.
+    /// Returns the flows that automatically bypass encryption on this member for one group.
+    ///
+    /// These are the GroupMember's bypass presets. If the member is a gateway for key servers,
+    /// their Raft and admin API traffic is included too.
     pub(super) fn transit_flows(
         &self,
         member: &MemberPlan,

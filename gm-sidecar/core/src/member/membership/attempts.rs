@@ -16,21 +16,22 @@ use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::jitter;
 use crate::member::settings::Protocol;
 
-/// Retransmission policy for the first round. It gives up after about 1.2 s, so that a dead key
-/// server barely delays startup. Later rounds wait longer, in case a key server is merely slow.
+/// Retransmission policy for the first attempt with each key server. It gives up after about 1.2 s,
+/// so that a dead key server barely delays startup. Later attempts wait longer, in case a key
+/// server is merely slow.
 const INITIAL_RETRANSMISSION_POLICY: RetransmissionPolicy = RetransmissionPolicy {
     initial_timeout: Duration::from_millis(250),
     max_timeout: Duration::from_secs(4),
     max_retransmissions: 2,
 };
 
-/// Number of retransmissions added after each failed round.
+/// Increase in the retransmission limit each time all key servers have been tried without success.
 const EXTRA_RETRANSMISSIONS_PER_ROUND: u32 = 2;
 const MAX_RETRANSMISSIONS: u32 = 8;
 
 impl Membership {
-    /// Returns the key server for which the membership needs a local address. The caller responds
-    /// with [`Membership::handle_connect`] or [`Membership::handle_unreachable`].
+    /// Returns the key server that this membership is waiting to connect to. The caller must pass a
+    /// local address to [`Membership::handle_connect`], or call [`Membership::handle_unreachable`].
     pub fn poll_connect(&self) -> Option<SocketAddr> {
         self.pending_connect
     }
@@ -220,7 +221,8 @@ impl Membership {
         self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 
-    /// Schedules a registration after a random delay, for triggers that affect all members at once.
+    /// Schedules a registration after a random delay. Use this when an event makes all members
+    /// register at once.
     pub(super) fn register_with_jitter(
         &mut self,
         now: Instant,

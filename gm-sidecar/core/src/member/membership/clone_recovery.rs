@@ -8,8 +8,8 @@ use crate::member::event::RegistrationReason;
 impl Membership {
     /// Discards the traffic keys, the IKE SA and the Rekey SA, and re-registers immediately.
     ///
-    /// Their counters may already have been used since the snapshot was taken. The policy is kept,
-    /// so the group's traffic is dropped until new keys arrive.
+    /// This host was restored from a VM snapshot, so the restored counter values might already have
+    /// been used. The policy is kept, so the group's traffic is dropped until new keys arrive.
     pub(in crate::member) fn handle_clone(&mut self, now: Instant) {
         self.keys.clear();
         self.receiver = None;
@@ -20,8 +20,8 @@ impl Membership {
         self.restart_registration(now, RegistrationReason::Cloned);
     }
 
-    /// Re-registers after a suspension, so that a possible clone gets its own Sender-IDs. The
-    /// current keys stay in use meanwhile, because most suspended hosts are not clones.
+    /// Re-registers after the host resumes from suspend. The host might have been cloned, and a
+    /// clone needs its own Sender-IDs. Cloning is rare, so the current keys stay in use meanwhile.
     pub(in crate::member) fn handle_suspension(&mut self, now: Instant) {
         if self.registered.is_some() {
             self.restart_registration(now, RegistrationReason::Suspended);

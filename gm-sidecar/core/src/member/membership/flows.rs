@@ -9,16 +9,17 @@ use crate::member::policy::replaced_associations;
 use crate::spd::Rule;
 
 impl Membership {
-    /// Starts the transition from the access list `before` to the policy's list, with the
-    /// switchover no earlier than `at`. Returns `false` if the list is unchanged.
+    /// Starts the transition from the old access list (`before`) to the access list of the current
+    /// policy. `at` is the earliest time for the switch. Returns `false` if the two lists are
+    /// equal.
     pub(super) fn start_list_transition(&mut self, at: Instant, before: &[Rule]) -> bool {
         if before == self.policy.rules {
             return false;
         }
         if !self.policy.has_access_list {
-            // Without an explicit access list, the SAs' selectors define the protected traffic.
-            // Switch immediately, so that this traffic is not sent as plaintext while its key is
-            // inactive.
+            // Switch immediately, so that protected traffic is not sent as plaintext before its key
+            // becomes active. This policy has no explicit access list, so the SA selectors define
+            // the protected traffic.
             if self.registered.is_some() {
                 self.list.switch_immediately(at);
             }
@@ -26,16 +27,16 @@ impl Membership {
         }
         let replaced = replaced_associations(before, &self.policy.rules);
         self.keys.renumber(&replaced);
-        // A group's first list applies immediately, so that no traffic is sent as plaintext while
-        // its key is inactive.
+        // Delay the switch only if already registered. The first access list applies immediately,
+        // so that traffic is not sent as plaintext before its key becomes active.
         if self.registered.is_some() {
             self.list.schedule_switch(at, &replaced);
         }
         true
     }
 
-    /// Blocks the flows of a policy that this member had to reject, until a usable policy arrives.
-    /// This also applies before the first registration, when other traffic may be allowed.
+    /// Blocks the traffic covered by a rejected policy until a usable policy arrives. The traffic
+    /// is blocked even before the first registration, when the member might be failing open.
     pub(super) fn block_rejected_flows(
         &mut self,
         now: Instant,

@@ -1,8 +1,8 @@
-//! Adapts GDOI (RFC 6407) registrations and rekeys to the G-IKEv2 types that the membership uses.
+//! Adapter that converts GDOI (RFC 6407) registrations and rekeys to G-IKEv2 types.
 //!
-//! Each registration uses a new phase 1 SA, because key servers silently discard the previous SA.
-//! After a successful registration, deleting the SA is left to the key server, as in the reference
-//! implementation. The membership does not depend on the SA.
+//! Each registration uses a new phase 1 SA, because key servers silently discard the previous one.
+//! Once registered, the member no longer needs the phase 1 SA. Like the reference implementation,
+//! it lets the key server delete that SA.
 
 mod convert;
 
@@ -193,14 +193,15 @@ impl Membership {
             let is_unsupported = |spi| errors.iter().any(|error| error.spi == Spi(spi));
             let rejected = policy.teks.extract_if(.., |tek| is_unsupported(tek.spi.0));
             unprotected.extend(rejected.map(|tek| TekSelector::from(&tek)));
-            // Skip known TEKs whose policy was resent without a key.
+            // Skip a TEK if it is already known and this rekey repeats its policy without a key.
             let has_key = |spi| data.iter().any(|(known, _)| *known == spi);
             let teks = &mut policy.teks;
             teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
             self.complete_push_policy(now, convert::to_gsa(&policy, None), entropy)
         });
-        // A reset deletes all TEKs because a router might use them with its next Sender-ID. This
-        // member tracks Sender-IDs per key, so it can keep the TEKs.
+        // Keep the TEKs on a group reset, although the message deletes them all. The deletion stops
+        // routers from using an old TEK with a new Sender-ID. This member is not affected, because
+        // it tracks Sender-IDs per key.
         let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
         if reset {
             self.reset_activation = Some(now + RESET_ACTIVATION_DELAY);
@@ -223,8 +224,8 @@ impl Membership {
         }
     }
 
-    /// Completes the policy of a GROUPKEY-PUSH from the current policy. A push carries only
-    /// changes, and its direction applies only to its own TEKs.
+    /// Fills in the settings that a GROUPKEY-PUSH omits, using the current policy. A push carries
+    /// only changes. The SA direction in a push applies only to the TEKs in that push.
     fn complete_push_policy(
         &mut self,
         now: Instant,
@@ -240,8 +241,9 @@ impl Membership {
         let field = &mut group_wide.deactivation_delay_seconds;
         *field = field.or(deactivation.and_then(seconds));
         if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.receive_only {
-            // Receive-only may not apply to the group's other flows, which would then leave
-            // unencrypted. Re-register to get the policy for all flows.
+            // Ignore the receive-only direction and re-register to get the full policy. The
+            // direction might cover only some flows. Applying it to the whole group would send the
+            // remaining flows as plaintext.
             group_wide.direction = None;
             self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
         }

@@ -13,8 +13,8 @@ use super::Membership;
 /// Interval between NAT keepalives. NAT mappings last at least 30 s (RFC 3948 §4, RFC 4787 §4.3).
 const NAT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Interval between IKE SA liveness checks. It is longer than the time for which a key server keeps
-/// an unneeded IKE SA.
+/// Interval between IKE SA liveness checks. A key server deletes an unneeded IKE SA before this
+/// interval elapses.
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
 
 const NAT_KEEPALIVE_PAYLOAD: [u8; 1] = [0xff];
@@ -35,14 +35,15 @@ impl Membership {
         });
     }
 
-    /// Sends an IKE SA liveness check if it is due. Only used without a Rekey SA, when the
-    /// membership depends on the IKE SA.
+    /// Sends an IKE SA liveness check if one is due. Only a member without a Rekey SA needs these
+    /// checks, because its membership ends when the IKE SA closes.
     pub(super) fn probe_key_server(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some(session) = &mut self.session
             && session.next_probe.is_some_and(|due| due <= now)
         {
             session.next_probe = Some(now + LIVENESS_INTERVAL);
-            // If another request is in flight, its response serves as the liveness check.
+            // Send the liveness check unless another request is in flight. The response to that
+            // request also proves liveness.
             if let Some(ike_sa) = session.ike_sa() {
                 ike_sa.probe(now, entropy);
             }

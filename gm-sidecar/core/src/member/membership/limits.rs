@@ -11,10 +11,10 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::traffic_keys::SealedTotals;
 
 impl Membership {
-    /// Handles ESP packets with an unknown SPI for this group's addresses.
+    /// Re-registers after an ESP packet with an unknown SPI matched this group's addresses.
     ///
-    /// Such packets are unauthenticated, so the registrations they trigger are rate-limited with
-    /// exponential backoff.
+    /// An attacker can forge such packets, so re-registration is rate-limited with exponential
+    /// backoff.
     pub fn handle_unknown_spi(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.register_rate_limited(now, RegistrationReason::UnknownSpi, entropy);
     }
@@ -26,8 +26,8 @@ impl Membership {
         }
     }
 
-    /// Schedules a registration for a trigger that remote hosts control. Enforces a minimum
-    /// interval that doubles each time.
+    /// Schedules a rate-limited registration. Use this for events that a remote host can cause. The
+    /// minimum interval doubles with each registration.
     fn register_rate_limited(
         &mut self,
         now: Instant,
@@ -50,10 +50,10 @@ impl Membership {
         self.register_with_jitter(now, reason, entropy);
     }
 
-    /// Handles a Sender-ID that is running out of IVs for the SAs in `exhausted`.
+    /// Replaces a Sender-ID that is running out of IVs. `exhausted` lists the affected SAs.
     ///
-    /// Switches to the next granted Sender-ID, or re-registers for a new Sender-ID. Does nothing
-    /// unless one of the SAs uses the Sender-IDs of the latest registration.
+    /// The member switches to its next Sender-ID, or re-registers if none is left. Does nothing if
+    /// the affected SAs only use Sender-IDs from earlier registrations.
     pub fn handle_sender_id_exhausted(&mut self, now: Instant, exhausted: &[Spi]) {
         let uses_last_grant = |spi: &Spi| self.keys.seals_with_last_grant(*spi);
         if !exhausted.iter().any(uses_last_grant) {
@@ -68,8 +68,9 @@ impl Membership {
 
     /// Checks the cumulative usage of each SA against its volume limit. Call about once per second.
     ///
-    /// A TEK near its limit is reported once to a key server, which then rolls the group over to
-    /// the next TEK. If the next TEK is already staged, this member switches to it early.
+    /// When a TEK nears its limit, the member notifies a key server once. The key server then
+    /// switches the group to the next TEK. If this member already has the next TEK, it switches
+    /// early.
     pub fn observe_sealed(&mut self, now: Instant, sealed: &[(Spi, SealedTotals)]) {
         let delay = self.policy.activation_delay;
         for (spi, sealed) in sealed {

@@ -9,13 +9,16 @@ use gikev2::Entropy;
 use super::{Membership, RegistrationInfo};
 use crate::member::event::RegistrationReason;
 
-/// Number of consecutive checks that must observe the same new address. This ignores temporary
-/// routes through another interface during a link flap.
+/// Number of times in a row that a new local address must be seen before the member re-registers.
+/// The threshold filters out temporary route changes during a link flap.
 const ADDRESS_CHANGE_THRESHOLD: u8 = 2;
 
 impl RegistrationInfo {
-    /// Records an observed local address and returns whether it confirms an address change. Returns
-    /// `true` only once per new address, because failed registrations are retried anyway.
+    /// Records the current local address. Returns `true` when a new address has been seen
+    /// `ADDRESS_CHANGE_THRESHOLD` times in a row.
+    ///
+    /// Each change is reported only once. That is enough, because a failed registration is retried
+    /// automatically.
     fn detect_address_change(&mut self, observed: IpAddr) -> bool {
         if observed == self.local.ip() {
             self.changed_address = None;
@@ -37,8 +40,8 @@ impl Membership {
         registered.map(|registered| registered.key_server)
     }
 
-    /// Handles the local address from which the current key server is reached. Call on every
-    /// periodic network check that finds a route.
+    /// Re-registers if the local address has changed. `observed` is the source address of the route
+    /// to the current key server. Call periodically while that route exists.
     pub fn handle_local_address(
         &mut self,
         now: Instant,

@@ -136,10 +136,11 @@ impl Registration {
         }
     }
 
-    /// Installs the registration's Rekey SA in `receiver`.
+    /// Installs the registration's Rekey SA in `receiver`. On error, `receiver` is unchanged.
     ///
-    /// The receiver keeps its existing state if the registration comes from the same key servers
-    /// and they have not rolled back (`behind`). On error, `receiver` is unchanged.
+    /// Set `behind` if the key servers have rolled back to an older state. The receiver is replaced
+    /// in that case, or if the registration comes from different key servers. Otherwise it keeps
+    /// its state.
     pub(super) fn install_rekey_sa(
         &mut self,
         now: Instant,
@@ -153,9 +154,10 @@ impl Registration {
                     .handle_registration(now, it)
                     .map_err(error_to_string)?;
             }
-            // Keep the receiver only for a known KEK. Key servers with different KEKs may be
-            // independent, so the new Sender-IDs could collide with other members' IDs under TEKs
-            // pushed by the previous key servers.
+            // Reuse the rekey receiver only if it already has this registration's KEK. A different
+            // KEK might come from independent key servers, which allocate their own Sender-IDs.
+            // Using those IDs with TEKs from the previous key servers could collide with another
+            // member.
             (Self::Gdoi(it, ..), Some(Receiver::Gdoi(known)))
                 if keep_receiver && known.has_kek_of(it) =>
             {

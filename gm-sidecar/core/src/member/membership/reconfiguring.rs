@@ -10,18 +10,20 @@ use crate::member::event::RegistrationReason;
 use crate::member::key_servers::KeyServerList;
 use crate::member::settings::GroupSettings;
 
-/// Maximum time for which a deleted group's keys stay in use while the member waits for keys from
-/// the recreated group.
+/// Grace period for the old keys after a group is deleted and recreated. It ends early when new
+/// keys arrive.
 const DELETED_GROUP_KEY_GRACE: Duration = Duration::from_secs(30);
 
 impl Membership {
-    /// Applies new `settings` for the same group. Returns whether they trigger an immediate
-    /// re-registration.
+    /// Applies new settings for the same group. Returns `true` if the member re-registers
+    /// immediately. Keys and policy stay active.
     ///
-    /// Keys and policy stay active. The registration becomes invalid if the member's identity or
-    /// protocol changes, or if its key server is no longer trusted. A new certificate triggers a
-    /// re-registration after a random delay. Other changes to credentials, key servers and lists
-    /// keep the registration, and apply either immediately or at the next registration.
+    /// Changing the member's identity or protocol invalidates the registration. So does removing
+    /// the current key server from the trusted identities. A new certificate triggers a
+    /// re-registration after a random delay.
+    ///
+    /// All remaining changes keep the registration. They apply either immediately or at the next
+    /// registration.
     pub(in crate::member) fn reconfigure(
         &mut self,
         now: Instant,
@@ -73,11 +75,10 @@ impl Membership {
         false
     }
 
-    /// Handles the group being deleted and recreated with the same ID.
+    /// Re-registers immediately after the group was deleted and recreated with the same ID.
     ///
-    /// The policy stays active and the member re-registers immediately. The old keys may be the
-    /// reason for the deletion, so they are removed when the registration succeeds, or after a
-    /// short grace period.
+    /// The policy stays active. The old keys are removed when the registration succeeds or a short
+    /// grace period ends, because the group might have been deleted to revoke them.
     pub fn handle_group_recreated(&mut self, now: Instant) {
         self.group_recreated = true;
         self.receiver = None;
@@ -87,8 +88,7 @@ impl Membership {
         self.restart_registration(now, RegistrationReason::Reconfigured);
     }
 
-    /// Returns whether the current settings no longer trust the key server of the last
-    /// registration.
+    /// Returns whether this member is registered with a key server that is no longer trusted.
     fn is_key_server_untrusted(&self) -> bool {
         let registered = self.registered.as_ref();
         registered.is_some_and(|last| !self.settings.trusts(last.key_server, &last.identity))

@@ -39,12 +39,12 @@ impl Membership {
         let receiver = self.receiver.as_ref();
         let behind = rekey_sa && receiver.is_some_and(|it| it.is_ahead_of(&registration));
         let outdated = match &self.receiver {
-            // If no rekey arrived during the attempt, older state means that the key servers were
-            // restored from a backup. Accept their state in that case.
+            // Reject a response with older state only if a rekey arrived during this registration.
+            // Otherwise accept it, because the key servers must have been restored from a backup.
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.position_at_attempt)
                 .then_some("the key server's response is older than the last rekey"),
-            // A key server without a quorum provides TEKs but no Rekey SA, and its state may be
-            // stale.
+            // Reject TEKs that are older than the installed ones. A response without a Rekey SA can
+            // come from a key server that has no quorum and holds stale state.
             Some(_) if self.keys.is_newer_than(&candidates) => {
                 Some("the key server has outdated group state")
             }
@@ -142,8 +142,8 @@ impl Membership {
             }
         }
         let delays = KeyDelays {
-            // The SAs of a registration are active immediately unless they specify a delay or a
-            // reset is pending.
+            // Activate the new SAs immediately, unless they specify a delay or a group reset is
+            // pending.
             activation: self
                 .reset_activation
                 .map_or(Duration::ZERO, |at| at.saturating_duration_since(now)),

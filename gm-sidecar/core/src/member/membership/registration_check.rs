@@ -1,10 +1,10 @@
-//! Periodically checks that the key servers still have this member's registration and that it has
-//! missed no rekey.
+//! Periodic check that this member is still registered and has not missed a rekey.
 //!
-//! Key servers that lost their volumes or were restored from snapshots cannot contact a member that
-//! they have no record of. Without this check, the member would use its keys until they expire,
-//! even after an eviction. A timeout has no effect: members keep their keys while no key server is
-//! reachable.
+//! A key server can forget a member after losing its disk or being restored from a snapshot. It
+//! then cannot contact that member. Without this check, even an evicted member would use its keys
+//! until they expire.
+//!
+//! If no key server responds, the member keeps its keys.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -22,30 +22,30 @@ use crate::member::jitter;
 /// Time to wait for a response before the next key server is tried.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of check-triggered registrations without an intervening rekey before the check interval
-/// starts doubling. The backoff is needed because an on-path attacker can forge the response.
+/// Number of "register again" responses to accept before the polling interval starts doubling. A
+/// rekey resets the count. Backoff is needed because an on-path attacker can forge these responses.
 const REGISTRATIONS_BEFORE_BACKOFF: u32 = 3;
-/// Maximum number of times the check interval doubles, which caps it at 80 seconds.
+/// Maximum exponent of the backoff. It caps the polling interval at 80 seconds.
 const MAX_DOUBLINGS: u32 = 3;
 
-/// State of a membership's periodic registration check.
+/// State for periodically asking the key servers whether this member is still registered.
 #[derive(Debug, Default)]
 pub(super) struct RegistrationCheck {
-    /// Time of the next request.
+    /// Time at which to poll a key server next.
     pub(super) due: Option<Instant>,
-    /// Nonce of the outstanding request.
+    /// Nonce of the last request sent to a key server, until the response arrives.
     nonce: Option<u64>,
     /// Index of the key server to try first.
     first: usize,
     /// Number of key servers that did not respond in this round.
     unresponsive: usize,
-    /// Number of registrations triggered by checks since the last rekey.
+    /// Number of "register again" responses received since the last rekey.
     registrations: u32,
 }
 
 impl RegistrationCheck {
-    /// Schedules the next round of checks. The interval is shortened by random jitter to spread out
-    /// the members' requests.
+    /// Schedules the next poll of the key servers. Random jitter shortens the interval, so that
+    /// members do not all poll at once.
     pub(super) fn schedule(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let doublings = self
             .registrations
@@ -56,7 +56,7 @@ impl RegistrationCheck {
         self.unresponsive = 0;
     }
 
-    /// Postpones the next check and resets the backoff after an authenticated rekey.
+    /// Restarts the polling timer and resets the backoff. Call when an authenticated rekey arrives.
     pub(super) fn handle_rekey(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.registrations = 0;
         if self.due.is_some() {
@@ -66,7 +66,8 @@ impl RegistrationCheck {
 }
 
 impl Membership {
-    /// Sends a registration check request if it is due.
+    /// Asks a key server whether this member is still registered. Does nothing until the polling
+    /// timer expires.
     pub(super) fn send_registration_check(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let check = &mut self.registration_check;
         if check.due.take_if(|due| *due <= now).is_none() {
@@ -82,8 +83,8 @@ impl Membership {
             **other != registered.key_server && other.is_ipv4() == registered.local.is_ipv4()
         }));
         check.unresponsive += usize::from(check.nonce.is_some());
-        // End the round if no key server responded, or if a scheduled registration makes the check
-        // redundant.
+        // Wait for the next interval if all key servers have timed out, or if a registration is
+        // already scheduled.
         if check.unresponsive >= key_servers.len() || self.next_attempt.is_some() {
             return check.schedule(now, entropy);
         }
@@ -100,7 +101,8 @@ impl Membership {
         self.send(local, remote, request);
     }
 
-    /// Handles a datagram that may be the response to the last request.
+    /// Handles a key server's response that says whether this member is still registered. Ignores
+    /// any other datagram.
     pub(in crate::member) fn handle_check_response(
         &mut self,
         now: Instant,

@@ -20,8 +20,10 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
 use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 
-/// Maximum activation delay of a group. A new SA that activates within this time directly replaces
-/// the SAs that the same rekey deletes. A later SA is an ordinary scheduled successor.
+/// Upper limit for a group's activation delay.
+///
+/// A rekey can both add and delete SAs. If an added SA activates within this limit, it counts as
+/// the replacement for the deleted SAs. Otherwise it belongs to a later, scheduled rollover.
 const MAX_ACTIVATION_DELAY: Duration = Duration::from_secs(60);
 
 /// The contents of an authenticated and validated rekey, independent of protocol and transport.
@@ -100,8 +102,8 @@ impl Membership {
                     new_rekey_sa: accepted.new_rekey.is_some(),
                     deletes: accepted.deletes,
                 };
-                // Query the pseudotime after a reset. The key servers may have been suspended, and
-                // a reset carries no timestamp.
+                // Query the pseudotime after a group reset, because the reset message has no
+                // timestamp. The key servers' clocks might have been paused by a suspend.
                 let reset = update.message_id == RESET_MESSAGE_ID;
                 self.reset_received |= reset;
                 needs_time_query =
@@ -140,7 +142,7 @@ impl Membership {
             (Some(Receiver::GIkev2(receiver)), _) => receiver.handle_inband(now, &rekey),
             (_, None) => Ok(None),
             (_, Some(_)) => Err(RekeyError::Content(
-                "no key is known for verifying rekey signatures",
+                "missing public key for verifying rekey signatures",
             )),
         };
         match new_rekey_sa {
@@ -203,8 +205,8 @@ impl Membership {
                 let secret = accepted.data.iter().find(|(spi, _)| *spi == data.spi);
                 let secret = secret.map(|(_, secret)| secret);
                 match CandidateKey::new(association, data, secret, receipt, delays, entropy) {
-                    // Skip a key that this member has already retired. The key server resent it
-                    // because its pseudotime was behind.
+                    // Skip a key that this member has already retired. A key server can resend such
+                    // a key when the server's pseudotime clock runs late.
                     Ok(candidate) if self.keys.is_superseded(&candidate, now) => {}
                     Ok(candidate) if !self.keys.has_spi_conflict(&candidate) => {
                         let active = candidate.activate_at().saturating_duration_since(receipt);
@@ -221,8 +223,8 @@ impl Membership {
                 }
             }
         }
-        // Keep old SAs until all senders have switched to the earliest new SA. Waiting for later
-        // staged SAs would allow an old staged SA to become active in between.
+        // Keep the deleted SAs until the first new SA activates, so that all senders have switched.
+        // Do not keep them longer, or a deleted SA that is still pending could become active.
         if let Some(active) = first_activation.filter(|active| *active <= MAX_ACTIVATION_DELAY) {
             replaced_after = replaced_after.max(active);
         }
@@ -241,8 +243,8 @@ impl Membership {
         if accepted.deletes.excluded && accepted.deletes.all_data {
             self.handle_exclusion(now, entropy);
         } else if accepted.deletes.excluded {
-            // A new epoch requires all members to re-register. Their current keys stay valid until
-            // the new epoch's keys are active.
+            // Re-register, because the key servers are replacing all of the group's keys (a new
+            // epoch). The current keys stay valid until the new keys are active.
             self.register_with_jitter(now, RegistrationReason::NewEpoch, entropy);
         }
         self.refresh_keys_and_rules(now);

@@ -24,8 +24,8 @@ pub(super) struct Session {
     pub(super) registering: bool,
     /// Whether the registration reuses the IKE SA of an earlier registration.
     pub(super) reused: bool,
-    /// Time of the next liveness check. Only set without a Rekey SA, when the membership depends on
-    /// the IKE SA.
+    /// Time of the next IKE SA liveness check. `None` if the member has a Rekey SA and therefore
+    /// does not need the IKE SA.
     pub(super) next_probe: Option<Instant>,
     /// Traffic selectors of an accepted GDOI policy whose keys are still pending. GDOI sends policy
     /// and keys in separate messages.
@@ -197,8 +197,8 @@ impl Membership {
                 "the group requires algorithms that this member does not support, or rejects the algorithms offered for registration (`proposals`)",
             ),
         };
-        // Treat an unknown group as temporary, because a new group may not have reached its key
-        // servers yet.
+        // Treat "unknown group" as a temporary error, because the key servers might not have
+        // received a new group's policy yet.
         if kind == FailureKind::UnknownGroup || kind == FailureKind::KeyServerNotReady {
             return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
         }
@@ -211,9 +211,11 @@ impl Membership {
         self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 
-    /// Re-registers if there is no Rekey SA, because the membership then ends with the IKE SA
-    /// (RFC 9838 §2.3.3). The delay is jittered because a key server that regains its quorum closes
-    /// many IKE SAs at once.
+    /// Handles the loss of the IKE SA. Without a Rekey SA, this ends the membership
+    /// (RFC 9838 §2.3.3), so the member re-registers.
+    ///
+    /// The member waits a random delay first, because a key server closes many IKE SAs at once when
+    /// it regains quorum.
     fn handle_lost_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.registered.is_some() && self.receiver.is_none() {
             let timing = &self.settings.timing;

@@ -1,8 +1,8 @@
-//! Queries a key server for the group's pseudotime when a rekey or peer traffic suggests that the
-//! local estimate is wrong.
+//! Synchronization of the pseudotime (the group's anti-replay clock) with a key server.
 //!
-//! The query includes the local estimate, so that a key server that was suspended can detect that
-//! its own pseudotime is behind.
+//! The member sends a query when a rekey or peer traffic suggests that the local estimate is wrong.
+//! The query includes that estimate. This lets a key server detect that it lost time while
+//! suspended.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -116,8 +116,8 @@ impl Membership {
         };
         let corrected = self.pseudotime.correct(query.sent_at, now, milliseconds);
         self.time_query = None;
-        // After a reset, leave the old keys' times unchanged, to stay in step with members that
-        // missed the reset.
+        // Adjust the key deadlines, except after a group reset. The old keys must then keep their
+        // schedule, because members that missed the reset still follow it.
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.apply_correction(correction, now);
             self.list.apply_correction(correction, now);

@@ -24,8 +24,8 @@ const MAX_SOFT_MARGIN: Duration = Duration::from_secs(90);
 /// scheduled.
 const MIN_SOFT_MARGIN: Duration = Duration::from_millis(200);
 
-/// Lowest soft volume limit, in thousandths of the hard limit. Up to `SOFT_VOLUME_JITTER_PERMILLE`
-/// is added at random.
+/// Minimum soft volume limit: 80% of the hard limit, in per mille. Each key adds random jitter of
+/// up to `SOFT_VOLUME_JITTER_PERMILLE`.
 const SOFT_VOLUME_PERMILLE: u64 = 800;
 const SOFT_VOLUME_JITTER_PERMILLE: u64 = 100;
 
@@ -41,7 +41,7 @@ pub(in crate::member) enum UnusablePolicy {
         /// Transform ID and key length.
         cipher: String,
     },
-    #[error("SA {spi}: its key is missing or of the wrong length")]
+    #[error("SA {spi}: the key is missing or has the wrong length")]
     Key { spi: Spi },
     #[error("SA {spi}: the SPI is in use with another key")]
     SpiInUse { spi: Spi },
@@ -62,7 +62,7 @@ pub(in crate::member) struct KeyDelays {
     /// Time from receiving a key to first using it, unless the key's policy specifies its own
     /// delay.
     pub(in crate::member) activation: Duration,
-    /// How long before a key expires the group switches to its successor.
+    /// Time between the switch to a new key and the expiry of the old key.
     pub(in crate::member) deactivation: Duration,
 }
 
@@ -104,8 +104,8 @@ impl CandidateKey {
             secret: secret.duplicate(),
             anti_replay: match window {
                 Some(window) => AntiReplay::with_time_window(Duration::from_millis(window.into())),
-                // Disable the replay window, because third-party senders may use IVs in any order
-                // (RFC 6054 §3).
+                // Disable the replay window, because other implementations are allowed to send IVs
+                // in any order (RFC 6054 §3).
                 None if policy.association.is_none()
                     && numbering == SequenceNumbering::PerSender =>
                 {
@@ -151,20 +151,20 @@ impl CandidateKey {
     }
 }
 
-/// Returns a random soft volume limit between 800 and 900 thousandths, so that members with similar
-/// traffic do not request a rekey together.
+/// Returns a random soft volume limit in per mille, between 80% and 90% of the hard limit. The
+/// randomness keeps members with similar traffic from requesting a rekey at the same time.
 fn soft_volume(entropy: &mut dyn Entropy) -> u64 {
     let mut random = [0; 1];
     entropy.fill(&mut random);
     SOFT_VOLUME_PERMILLE + u64::from(random[0]) * SOFT_VOLUME_JITTER_PERMILLE / 256
 }
 
-/// Returns the time at which to re-register if a key that is valid from `start` to `expires` has no
-/// successor.
+/// Computes the soft expiry of a key that is valid from `start` to `expires`. The member
+/// re-registers at that time unless a replacement key has arrived.
 ///
-/// The margin before expiry is a tenth of the lifetime, capped at [`MAX_SOFT_MARGIN`] and jittered
-/// to spread out the members. Where possible, the result also precedes the group's switch to the
-/// successor, which happens `handover` before expiry.
+/// The margin before expiry is a tenth of the lifetime, capped at [`MAX_SOFT_EXPIRY_MARGIN`].
+/// Jitter spreads out the members. The group switches keys at `expires - handover`, so the result
+/// is earlier than that if possible.
 pub(in crate::member) fn soft_limit(
     start: Instant,
     expires: Instant,

@@ -1,19 +1,21 @@
-//! Key rollover from one epoch to the next.
+//! Key rollover after a group reset. A reset replaces all keys and starts a new *epoch*.
 //!
-//! Members keep sending with the old keys until the new keys activate. The key servers may have
-//! lost the old keys, so the member retires them on its own.
+//! Members keep sending with the old keys until the new keys activate. Each member retires the old
+//! keys itself, because the key servers might have lost them.
 
 use std::time::{Duration, Instant};
 
 use super::{CandidateKey, TrafficKey, TrafficKeys};
 
 impl TrafficKeys {
-    /// Prepares for an epoch whose first keys activate at `activation`. Call
-    /// [`Self::update_schedule`] afterwards.
+    /// Prepares the switch to new keys after a group reset. `activation` is the activation time of
+    /// the new keys. Call [`Self::update_schedule`] afterwards.
     ///
-    /// If the old keys expire before then, the new keys are used early, which works because
-    /// receivers accept a key as soon as they have it. The list of expired SPIs is cleared, because
-    /// key servers restored from a snapshot may allocate them again.
+    /// If the old keys expire sooner, the member sends with the new keys early. This works because
+    /// receivers accept a key as soon as they have it.
+    ///
+    /// Also forgets the expired SPIs, because a key server restored from a snapshot might reuse
+    /// them.
     pub(in crate::member) fn start_epoch(
         &mut self,
         now: Instant,
@@ -22,8 +24,8 @@ impl TrafficKeys {
     ) {
         self.expired_spis.clear();
         for key in &mut self.keys {
-            // Retire the keys of an epoch that was replaced before it began, because other members
-            // may never have received them.
+            // Retire keys from an earlier group reset that were replaced before they activated.
+            // Other members might never have received them.
             if key.starts_epoch && key.deleted.is_some() && key.activate_at > now {
                 key.retired = Some(now);
             }
@@ -47,11 +49,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Returns keys to the staged phase if a registration reactivates an older key, for example
-    /// after the key servers were suspended.
+    /// Postpones the activation of newer keys if a registration reactivates an older key. This can
+    /// happen after the key servers were suspended.
     ///
-    /// Otherwise the older key would count as their successor, and they would be deleted before the
-    /// group uses them.
+    /// Otherwise the older key would appear to replace the newer keys. The member would then delete
+    /// the newer keys before the group uses them.
     pub(in crate::member) fn restage(&mut self, candidates: &[CandidateKey], now: Instant) {
         for earlier in candidates.iter().filter(|it| it.activate_at() <= now) {
             if self.contains(earlier.spi()) {
@@ -69,8 +71,8 @@ impl TrafficKeys {
         }
     }
 
-    /// Retires staged keys of an old epoch that would activate after a newer key, such as a key
-    /// issued after an eviction.
+    /// Retires a pending key from before a group reset if a newer key activates first. An eviction,
+    /// for example, issues such a newer key.
     pub(super) fn retire_superseded(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];
@@ -98,8 +100,8 @@ impl TrafficKeys {
 }
 
 impl TrafficKey {
-    /// Returns the last time at which sending with this key leaves receivers `deactivation_delay`
-    /// to accept the packet.
+    /// Returns the deadline for sending with this key. The deadline is no later than
+    /// `delete_at - deactivation_delay`, so that receivers still accept the last packets.
     fn last_use(&self, deactivation_delay: Option<Duration>) -> Instant {
         let margin = deactivation_delay.and_then(|delay| self.delete_at.checked_sub(delay));
         margin.map_or(self.stop_sending_at, |at| at.min(self.stop_sending_at))

@@ -4,9 +4,11 @@ use super::{CandidateKey, SenderIdGrant, TrafficKeys};
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 impl TrafficKeys {
-    /// Assigns a registration's Sender-IDs to the keys in `candidates`, even if already installed,
-    /// and to future keys. Other keys keep their old Sender-IDs, even if those have since been
-    /// reallocated.
+    /// Sets the Sender-IDs for the keys in `candidates` and for all future keys. This includes
+    /// candidates that are already installed.
+    ///
+    /// The remaining keys keep their old Sender-IDs, even if the key server has reassigned those
+    /// IDs.
     pub(in crate::member) fn apply_grant(
         &mut self,
         senders: SenderIdGrant,
@@ -23,13 +25,13 @@ impl TrafficKeys {
         self.senders = senders;
     }
 
-    /// Returns the most recently granted Sender-IDs.
+    /// Returns the Sender-IDs from the latest registration.
     pub(in crate::member) fn sender_ids(&self) -> &[SenderId] {
         &self.senders.ids
     }
 
-    /// Returns whether the SA uses the most recently granted Sender-IDs, with a separate counter
-    /// for each.
+    /// Returns whether the SA uses the Sender-IDs from the latest registration and has per-sender
+    /// sequence numbers.
     pub(in crate::member) fn seals_with_last_grant(&self, spi: Spi) -> bool {
         self.keys.iter().any(|key| {
             key.spi == spi
@@ -38,8 +40,8 @@ impl TrafficKeys {
         })
     }
 
-    /// Discards the first Sender-ID of the latest grant. Does nothing and returns `false` if no
-    /// other Sender-ID would remain.
+    /// Discards the first Sender-ID from the latest registration. Does nothing and returns `false`
+    /// if fewer than two Sender-IDs are left.
     pub(in crate::member) fn discard_first_sender_id(&mut self) -> bool {
         if self.senders.ids.len() < 2 {
             return false;

@@ -6,8 +6,11 @@ use super::{MAX_PACKETS, REKEY_PROPAGATION_TIME, SealedTotals, TrafficKeys, Volu
 use crate::esp::Spi;
 
 impl TrafficKeys {
-    /// Records the cumulative usage of an SA. Returns its volume state once, when the SA reaches
-    /// its soft limit or is projected to reach its hard limit before a successor could activate.
+    /// Records the cumulative usage of an SA. Returns `Some` only when the SA first becomes nearly
+    /// exhausted.
+    ///
+    /// An SA is nearly exhausted when it reaches its soft limit. The same applies if, at the
+    /// current rate, it would reach its hard limit before a new key could activate.
     pub(in crate::member) fn observe_sealed(
         &mut self,
         spi: Spi,
@@ -54,11 +57,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Starts sending with the SA's staged successor now, before the key server switches the other
-    /// members. Returns whether it switched.
+    /// Switches from the SA `spi` to the next SA now, without waiting for the rest of the group.
+    /// Returns `true` on success.
     ///
-    /// The successor must have been received at least `activation_delay` ago, so that all members
-    /// have it.
+    /// The next SA is only used if `activation_delay` has elapsed since it arrived. By then, all
+    /// members have received it.
     pub(in crate::member) fn activate_successor_early(
         &mut self,
         spi: Spi,

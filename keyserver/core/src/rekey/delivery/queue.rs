@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// The fast retransmission is sent after the acknowledgement timeout divided by this value.
+/// Divisor for the fast retransmission delay: `delay = acknowledgement timeout / divisor`.
 const FAST_RETRANSMIT_DIVISOR: u32 = 8;
 
-/// Maximum queue length at which every pass scans for members that left the group, so that a
-/// delivery finishes with its last acknowledgement. In a longer queue, a departure is only noticed
-/// when that member's next transmission is due.
+/// Longest queue that is scanned for members that have left the group.
+///
+/// The scan keeps departed members from delaying the end of a rekey delivery. In a longer queue, a
+/// departed member is removed only when its next transmission is due.
 const MAX_DEPARTURE_SCAN_LEN: usize = 64;
 
 /// Retransmission state for one member.
@@ -89,8 +90,8 @@ impl RecipientQueue {
         self.progress.is_empty()
     }
 
-    /// Returns the registration IDs to scan for departed members. Returns nothing if more than
-    /// `MAX_DEPARTURE_SCAN_LEN` are pending.
+    /// Returns the queued registration IDs, so that the caller can remove members that have left.
+    /// Returns nothing if the queue is longer than `MAX_QUEUE_LEN_TO_SCAN`.
     pub(super) fn ids_to_scan(&self) -> impl Iterator<Item = u64> + '_ {
         let limit = if self.progress.len() <= MAX_DEPARTURE_SCAN_LEN {
             MAX_DEPARTURE_SCAN_LEN
@@ -106,13 +107,15 @@ impl RecipientQueue {
         due.is_none_or(|due| due <= now).then_some(*registration_id)
     }
 
-    /// Returns the time of the next transmission, or `overdue` if a transmission is already due.
+    /// Returns the time of the next transmission. If that time has passed, returns `next_batch_at`
+    /// instead.
     pub(super) fn next_due(&self, now: Instant, overdue: Instant) -> Option<Instant> {
         let (due, _) = self.queue.first()?;
         Some(due.filter(|due| *due > now).unwrap_or(overdue))
     }
 
-    /// Returns the next action for a member returned by [`Self::peek_due`].
+    /// Decides whether to send the rekey to a member or to give up. Get the registration ID from
+    /// [`Self::peek_due`].
     pub(super) fn next_step(
         &self,
         registration_id: u64,
@@ -129,8 +132,8 @@ impl RecipientQueue {
         }
     }
 
-    /// Records a transmission to a member and schedules the next step within the acknowledgement
-    /// `timeout`.
+    /// Records that the rekey was sent to a member, and sets the member's retransmission timer.
+    /// `timeout` is the acknowledgement timeout.
     pub(super) fn record_sent(
         &mut self,
         now: Instant,

@@ -37,7 +37,7 @@ pub(super) fn build(
     ) else {
         return Ok(None);
     };
-    // A group that has only just enabled GDOI has no GDOI KEK yet.
+    // Send nothing if there is no GDOI KEK yet, as in a group that has just enabled GDOI.
     let Some(kek) = gdoi_policy::kek(current_sa) else {
         return Ok(None);
     };
@@ -47,9 +47,9 @@ pub(super) fn build(
         || policy.registration.gdoi.is_none()
         || excludes_kek_holder(group, rekey);
     let (deletes, payloads) = if force_reregistration || rekey.reason == RekeyReason::Epoch {
-        // Delete all keys, because the only way to exclude a GDOI member is to make all other GDOI
-        // members re-register. A new epoch needs the same, because Sender-IDs restart. A router
-        // that kept a TEK could use it with a Sender-ID that another member had before.
+        // Delete all keys, which forces all GDOI members to re-register. This is the only way to
+        // exclude a GDOI member. It is also needed when Sender-ID allocation restarts (a new
+        // epoch). Otherwise, a router could use an old TEK with another member's former Sender-ID.
         let all_teks = Delete::Teks(vec![Spi::ZERO]);
         (vec![all_teks, Delete::Keks(vec![RekeySpi::ZERO])], None)
     } else {
@@ -72,8 +72,8 @@ pub(super) fn build(
     datagram.map(Some).map_err(PlanError::Push)
 }
 
-/// Returns whether the rekey excludes a member that may know the GDOI KEK. An unregistered member
-/// counts too, because it may have used GDOI earlier.
+/// Returns whether the rekey excludes a member that might know the GDOI KEK. A member that is not
+/// currently registered might know the KEK from an earlier GDOI registration.
 fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded();
     let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);

@@ -21,7 +21,8 @@ const MAX_SPIS_PER_DELETE: usize = 256;
 /// distributed.
 enum Exclusion {
     None,
-    /// The new key is wrapped under key tree keys that only the remaining members hold.
+    /// Some members are excluded. The new Rekey SA key is wrapped with LKH keys that only the
+    /// remaining members hold.
     Wrapped {
         sa_keys: Vec<WrappedKey>,
         wrap_keys: Vec<WrappedKey>,
@@ -80,7 +81,8 @@ pub(super) fn build(
 
     let excludes_all = begins_epoch || matches!(exclusion, Exclusion::AllMembers);
     let deletes = match rekey.reason {
-        // All members re-register and keep their traffic keys until the new epoch's keys activate.
+        // Make all members re-register, but do not delete the data SAs. Members use the old traffic
+        // keys until the new ones activate.
         RekeyReason::Epoch => vec![Delete::exclusion()],
         _ if excludes_all => vec![Delete::all_data_sas(), Delete::exclusion()],
         _ => delete_payloads(rekey),
@@ -139,8 +141,9 @@ pub(super) fn build(
 
 /// Returns whether a rekey with this reason carries traffic keys.
 ///
-/// A message that excludes members must not carry traffic keys, because the excluded members can
-/// still decrypt it (RFC 9838 §3.2.1). The message for a new epoch carries only a Delete payload.
+/// A rekey that excludes members must not carry traffic keys, because the excluded members can
+/// still decrypt the message (RFC 9838 §3.2.1). A rekey that makes all members re-register carries
+/// only a Delete payload.
 const fn announces_traffic_keys(reason: RekeyReason) -> bool {
     match reason {
         RekeyReason::TrafficKey

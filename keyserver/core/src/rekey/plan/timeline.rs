@@ -1,5 +1,4 @@
-//! Plans the timeline of traffic keys: how many keys each key chain gets, and when each key
-//! activates.
+//! Decides how many traffic keys each SA gets, and when each key activates.
 
 use super::RekeyDraft;
 use crate::error::PlanError;
@@ -9,29 +8,32 @@ use crate::secret::SecretBytes;
 use crate::state::command::{NewTrafficKey, RescheduledKey};
 use crate::state::traffic_key::{KeyChain, KeyChainSlot};
 
-/// Key chains share one rekey if they are due within their key lifetime divided by this value.
+/// Divisor for the rekey coalescing window: `window = key lifetime / divisor`. SAs that need a new
+/// key within the window share one rekey.
 const COALESCE_LIFETIME_DIVISOR: u64 = 20;
-/// Maximum time in milliseconds by which a key chain is rekeyed early to share a rekey with other
-/// chains.
+/// Upper limit of the rekey coalescing window, in milliseconds. An SA can be rekeyed this much
+/// earlier to share a rekey with other SAs.
 const MAX_COALESCE_WINDOW_MS: u64 = 1_000;
 
-/// Minimum number of SPIs that a reset skips. A random number below `SKIPPED_SPIS_JITTER` is added.
+/// Minimum number of SPIs to skip when the state may come from an old snapshot. A random number
+/// below `SKIPPED_SPIS_JITTER` is added.
 const MIN_SKIPPED_SPIS: usize = 1_024;
 const SKIPPED_SPIS_JITTER: usize = 3_072;
 
 impl RekeyDraft<'_> {
-    /// Advances the SPI counter, so that new keys do not reuse the SPIs of keys that members
-    /// received after the snapshot. A member would have to drop the old key while other members
-    /// still send with it.
+    /// Skips ahead in the SPI sequence, in case the state was restored from an old snapshot.
     ///
-    /// In every release, adding a key is the only way to allocate an SPI. This function therefore
-    /// adds empty keys that have already expired.
+    /// Members may hold keys that are newer than the snapshot. Reusing one of those SPIs would
+    /// force a member to drop a key that other members still use.
+    ///
+    /// All key server releases allocate an SPI only when a key is added. This function therefore
+    /// adds dummy keys that have already expired.
     pub(super) fn skip_spis(&mut self) {
         let Some(slot) = self.group.associations.chain_slots().next() else {
             return;
         };
-        // Prefer an address family that the SA does not encrypt, so that the dummy keys do not
-        // consume key numbers.
+        // Add the dummy keys to an IP version that the SA does not use, if there is one. They then
+        // do not affect the numbering of real keys.
         let encrypts_ipv6 = slot.association.chains.contains_key(&6);
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
@@ -49,8 +51,8 @@ impl RekeyDraft<'_> {
             }));
     }
 
-    /// Adds a first key that activates after `delay_ms`, followed by staged keys, to every active
-    /// SA whose number passes `is_selected`.
+    /// Generates a new sequence of traffic keys for each selected active SA. The first key
+    /// activates after `delay_ms`. `is_selected` filters by SA number.
     pub(super) fn start_chains(
         &mut self,
         delay_ms: u64,
@@ -72,7 +74,8 @@ impl RekeyDraft<'_> {
         Ok(())
     }
 
-    /// Adds keys to the key chains that are due now or within the coalescing window.
+    /// Generates more traffic keys for the SAs that need them. Includes SAs that will need keys
+    /// shortly, so that they share this rekey.
     pub(super) fn extend_due_chains(&mut self) -> Result<(), PlanError> {
         for slot in self.group.associations.chain_slots() {
             let (policy, chain) = (&slot.association.policy, slot.chain);
@@ -90,8 +93,8 @@ impl RekeyDraft<'_> {
             match last {
                 Some(last) => self.stage_keys(&slot, last.ends, staged, target_count.max(1))?,
                 None => {
-                    // Activate the key immediately. Members have no usable key and drop traffic
-                    // until then.
+                    // Activate the new key immediately, because members have no usable key and are
+                    // dropping traffic.
                     let expires_at = self.add_key(&slot, self.time)?;
                     self.stage_keys(&slot, expires_at, 0, target_count)?;
                 }
@@ -100,10 +103,10 @@ impl RekeyDraft<'_> {
         Ok(())
     }
 
-    /// Activates the next staged key early in every key chain that passes `is_selected`.
+    /// Switches the selected SAs to their next traffic key ahead of schedule.
     ///
-    /// That key becomes current after the activation delay, and later keys follow at their usual
-    /// interval. New keys are added to restore the configured number of staged keys.
+    /// The next key becomes current after the activation delay. Later keys follow at the usual
+    /// interval. New keys are generated to maintain the configured number of pre-staged keys.
     pub(super) fn activate_staged_keys(
         &mut self,
         is_selected: impl Fn(Option<&KeyChain>) -> bool,
@@ -114,8 +117,8 @@ impl RekeyDraft<'_> {
             if !is_selected(chain) {
                 continue;
             }
-            // Leave keys unchanged that already activate within the delay, for example because a
-            // recent rekey moved them forward.
+            // Reschedule only the keys that would activate after `activation_time`. Other keys
+            // already activate soon enough, for example because of a recent rekey.
             let mut last_expiry = None;
             let mut staged = 0;
             for key in chain
@@ -149,8 +152,8 @@ impl RekeyDraft<'_> {
         Ok(())
     }
 
-    /// Appends keys after the key that expires at `last_expiry`, until `target_count` keys are
-    /// staged.
+    /// Generates future traffic keys until the SA has `target_count` of them. `last_expiry` is the
+    /// expiry time of the newest existing key.
     fn stage_keys(
         &mut self,
         slot: &KeyChainSlot<'_>,

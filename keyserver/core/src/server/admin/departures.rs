@@ -1,5 +1,5 @@
-//! Removes members that terminated without deregistering. A member can only deregister over the IKE
-//! SA of its registration, which lasts only seconds.
+//! Removes members that terminated without deregistering. Deregistration needs the IKE SA from the
+//! member's registration, and that SA lasts only seconds.
 
 use std::time::Instant;
 

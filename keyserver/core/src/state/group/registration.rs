@@ -21,7 +21,8 @@ impl Group {
             return Outcome::Refused(CommandError::Evicted);
         }
         // Reject a G-IKEv2 registration if the group became GDOI-only while the command was
-        // pending. Port 0 marks a placeholder registration for an eviction, which is exempt.
+        // pending. Always accept port 0, which means that the identity is registered only in order
+        // to evict it.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
             && !request
@@ -31,8 +32,8 @@ impl Group {
         {
             return Outcome::Refused(CommandError::Overtaken);
         }
-        // A delayed command may be committed after its member timed out and registered with another
-        // key server. It must not replace the newer registration.
+        // Reject a command that is older than the member's current registration. The member may
+        // have timed out and registered with another key server while this command was delayed.
         let existing = self.members.by_identity(&request.identity);
         if existing.is_some_and(|existing| context.proposed_at < existing.registered_at) {
             return Outcome::Refused(CommandError::Overtaken);
@@ -76,9 +77,10 @@ impl Group {
             key_server: request.key_server.clone(),
             missed_rekeys: 0,
         });
-        // Accept volume reports only for keys that the member can have used. A member that exhausts
-        // a key switches to the next key up to one activation delay early. Keys that activate
-        // later, or are retired, are ignored.
+        // Flag the keys that the member reports as close to their volume limit. Ignore keys that
+        // the member cannot have used: retired keys, and keys that activate more than one
+        // activation delay from now. A member that exhausts a key may switch to the next key that
+        // early.
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         let activation_limit = context.time.plus_millis(delay_ms);
         for spi in &request.used_traffic_keys {

@@ -14,7 +14,7 @@ use crate::state::signing_key::SigningKeyAnnouncement;
 use crate::state::traffic_key::Associations;
 
 impl Group {
-    /// Checks that a rekey was planned against the current state and is internally consistent.
+    /// Checks that a rekey is internally consistent and was built from the current state.
     pub(in crate::state) fn check_rekey(&self, rekey: &Rekey) -> Result<(), Outcome> {
         let inconsistent = Err(Outcome::Refused(CommandError::Inconsistent));
         let (expected, next_key_id) = (&rekey.expected, self.tree.tree().next_key_id());
@@ -34,14 +34,14 @@ impl Group {
         if rekey.reason == RekeyReason::Epoch && rekey.rekey_sa.is_none() {
             return inconsistent;
         }
-        // If an excluded member has left since planning, this rekey would not evict it, so the
-        // rekey must be planned again.
+        // Reject the rekey so that it is rebuilt, if a member to exclude has left in the meantime.
+        // This rekey would not evict that member.
         let mut excluded = rekey.excluded();
         if excluded.any(|it| self.members.get(it.registration_id).is_none()) {
             return Err(Outcome::Superseded);
         }
-        // A member without IKE fragmentation support may have registered between planning and
-        // commit.
+        // Reject a fragmented rekey unless all members support IKE fragmentation. A member without
+        // support may have registered after the rekey was built.
         let fragmented = rekey
             .message
             .as_ref()
@@ -85,8 +85,8 @@ impl Group {
         self.associations = self.associations_after(rekey);
         if let Some(policy) = &rekey.policy {
             if policy.rekey.transport != self.policy.rekey.transport {
-                // Restart the announcement of the next signing key, because the transport
-                // determines whether rekeys are acknowledged.
+                // Announce the next signing key again from the start. The announcement tracks
+                // acknowledgements, and members acknowledge only unicast rekeys.
                 self.announcement = None;
             }
             self.policy = policy.as_ref().clone();
@@ -109,14 +109,14 @@ impl Group {
             if let Some(evicted) = excluded.next() {
                 self.members.evict(evicted);
             }
-            // The other excluded members are only removed. If they share the evicted member's
-            // certificate, they cannot use it until that member is readmitted.
+            // Remove the other excluded members, but do not bar their identities. The evicted
+            // member's certificate remains unusable for all of them until the eviction is lifted.
             for id in excluded {
                 self.members.remove(id);
             }
             if let Some(update) = &new.tree {
-                // This cannot fail, because `check_rekey` verified the Key ID that the update was
-                // planned for.
+                // Apply the key tree update. This cannot fail, because `check_rekey` verified the
+                // tree's next Key ID.
                 if self.tree.apply(update).is_ok() {
                     self.members.free_leaves(update.removed_leaves());
                     self.exclusion_wanted = false;
@@ -132,8 +132,8 @@ impl Group {
         self.generation += 1;
         let number = rekey.message.as_ref().map(|message| {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
-            // Every member of the epoch is a recipient, because they all registered before this
-            // command.
+            // Count all members with a current registration as recipients, because they all
+            // registered before this command.
             let addressed = self.members.count_in_epoch(recipient_epoch);
             let number = self.sent.next_number();
             self.sent.push(SentRekey {
@@ -164,10 +164,10 @@ impl Group {
         }
     }
 
-    /// Returns the members to wait for when the announcement of a new signing key starts.
+    /// Returns the members that must receive a new signing key before it is used.
     ///
-    /// With unicast, only members that send acknowledgements are tracked. Other members learn the
-    /// key when it becomes active, as in RFC 9838.
+    /// With unicast rekeys, this omits members that send no acknowledgements. Those members learn
+    /// the key when it becomes active, as in RFC 9838.
     fn members_awaiting_signing_key(&self) -> BTreeSet<u64> {
         let unicast = self.policy.rekey.transport == RekeyTransport::Unicast;
         self.current_members()
@@ -209,8 +209,8 @@ impl Group {
         after
     }
 
-    /// Starts a new epoch, which invalidates the keys, key tree leaves and Sender-IDs of all
-    /// members.
+    /// Starts a new epoch, in which all members must re-register. Their keys, key tree positions
+    /// and Sender-IDs become invalid.
     fn begin_epoch(&mut self) {
         self.epoch += 1;
         self.epoch_wanted = false;
@@ -228,7 +228,8 @@ impl Group {
         else {
             return;
         };
-        // Multicast rekeys are not acknowledged, so only a unicast rekey advances the announcement.
+        // Record which members have received the next signing key. Skip multicast rekeys, because
+        // members do not acknowledge them.
         if rekey.transport == RekeyTransport::Unicast
             && let Some(announcement) = &mut self.announcement
         {
@@ -237,8 +238,7 @@ impl Group {
         if self.policy.registration.gdoi.is_none()
             && rekey.message.for_protocol(true).next().is_some()
         {
-            // This rekey notified the GDOI members that the group no longer allows GDOI, so remove
-            // them.
+            // Remove the GDOI members. This rekey told them that the group no longer allows GDOI.
             let gdoi_members = self.members.iter().filter(|it| it.uses_gdoi());
             let gdoi_members: Vec<u64> =
                 gdoi_members.map(|member| member.registration_id).collect();
@@ -248,9 +248,11 @@ impl Group {
             self.members
                 .update_missed_rekeys(unacknowledged, |member| rekey.has_recipient(member));
         } else if rekey.reason == RekeyReason::Epoch {
-            // Remove the old epoch's members, which have now been asked to re-register or are
-            // unreachable. Only do so for the epoch rekey itself. An earlier rekey may finish
-            // first, and members removed at that point would never receive the epoch rekey.
+            // Remove the outdated registrations. Their members have now been told to re-register,
+            // or are unreachable.
+            //
+            // Do this only after delivering the `Epoch` rekey, which carries that instruction. An
+            // earlier rekey may finish first. Members removed at that point would never be told.
             let recipients = self
                 .members
                 .iter()

@@ -120,7 +120,8 @@ pub(super) fn check_condition(status: &Value, kind: &str) -> Progress {
     let found = conditions
         .find(|it| it["type"] == kind)
         .ok_or("waiting for the operator")?;
-    // `hostNetwork` pods can never be members, so they must not block the other pods.
+    // Treat the `HostNetwork` reason as success. Pods with `hostNetwork` can never be members, so
+    // waiting would not help.
     if found["status"] == "True" || found["reason"] == "HostNetwork" {
         return Ok(());
     }
@@ -141,7 +142,8 @@ pub(super) async fn check_all_registered(
             .count() as u64,
         status["pods"]["registered"].as_u64().unwrap_or(0),
     );
-    // An existing group may have no rule for these pods.
+    // Report "not ready" while the traffic is unencrypted. This happens if a pre-existing group has
+    // no rule that covers these pods.
     if let Some(found) = array_items(&status["conditions"])
         .find(|it| it["type"] == TRAFFIC_UNENCRYPTED && it["status"] == "True")
     {
@@ -158,5 +160,5 @@ pub(super) async fn check_all_registered(
         .filter(|it| placement == MemberPlacement::Sidecar || is_finished_or_terminating(it))
         .map(recreate_hint)
         .unwrap_or_default();
-    Ok(Err(format!("{registered} of {total} have keys{hint}")))
+    Ok(Err(format!("{registered} of {total} pods have keys{hint}")))
 }

@@ -60,7 +60,8 @@ pub(super) fn recreate_hint(pod: &Pod) -> String {
     )
 }
 
-/// Restarts each Deployment, StatefulSet and DaemonSet that has a pod matching `needs_restart`.
+/// Restarts each Deployment, StatefulSet and DaemonSet if `needs_restart` returns true for any of
+/// its pods.
 pub(super) async fn restart_workloads(
     connection: &Connection,
     needs_restart: impl Fn(&Pod) -> bool,

@@ -13,7 +13,7 @@ use crate::import::yaml::Node;
 /// Maximum number of addresses or subjects in an authorization list.
 pub(super) const MAX_AUTHORIZATION_ENTRIES: usize = 64;
 const MAX_SUBJECT_LEN: usize = 256;
-/// Warning appended to each note about an authorization setting that could not be converted.
+/// Warning to append when an authorization setting cannot be converted.
 const OPEN_GROUP_WARNING: &str = "any authenticated member may join the imported group";
 
 pub(super) struct AccessControl {
@@ -29,7 +29,8 @@ pub(super) fn psk_authentication(group: &str) -> Node {
     mode_node("PreSharedKey").with_field("preSharedKeySecretRef", secret)
 }
 
-/// Builds an `authorization` field that accepts pre-shared key members registering from `nets`.
+/// Builds an `authorization` field for pre-shared key mode. It accepts members whose source address
+/// is in `nets`.
 pub(super) fn address_authorization(nets: &[IpNet]) -> Node {
     let addresses = Node::string_list(nets.iter().map(ToString::to_string));
     mode_node("PreSharedKey").with_field("addresses", addresses)
@@ -39,7 +40,8 @@ fn mode_node(mode: &str) -> Node {
     Node::mapping().with_field("mode", mode)
 }
 
-/// Derives a group's access control from its first key server's configuration.
+/// Converts a group's authentication and authorization settings. They are read from the first key
+/// server's configuration.
 pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl {
     let (device, _, server) = plan.first_server();
     let ike = &device.ike;
@@ -48,8 +50,8 @@ pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl 
         .iter()
         .filter_map(|policy| Some((policy.line, policy.pre_shared?)))
         .collect();
-    // With G-IKEv2, the IKEv2 profile takes precedence, because ISAKMP policies then apply only
-    // between key servers.
+    // Prefer the authentication method of the IKEv2 profile. With G-IKEv2, ISAKMP policies apply
+    // only between key servers.
     let profile = server.ikev2_profile.as_ref();
     let by_profile = profile.and_then(|name| ike.profiles.get(name).copied());
     let pre_shared = by_profile.unwrap_or_else(|| {
@@ -140,7 +142,7 @@ fn convert_crypto_identity(
             let names = Node::string_list([domain.clone(), format!("*.{domain}")]);
             Ok(("Hostname", mode_node("PreSharedKey").with_field("hostnames", names)))
         }
-        _ => Err("members are authorized by subject with certificates, and by name or address with pre-shared keys".into()),
+        _ => Err("cannot convert the crypto identity: certificates need authorization by subject, and pre-shared keys need authorization by name or address".into()),
     }
 }
 
@@ -155,7 +157,7 @@ fn convert_authorization_acl(
     let nets = permitted_sources(list.ok_or_else(missing)?);
     match nets.len() {
         _ if !pre_shared => {
-            Err("members with certificates are authorized by subject, not by address".into())
+            Err("cannot convert the access list: members with certificates are authorized by subject, not by address".into())
         }
         1..=MAX_AUTHORIZATION_ENTRIES => Ok(address_authorization(&nets)),
         count => Err(format!(
@@ -197,8 +199,10 @@ pub(super) fn permitted_sources(list: &AccessList) -> Vec<IpNet> {
     IpNet::aggregate(&allowed)
 }
 
-/// Returns patterns that match subjects containing all of the identity's attributes, in order.
-/// Returns `None` if there are no attributes or the patterns exceed the limits.
+/// Converts the DN attributes of a `crypto identity` to wildcard patterns for certificate subjects.
+/// A matching subject contains all attributes in the same order.
+///
+/// Returns `None` if there are no attributes, or if the patterns are too many or too long.
 fn subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
     let configured = identity.attributes.iter();
     let attributes: Vec<String> = configured
@@ -206,7 +210,8 @@ fn subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
         .map(|(name, value)| format!("{}={}", name.trim().to_ascii_uppercase(), value.trim()))
         .collect();
     let (first, rest) = attributes.split_first()?;
-    // Delimit each `*` with commas so that it cannot extend a value: `OU=A` must not match `OU=AB`.
+    // Separate each `*` from the attributes with commas, so that attribute values match exactly.
+    // For example, `OU=A` must not match `OU=AB`.
     let mut patterns = vec![first.clone(), format!("*,{first}")];
     for attribute in rest {
         let longer = |pattern| [",", ",*,"].map(|gap| format!("{pattern}{gap}{attribute}"));

@@ -12,9 +12,11 @@ use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::rule::{self, AclRole};
 use crate::import::yaml::Node;
 
-/// Rule count above which adjacent prefixes are aggregated. Shorter ACLs are kept as written.
+/// Maximum number of ACL rules to import as written. In longer ACLs, adjacent prefixes are
+/// aggregated.
 const AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMITS;
-/// Multiplier from an `sa ipsec` number to the SecurityAssociation's `order`.
+/// Factor that converts the sequence number of an IOS `sa ipsec` block to a SecurityAssociation's
+/// `order` field.
 const ORDER_STEP: u32 = 100;
 /// Maximum value of a SecurityAssociation's `order`.
 const MAX_ORDER: u32 = 10_000;
@@ -117,7 +119,7 @@ fn group_rules(
             }
         }
     }
-    // Rule names must start with a letter, but most ACLs are numbered.
+    // Prefix a numbered ACL with `acl-`, because rule names must start with a letter.
     let name = match names.as_slice() {
         [only] if only.starts_with(|c: char| c.is_ascii_digit()) => format!("acl-{only}"),
         [] => "acl".to_owned(),
@@ -129,7 +131,8 @@ fn group_rules(
     (name, rules::merge_mirrored(expanded, device.source, notes))
 }
 
-/// Allocates an unused `order` value, starting from the value derived from the `sa ipsec` number.
+/// Allocates an unused value for a SecurityAssociation's `order` field. The search starts at 100
+/// times the `sa ipsec` sequence number.
 fn allocate_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
     let preferred = number
         .saturating_mul(ORDER_STEP)
@@ -168,7 +171,7 @@ pub(super) fn replay_mode(device: &Device, association: &Association) -> Replay 
     association.replay.unwrap_or(if device.replay_disabled {
         Replay::Disabled
     } else {
-        // Counter-based anti-replay is the IOS default.
+        // Default to counter-based anti-replay, as IOS does.
         Replay::Counter
     })
 }

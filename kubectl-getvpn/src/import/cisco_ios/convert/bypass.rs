@@ -9,11 +9,10 @@ use crate::import::yaml::Node;
 
 pub(super) const MAX_FLOWS: usize = 64;
 
-/// Builds `bypass` for a member of `plan`: its `local` flows followed by the group's exemptions, in
-/// the same order as on a router.
+/// Builds a GroupMember's `bypass` list. The member's own flows (`local`) come first, then the
+/// flows that the group exempts from encryption. Routers use the same order.
 ///
-/// `bypass` takes precedence over all of the member's groups, so flows that another group encrypts
-/// are omitted.
+/// Omits flows that another of the member's groups encrypts, because `bypass` overrides all groups.
 pub(super) fn build_bypass(
     plan: &GroupPlan<'_>,
     plans: &[GroupPlan<'_>],

@@ -21,8 +21,8 @@ pub(super) fn build_resource(kind: &'static str, name: &str, spec: Node) -> Node
         .with_field("spec", spec)
 }
 
-/// Returns the key server addresses by ordinal: the first configuration's local address, followed
-/// by its peers.
+/// Returns the addresses of a group's key servers. The first key server's own address is at index
+/// 0, and its COOP peers follow.
 pub(super) fn key_server_addresses(plan: &GroupPlan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr>> {
     let (device, group, server) = plan.first_server();
     let mut addresses = vec![server.address];

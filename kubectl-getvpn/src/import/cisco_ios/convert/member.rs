@@ -10,11 +10,11 @@ use crate::import::cisco_ios::rule::{self, AclRole, Rule};
 use crate::import::cisco_ios::running::canonical_interface_name;
 use crate::import::yaml::Node;
 
-/// Maximum number of interfaces per member, and of flows per flow list.
+/// Maximum number of protected interfaces per member.
 const MAX_INTERFACES: usize = 8;
 
-/// Builds one GroupMember for each group that the device joins through a crypto map on an
-/// interface.
+/// Builds one GroupMember for each group that the device joins. A group counts only if its crypto
+/// map is applied to an interface.
 pub(super) fn build_members(
     device: &Device,
     plans: &[GroupPlan<'_>],
@@ -281,8 +281,8 @@ fn failure_settings(
                 let message = "while the member has no keys, only registration traffic is allowed unencrypted; make sure that the host remains reachable";
                 notes.add(device.source, fail_close.line, Severity::Hint, message);
             }
-            // Without keys, IOS applies only the fail-close ACL and ignores the local ACL, so
-            // exclude `bypass`.
+            // Disable the `bypass` list while the member has no keys. This matches IOS, which then
+            // applies only the fail-close ACL.
             let local = has_bypass.then_some("Exclude");
             let node = Node::mapping()
                 .with_optional_field("allowClear", allow)
@@ -304,7 +304,8 @@ fn failure_settings(
     }
 }
 
-/// Builds `keyServerOrder` if the member lists its key servers in a different order than the group.
+/// Builds the `keyServerOrder` field from the member's list of key servers. Returns `None` if the
+/// member uses the group's default order.
 fn key_server_order(
     device: &Device,
     group: &Group,

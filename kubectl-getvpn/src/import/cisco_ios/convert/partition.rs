@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use super::rules::GroupRule;
 use crate::import::cisco_ios::rule::Rule;
 
-/// Maximum number of rules per SecurityAssociation, reserving one for the rule that exempts
-/// multicast rekeys.
+/// Maximum number of imported rules per SecurityAssociation. One further rule is reserved to exempt
+/// multicast rekeys from encryption.
 const MAX_RULES: usize = crds::policy::MAX_RULES - 1;
 /// An experimental protocol number (RFC 3692), which ACLs are not expected to use.
 const UNUSED_PROTOCOL: u8 = 253;
@@ -27,7 +27,7 @@ impl RuleBudget {
         Self {
             permits: operator_core::group::MAX_PERMITS,
             associations: operator_core::group::MAX_SECURITY_ASSOCIATIONS,
-            // Reserve one entry for the multicast rekey exemption.
+            // Reserve one policy entry for the rule that exempts multicast rekeys from encryption.
             entries: crds::policy::MAX_ENTRIES - 1,
         }
     }
@@ -48,10 +48,10 @@ impl RuleBudget {
 }
 
 /// Splits rules into batches that each fit in one SecurityAssociation. Also returns the line
-/// numbers of rules that exceed the group's budget.
+/// numbers of rules that were omitted because of the group's limits.
 ///
-/// Every batch needs a permit rule. A deny-only batch gets a narrow filler rule for packets that
-/// another permit entry encrypts anyway.
+/// Every SecurityAssociation needs a permit rule. A batch with only deny rules therefore gets a
+/// redundant one, which matches only traffic that is already encrypted.
 pub(super) fn split_into_batches(
     rules: Vec<GroupRule>,
     budget: &mut RuleBudget,
@@ -97,7 +97,8 @@ pub(super) fn split_into_batches(
     (batches, omitted_lines)
 }
 
-/// Finds a host-to-host permit rule whose packets are permitted by some entry and denied by none.
+/// Builds a host-to-host permit rule that does not change what is encrypted. The rule is a subset
+/// of an existing permit rule and overlaps no deny rule.
 fn filler_permit(all: &[Rule]) -> Option<GroupRule> {
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = all.iter().partition(|rule| rule.permit);
     permits.into_iter().find_map(|permit| {
@@ -133,8 +134,8 @@ fn sample_hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
     std::iter::once(last).chain(halves).take(12)
 }
 
-/// Reduces the number of rules by aggregating adjacent prefixes within each run of entries with the
-/// same action.
+/// Aggregates adjacent prefixes to reduce the number of rules. Only consecutive rules with the same
+/// action are merged.
 pub(super) fn aggregate_rules(rules: Vec<Rule>) -> Vec<Rule> {
     rules
         .chunk_by(|one, other| one.permit == other.permit)
@@ -145,9 +146,11 @@ pub(super) fn aggregate_rules(rules: Vec<Rule>) -> Vec<Rule> {
         .collect()
 }
 
-/// Merges rules that differ only in the prefix (source or destination) selected by `side`.
+/// Merges rules that differ only in one prefix. `side` selects either the source prefix or the
+/// destination prefix.
 fn merge_prefixes(rules: &[Rule], side: fn(&mut Rule) -> &mut IpNet) -> Vec<Rule> {
-    /// The index of the first rule in a mergeable set, and each rule with its differing prefix.
+    /// Rules that differ only in one prefix. Holds the first rule's index and a list of (prefix,
+    /// rule) pairs.
     type MergeSet<'a> = (usize, Vec<(IpNet, &'a Rule)>);
     let mut groups: BTreeMap<String, MergeSet<'_>> = BTreeMap::new();
     for (index, rule) in rules.iter().enumerate() {

@@ -4,8 +4,8 @@ use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
-/// Minimum and maximum registration SA lifetime in seconds. The one-minute minimum also applies to
-/// a single key server.
+/// Allowed range of the registration SA lifetime, in seconds. The minimum applies even if the group
+/// has only one key server.
 const LIFETIME_RANGE_SECONDS: (i64, i64) = (60, 86_400);
 const DEFAULT_KEY_SERVER_LIFETIME_SECONDS: i64 = 86_400;
 const DEFAULT_MEMBER_LIFETIME_SECONDS: i64 = 3_600;
@@ -49,8 +49,8 @@ pub(super) fn build_registration(
         .non_empty()
 }
 
-/// Converts the IKE policies that have a supported equivalent. If none has, the stronger default
-/// proposals apply.
+/// Converts IOS IKE policies to registration proposals, skipping unsupported policies. If the
+/// result is empty, the group uses getvpn's stronger default proposals.
 fn convert_proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
     let mut proposals: Vec<(&'static str, &'static str)> = Vec::new();
     for policy in &device.ike.policies {

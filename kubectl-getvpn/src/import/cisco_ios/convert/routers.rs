@@ -18,7 +18,8 @@ use crate::import::yaml::Node;
 pub use commands::RouterScript;
 pub(super) use split::SplitPolicy;
 
-/// Addresses given on the command line because no input configuration contains them.
+/// Key server and router addresses from the command line. The imported IOS configurations do not
+/// contain them.
 #[derive(Clone, Debug, Default)]
 pub struct MigrationAddresses {
     /// The new key servers, in the order in which routers try them.
@@ -69,8 +70,8 @@ pub struct Router {
     pub rollback: RouterScript,
 }
 
-/// Builds the resources and the routers' commands. The result must be discarded if `notes` contains
-/// blockers afterwards.
+/// Builds the getvpn resources and the IOS commands that migrate each router. Fatal errors are
+/// recorded in `notes.blockers`. The caller must discard the result if there are any.
 pub(in crate::import::cisco_ios) fn build_migration(
     devices: &[Device],
     addresses: &MigrationAddresses,

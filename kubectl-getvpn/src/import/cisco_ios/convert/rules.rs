@@ -9,10 +9,10 @@ use crate::import::cisco_ios::port::{TCP, UDP};
 use crate::import::cisco_ios::rule::Rule;
 use crate::import::yaml::Node;
 
-/// A SecurityAssociation rule, and whether it is mirrored automatically.
+/// A SecurityAssociation rule, with a flag that limits it to one direction.
 pub(super) struct GroupRule {
     pub(super) rule: Rule,
-    /// Whether the rule is written with `mirror: Disabled`.
+    /// Whether the rule applies in one direction only (`mirror: Disabled` in the YAML output).
     pub(super) one_way: bool,
 }
 
@@ -23,13 +23,15 @@ impl GroupRule {
         Self { rule, one_way }
     }
 
-    /// Returns the number of policy rules that this rule expands to, including its mirror.
+    /// Returns the number of policy rules needed: 2 if a separate rule is generated for the reverse
+    /// direction, otherwise 1.
     pub(super) fn expanded_count(&self) -> usize {
         1 + usize::from(!self.one_way && self.rule.needs_mirror())
     }
 }
 
-/// Merges adjacent rules that mirror each other. Adds a note for each rule that has no mirror.
+/// Merges two adjacent rules into one if they match opposite directions of the same traffic. Adds
+/// an import note for each rule that lacks a reverse rule.
 pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
     let all = rules.clone();
     let mut merged: Vec<GroupRule> = Vec::new();
@@ -57,8 +59,10 @@ pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes)
     merged
 }
 
-/// Returns the flows that a member's ACL leaves unencrypted. On IOS, `deny` allows plaintext and
-/// `permit` blocks it. A flow that overlaps an earlier `permit` is omitted.
+/// Returns the flows that a member's ACL leaves unencrypted.
+///
+/// In an IOS member ACL, `deny` allows plaintext and `permit` blocks plaintext. A `deny` entry is
+/// omitted if it overlaps an earlier `permit` entry.
 pub(super) fn plaintext_flows(
     rules: Vec<Rule>,
     fail_close: bool,
@@ -106,8 +110,9 @@ pub(super) fn plaintext_flows(
     flows
 }
 
-/// Adds the selector fields that rules and flows share. `any` is written as a `/0` prefix, because
-/// it applies to one IP version only.
+/// Adds a rule's protocol, addresses and ports to a YAML mapping.
+///
+/// The ACL keyword `any` becomes `0.0.0.0/0` or `::/0`, because an ACL covers only one IP version.
 fn with_selector_fields(node: Node, rule: &Rule) -> Node {
     let ipv6 = matches!(rule.source, IpNet::V6(_));
     let (word, number) = protocol_fields(rule.protocol, ipv6);

@@ -4,7 +4,7 @@
 use crate::import::cisco_ios::device::{Association, Device, Lifetimes, Server};
 use crate::import::cisco_ios::note::{Notes, Severity};
 
-/// A setting's description for notes, and its minimum and maximum values.
+/// The allowed range of a setting, as (display name, minimum, maximum).
 type Limits = (&'static str, i64, i64);
 
 const TEK_LIFETIME_LIMITS: Limits = ("the traffic key lifetime", 120, 86_400);
@@ -13,7 +13,8 @@ const KILOBYTE_LIFETIME_LIMITS: Limits = ("the kilobyte lifetime", 2_560, 4_294_
 const RETRANSMIT_INTERVAL_LIMITS: Limits = ("the retransmission interval", 10, 60);
 const RETRANSMIT_ATTEMPT_LIMITS: Limits = ("the retransmission count", 0, 10);
 const MIN_LEAD_SECONDS: i64 = 10;
-/// Defaults that apply when the corresponding fields are unset.
+/// Default of `rekey.leadTimeSeconds`. A new key is sent at least this long before the old key
+/// expires.
 const DEFAULT_LEAD_SECONDS: i64 = 120;
 const DEFAULT_TEK_SECONDS: i64 = 3_600;
 const DEFAULT_KEK_SECONDS: i64 = 86_400;
@@ -27,15 +28,19 @@ pub(super) struct Timing {
     pub(super) traffic_kilobytes: Option<i64>,
     /// Value of `rekey.kekLifetimeSeconds`, or `None` for the default.
     pub(super) kek_seconds: Option<i64>,
-    /// Value of `rekey.leadTimeSeconds`, if the default is too long for the traffic key lifetime.
+    /// Value of `rekey.leadTimeSeconds`. Set only if a short traffic key lifetime requires a value
+    /// below the default.
     pub(super) lead_seconds: Option<i64>,
-    /// Attempts and period for `rekey.retransmit`, if configured or adjusted.
+    /// Rekey retransmission count and interval in seconds, or `None` to use the defaults.
     pub(super) retransmit: Option<(i64, i64)>,
 }
 
 impl Timing {
-    /// Adjusts the lead time for a group without pre-staged keys. The lead time plus the activation
-    /// and deactivation delays must fit within the shortest traffic key lifetime.
+    /// Shortens the rekey lead time if needed, for a group that does not distribute future keys in
+    /// advance.
+    ///
+    /// The sum of lead time, activation delay and deactivation delay must be less than the shortest
+    /// traffic key lifetime.
     pub(super) fn without_prestaged_keys(
         mut self,
         device: &Device,
@@ -73,8 +78,8 @@ fn clamp_with_note(
     clamped
 }
 
-/// Returns the lifetimes in seconds and kilobytes that the IPsec profile of an `sa ipsec` block
-/// sets.
+/// Returns the SA lifetimes of an `sa ipsec` block as (seconds, kilobytes). They come from the
+/// block's IPsec profile.
 pub(super) fn association_lifetimes(
     device: &Device,
     association: &Association,
@@ -86,7 +91,7 @@ pub(super) fn association_lifetimes(
     clamp_lifetimes(configured, device.source, notes)
 }
 
-/// Clamps the lifetimes in seconds and kilobytes to their limits.
+/// Clamps the time and volume lifetimes of an SA to their allowed ranges.
 fn clamp_lifetimes(
     configured: Lifetimes,
     source: usize,
@@ -123,8 +128,8 @@ pub(super) fn convert(device: &Device, server: &Server, notes: &mut Notes) -> Ti
         .iter()
         .map(|association| association_lifetimes(device, association, notes).0)
         .collect();
-    // If every SA sets its own lifetime, the unused group default must not force a longer KEK
-    // lifetime.
+    // Check whether every SA overrides the default TEK lifetime. The default is then unused, so it
+    // is lowered rather than forcing a longer KEK lifetime.
     let unused = traffic_seconds.is_none()
         && !sa_lifetimes.is_empty()
         && sa_lifetimes.iter().all(Option::is_some);

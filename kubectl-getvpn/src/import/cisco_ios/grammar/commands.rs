@@ -158,8 +158,8 @@ const INTERFACE: CommandPatterns = &[
     "shutdown",
 ];
 
-/// First keywords of global commands that are unrelated to GET VPN. The lines after such a command
-/// belong to unrelated modes.
+/// Keywords that start global IOS commands unrelated to GET VPN. The importer also ignores their
+/// subcommands.
 pub(super) const UNRELATED_KEYWORDS: &str = "\
     aaa alias app-hosting appfw archive arp banner boot bridge call call-home card cdp cef chat-script \
     class-map clock cns config-register control-plane controller crypto device-tracking dial-peer dialer \

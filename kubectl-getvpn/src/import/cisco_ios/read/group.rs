@@ -38,7 +38,8 @@ impl DeviceParser<'_> {
         {
             group.client_commands.push(line.redacted_text());
             if self.keep_routers {
-                // No note is needed, because the generated router script replaces this command.
+                // Skip this command without reporting it, because the generated migration script
+                // replaces it on the router.
                 return;
             }
         }
@@ -148,7 +149,7 @@ impl DeviceParser<'_> {
             }
             "retransmit" if let Some(period) = line.parse(2) => {
                 let number = line.find("number").and_then(|at| line.parse(at + 1));
-                // IOS defaults to 2 retransmissions.
+                // Default to 2 retransmissions, as IOS does.
                 server.retransmit = Some((line.line, period, number.unwrap_or(2)));
                 if line.find("periodic").is_some() {
                     let reason = "rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed";
@@ -231,7 +232,7 @@ impl DeviceParser<'_> {
                     None => self.note_unrecognised(line),
                 }
             } else if line.word_is(0, "no") {
-                // Disabled features need no conversion.
+                // Ignore other `no` commands, because a disabled feature needs no conversion.
             } else if line.word_is(0, "tag") {
                 self.note_lost(line, "security group tags are not supported");
             } else {

@@ -7,8 +7,8 @@ use super::DeviceParser;
 use crate::import::cisco_ios::device::{CryptoIdentity, IkePolicy, Keepalive};
 use crate::import::cisco_ios::statement::Statement;
 
-/// Base priority for IKEv2 proposals, which have no number. It sorts them after the numbered ISAKMP
-/// policies.
+/// First priority number assigned to IKEv2 proposals, which have none in IOS. The high value sorts
+/// proposals after ISAKMP policies.
 const UNNUMBERED_PRIORITY: u32 = 100_000;
 
 /// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies
@@ -52,7 +52,7 @@ impl DeviceParser<'_> {
         let mut policy = IkePolicy {
             line: statement.line,
             number: statement.parse(3).unwrap_or(UNNUMBERED_PRIORITY),
-            // IOS defaults to certificate authentication.
+            // Default to certificate authentication, as IOS does.
             pre_shared: Some(false),
             ..IkePolicy::default()
         };

@@ -39,7 +39,8 @@ impl DeviceParser<'_> {
         };
         for line in &statement.children {
             if line.word_is(0, "no") {
-                // `no` commands were already applied when the running configuration was built.
+                // Ignore `no` commands. An earlier parsing step has already removed the commands
+                // that they negate.
             } else if line.starts_with(&["set", "group"]) {
                 map.group = Some(line.word(2).to_owned());
             } else if line.starts_with(&["match", "address"]) {
@@ -60,7 +61,8 @@ impl DeviceParser<'_> {
             if line.word_is(0, "activate") {
                 fail_close.active = true;
             } else if line.word_is(0, "no") {
-                // `no` commands were already applied when the running configuration was built.
+                // Ignore `no` commands. An earlier parsing step has already removed the commands
+                // that they negate.
             } else if line.starts_with(&["match", "address"]) {
                 fail_close.list = Some(line.reference());
             } else {

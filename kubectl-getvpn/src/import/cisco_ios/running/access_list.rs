@@ -38,9 +38,9 @@ impl RunningConfig {
         let last = entries.last().map_or(0, |entry| entry.sequence);
         let sequence = number.unwrap_or(last.saturating_add(SEQUENCE_STEP));
         let at = entries.partition_point(|entry| entry.sequence <= sequence);
-        // On a duplicate sequence number, some IOS releases replace the entry and others reject the
-        // new entry. To be safe in both cases, keep `permit` entries in preference to `deny`
-        // entries.
+        // Prefer `permit` over `deny` if two entries have the same sequence number. Some IOS
+        // releases keep the old entry and others keep the new one. Keeping the `permit` is safe in
+        // both cases.
         let duplicate = at.checked_sub(1).filter(|index| {
             number.is_some()
                 && entries

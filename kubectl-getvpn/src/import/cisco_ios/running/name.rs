@@ -2,12 +2,13 @@
 
 use crate::import::cisco_ios::grammar::Mode;
 
-/// Returns the key that identifies a block among blocks of the same mode, so that a later command
-/// can re-enter the block.
+/// Returns a lookup key for a configuration block. Two commands with the same mode and key open the
+/// same block.
 pub(super) fn block_key(mode: Mode, words: &[String]) -> Vec<String> {
     let tail = |from: usize| words.get(from..).unwrap_or_default().to_vec();
     match mode {
-        // Skip the leading keywords, because `gdoi` and `gkm` are synonyms.
+        // Identify a group without the `crypto gdoi group` prefix, because `crypto gkm group` opens
+        // the same block.
         Mode::Group => tail(3),
         Mode::Interface => vec![canonical_interface_name(&tail(1).concat())],
         Mode::TransformSet => tail(3).into_iter().take(1).collect(),

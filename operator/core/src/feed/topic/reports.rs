@@ -1,4 +1,5 @@
-//! Tracks the reports of a group's pods and the feed messages that each pod has applied.
+//! Stores the status reports from a group's pods. Also tracks which membership updates each pod has
+//! applied.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use crds::v1alpha1::MigrationStep;
 
 use super::Topic;
 
-/// The feed's view of a pod on the roster.
+/// A snapshot of a member pod, including its addresses, migration step and latest status report.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PodState<'a> {
     pub uid: &'a str,
@@ -17,11 +18,14 @@ pub struct PodState<'a> {
     pub name: &'a str,
     pub addresses: &'a [IpAddr],
     pub is_terminating: bool,
-    /// The pod's migration step as published on the roster, capped at `Bidirectional`.
+    /// The pod's migration step, as published to the other members. Steps after `Bidirectional` are
+    /// published as `Bidirectional`.
     pub step: MigrationStep,
-    /// Sequence number of the first feed message that contains the pod's addresses. Likewise,
-    /// `step_since` is the first message with the pod's migration step, and `applied` is the last
-    /// message that the pod applied.
+    /// Sequence number of the membership update that first announced the pod's addresses.
+    ///
+    /// The next two fields are also sequence numbers. `step_since` identifies the update that first
+    /// announced the pod's migration step. `applied` identifies the last update that the pod
+    /// applied.
     pub addresses_since: u64,
     pub step_since: u64,
     pub applied: u64,
@@ -54,7 +58,7 @@ impl Topic {
         std::mem::take(&mut self.new_flows)
     }
 
-    /// Returns the state of a pod, or `None` if the roster has no address for the pod.
+    /// Returns the state of a member pod, or `None` if the pod is unknown or has no address.
     pub fn pod(&self, uid: &str, now: Instant) -> Option<PodState<'_>> {
         let (uid, entry) = self
             .pods

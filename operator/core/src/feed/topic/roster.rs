@@ -1,5 +1,5 @@
-//! Synchronizes a group's roster with the cluster state. Only namespaces that have changed are
-//! processed.
+//! Synchronizes a group's roster (the list of member pods) with the cluster state. Skips unchanged
+//! namespaces.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -11,14 +11,14 @@ use crds::v1alpha1::MigrationStep;
 use super::{BARRIER_TIMEOUT, Barrier, PodEntry, Subscriber, Topic};
 use crate::feed::{Cluster, RosterPod};
 
-/// The pods of one namespace that are on the roster.
+/// A group's member pods in one namespace.
 #[derive(Debug, Default)]
 pub(super) struct NamespaceRoster {
     revision: Option<u64>,
     uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) host_ports: Vec<(String, Port)>,
-    /// Whether any pod in the namespace is at a migration step before `Bidirectional`.
+    /// Whether any pod in the namespace has not yet reached the `Bidirectional` migration step.
     pub(super) has_migrating_pods: bool,
 }
 
@@ -26,8 +26,8 @@ pub(super) struct NamespaceRoster {
 type PendingJoins = HashMap<String, Vec<(u64, Join)>>;
 
 impl Topic {
-    /// Updates the roster from the pods in `cluster` and the pending join requests. Returns the
-    /// UIDs of the removed pods.
+    /// Updates the list of member pods from `cluster` and processes pending join requests. Returns
+    /// the UIDs of the removed pods.
     pub(super) fn update_roster(&mut self, cluster: &Cluster, now: Instant) -> BTreeSet<String> {
         let (mut old, mut joins, mut removed) = (
             std::mem::take(&mut self.namespaces),
@@ -77,7 +77,8 @@ impl Topic {
         joins: &mut PendingJoins,
         now: Instant,
     ) {
-        // A pod whose GroupMembers were deleted keeps its keys and its rules.
+        // Keep listing a pod after its GroupMembers are deleted, because the pod still has its keys
+        // and rules.
         let stays = pod.groups.is_empty() && self.pods.contains_key(&pod.uid);
         let memberships = pod.groups.iter().filter(|(group, _)| *group == self.group);
         let step = memberships
@@ -126,8 +127,8 @@ impl Topic {
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
     }
 
-    /// Returns the migration step of each address that has not reached `Bidirectional`. If a new
-    /// pod and an old pod share an address, the later step wins.
+    /// Maps pod addresses to migration steps, omitting addresses that have reached `Bidirectional`.
+    /// If a new pod and an old pod share an address, the more advanced step is used.
     pub(super) fn steps(&self) -> BTreeMap<IpAddr, MigrationStep> {
         let all = || {
             self.pods

@@ -25,7 +25,7 @@ pub(super) const CONFIG_DIRECTORY: &str = "/etc/getvpn";
 pub(super) const STATE_DIRECTORY: &str = "/var/lib/getvpn";
 /// Mount path of the TLS certificate for Raft and the admin API.
 pub(super) const TLS_DIRECTORY: &str = "/run/getvpn/tls";
-/// Mount path of the IKE credentials with which the key server authenticates to members.
+/// Mount path of the key server's IKE credentials (certificate or pre-shared keys).
 pub(super) const IKE_DIRECTORY: &str = "/run/getvpn/ike";
 /// Mount path of the sealing key, which encrypts the state on the persistent volume.
 pub(super) const SEALING_DIRECTORY: &str = "/run/getvpn/sealing";
@@ -47,8 +47,8 @@ pub(super) fn config_map(inputs: &KeyServerInputs) -> ConfigMap {
 /// # Panics
 /// Never panics in practice, because every value is representable in YAML.
 pub fn render_yaml(inputs: &KeyServerInputs) -> String {
-    // Converting to JSON first sorts the fields by name, which matches the files of key servers
-    // that are already deployed.
+    // Convert to JSON first to sort the fields by name. This keeps the file identical to the one in
+    // existing deployments.
     let document =
         serde_json::to_value(build_config(inputs)).expect("the configuration has only string keys");
     serde_saphyr::to_string(&document).expect("a JSON document can be written as YAML")

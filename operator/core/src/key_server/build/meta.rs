@@ -1,4 +1,4 @@
-//! Metadata that all objects of a group have.
+//! Common metadata for the Kubernetes objects that a group owns.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 
@@ -24,7 +24,8 @@ pub fn common_metadata(group: &str, uid: &str) -> ObjectMeta {
     }
 }
 
-/// Returns the owner reference that gets an object garbage-collected with its group.
+/// Returns an owner reference to the group. Kubernetes garbage-collects the owned objects when the
+/// group is deleted.
 pub fn owner_reference(group: &str, uid: &str) -> OwnerReference {
     OwnerReference {
         api_version: format!("{}/{}", crds::GROUP, crds::VERSION),

@@ -25,7 +25,7 @@ pub const IKE_KEY: &str = "key.pem";
 pub const IKE_TRUST: &str = "trust.pem";
 /// Secret entry for the pre-shared keys file.
 pub const PRE_SHARED_KEYS: &str = "pre-shared-keys.yaml";
-/// Secret entry for the sealing key.
+/// Name of the Secret entry that holds the sealing key, which encrypts key server state at rest.
 pub const SEALING_KEY: &str = "key";
 
 /// A PEM-encoded certificate, private key and CA bundle.
@@ -55,8 +55,11 @@ pub fn ike_secret(
     secret(inputs, names::ike_secret(&inputs.group), "Opaque", entries)
 }
 
-/// Builds the Secret with the hex-encoded key that seals the volumes. If the volumes outlive the
-/// group, the Secret has no owner, so that the key is retained too.
+/// Builds the Secret for the hex-encoded sealing key, which encrypts the state on the key servers'
+/// volumes.
+///
+/// If the volumes are retained after group deletion, the Secret must be retained too. It then gets
+/// no owner reference.
 pub fn sealing_secret(inputs: &KeyServerInputs, key: &str) -> Secret {
     let entries = BTreeMap::from([(SEALING_KEY, key)]);
     let name = names::sealing_secret(&inputs.group);

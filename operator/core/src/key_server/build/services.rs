@@ -27,8 +27,8 @@ pub(super) fn peer_service(inputs: &KeyServerInputs) -> Service {
     }
 }
 
-/// Builds the registration Service, a single address for all key servers. Session affinity keeps a
-/// member's traffic to one port on the same key server.
+/// Builds the registration Service, which gives all key servers a single address. `ClientIP`
+/// session affinity pins each member to one key server per Service port.
 pub(super) fn registration_service(inputs: &KeyServerInputs) -> Service {
     let service = &inputs.key_servers.service;
     let mut metadata = meta::object_meta(inputs, names::register_service(&inputs.group));

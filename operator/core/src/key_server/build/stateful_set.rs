@@ -28,7 +28,8 @@ const TERMINATION_GRACE_SECONDS: i64 = 30;
 /// servers.
 const TEMPLATE_GENERATION: u32 = 1;
 
-/// Builds the StatefulSet with the final desired replica count.
+/// Builds the key server StatefulSet. Its replica count is the target to reach at the end of
+/// scaling.
 pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
     StatefulSet {
         metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
@@ -68,8 +69,8 @@ pub fn with_replicas(mut stateful_set: StatefulSet, replicas: usize) -> Stateful
     stateful_set
 }
 
-/// Copies the volume claim templates from the `existing` StatefulSet. The field is immutable, so it
-/// changes only when the StatefulSet is recreated.
+/// Copies `volumeClaimTemplates` from the live StatefulSet. The field is immutable, so it can
+/// change only when the StatefulSet is recreated.
 pub fn with_existing_claims(mut stateful_set: StatefulSet, existing: &StatefulSet) -> StatefulSet {
     let claims = existing
         .spec
@@ -81,10 +82,11 @@ pub fn with_existing_claims(mut stateful_set: StatefulSet, existing: &StatefulSe
     stateful_set
 }
 
-/// Hashes the group's settings that affect key server pods. Pods with a different hash are
-/// replaced.
+/// Hashes the group settings that affect key server pods. The operator replaces pods whose hash is
+/// outdated.
 ///
-/// The hash does not cover the rendered template, so an operator upgrade alone replaces no pod.
+/// The rendered pod template is not hashed, so upgrading the operator does not by itself replace
+/// any pods.
 pub fn template_hash(inputs: &KeyServerInputs) -> String {
     let key_servers = &inputs.key_servers;
     let mut hashed = vec![
@@ -95,7 +97,8 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
         match &inputs.certificate {
             None => json!(null),
             Some(IkeCertificateSource::Internal) => json!(""),
-            // The "trust" marker distinguishes these pods from pods that trust only the user's CAs.
+            // Include the string "trust" in the hash, so that older pods that trust only the user's
+            // CAs are replaced.
             Some(IkeCertificateSource::Secret(name)) => json!([name, "trust"]),
         },
         json!(inputs.pre_shared_keys.is_some()),
@@ -104,7 +107,8 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
         json!(key_servers.pod_metadata),
         json!(key_servers.placement),
     ];
-    // Hash the collector only if set, to preserve the hash of versions without tracing.
+    // Hash the trace collector only if one is set. This keeps the hash compatible with operator
+    // versions that predate tracing.
     if let Some(collector) = &inputs.traces {
         hashed.push(json!(collector.endpoint));
         let ca_bundle = collector.ca_config_map.iter();
@@ -114,7 +118,8 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
     if !inputs.image_pull_secrets.is_empty() {
         hashed.push(json!(inputs.image_pull_secrets));
     }
-    // Hash only a non-default log level, to preserve the hash of versions without this setting.
+    // Hash the log level only if it is not the default. This keeps the hash compatible with
+    // operator versions that predate the setting.
     if key_servers.log_level != LogLevel::default() {
         hashed.push(json!({ "log": key_servers.log_level }));
     }

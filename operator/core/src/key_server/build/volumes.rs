@@ -46,7 +46,8 @@ fn collector_ca_volume(inputs: &KeyServerInputs) -> Option<(Volume, &'static str
     inputs.traces.as_ref()?.ca_volume("collector")
 }
 
-/// Returns the container's volume mounts. The state volume has the name of its claim template.
+/// Builds the key server container's volume mounts. The state volume is referenced by its name in
+/// `volumeClaimTemplates`.
 pub(super) fn mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
         name: name.to_owned(),
@@ -78,11 +79,14 @@ fn secret_volume(name: &str, secret: String) -> Volume {
     }
 }
 
-/// Returns the sources of the projected volume with the IKE credentials.
+/// Builds the sources of the projected volume that holds the IKE credentials.
 ///
-/// The files come from the operator's Secret. A user-provided certificate and key come from the
-/// user's Secret instead, mapped to the file names that the key server expects. The trust bundle is
-/// always in the operator's Secret, where the operator merges its own CAs with the user's.
+/// By default, all files come from the operator-managed Secret. If the user provides a certificate
+/// and key, those two files come from the user's Secret. They are renamed to what the key server
+/// expects.
+///
+/// The CA bundle always comes from the operator-managed Secret. It contains both the operator's and
+/// the user's CAs.
 fn ike_projections(inputs: &KeyServerInputs) -> Vec<VolumeProjection> {
     let projection = |name: String, items: Option<Vec<KeyToPath>>| VolumeProjection {
         secret: Some(SecretProjection {

@@ -42,7 +42,8 @@ pub(super) fn key_servers_available(inputs: &GroupStatusInputs<'_>) -> Condition
         );
         return condition(ConditionStatus::True, "KeyServersCutOff", message);
     }
-    // A single voter is a deliberate configuration, so it is not reported as a risk.
+    // Do not report `QuorumAtRisk` for a cluster with a single voter, because that configuration is
+    // deliberate.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
         let message = format!("{summary}; losing one more key server stops rekeys");
         return condition(ConditionStatus::True, "QuorumAtRisk", message);

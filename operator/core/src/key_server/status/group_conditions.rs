@@ -26,13 +26,15 @@ pub const PODS_LEFT_BEHIND: &str = "PodsLeftBehind";
 /// Condition type: the group uses or allows GDOI, which is weaker than G-IKEv2.
 const SECURITY_REDUCED: &str = "SecurityReduced";
 
-/// Reason for [`READY`]: no member is registered, although all are past their startup grace period.
+/// Reason used in the `Ready` condition when every member is still unregistered after its startup
+/// grace period.
 const NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
 
 /// Returns all of the group's conditions, starting with `Ready`.
 pub(super) fn compute(inputs: &GroupStatusInputs<'_>) -> Vec<ConditionUpdate> {
     let parts = match inputs.group.spec.external_key_servers {
-        // The operator does not contact external key servers, so it cannot report on them.
+        // Omit the key server conditions for external key servers, because the operator never
+        // contacts them.
         Some(_) => Vec::new(),
         None => vec![
             key_servers_available(inputs),
@@ -91,7 +93,8 @@ fn ready_condition(
         let message = format!("{ready} of {desired} key servers are ready");
         return ConditionUpdate::new(READY, false, PROVISIONING, message);
     }
-    // A group that has no members yet still counts as ready.
+    // Report `Ready=False` if all expected members have failed to register. A group without members
+    // counts as ready.
     let missing = inputs.members.missing;
     if missing > 0 && missing == inputs.members.expected {
         let message = format!(
@@ -159,8 +162,8 @@ fn format_rejections(rejections: &[Rejection]) -> String {
     )
 }
 
-/// Returns the `MembersAhead` condition if a member is newer than a key server. Key servers must
-/// understand every message that a member can send.
+/// Builds the `MembersAhead` condition if a member runs a newer software version than a key server.
+/// An older key server might not understand all of that member's messages.
 fn members_ahead(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
     let members = inputs.members.versions.iter();
     let members = members.map(|(name, version)| ReportedVersion { name, version });
@@ -232,8 +235,8 @@ fn reconciling_condition(inputs: &GroupStatusInputs<'_>, stalled: bool) -> Optio
     }
     let host = inputs.host.as_ref()?;
     in_progress(match (host.step, host.expanding_claims.first()) {
-        // Only the StatefulSet's Events show why a pod is not created, for example a quota, an
-        // admission policy or a missing PriorityClass.
+        // Point the user to the StatefulSet's Events, the only place that shows why pod creation
+        // fails. Possible causes include a quota, an admission policy or a missing PriorityClass.
         (Some(RolloutStep::Wait(waiting @ WaitReason::Pod(_))), _) => format!(
             "{waiting}; if this persists, see the Events at the end of `kubectl describe statefulset {}`",
             names::key_servers(host.group)

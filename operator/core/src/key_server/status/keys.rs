@@ -7,13 +7,13 @@ use crate::conditions::{ConditionStatus, ConditionUpdate};
 
 /// Condition type: the rekey signing key is available.
 pub const SIGNING_KEY_READY: &str = "SigningKeyReady";
-/// Reason for [`SIGNING_KEY_READY`]: a key server has another group's state and therefore a
-/// different signing key.
+/// Reason used in [`CONDITION_SIGNING_KEY_READY`] when a key server has the wrong signing key
+/// because it loaded another group's state.
 pub const KEY_SERVER_MISMATCH: &str = "KeyServerMismatch";
 /// Condition type: rekeys happen on schedule.
 pub const KEYS_CURRENT: &str = "KeysCurrent";
 
-/// Sender-ID usage, in tenths of the capacity, at which `SenderSpaceLow` is reported.
+/// Threshold for reporting `SenderSpaceLow`: 9/10 of the group's Sender-IDs are in use.
 const SENDER_SPACE_LOW_TENTHS: u64 = 9;
 /// Delay in milliseconds after which a late rekey is reported. The delay allows for electing a new
 /// primary.

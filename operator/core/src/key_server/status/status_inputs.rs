@@ -32,25 +32,25 @@ pub struct GroupStatusInputs<'a> {
     pub policy: Option<PolicySummary>,
     /// Whether `policy` is active on the key servers. `None` if they could not be queried.
     pub policy_active: Option<bool>,
-    /// The error with which the key servers rejected the policy.
+    /// The error message from the key servers, if they rejected the group policy.
     pub policy_rejection: Option<String>,
-    /// The key servers that serve the group. `None` if the hosting group does not exist or has no
-    /// key servers.
+    /// The group's key servers, which another group may own. `None` if the owning group does not
+    /// exist or has no key servers.
     pub host: Option<KeyServerHost<'a>>,
     pub members: MemberCounts,
     /// A permanent failure, which retrying cannot fix.
     pub failure: Option<PermanentFailure>,
     /// A transient error from this reconciliation, which will be retried.
     pub transient_error: Option<String>,
-    /// The condition reason and message if the signing key from the user's Secret could not be
-    /// applied.
+    /// The error from applying a user-provided signing key, as `(condition reason, message)`.
     pub signing_key_error: Option<(&'static str, String)>,
     /// The pod selectors of the group's GroupMembers.
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
     /// The evicted members according to the key servers. `None` if the key servers did not report
     /// them.
     pub evicted: Option<EvictedStatus>,
-    /// The value of the rekey annotation that this reconciliation handled.
+    /// The value of the `getvpn.dev/rekey-requested-at` annotation, if this reconciliation handled
+    /// a rekey request.
     pub handled_rekey_request: Option<String>,
 }
 
@@ -62,7 +62,8 @@ pub struct KeyServerHost<'a> {
     /// Desired number of key servers.
     pub replicas: usize,
     pub observed: &'a ObservedKeyServers,
-    /// The current rollout step. `None` if another group manages the key servers.
+    /// The current step of the key servers' rolling update. `None` if the key servers belong to
+    /// another group.
     pub step: Option<&'a RolloutStep>,
     /// Names of the PersistentVolumeClaims whose volumes are still being expanded.
     pub expanding_claims: Vec<String>,
@@ -73,7 +74,8 @@ pub struct KeyServerHost<'a> {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberCounts {
-    /// Number of pods with a sidecar for this group, plus registered members outside the cluster.
+    /// Expected number of members: the group's injected pods plus any registered members outside
+    /// the cluster.
     pub expected: usize,
     /// Number of member pods that are registered.
     pub registered: usize,
@@ -81,21 +83,21 @@ pub struct MemberCounts {
     pub missing: usize,
     /// Number of pods with an outdated sidecar image.
     pub outdated: usize,
-    /// Number of pods that currently drop traffic because of fail-close.
+    /// Number of unregistered pods that are dropping traffic in fail-closed mode.
     pub fail_closed_active: usize,
     /// Number of registered members per key server name.
     pub by_key_server: BTreeMap<String, usize>,
     /// Names of the registered pods that no GroupMember selects any more.
     pub orphaned_pods: Vec<String>,
-    /// The version that each pod's member reported, by pod name.
+    /// The getvpn version reported by each member pod, keyed by pod name.
     pub versions: BTreeMap<String, String>,
     /// The namespaces that participate in the group.
     pub namespaces: BTreeSet<String>,
 }
 
 impl MemberCounts {
-    /// Adds a member pod to the counts. `report` is the pod's latest report, which may be older
-    /// than `registered`.
+    /// Adds a member pod to the counts. The pod's status report may be stale, so the `registered`
+    /// argument takes precedence.
     pub fn add_pod(
         &mut self,
         pod: &MemberPod,

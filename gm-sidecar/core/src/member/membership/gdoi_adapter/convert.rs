@@ -1,5 +1,5 @@
-//! Converts a GDOI policy to the G-IKEv2 GSA that a third-party key server would send, and detects
-//! unsupported TEKs.
+//! Conversion of a GDOI policy to a G-IKEv2 GSA payload, and detection of unsupported TEKs. The
+//! result resembles a GSA from a third-party key server.
 
 use gdoi::wire::{
     AddressPreservation, Direction, Encapsulation, Endpoint, EspTransform, GroupPolicy, KekPolicy,
@@ -95,8 +95,8 @@ pub(super) fn blocking_gsa(
     }
 }
 
-/// Converts a KEK policy. Only the rekey destination matters here, because the GDOI push receiver
-/// handles the rest.
+/// Converts a GDOI KEK policy to a Rekey SA policy. Only the destination address and port are used
+/// afterwards. The GROUPKEY-PUSH receiver handles the other KEK settings.
 fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
     let port = Some(kek.destination.port).filter(|port| *port != 0);
     let destination = Endpoint {
@@ -121,7 +121,8 @@ fn data_policy(tek: &TekPolicy) -> DataSaPolicy {
             let bits = u16::try_from(length.byte_len() * 8).ok();
             vec![Transform::encryption(EncryptionId::AES_GCM_16, bits)]
         }
-        // AES-CBC is unsupported. An SA without transforms is never installed.
+        // Return no transforms, because AES-CBC is unsupported. An SA without transforms is never
+        // installed.
         EspTransform::AesCbc(..) => Vec::new(),
     };
     DataSaPolicy {

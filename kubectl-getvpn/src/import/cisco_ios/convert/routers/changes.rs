@@ -10,12 +10,12 @@ use crate::import::cisco_ios::convert::{GroupPlan, group};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, GroupIdentity, IkePolicy};
 use crate::import::cisco_ios::rule::Rule;
 
-/// First number to try for the new ISAKMP policy. It is higher than typical policy numbers, so
-/// other peers keep negotiating their existing policies.
+/// First priority number to try for the new ISAKMP policy. A high number means low priority, so the
+/// router's other IKE peers keep their existing policies.
 const FIRST_ISAKMP_POLICY_NUMBER: u32 = 848;
 
-/// Returns whether the new key servers accept `policy` and it is as strong as the policy that the
-/// importer would add.
+/// Returns whether a router's existing IKE policy can be reused with the new key servers. It must
+/// use a pre-shared key, AES-256, SHA-256 and DH group 14 or 19.
 pub(super) fn is_acceptable_policy(policy: &IkePolicy) -> bool {
     policy.pre_shared == Some(true)
         && policy.encryption.as_deref() == Some("aes 256")
@@ -81,8 +81,9 @@ struct ChangeBuilder<'a> {
     changes: Changes,
 }
 
-/// Computes a router's changes. Fail-close comes first, to prevent plaintext leaks during the
-/// migration. The key server switch comes last.
+/// Computes the configuration changes that migrate one router. The first change enables fail-close
+/// mode, so that no plaintext leaks during the migration. The last change switches to the new key
+/// servers.
 pub(super) fn for_router(found: &DiscoveredRouter<'_>, key_servers: &[Ipv4Addr]) -> Changes {
     let empty = Device::default();
     let device = found.device.unwrap_or(&empty);
@@ -137,8 +138,8 @@ impl ChangeBuilder<'_> {
         entries.map(|entry| entry.text.clone()).collect()
     }
 
-    /// Adds a fail-close ACL that blocks only the traffic that the crypto map's groups encrypt,
-    /// while the router has no keys.
+    /// Adds a fail-close ACL to a crypto map. The ACL applies while the router has no keys. It
+    /// blocks only traffic that should be encrypted.
     fn add_fail_close(&mut self, map: &str, ipv6: bool, entries: &[(&SplitPolicy, &CryptoMap)]) {
         let present = self.device.fail_close.get(map);
         if present.is_some_and(|it| it.active) {
@@ -154,7 +155,8 @@ impl ChangeBuilder<'_> {
             _ => Vec::new(),
         };
         append_acl_entries(&mut lines, registrations.chain(exempt).chain(permits), ipv6);
-        // Without this final entry, the fail-close ACL would implicitly block all other traffic.
+        // End with `deny ... any any` to let all other traffic through. In a fail-close ACL, `deny`
+        // allows plaintext and unmatched traffic is dropped.
         lines.push(format!("deny {} any any", if ipv6 { "ipv6" } else { "ip" }));
         let name = self.allocate_acl_name("GETVPN-FAIL-CLOSE");
         let mut migrate = in_mode(&commands::acl_header(&name, ipv6), lines);
@@ -234,8 +236,8 @@ impl ChangeBuilder<'_> {
         }
     }
 
-    /// Adds a new local ACL for a crypto map entry: the existing local entries, followed by the
-    /// exemptions that the old key servers distributed.
+    /// Replaces the local ACL of a crypto map entry. The new ACL starts with the existing entries.
+    /// It then lists the traffic that the old key servers exempted from encryption.
     fn add_exemptions(&mut self, joined: &JoinedGroup<'_>, map: &CryptoMap) {
         let split = joined.split;
         if split.exemptions.is_empty() && split.registrations.is_empty() {

@@ -64,8 +64,8 @@ impl Changes {
         });
     }
 
-    /// Adds a change that replaces the `old` commands with `new` in the configuration mode entered
-    /// by `mode`.
+    /// Adds a change that negates the commands in `old` and applies those in `new`. `mode` is the
+    /// IOS command that enters the required submode.
     pub(super) fn replace(
         &mut self,
         comment: &'static str,
@@ -118,7 +118,8 @@ impl Changes {
     }
 }
 
-/// Wraps `commands` between the `mode` command and `exit`.
+/// Returns IOS commands that enter a submode, run `commands` and exit. `mode` is the command that
+/// enters the submode.
 pub(super) fn in_mode(mode: &str, commands: impl IntoIterator<Item = String>) -> Vec<String> {
     let inner = commands.into_iter().chain(["exit".to_owned()]);
     let inner = inner.map(|command| format!(" {command}"));

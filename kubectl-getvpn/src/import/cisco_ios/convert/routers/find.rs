@@ -1,4 +1,4 @@
-//! Discovers the routers to migrate and their registration source addresses.
+//! Discovers the routers to migrate and the IP addresses that they register from.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -35,8 +35,8 @@ impl DiscoveredRouter<'_> {
     }
 }
 
-/// Returns the routers that have a configuration, followed by routers known only by address. If
-/// there are none, returns one generic template router.
+/// Returns the routers to migrate. Routers with a configuration file come first, then routers known
+/// only by address. If no router is found, returns a single placeholder router.
 pub(super) fn discover_routers<'a>(
     devices: &'a [Device],
     plans: &'a [GroupPlan<'a>],
@@ -101,7 +101,8 @@ pub(super) fn discover_routers<'a>(
     routers
 }
 
-/// Returns the router that `device` describes, if it is a member of one of the planned groups.
+/// Builds a `DiscoveredRouter` from a parsed IOS configuration. Returns `None` if the device
+/// belongs to none of the imported groups.
 fn router_from_device<'a>(
     device: &'a Device,
     plans: &'a [GroupPlan<'a>],

@@ -12,8 +12,8 @@ use crate::import::cisco_ios::device::Replay;
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
-/// Spacing of SecurityAssociation `order` values. The 100th SecurityAssociation gets the maximum
-/// allowed value.
+/// Gap between the `order` fields of consecutive SecurityAssociations. This leaves room for exactly
+/// 100 SecurityAssociations.
 const ORDER_STEP: i64 = 100;
 
 /// Builds a GetVpnGroup that accepts GDOI members.
@@ -49,7 +49,8 @@ pub(super) fn build_group(
     group::build_resource("GetVpnGroup", &plan.name, spec)
 }
 
-/// Adds notes about changes to registration and rekeys.
+/// Adds import notes that tell the user how registration and rekeying will differ after the
+/// migration.
 fn add_migration_notes(plan: &GroupPlan<'_>, notes: &mut Notes) {
     let (device, _, server) = plan.first_server();
     let mut add = |line, severity, message: &str| notes.add(device.source, line, severity, message);
@@ -107,8 +108,8 @@ fn authorization(
     let known: Vec<IpNet> = routers
         .iter()
         .filter(|router| router.is_member_of(plan))
-        // With several groups, a router's memberships are known only if its configuration is
-        // available.
+        // Skip a router that has no configuration file and could belong to several groups. Its real
+        // memberships are unknown.
         .filter(|router| router.device.is_some() || router.memberships.len() == 1)
         .flat_map(|router| &router.addresses)
         .map(|address| IpNet::V4((*address).into()))
@@ -186,8 +187,8 @@ pub(super) fn build_associations(
     nodes
 }
 
-/// Builds a GroupMember for gateways and VMs. Used when no router configuration produces a
-/// GroupMember for the group.
+/// Builds a default GroupMember for gateways and VMs. It is needed if the input has no member
+/// configuration for the group.
 pub(super) fn build_gateway_member(
     plan: &GroupPlan<'_>,
     plans: &[GroupPlan<'_>],

@@ -1,9 +1,8 @@
-//! Splits a key server's ACLs into permit rules, which GDOI distributes, and exemptions, which each
-//! member must configure locally.
+//! Splits a key server's ACLs into permit rules and deny rules (exemptions). GDOI distributes the
+//! permit rules. Each member must configure the deny rules locally.
 //!
-//! A member evaluates its local ACL before the downloaded policy, so a deny entry moves ahead of
-//! all permit entries. This is allowed only if the deny entry overlaps no permit entry that
-//! preceded it.
+//! A member evaluates its local ACL before the downloaded policy, so the split moves deny rules to
+//! the front. A deny rule is moved only if it overlaps no earlier permit rule.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -18,20 +17,23 @@ use crate::import::cisco_ios::rule::{self, AclRole, Rule};
 
 /// UDP port of GDOI.
 const GDOI_PORT: u16 = 848;
-/// Maximum number of SAs that the ports of one rule may expand to.
+/// Maximum number of SAs created for one ACL rule. Each pair of source and destination port needs
+/// its own SA.
 const MAX_SAS_PER_RULE: usize = 8;
 
-/// A group's ACLs, split into distributed permit rules and local exemptions. Every packet that the
-/// original ACLs encrypt matches one of `permits` and none of `exemptions`.
+/// A group's ACLs, split into permit rules for the key server and deny rules for the members' local
+/// ACLs.
+///
+/// Every packet that the original ACLs encrypt is still encrypted after the split.
 #[derive(Debug, Default)]
 pub(in crate::import::cisco_ios::convert) struct SplitPolicy {
-    /// Permit rules with a single port or any port on each side, each with the index of its
-    /// `sa ipsec` block.
+    /// Pairs of `sa ipsec` block index and permit rule. The rules contain no port ranges.
     pub(super) permits: Vec<(usize, Rule)>,
-    /// Traffic within `permits` that the original ACLs leave unencrypted.
+    /// Deny rules from the original ACLs. They exempt some of the permitted traffic from
+    /// encryption.
     pub(crate) exemptions: Vec<Rule>,
-    /// Exemptions for GDOI traffic to and from the new key servers that would otherwise be
-    /// encrypted.
+    /// Deny rules that exempt GDOI traffic with the new key servers from ESP. Present only where a
+    /// permit rule would match that traffic.
     pub(super) registrations: Vec<Rule>,
 }
 
@@ -131,7 +133,8 @@ impl SplitPolicy {
     }
 }
 
-/// Returns the rules of all ACLs in evaluation order, each with the index of its `sa ipsec` block.
+/// Returns a key server's ACL rules in evaluation order, as pairs of `sa ipsec` block index and
+/// rule.
 fn collect_rules(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, Rule)> {
     let mut associations: Vec<_> = server.associations.iter().enumerate().collect();
     associations.sort_by_key(|(_, association)| association.number);
@@ -174,8 +177,8 @@ fn collect_rules(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(us
     lists.collect()
 }
 
-/// Removes rules that an earlier rule fully shadows. A deny rule shadowed by a permit rule is kept
-/// so that it gets a note.
+/// Removes rules that are fully shadowed by an earlier rule. Keeps a deny rule if only permit rules
+/// shadow it, so that the importer can report it later.
 fn remove_shadowed(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
     let mut kept: Vec<(usize, Rule)> = Vec::new();
     for (sa_index, rule) in rules {
@@ -187,7 +190,8 @@ fn remove_shadowed(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
     kept
 }
 
-/// Expands the permit rules so that each side has a single port or any port.
+/// Expands the port ranges of permit rules into separate rules. A GDOI selector matches either one
+/// port or all ports.
 fn expand_permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> Vec<(usize, Rule)> {
     let mut permits = Vec::new();
     for (sa_index, rule) in rules.iter().filter(|(_, rule)| rule.permit) {
@@ -218,8 +222,10 @@ fn expand_permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> 
     remove_shadowed(permits)
 }
 
-/// Expands port ranges to individual ports. Falls back to any port if there are too many, or if
-/// they include port 0, which means any port on the wire.
+/// Expands port ranges to individual ports.
+///
+/// Returns a port wildcard instead if there are too many ports. Port 0 also yields a wildcard,
+/// because GDOI uses 0 to mean all ports.
 fn single_ports(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
     let ports = ranges.iter().flat_map(|(first, last)| *first..=*last);
     let ports: Vec<u16> = ports.take(MAX_SAS_PER_RULE + 1).collect();
