@@ -8,7 +8,7 @@ use crds::pod as pod_layout;
 use runtime::logging::LogArguments;
 
 use crate::pod::probe::Probe;
-use crate::reach::ProbeKind;
+use crate::reachability::ProbeKind;
 
 /// Group member: encrypts the traffic of a pod, gateway or VM.
 #[derive(Debug, Parser)]

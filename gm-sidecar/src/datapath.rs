@@ -22,7 +22,7 @@ mod shared;
 mod sockets;
 mod steering;
 mod sys;
-mod wire;
+mod transmitter;
 
 pub use aead::CipherProvider;
 pub use config::{Config, StartError};

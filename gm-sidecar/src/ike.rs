@@ -3,7 +3,7 @@
 //! Datagrams from all sockets go into one queue. The sockets carry the member's mark, so their
 //! packets pass the firewall and use the normal routes.
 
-mod rekey_groups;
+mod rekey_multicast;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,9 +19,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::datapath::{IkeDatagram, IkeSender, send_ike};
-use rekey_groups::GroupMembership;
+use rekey_multicast::GroupMembership;
 
-pub use rekey_groups::RekeyGroup;
+pub use rekey_multicast::RekeyGroup;
 
 /// Capacity of the queue of received datagrams. When it is full, datagrams wait in the socket
 /// buffers.

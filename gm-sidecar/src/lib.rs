@@ -14,6 +14,7 @@ pub mod cli;
 pub mod clone_detection;
 pub mod config;
 pub mod control;
+pub mod credential_reload;
 pub mod credentials;
 pub mod datapath;
 pub mod firewall;
@@ -29,8 +30,7 @@ mod open_connections;
 pub mod pod;
 pub mod privileges;
 pub mod program;
-pub mod reach;
-pub mod renewal;
+pub mod reachability;
 pub mod runner;
 pub mod tables;
 #[cfg(test)]

@@ -17,7 +17,7 @@ mod known_sources;
 mod link_attributes;
 mod multicast;
 mod routing_plan;
-mod stacked;
+mod stacked_interfaces;
 mod sysctl;
 mod tunnels;
 
@@ -36,7 +36,7 @@ pub use error::NetworkError;
 pub use events::NetworkEvents;
 pub use handover::RoutingSlots;
 pub use multicast::MulticastMirror;
-pub use stacked::StackedInterface;
+pub use stacked_interfaces::StackedInterface;
 pub use tunnels::{check_interfaces, other_tunnels};
 
 /// Returns whether IP forwarding is enabled for IPv4 or IPv6.

@@ -12,15 +12,15 @@
 pub(crate) mod agent;
 mod cni;
 mod error;
-mod feed;
-pub(crate) mod inside;
+mod feed_relay;
 mod installer;
 mod member;
 mod members;
 mod netns;
 pub(crate) mod plugin;
 pub(crate) mod readiness;
+pub(crate) mod run_in_pod;
 mod running_pods;
 mod state;
 mod uninstall;
-pub(crate) mod wait;
+pub(crate) mod wait_for_member;

@@ -22,13 +22,13 @@ use crate::cli::{
 };
 use crate::config::{Config, FailureMode};
 use crate::control::{client, table};
+use crate::credential_reload::CredentialWatcher;
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, other_tunnels};
-use crate::node::{agent, inside, plugin, readiness, wait};
+use crate::node::{agent, plugin, readiness, run_in_pod, wait_for_member};
 use crate::pod::{self, PodEnvironment, PodError, probe};
-use crate::renewal::CredentialWatcher;
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
-use crate::{privileges, reach};
+use crate::{privileges, reachability};
 
 /// An exit code and the error message to print.
 struct Failure(u8, String);
@@ -72,9 +72,9 @@ pub fn main() -> ExitCode {
             readiness::probe().map_err(Failure::runtime)
         }
         Some(Command::NodeAgent(arguments)) => agent::run(&arguments).map_err(Failure::runtime),
-        Some(Command::Wait) => wait::run().map_err(Failure::runtime),
+        Some(Command::Wait) => wait_for_member::run().map_err(Failure::runtime),
         Some(Command::Inside(arguments)) => {
-            inside::run(&arguments.uid, &arguments.command).map_err(Failure::runtime)
+            run_in_pod::run(&arguments.uid, &arguments.command).map_err(Failure::runtime)
         }
     };
     traces::finish();
@@ -278,7 +278,7 @@ fn cleanup(path: &Path) -> Result<(), Failure> {
 }
 
 fn reach(arguments: ReachArguments) -> Result<(), Failure> {
-    let probe = reach::ReachProbe {
+    let probe = reachability::ReachProbe {
         target: SocketAddr::new(arguments.address, arguments.port),
         kind: arguments.protocol,
         source_port: arguments.source_port,
@@ -288,11 +288,11 @@ fn reach(arguments: ReachArguments) -> Result<(), Failure> {
     match &probe.through {
         Some(device) if arguments.watch => {
             let outcome =
-                reach::probe_counting_plaintext(&probe, device).map_err(Failure::runtime)?;
+                reachability::probe_counting_plaintext(&probe, device).map_err(Failure::runtime)?;
             let text = serde_json::to_string(&outcome).map_err(Failure::runtime)?;
             print_output(format_args!("{text}\n"))
         }
-        _ => reach::probe_host(&probe).map_err(Failure::runtime),
+        _ => reachability::probe_host(&probe).map_err(Failure::runtime),
     }
 }
 

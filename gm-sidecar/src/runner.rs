@@ -9,7 +9,7 @@ mod enforcement;
 mod event_log;
 mod handover;
 mod monitoring;
-mod reconfiguring;
+mod reconfiguration;
 mod reporting;
 mod start;
 

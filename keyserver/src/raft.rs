@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod cold_start;
+mod configured_servers;
 mod consensus;
 mod election;
 mod foreign_peers;
@@ -11,25 +12,24 @@ mod join_requests;
 mod leader_priority;
 mod listener;
 mod membership;
-mod plan;
+mod membership_changes;
 mod proposal;
 mod removal;
 mod role;
 mod role_watcher;
-mod roster;
+mod rollback_check;
 mod rpc_server;
 pub mod state_machine;
 pub mod transport;
-mod witnesses;
 
+pub use configured_servers::{InitialMember, Roster};
 pub use consensus::{Consensus, ConsensusError, ConsensusSettings};
 pub use election::Witnesses;
 pub use foreign_peers::{ForeignPeer, ForeignPeers};
 pub use handles::{RaftHandle, Timing};
-pub use plan::{
+pub use membership_changes::{
     ClusterView, MembershipStep, RemovalBlocker, desired_voters, next_step, removal_step,
 };
 pub use proposal::ProposeError;
 pub use removal::RemovalError;
 pub use role::Role;
-pub use roster::{InitialMember, Roster};

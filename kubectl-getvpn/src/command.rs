@@ -1,10 +1,10 @@
 //! Dispatches the parsed command line to its subcommand.
 
 mod cluster;
-mod delivery;
 mod import;
 #[cfg(target_os = "linux")]
 mod lab;
+mod rekey_progress;
 
 use std::process::ExitCode;
 

@@ -11,7 +11,6 @@
 mod backoff;
 pub mod ca;
 pub mod cache;
-pub mod check;
 pub mod cli;
 pub mod context;
 pub mod controllers;
@@ -19,6 +18,7 @@ pub mod enrolment;
 pub mod entry_point;
 pub mod error;
 mod group_pods;
+pub mod install_check;
 pub mod k8s;
 pub mod key_server_client;
 pub mod lease;

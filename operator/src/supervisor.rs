@@ -16,11 +16,11 @@ use runtime::shutdown::Shutdown;
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
 
-use crate::check;
 use crate::cli::{Arguments, Command, Switch};
 use crate::context::Context;
 use crate::controllers;
 use crate::enrolment::{ChangeNotifier, FeedHandle};
+use crate::install_check;
 use crate::k8s::crd_discovery;
 use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
@@ -56,7 +56,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// task exits.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     if arguments.command == Some(Command::Check) {
-        return check::run(&create_client(&arguments).await?, &arguments).await;
+        return install_check::run(&create_client(&arguments).await?, &arguments).await;
     }
     let (trigger, shutdown) = Shutdown::on_signals().context("cannot install signal handlers")?;
     let health = Health::new();

@@ -30,7 +30,7 @@ pub struct RegistrationPolicy {
     /// rejects new registrations.
     pub resource_threshold_percent: u8,
     /// Settings for GDOI members; absent if the group does not admit them.
-    #[serde(with = "text_only", skip_serializing_if = "Option::is_none")]
+    #[serde(with = "human_readable_only", skip_serializing_if = "Option::is_none")]
     pub gdoi: Option<GdoiPolicy>,
 }
 
@@ -38,7 +38,7 @@ pub struct RegistrationPolicy {
 ///
 /// The Raft log and snapshots use a positional binary encoding. Omitting the field there lets older
 /// key servers decode the other fields.
-mod text_only {
+mod human_readable_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     pub(super) fn serialize<T: Serialize, S: Serializer>(

@@ -5,12 +5,12 @@
 //! ```
 
 pub mod aead;
-pub mod delay;
 pub mod iv;
 mod key_material;
 pub mod layout;
 pub mod open;
 pub mod seal;
+pub mod timestamp_header;
 
 pub use aead::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
 pub use key_material::{Algorithm, KeyMaterial, KeyMaterialError, SequenceNumbering};

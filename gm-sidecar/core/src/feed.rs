@@ -5,12 +5,12 @@
 //! * A [`DnatTable`] derives Service DNAT entries from that state.
 //! * A [`Relay`] forwards one stream to all members on a node.
 
-mod observations;
 mod relay;
 mod replica;
-mod translations;
+mod service_dnat;
+mod traffic_report;
 
-pub use observations::{Probes, add_flows};
 pub use relay::{Output, Relay};
 pub use replica::{Changes, HELLO_PORT, LEARNED_TIMEOUT, Replica};
-pub use translations::{Change, Target, Translations};
+pub use service_dnat::{Change, Target, Translations};
+pub use traffic_report::{Probes, add_flows};

@@ -18,12 +18,12 @@ pub mod backlog;
 pub mod data_plane;
 pub mod delivery_queue;
 pub mod drop_reason;
+pub mod drop_sources;
 pub mod esp;
 pub mod feed;
 pub mod ip;
 pub mod member;
 pub mod node;
-pub mod offenders;
 pub mod sad;
 pub mod spd;
 

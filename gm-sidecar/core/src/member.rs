@@ -11,6 +11,7 @@
 
 mod active_list;
 mod capabilities;
+mod clock_skew;
 pub mod event;
 pub mod flow;
 pub mod group_member;
@@ -20,7 +21,6 @@ pub mod membership;
 mod policy;
 mod pseudotime;
 pub mod settings;
-mod skew;
 mod traffic_keys;
 pub mod traffic_plan;
 

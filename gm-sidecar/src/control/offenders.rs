@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
+use gm_core::drop_sources::{Offender, recent_offenders};
 use gm_core::member::OffenderReport;
-use gm_core::offenders::{Offender, recent_offenders};
 
 /// Builds one group's report of dropped packets by source, most recent first. Pass the drop records
 /// from both the data path and the firewall in `all`.
@@ -24,8 +24,8 @@ mod tests {
     use super::*;
     use crate::control::report::{GroupReport, Report};
     use crate::control::table::render;
+    use gm_core::drop_sources::Offence;
     use gm_core::esp::SenderId;
-    use gm_core::offenders::Offence;
     use std::time::Duration;
 
     // GET VPN row 235

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use gm_core::drop_sources::Offender;
 use gm_core::esp::{Encapsulation, SenderId, Spi};
-use gm_core::offenders::Offender;
 pub use gm_core::sad::InstallError;
 use gm_core::sad::{CounterRegistry, InstalledPlane, Queues, Totals, WindowUsage};
 use gm_core::{DataPlane, DropReason};

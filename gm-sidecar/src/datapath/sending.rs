@@ -12,7 +12,7 @@ use nix::poll::{PollFd, PollFlags};
 use super::busy_poll::BusyPoll;
 use super::shared::{Shared, ThreadRole};
 use super::sockets::Sockets;
-use super::wire::Transmitter;
+use super::transmitter::Transmitter;
 
 /// Maximum number of TUN reads before a flush, so that a steady stream of small packets is not
 /// delayed.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
-use gm_core::offenders::{Offender, Offenders};
+use gm_core::drop_sources::{Offender, Offenders};
 use gm_core::sad::{InstalledPlane, PathMtuReport, Queues, ReplayWindows, Totals, TrafficCounters};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use runtime::lock;

@@ -9,8 +9,8 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use gm_core::drop_sources::{Offence, Offender, Offenders};
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
-use gm_core::offenders::{Offence, Offender, Offenders};
 
 /// Name prefix of the chains that drop plaintext packets and of the sets that record their sources.
 /// The group ID follows the prefix.

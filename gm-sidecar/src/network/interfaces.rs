@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Network, NetworkError, StackedInterface, interface_address, stacked};
+use super::{Network, NetworkError, StackedInterface, interface_address, stacked_interfaces};
 
 impl Network {
     /// Returns the smallest MTU of the protected interfaces. Errors: Returns a [`NetworkError`] if
@@ -92,6 +92,10 @@ impl Network {
             self.kernel.links().await?,
             self.kernel.addressed_interfaces().await?,
         );
-        Ok(stacked::find(&links, &addressed, &self.params.interfaces))
+        Ok(stacked_interfaces::find(
+            &links,
+            &addressed,
+            &self.params.interfaces,
+        ))
     }
 }

@@ -8,7 +8,7 @@ use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
 use super::kernel::RtnetlinkClient;
 use super::link_attributes::{kind, name};
-use super::{NetworkError, stacked};
+use super::{NetworkError, stacked_interfaces};
 
 /// Fallback tunnel devices that kernel modules create in every network namespace, even if unused.
 const FALLBACK_TUNNELS: [&str; 9] = [
@@ -46,7 +46,7 @@ pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError>
         return Err(NetworkError::NoInterface(absent.clone()));
     }
     if let Some(stacked) =
-        stacked::find(&links, &kernel.addressed_interfaces().await?, interfaces).pop()
+        stacked_interfaces::find(&links, &kernel.addressed_interfaces().await?, interfaces).pop()
     {
         return Err(stacked.into());
     }

@@ -20,7 +20,7 @@ use super::error::NodeError;
 use super::installer::Installer;
 use super::members::{self, Members};
 use super::readiness::{self, Readiness};
-use super::{feed, member, running_pods, state, uninstall};
+use super::{feed_relay, member, running_pods, state, uninstall};
 use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
 use crate::messages;
@@ -134,7 +134,7 @@ impl Agent {
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
             .map_err(NodeError::file(&feed_path))?;
         self.spawn_critical("feed", move |_| {
-            feed::serve(feeds).map_err(NodeError::io("relay the operator's feed"))
+            feed_relay::serve(feeds).map_err(NodeError::io("relay the operator's feed"))
         });
 
         self.spawn_critical("members", move |agent| {

@@ -17,9 +17,9 @@ use super::operator::OperatorClient;
 use super::{PodEnvironment, PodError, state, trust};
 use crate::config::Config;
 use crate::control::report::Report;
+use crate::credential_reload::CredentialWatcher;
 use crate::credentials;
 use crate::metrics::LatestReport;
-use crate::renewal::CredentialWatcher;
 use crate::runner::ConfigUpdate;
 use crate::tables::Tables;
 

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use gm_core::drop_sources::Offender;
 use gm_core::member::{GroupMember, TrafficPlan};
-use gm_core::offenders::Offender;
 use runtime::health::Health;
 use runtime::{clock, log_event};
 

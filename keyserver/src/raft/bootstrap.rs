@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 
+use super::configured_servers::InitialMember;
 use super::membership::{HELLO_TIMEOUT, MembershipManager};
-use super::plan::desired_voters;
-use super::roster::InitialMember;
+use super::membership_changes::desired_voters;
 use super::state_machine::Application;
 use super::transport::{CallError, HelloResponse};
 use crate::raft_types::{Incarnation, KeyServerNode, NodeId};

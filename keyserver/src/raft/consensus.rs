@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::cold_start::control_elections;
+use super::configured_servers::Roster;
 use super::election::Witnesses;
 use super::handles::{RaftHandle, Timing};
 use super::leader_priority::watch_elections;
@@ -19,7 +20,6 @@ use super::listener::serve;
 use super::membership::MembershipManager;
 use super::role::Role;
 use super::role_watcher::watch_role;
-use super::roster::Roster;
 use super::rpc_server::RaftService;
 use super::state_machine::{Application, StateMachine};
 use super::transport::{Network, Peers};

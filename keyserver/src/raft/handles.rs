@@ -6,12 +6,12 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{mpsc, watch};
 
+use super::configured_servers::Roster;
 use super::election::Witnesses;
 use super::foreign_peers::ForeignPeers;
 use super::join_requests::JoinRequests;
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
-use super::roster::Roster;
 use super::state_machine::Application;
 use super::transport::{LeaderContact, Peers};
 use crate::raft::state_machine::Raft;

@@ -13,11 +13,11 @@ use openraft::async_runtime::WatchReceiver;
 use runtime::log_event;
 use tokio::sync::{mpsc, watch};
 
+use super::configured_servers::Roster;
 use super::handles::RaftHandle;
-use super::plan::{self, ClusterView, MembershipStep, RemovalBlocker};
+use super::membership_changes::{self, ClusterView, MembershipStep, RemovalBlocker};
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
-use super::roster::Roster;
 use super::state_machine::Application;
 use super::transport::{CallError, HelloResponse, Introduction, PeerRejection};
 use crate::messages;
@@ -209,7 +209,7 @@ impl<A: Application> MembershipManager<A> {
         if !self.pending_removals.is_empty() {
             return self.advance_removal(&view).await;
         }
-        if let Some(step) = plan::next_step(&view) {
+        if let Some(step) = membership_changes::next_step(&view) {
             self.apply_step(step, &view).await;
         }
         false
@@ -233,7 +233,7 @@ impl<A: Application> MembershipManager<A> {
         if removal.reply.is_closed() {
             return !self.pending_removals.is_empty();
         }
-        let result = match plan::removal_step(view, &removal.name) {
+        let result = match membership_changes::removal_step(view, &removal.name) {
             Ok(None) if removal.started => Ok(()),
             Ok(None) => Err(RemovalError::NotFound(removal.name)),
             Err(RemovalBlocker::IsLeader) => Err(RemovalError::IsLeader(removal.name)),

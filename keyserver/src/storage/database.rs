@@ -14,8 +14,8 @@ use super::format::{
     self, HEADER_TABLE, LOG_TABLE, NodeIdentity, SNAPSHOT_DATA_RECORD, SNAPSHOT_META_RECORD,
     SNAPSHOT_TABLE, STATE_TABLE,
 };
+use super::init::{create, open_database, read_header, write_header};
 use super::lock::DirectoryLock;
-use super::opening::{create, open_database, read_header, write_header};
 use super::sealing::SealingKey;
 use crate::raft_layout;
 use crate::raft_types::{Entry, LogId, SnapshotBytes, SnapshotMeta, Vote};

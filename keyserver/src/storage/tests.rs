@@ -16,8 +16,8 @@ use super::database::StoreFile;
 use super::db_error::run_db_operation;
 use super::error::StorageError;
 use super::format::NodeIdentity;
+use super::init::builder;
 use super::lock::DirectoryLock;
-use super::opening::builder;
 use super::sealing::{SealingKey, checksum};
 use super::store::Store;
 use crate::raft_types::{

@@ -18,8 +18,8 @@ use rustls::pki_types::ServerName;
 
 use super::connection::Connection;
 use super::error::{ClusterError, is_forbidden};
-use super::forward::{PortForward, forward_port};
 use super::member;
+use super::port_forward::{PortForward, forward_port};
 
 /// Timeout for the TCP connect and, separately, the TLS handshake. Allows for tunnelling through
 /// the API server.

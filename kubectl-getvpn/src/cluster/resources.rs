@@ -19,7 +19,7 @@ use super::connection::Connection;
 use super::error::{ClusterError, describe_api_error, is_forbidden};
 use super::key_servers::KeyServerClients;
 use super::table::{Column, array_items, format_duration};
-use super::{member, reference};
+use super::{member, object_reference};
 
 pub use key_server_list::{KEY_SERVER_COLUMNS, key_server_rows, key_server_rows_for};
 
@@ -89,7 +89,7 @@ pub fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
 /// Fetches a group by name. Fails with a usage error if the group does not exist.
 pub async fn get_group(connection: &Connection, name: &str) -> Result<GetVpnGroup, ClusterError> {
     let fallback_hint = "`kubectl getvpn groups -A` lists all groups";
-    reference::get_object(connection, "group", name, fallback_hint).await
+    object_reference::get_object(connection, "group", name, fallback_hint).await
 }
 
 /// Fetches the named group with [`get_group`], or lists all groups in the connection's scope if

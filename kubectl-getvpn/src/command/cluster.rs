@@ -1,7 +1,7 @@
 //! Implementation of the subcommands that operate on a cluster.
 
 mod check;
-mod complete;
+mod completion;
 mod connectivity;
 mod explain;
 mod exposure;
@@ -25,10 +25,10 @@ use operator_core::member_configuration::external_key_servers;
 use operator_core::names;
 use operator_core::sharing::{GroupKey, is_cross_namespace};
 
-pub(crate) use self::complete::completion_names;
+pub(crate) use self::completion::completion_names;
 use self::list::ListKind;
 use super::CommandError;
-use super::delivery::{POLL_INTERVAL, RekeyProgress};
+use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
 use crate::cli::{
     ClusterArguments, ClusterCommand, ListArgs, MemberCommand, OutputFormat, PacketArgs,
 };
@@ -36,7 +36,7 @@ use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::{KeyServerClients, host_group_name};
 use crate::cluster::table::render_structured;
-use crate::cluster::{certificate, gateway_config, reference, resources};
+use crate::cluster::{certificate, gateway_config, object_reference, resources};
 
 /// The cluster connection and output format of a running command.
 pub(super) struct Session {
@@ -279,7 +279,7 @@ impl Session {
                 let listed = servers.request(async |client| client.members(group).await);
                 let listed = listed.await.unwrap_or_default();
                 let known = listed.iter().map(|it| it.identity.as_str());
-                return Err(reference::add_suggestion(error, &request.member, known).into());
+                return Err(object_reference::add_suggestion(error, &request.member, known).into());
             }
         };
         try_println!(
@@ -300,7 +300,7 @@ impl Session {
             let listed = servers.request(async |client| client.evicted(group).await);
             let listed = listed.await.unwrap_or_default();
             let known = listed.iter().map(|it| it.identity.as_str());
-            return Err(reference::add_suggestion(error, &request.member, known).into());
+            return Err(object_reference::add_suggestion(error, &request.member, known).into());
         }
         try_println!("{} may register with {group} again", request.member);
         Ok(ExitCode::SUCCESS)
@@ -325,7 +325,7 @@ impl Session {
         let connection = &self.connection;
         let fallback_hint = "`kubectl get groupmembers -A` lists all GroupMembers";
         let member: GroupMember =
-            reference::get_object(connection, "GroupMember", name, fallback_hint).await?;
+            object_reference::get_object(connection, "GroupMember", name, fallback_hint).await?;
         if member.spec.pod_selector.is_some() {
             return Err(CommandError::usage(format!(
                 "GroupMember `{name}` selects pods, whose sidecars are configured automatically; for a gateway, create a GroupMember without `podSelector`"

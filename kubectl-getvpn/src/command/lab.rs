@@ -15,7 +15,7 @@ use capture::capture;
 use membership::{admit, evict};
 
 use super::check_exit_code;
-use super::delivery::{POLL_INTERVAL, RekeyProgress};
+use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
 use crate::cli::{LabCommand, LabSelector, OutputFormat};
 use testbed::admin::Admin;
 use testbed::apply::apply;

@@ -23,7 +23,7 @@ mod note;
 mod port;
 mod read;
 mod rule;
-mod running;
+mod running_config;
 mod service;
 mod statement;
 mod text;

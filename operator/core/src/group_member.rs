@@ -3,9 +3,9 @@
 
 pub mod certificate;
 pub mod coverage;
-pub mod departures;
 pub mod events;
 pub mod gateway;
+pub mod orphans;
 pub mod pods;
 pub mod selector;
 pub mod status;

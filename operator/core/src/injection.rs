@@ -4,12 +4,12 @@
 //! namespace. Changes are JSON Patch `add` operations, so unknown fields are preserved. A pod that
 //! already has its sidecar is not modified. The same pod always yields the same patch.
 
-mod allowed;
 mod conflict;
-mod joining;
-mod on_node;
+mod memberships;
+mod node_placement;
 mod patch;
 mod sidecar;
+mod status_condition;
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ use crate::selection::{self, PodLabels, SelectorIndex, is_injectable};
 use crate::sharing::{self, GroupKey};
 use crate::{fingerprint, labels, protection};
 
-pub use allowed::{InjectionInputs, allowed_condition, can_inject_pods};
 pub use conflict::{Conflict, find_conflict};
-pub use joining::{PodMemberships, resolve_memberships};
-pub use on_node::{join_patch, leave_patch};
+pub use memberships::{PodMemberships, resolve_memberships};
+pub use node_placement::{join_patch, leave_patch};
 pub use patch::AddOperation;
 pub use sidecar::{OperatorIdentity, SidecarDefect, Template, TunDevice, find_sidecar_defect};
+pub use status_condition::{InjectionInputs, allowed_condition, can_inject_pods};
 
 /// Manifests of the ValidatingAdmissionPolicies and their bindings. The policies validate API
 /// requests that do not reach the injection webhook.
@@ -266,11 +266,14 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         };
         return reject(reason, conflict, &members);
     }
-    if on_node::has_node_placement(&members) {
+    if node_placement::has_node_placement(&members) {
         if !template.node_agents {
             return reject(Reason::NoNodeAgent, NO_NODE_AGENT, &members);
         }
-        return inject(on_node::build_patch(pod, &members, template), &members);
+        return inject(
+            node_placement::build_patch(pod, &members, template),
+            &members,
+        );
     }
     if template.tun == TunDevice::HostPath && bool_field_equals(pod, "/spec/hostUsers", false) {
         let message = "the node's /dev/net/tun cannot be mounted into a pod with `hostUsers: false`; install the operator with `injection.tunDevice` set to `Runtime` or to the resource of a device plugin";

@@ -3,12 +3,12 @@
 
 mod admin_sync;
 mod admission;
-mod departures;
 mod evictions;
 mod key_server_set;
 mod member_count;
 mod migration;
 mod namespace_evictions;
+mod orphans;
 #[cfg(test)]
 pub(super) mod tests;
 

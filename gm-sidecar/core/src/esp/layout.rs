@@ -1,6 +1,6 @@
 //! Field offsets and size overhead of ESP packets.
 
-use super::{aead::ICV_LEN, delay};
+use super::{aead::ICV_LEN, timestamp_header};
 use crate::esp::Encapsulation;
 use crate::ip::Family;
 use crate::ip::protocol;
@@ -31,7 +31,7 @@ impl Layout {
     #[inline]
     pub const fn inner_offset(self) -> usize {
         if self.delay_header {
-            ESP_HEADER_LEN + delay::HEADER_LEN
+            ESP_HEADER_LEN + timestamp_header::HEADER_LEN
         } else {
             ESP_HEADER_LEN
         }

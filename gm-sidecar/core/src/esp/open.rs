@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::aead::{ICV_LEN, PacketAead};
-use super::delay;
 use super::layout::{ESP_HEADER_LEN, next_header};
+use super::timestamp_header;
 use crate::drop_reason::DropReason;
 use crate::esp::Spi;
 use crate::ip::Family;
@@ -113,13 +113,13 @@ pub fn open(
     }
     let (inner_protocol, milliseconds) = inner
         .first_chunk()
-        .and_then(delay::read)
+        .and_then(timestamp_header::read)
         .ok_or(DropReason::DelayHeader)?;
     if inner_protocol != next_header(family) {
         return Err(DropReason::UnexpectedNextHeader);
     }
     Ok(OpenedPacket {
-        inner: ESP_HEADER_LEN + delay::HEADER_LEN..ESP_HEADER_LEN + inner_length,
+        inner: ESP_HEADER_LEN + timestamp_header::HEADER_LEN..ESP_HEADER_LEN + inner_length,
         pseudotime: Some(milliseconds),
     })
 }

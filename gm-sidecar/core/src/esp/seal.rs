@@ -1,9 +1,9 @@
 //! In-place encryption of an ESP packet.
 
 use super::aead::{ICV_LEN, PacketAead};
-use super::delay;
 use super::iv::IvFormat;
 use super::layout::{ESP_HEADER_LEN, Layout, next_header};
+use super::timestamp_header;
 use crate::esp::{SenderId, Spi};
 use crate::ip::Family;
 use crate::ip::protocol;
@@ -59,8 +59,10 @@ impl Sealer {
         let (text, icv) = rest.split_at_mut(rest.len() - ICV_LEN);
         let mut next = next_header(self.family);
         if let Some(milliseconds) = self.pseudotime {
-            text[..delay::HEADER_LEN]
-                .copy_from_slice(&delay::write(next_header(self.family), milliseconds));
+            text[..timestamp_header::HEADER_LEN].copy_from_slice(&timestamp_header::write(
+                next_header(self.family),
+                milliseconds,
+            ));
             next = protocol::EXPERIMENT;
         }
         let padding = layout.padding(inner);

@@ -13,10 +13,10 @@ use gikev2::wire::ExchangeType;
 use gikev2::{Entropy, Transmit};
 
 use super::GroupReport;
+use super::clock_skew::{Skew, SkewDetector};
 use super::event::MemberEvent;
 use super::membership::Membership;
 use super::settings::GroupSettings;
-use super::skew::{Skew, SkewDetector};
 use super::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
 use crate::data_plane::DataPlane;
 use crate::esp::Spi;

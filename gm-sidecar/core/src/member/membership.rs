@@ -20,7 +20,7 @@ mod keep_alive;
 mod limits;
 mod local_address;
 mod protocol;
-mod reconfiguring;
+mod reconfiguration;
 mod registration;
 mod registration_check;
 mod rekeying;

@@ -4,16 +4,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::suspect::{AttributionLimiter, SuspectPacket};
+use super::replay_attribution::{AttributionLimiter, SuspectPacket};
 use super::{InstalledPlane, InstalledSa, OuterHeader, Queues, ReplayWindows, TrafficCounters};
 use crate::drop_reason::DropReason;
-use crate::esp::delay;
+use crate::drop_sources::{Offence, Offender};
 use crate::esp::open::{EspHeader, open};
+use crate::esp::timestamp_header;
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 use crate::ip::congestion;
 use crate::ip::flow::{Flow, address_to_u128};
 use crate::ip::header::Header;
-use crate::offenders::{Offence, Offender};
 use crate::spd::{FlowCache, Verdict};
 
 /// Details of a dropped inbound packet.
@@ -190,7 +190,7 @@ impl Inbound {
             let ours = installed
                 .pseudotime(sa.group, now)
                 .ok_or(DropReason::NoPseudotime)?;
-            if !delay::inside_window(sent, ours, window) {
+            if !timestamp_header::inside_window(sent, ours, window) {
                 let offence = if sent < ours {
                     Offence::TooOld
                 } else {

@@ -8,7 +8,7 @@ use crds::policy::RekeyTransport;
 use gikev2::exchange::datagram::add_non_esp_marker;
 use gikev2::{Entropy, Transmit};
 
-use super::changes::GroupWork;
+use super::key_changes::GroupWork;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::outcome::Outcome;

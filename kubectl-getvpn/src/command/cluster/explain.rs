@@ -18,7 +18,7 @@ use crate::cluster::addresses::{find_pod_by_ip, full_name, list_services, pod_lo
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::render_structured;
-use crate::cluster::{protected_flows, reference};
+use crate::cluster::{object_reference, protected_flows};
 use crate::command::CommandError;
 use crate::explain::{PacketEndpoint, PacketQuery, explain_between};
 
@@ -113,8 +113,9 @@ async fn resolve_host(
         return Ok((address, find_pod_by_ip(connection, address).await?));
     }
     let (namespaced, text) = split_namespace(connection, text);
-    let name = reference::resolve_pod(&namespaced, text).await?;
-    let pod: Pod = reference::get_object(&namespaced, "pod", &name, "it was just deleted").await?;
+    let name = object_reference::resolve_pod(&namespaced, text).await?;
+    let pod: Pod =
+        object_reference::get_object(&namespaced, "pod", &name, "it was just deleted").await?;
     match addresses(&pod).first() {
         Some(address) => Ok((*address, Some(pod))),
         None => Err(ClusterError::Usage(format!(
@@ -139,10 +140,10 @@ async fn resolve_service(
             .find(|it| cluster_addresses(it).contains(&address)));
     }
     let (namespaced, text) = split_namespace(connection, text);
-    let Some(name) = reference::service(text) else {
+    let Some(name) = object_reference::service(text) else {
         return Ok(None);
     };
-    let found = reference::get_object(
+    let found = object_reference::get_object(
         &namespaced,
         "Service",
         name,

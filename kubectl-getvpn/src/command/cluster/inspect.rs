@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::Session;
 use crate::cluster::diagnosis::diagnose_group;
 use crate::cluster::table::{self, Column, array_items, render, render_section, render_structured};
-use crate::cluster::{addresses, member, reference, resources};
+use crate::cluster::{addresses, member, object_reference, resources};
 use crate::command::CommandError;
 
 const MEMBER_KEY_COLUMNS: &[Column] = &[
@@ -112,7 +112,7 @@ impl Session {
     }
 
     pub(super) async fn encrypt_status(&self, pod: &str) -> Result<ExitCode, CommandError> {
-        let pod = reference::resolve_pod(&self.connection, pod).await?;
+        let pod = object_reference::resolve_pod(&self.connection, pod).await?;
         let mut state = member::fetch_state(&self.connection, &pod).await?;
         addresses::resolve_offender_names(&self.connection, [&mut state]).await;
         if self.output.is_structured() {

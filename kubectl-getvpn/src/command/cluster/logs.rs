@@ -12,7 +12,7 @@ use operator_core::labels;
 use super::Session;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::{host_group_name, list_pods, require_managed_key_servers};
-use crate::cluster::{member, reference, resources};
+use crate::cluster::{member, object_reference, resources};
 use crate::command::CommandError;
 
 /// Number of log lines to fetch from a node agent before filtering them by pod.
@@ -31,11 +31,11 @@ impl Session {
     pub(super) async fn logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
         let pods = self.connection.namespaced_api::<Pod>();
         // Look up a bare name as a pod first, then as a group. `KIND/NAME` needs no guessing.
-        let (name, named_pod) = match (name.contains('/'), reference::group(name)) {
+        let (name, named_pod) = match (name.contains('/'), object_reference::group(name)) {
             (true, Ok(group)) => (group, None),
             (has_kind, _) => {
                 let pod = if has_kind {
-                    reference::resolve_pod(&self.connection, name).await?
+                    object_reference::resolve_pod(&self.connection, name).await?
                 } else {
                     name.to_owned()
                 };

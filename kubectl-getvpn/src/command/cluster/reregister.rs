@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::Session;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::{member, reference, resources};
+use crate::cluster::{member, object_reference, resources};
 use crate::command::CommandError;
 
 /// Maximum number of concurrent re-registrations, so that key servers keep capacity for other
@@ -33,7 +33,7 @@ impl Session {
         dry_run: bool,
     ) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
-        let pod = &reference::resolve_pod(connection, pod).await?;
+        let pod = &object_reference::resolve_pod(connection, pod).await?;
         if dry_run {
             // Query the sidecar even in a dry run, so that an unreachable sidecar is reported.
             member::fetch_state(connection, pod).await?;

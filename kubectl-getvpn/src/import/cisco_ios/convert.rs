@@ -6,9 +6,9 @@ mod bypass;
 mod group;
 mod member;
 mod name;
-mod partition;
 mod registration;
 pub(super) mod routers;
+mod rule_batches;
 mod rules;
 mod timing;
 

@@ -9,7 +9,7 @@ mod member;
 use super::Source;
 use super::device::Device;
 use super::note::{Notes, Severity};
-use super::running;
+use super::running_config;
 use super::statement::Statement;
 
 /// Parser state: the device being built and the import notes.
@@ -60,7 +60,7 @@ pub(super) fn parse_devices(
             notes,
             keep_routers,
         };
-        for statement in running::parse_configuration(source.text) {
+        for statement in running_config::parse_configuration(source.text) {
             parser.parse_command(&statement);
         }
         let mut device = parser.device;

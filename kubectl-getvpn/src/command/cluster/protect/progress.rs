@@ -17,7 +17,7 @@ use crate::cluster::connection::{Connection, NamespacedResource};
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::{array_items, display_value};
 use crate::command::CommandError;
-use crate::command::delivery::POLL_INTERVAL;
+use crate::command::rekey_progress::POLL_INTERVAL;
 
 /// Interval between messages that report what is blocking a migration.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::GroupPlan;
 use super::name::NameAllocator;
-use super::partition::{self, RuleBudget};
+use super::rule_batches::{self, RuleBudget};
 use super::rules::{self, GroupRule};
 use super::timing;
 use crate::import::cisco_ios::device::{Association, Device, Replay, TransformSet};
@@ -41,7 +41,7 @@ pub(super) fn build_associations(
     for association in &server.associations {
         let (list, rules) = group_rules(device, association, notes);
         let permits = rules.iter().any(|rule| rule.rule.permit);
-        let (portions, omitted_lines) = partition::split_into_batches(rules, &mut budget);
+        let (portions, omitted_lines) = rule_batches::split_into_batches(rules, &mut budget);
         if let (Some(first), true) = (omitted_lines.first(), permits) {
             let message = format!(
                 "{} access list lines of `sa ipsec {}`, from line {first} on, are omitted, and their traffic is not encrypted: a group has at most {} permit rules and {} SAs, and each rule uses two SAs, or four if its source and destination differ; summarise prefixes",
@@ -126,7 +126,7 @@ fn group_rules(
         several => several.join("-"),
     };
     if expanded.len() > AGGREGATION_THRESHOLD {
-        expanded = partition::aggregate_rules(expanded);
+        expanded = rule_batches::aggregate_rules(expanded);
     }
     (name, rules::merge_mirrored(expanded, device.source, notes))
 }

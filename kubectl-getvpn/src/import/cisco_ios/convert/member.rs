@@ -7,7 +7,7 @@ use super::rules;
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::rule::{self, AclRole, Rule};
-use crate::import::cisco_ios::running::canonical_interface_name;
+use crate::import::cisco_ios::running_config::canonical_interface_name;
 use crate::import::yaml::Node;
 
 /// Maximum number of protected interfaces per member.

@@ -1,11 +1,11 @@
 //! Builds groups that the existing routers can join over GDOI, and the configuration changes for
 //! those routers.
 
+mod acl_split;
 mod changes;
 mod commands;
-mod find;
+mod discovery;
 mod resources;
-mod split;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -15,8 +15,8 @@ use super::{GroupPlan, member};
 use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::Notes;
 use crate::import::yaml::Node;
+pub(super) use acl_split::SplitPolicy;
 pub use commands::RouterScript;
-pub(super) use split::SplitPolicy;
 
 /// Key server and router addresses from the command line. The imported IOS configurations do not
 /// contain them.
@@ -87,7 +87,7 @@ pub(in crate::import::cisco_ios) fn build_migration(
         reject_reused_addresses(plan, addresses, notes);
         plan.split = Some(SplitPolicy::from_plan(plan, &addresses.key_servers, notes));
     }
-    let found = find::discover_routers(devices, &plans, addresses, notes);
+    let found = discovery::discover_routers(devices, &plans, addresses, notes);
     let mut objects: Vec<Node> = plans
         .iter()
         .map(|plan| resources::build_group(plan, addresses, &found, notes))
@@ -102,7 +102,7 @@ pub(in crate::import::cisco_ios) fn build_migration(
     }
     for plan in &plans {
         let has_config =
-            |it: &find::DiscoveredRouter<'_>| it.device.is_some() && it.is_member_of(plan);
+            |it: &discovery::DiscoveredRouter<'_>| it.device.is_some() && it.is_member_of(plan);
         if !found.iter().any(has_config) {
             objects.push(resources::build_gateway_member(
                 plan, &plans, &mut names, notes,

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use super::SplitPolicy;
 use super::commands::{self, Changes, KEY_PLACEHOLDER, in_mode};
-use super::find::{DiscoveredRouter, Membership};
+use super::discovery::{DiscoveredRouter, Membership};
 use crate::import::cisco_ios::convert::{GroupPlan, group};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, GroupIdentity, IkePolicy};
 use crate::import::cisco_ios::rule::Rule;

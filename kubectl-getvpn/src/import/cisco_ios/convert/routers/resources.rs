@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 
 use super::MigrationAddresses;
-use super::find::DiscoveredRouter;
+use super::discovery::DiscoveredRouter;
 use crate::import::cisco_ios::convert::bypass::build_bypass;
 use crate::import::cisco_ios::convert::name::NameAllocator;
 use crate::import::cisco_ios::convert::rules::{self, GroupRule};

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
-use super::changes::PLAN_RETRY_DELAY;
+use super::key_changes::PLAN_RETRY_DELAY;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::log_time::LogTime;

@@ -8,7 +8,7 @@ use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
 use super::admin::{AdminError, AdminResponse, AdminTicket};
-use super::proposals::ProposalQueue;
+use super::raft_proposals::ProposalQueue;
 use super::replication_wait::ReplicationQueue;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;

@@ -8,7 +8,7 @@ use crate::import::cisco_ios::convert::name::NameAllocator;
 use crate::import::cisco_ios::convert::{GroupPlan, member};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
 use crate::import::cisco_ios::note::{Notes, Severity};
-use crate::import::cisco_ios::running::canonical_interface_name;
+use crate::import::cisco_ios::running_config::canonical_interface_name;
 
 /// A router found in the input configurations or named on the command line.
 pub(super) struct DiscoveredRouter<'a> {

@@ -10,7 +10,7 @@ use crds::admin::request::DepartedRequest;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
-use operator_core::group_member::departures::find_orphaned_members;
+use operator_core::group_member::orphans::find_orphaned_members;
 use operator_core::group_member::pods::{is_finished, is_former_member};
 use operator_core::sharing::{namespace_of_member, was_shared};
 

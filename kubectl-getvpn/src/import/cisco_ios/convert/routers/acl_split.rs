@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use operator_core::group::MAX_PERMITS;
 
 use crate::import::cisco_ios::address;
-use crate::import::cisco_ios::convert::{GroupPlan, partition};
+use crate::import::cisco_ios::convert::{GroupPlan, rule_batches};
 use crate::import::cisco_ios::device::{Device, Server};
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::port::UDP;
@@ -170,7 +170,7 @@ fn collect_rules(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(us
     let too_many = all.filter(|rule| rule.permit).count() > MAX_PERMITS;
     let lists = lists.into_iter().flat_map(|(sa_index, mut rules)| {
         if too_many {
-            rules = partition::aggregate_rules(rules);
+            rules = rule_batches::aggregate_rules(rules);
         }
         rules.into_iter().map(move |rule| (sa_index, rule))
     });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::plan::MAX_KEY_SERVERS;
+use super::membership_changes::MAX_KEY_SERVERS;
 use crate::raft_types::KeyServerNode;
 
 /// A key server listed in `cooperative.initialMembers`.

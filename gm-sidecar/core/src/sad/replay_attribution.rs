@@ -6,10 +6,10 @@
 use std::time::{Duration, Instant};
 
 use super::{InstalledPlane, InstalledSa, OuterHeader};
+use crate::drop_sources::{Offence, Offender};
 use crate::esp::SenderId;
 use crate::esp::open::{EspHeader, OpenedPacket, open};
 use crate::ip::header::Header;
-use crate::offenders::{Offence, Offender};
 
 /// Maximum number of replayed packets decrypted per [`RATE_LIMIT_INTERVAL`]. This is enough to
 /// identify senders without significant CPU load.
