@@ -46,7 +46,7 @@ pub fn with_defaults(kind: Kind, object: &Value) -> Value {
 /// Returns all schema violations. If the object matches the schema, returns all CEL rule
 /// violations.
 pub fn create(kind: Kind, object: &Value) -> Result<(), Vec<Violation>> {
-    check(kind, object, None)
+    validate_object(kind, object, None)
 }
 
 /// Validates an update from `old` to `object`.
@@ -54,7 +54,7 @@ pub fn create(kind: Kind, object: &Value) -> Result<(), Vec<Violation>> {
 /// # Errors
 /// The same violations as [`create`], plus changes to immutable fields.
 pub fn update(kind: Kind, object: &Value, old: &Value) -> Result<(), Vec<Violation>> {
-    check(kind, object, Some(old))
+    validate_object(kind, object, Some(old))
 }
 
 /// Iterates over the strings in a JSON array, such as a schema's `required` list. Yields nothing if
@@ -72,8 +72,8 @@ fn compiled_schema(kind: Kind) -> &'static CompiledSchema {
     SCHEMAS[kind as usize].get_or_init(|| compile_schema(kind.schema()))
 }
 
-fn check(kind: Kind, object: &Value, old: Option<&Value>) -> Result<(), Vec<Violation>> {
-    let mut violations = structure::violations(kind.schema(), object);
+fn validate_object(kind: Kind, object: &Value, old: Option<&Value>) -> Result<(), Vec<Violation>> {
+    let mut violations = structure::find_violations(kind.schema(), object);
     if violations.is_empty()
         && let Err(errors) = Validator::new().validate_compiled(compiled_schema(kind), object, old)
     {

@@ -111,7 +111,7 @@ pub struct WatchResponse {
     /// Settings for the operator's stream of member addresses and Services. Present only if the
     /// member supports that stream; `configuration` then omits Services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub feed: Option<crate::feed::Settings>,
+    pub feed: Option<crate::feed::SubscriptionSettings>,
 }
 
 #[doc(hidden)]

@@ -19,22 +19,22 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use items::{Endpoint, Frontend, Hints, Items, Port, Ports, Update};
+pub use items::{Endpoint, FeedState, Frontend, PortMap, PortMapping, TopologyHints, Update};
 pub use publisher::Publisher;
-pub use report::{Flow, Problem, Report};
+pub use report::{Flow, MigrationProblem, Report};
 
 /// URL path of the endpoint that streams member addresses and Services.
-pub const PATH: &str = "/v1/feed";
+pub const ENDPOINT_PATH: &str = "/v1/feed";
 
 /// Protocol name in the HTTP `Upgrade` header. Also used as a header name: members add that header
 /// to their other requests to advertise support for the protocol.
-pub const PROTOCOL: &str = "getvpn-feed";
+pub const UPGRADE_PROTOCOL: &str = "getvpn-feed";
 
 /// The header that names the group, as `NAMESPACE/NAME`.
 pub const GROUP_HEADER: &str = "getvpn-group";
 
 /// Rejection reason that a non-leader operator replica returns to subscribers.
-pub const NOT_LEADER: &str = "NotLeader";
+pub const NOT_LEADER_REASON: &str = "NotLeader";
 
 /// Interval between heartbeats (empty updates) on an idle stream.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,10 +50,10 @@ pub const MAX_RESPONSE_BYTES: u64 = 32 << 20;
 pub const MAX_REQUEST_BYTES: u64 = 32 << 10;
 
 /// A message encoded as newline-terminated JSON. All subscribers share one copy.
-pub type Line = Arc<[u8]>;
+pub type EncodedMessage = Arc<[u8]>;
 
 /// Encodes a message.
-pub fn encode(message: &impl Serialize) -> Line {
+pub fn encode(message: &impl Serialize) -> EncodedMessage {
     let mut line = serde_json::to_vec(message).expect("all keys are strings");
     line.push(b'\n');
     line.into()
@@ -62,9 +62,9 @@ pub fn encode(message: &impl Serialize) -> Line {
 /// A member's subscription settings: which groups to subscribe to, and where the pod runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Settings {
+pub struct SubscriptionSettings {
     /// The pod's groups.
-    pub groups: Vec<Group>,
+    pub groups: Vec<SubscribedGroup>,
     /// The pod's namespace.
     pub namespace: String,
     /// The pod's addresses.
@@ -85,7 +85,7 @@ pub struct Settings {
 
 /// A group that a pod belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Group {
+pub struct SubscribedGroup {
     /// The group ID.
     #[serde(rename = "groupID")]
     pub group_id: u32,
@@ -99,7 +99,7 @@ pub struct Group {
 pub enum Response {
     /// A full copy of the group's member addresses and Services. Every stream starts with a
     /// snapshot.
-    Snapshot(Items),
+    Snapshot(FeedState),
     /// An incremental change to the member addresses and Services.
     Update(Update),
     /// The pod has been added to the group's member list and is allowed to start. Resent whenever
@@ -120,7 +120,7 @@ pub enum Request {
     /// have applied the change to the kernel.
     Ack,
     /// Subscribes a pod to this stream.
-    Join(Join),
+    Join(JoinRequest),
     /// Unsubscribes the pod with the given UID. The pod remains in the group's member list.
     Leave(String),
     /// A status report from a subscribed pod. If an update triggers a report, the subscriber sends
@@ -131,7 +131,7 @@ pub enum Request {
 /// A request to subscribe a pod to its group's updates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Join {
+pub struct JoinRequest {
     /// The pod's UID. Ignored if a sidecar sends it, because the sidecar's service account token
     /// already identifies the pod.
     pub pod: String,

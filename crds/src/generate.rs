@@ -13,7 +13,7 @@ use crate::v1alpha1::NEVER_OBSERVED;
 use crate::{GROUP, VERSION};
 
 /// First lines of every generated file.
-const HEADER: &str = "# Generated from the types in crds/src by `cargo run -p crds --example generate`. Do not edit.\n";
+const GENERATED_FILE_HEADER: &str = "# Generated from the types in crds/src by `cargo run -p crds --example generate`. Do not edit.\n";
 
 /// Returns the file name and YAML of every CRD.
 ///
@@ -29,7 +29,10 @@ pub fn generate() -> Vec<(String, String)> {
             let name = name.expect("a derived CRD has a name");
             let yaml =
                 serde_saphyr::to_string(&manifest).expect("a JSON value can be written as YAML");
-            (format!("{name}.yaml"), format!("{HEADER}{yaml}"))
+            (
+                format!("{name}.yaml"),
+                format!("{GENERATED_FILE_HEADER}{yaml}"),
+            )
         })
         .collect()
 }
@@ -40,7 +43,7 @@ pub fn generate() -> Vec<(String, String)> {
 /// If the derived CRD is malformed, which the tests rule out.
 #[must_use]
 pub fn manifest(kind: Kind) -> Value {
-    let mut manifest = serde_json::to_value(kind.definition()).expect("a CRD serializes to JSON");
+    let mut manifest = serde_json::to_value(kind.derived_crd()).expect("a CRD serializes to JSON");
     normalize_schema(&mut manifest);
     add_standard_fields(&mut schema_mut(&mut manifest)["properties"], kind);
     manifest.sort_all_objects();
@@ -114,7 +117,7 @@ fn normalize_schema(value: &mut Value) {
             if let Some(integer) = number
                 .as_f64()
                 .filter(|_| number.is_f64())
-                .and_then(exact_integer)
+                .and_then(to_exact_integer)
             {
                 *value = json!(integer);
             }
@@ -124,7 +127,7 @@ fn normalize_schema(value: &mut Value) {
 }
 
 /// Converts `float` to an integer if the conversion is exact.
-pub(crate) fn exact_integer(float: f64) -> Option<i64> {
+pub(crate) fn to_exact_integer(float: f64) -> Option<i64> {
     const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
     #[allow(
         clippy::cast_possible_truncation,

@@ -43,7 +43,7 @@ impl Kind {
     }
 
     /// Returns the derived CRD, before post-processing.
-    pub(crate) fn definition(self) -> CustomResourceDefinition {
+    pub(crate) fn derived_crd(self) -> CustomResourceDefinition {
         match self {
             Self::GetVpnGroup => GetVpnGroup::crd(),
             Self::SecurityAssociation => SecurityAssociation::crd(),

@@ -53,7 +53,7 @@ impl Manifests {
 /// # Errors
 /// All validation errors in the file, or only the syntax error if the YAML is malformed.
 pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
-    let documents = document::read(file, text)?;
+    let documents = document::parse_documents(file, text)?;
     let mut manifests = Manifests::default();
     let mut errors = Vec::new();
     let mut seen: HashMap<(Kind, String), usize> = HashMap::new();
@@ -64,12 +64,12 @@ pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
                 Entry::Occupied(first) => {
                     let first = *first.get();
                     let problem = Problem::Duplicate { first };
-                    errors.push(document.error(file, "metadata.name", problem));
+                    errors.push(document.error_at_field(file, "metadata.name", problem));
                 }
             },
             Err(problems) => {
                 for (field, problem) in problems {
-                    errors.push(document.error(file, &field, problem));
+                    errors.push(document.error_at_field(file, &field, problem));
                 }
             }
         }
@@ -94,9 +94,10 @@ fn load_document(
     if !value.is_object() {
         return Err(single_error("", Problem::NotAnObject));
     }
-    let version = required_string(value, "apiVersion")
+    let version = get_required_string(value, "apiVersion")
         .map_err(|problem| single_error("apiVersion", problem))?;
-    let kind = required_string(value, "kind").map_err(|problem| single_error("kind", problem))?;
+    let kind =
+        get_required_string(value, "kind").map_err(|problem| single_error("kind", problem))?;
     if version != format!("{GROUP}/{VERSION}") {
         let found = version.to_owned();
         return Err(single_error(
@@ -118,15 +119,17 @@ fn load_document(
     let deserialize_error =
         |error: serde_json::Error| single_error("", Problem::Invalid(error.to_string()));
     let name = match kind {
-        Kind::GetVpnGroup => push(&mut manifests.groups, object),
-        Kind::SecurityAssociation => push(&mut manifests.security_associations, object),
-        Kind::GroupMember => push(&mut manifests.members, object),
+        Kind::GetVpnGroup => deserialize_and_push(&mut manifests.groups, object),
+        Kind::SecurityAssociation => {
+            deserialize_and_push(&mut manifests.security_associations, object)
+        }
+        Kind::GroupMember => deserialize_and_push(&mut manifests.members, object),
     };
     Ok((kind, name.map_err(deserialize_error)?))
 }
 
 /// Deserializes `object`, appends it to `list` and returns its `namespace/name`.
-fn push<T: DeserializeOwned + ResourceExt>(
+fn deserialize_and_push<T: DeserializeOwned + ResourceExt>(
     list: &mut Vec<T>,
     object: Value,
 ) -> serde_json::Result<String> {
@@ -137,7 +140,7 @@ fn push<T: DeserializeOwned + ResourceExt>(
     Ok(name)
 }
 
-fn required_string<'a>(value: &'a Value, field: &str) -> Result<&'a str, Problem> {
+fn get_required_string<'a>(value: &'a Value, field: &str) -> Result<&'a str, Problem> {
     match value.get(field) {
         None => Err(Problem::Invalid("is required".to_owned())),
         Some(Value::String(text)) => Ok(text),

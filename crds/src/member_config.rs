@@ -50,7 +50,10 @@ pub struct MemberConfig {
     pub mtu_bytes: u16,
     /// Number of data path queues: 1, 2, 4, 8 or 16. Each queue has one thread per direction and
     /// its own Sender-ID. Use half the CPU count for a gateway, and 1 for a pod.
-    #[serde(default = "one_queue", skip_serializing_if = "is_one_queue")]
+    #[serde(
+        default = "default_packet_queues",
+        skip_serializing_if = "is_default_packet_queues"
+    )]
     pub packet_queues: u8,
     /// Handling of traffic before the first registration.
     #[serde(default)]
@@ -341,12 +344,12 @@ impl AuthenticationConfig {
     }
 }
 
-fn one_queue() -> u8 {
+fn default_packet_queues() -> u8 {
     1
 }
 
-fn is_one_queue(queues: &u8) -> bool {
-    *queues == one_queue()
+fn is_default_packet_queues(queues: &u8) -> bool {
+    *queues == default_packet_queues()
 }
 
 /// Returns the default name of the TUN device.

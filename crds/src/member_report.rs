@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use group::{GroupReport, KeyPhase, OffenderReport, TrafficKeyReport};
+pub use group::{DropSourceReport, GroupReport, KeyPhase, TrafficKeyReport};
 
 /// The output of `gm-sidecar status --output json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -31,10 +31,10 @@ pub struct Report {
     #[serde(default)]
     pub without_multicast: Vec<String>,
     /// Packet totals of all queues.
-    pub packets: PacketReport,
+    pub packets: PacketTotals,
     /// Packet totals per data path queue.
     #[serde(default)]
-    pub queues: Vec<PacketReport>,
+    pub queues: Vec<PacketTotals>,
     /// Packets dropped by the data path, by reason. Reasons with no drops are omitted.
     pub drops: BTreeMap<String, u64>,
     /// Usage of the per-sender anti-replay windows.
@@ -43,7 +43,7 @@ pub struct Report {
     /// The effective ACL, in evaluation order. Combines the member's local rules with the rules of
     /// all groups.
     #[serde(default)]
-    pub access_list: Vec<AccessEntryReport>,
+    pub access_list: Vec<AclEntryReport>,
     /// The groups, in order of precedence.
     pub groups: Vec<GroupReport>,
 }
@@ -92,7 +92,7 @@ pub struct DeviceReport {
 /// Packet totals since start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct PacketReport {
+pub struct PacketTotals {
     /// Packets encrypted and sent.
     pub sent: u64,
     /// Bytes sent, counting only the inner packets.
@@ -116,7 +116,7 @@ pub struct ReplayWindowReport {
 /// An entry in the member's effective ACL. The first matching entry wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct AccessEntryReport {
+pub struct AclEntryReport {
     /// Position in the access list, starting at 1.
     pub number: usize,
     /// The group that the entry came from, or `local` if it came from the member's own

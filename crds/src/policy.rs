@@ -68,11 +68,11 @@ pub struct GroupPolicy {
     pub prestaged_keys: u8,
     /// Activation time delay (GWP_ATD), in milliseconds. After receiving a rekey, senders wait this
     /// long before using the new keys.
-    #[serde(default = "default_activation_delay")]
+    #[serde(default = "default_activation_delay_ms")]
     pub activation_delay_ms: u32,
     /// Deactivation time delay (GWP_DTD), in milliseconds. After receiving a rekey, members keep
     /// the old keys for this long.
-    #[serde(default = "default_deactivation_delay")]
+    #[serde(default = "default_deactivation_delay_ms")]
     pub deactivation_delay_ms: u32,
     /// Identities and addresses that are allowed to register.
     #[serde(default)]
@@ -196,7 +196,7 @@ pub struct SecurityAssociationPolicy {
     #[serde(default)]
     pub encryption: EspEncryption,
     /// Lifetime of a TEK, in milliseconds.
-    #[serde(default = "default_lifetime")]
+    #[serde(default = "default_lifetime_ms")]
     pub lifetime_ms: u64,
     /// Traffic volume limit of a TEK, in kilobytes; 0 for no limit.
     #[serde(default)]
@@ -364,14 +364,14 @@ const fn default_prestaged_keys() -> u8 {
     1
 }
 
-const fn default_activation_delay() -> u32 {
+const fn default_activation_delay_ms() -> u32 {
     5_000
 }
 
-const fn default_deactivation_delay() -> u32 {
+const fn default_deactivation_delay_ms() -> u32 {
     15_000
 }
 
-const fn default_lifetime() -> u64 {
+const fn default_lifetime_ms() -> u64 {
     3_600_000
 }

@@ -30,7 +30,7 @@ fn write_kind(page: &mut String, kind: Kind) {
         "\n## {kind}\n\nShort name `{}`, category `{}`.\n{}\n",
         str_or_empty(&names["shortNames"][0]),
         str_or_empty(&names["categories"][0]),
-        description(schema)
+        escaped_description(schema)
     ));
     for (part, title) in [("spec", "Spec"), ("status", "Status")] {
         page.push_str(&format!("\n### {title}\n\n"));
@@ -43,14 +43,14 @@ fn write_kind(page: &mut String, kind: Kind) {
 
 /// Appends a table row for each field under `node`, recursively.
 fn write_fields(page: &mut String, node: &Value, path: &str) {
-    for (name, child) in properties(node) {
+    for (name, child) in schema_properties(node) {
         let path = format!("{path}.{name}");
         let default = match child.get("default") {
-            Some(default) if !default.is_object() => code_span(default),
+            Some(default) if !default.is_object() => format_as_inline_code(default),
             _ if string_items(&node["required"]).any(|it| it == name) => "required".to_owned(),
             _ => String::new(),
         };
-        let (field_type, meaning) = (describe_type(child), description(child));
+        let (field_type, meaning) = (describe_type(child), escaped_description(child));
         page.push_str(&format!(
             "| `{path}` | {field_type} | {default} | {meaning} |\n"
         ));
@@ -69,7 +69,10 @@ fn describe_type(node: &Value) -> String {
     };
     if let Some(values) = node.get("enum").and_then(Value::as_array) {
         let supported = values.iter().filter(|value| !is_unsupported_value(value));
-        return supported.map(code_span).collect::<Vec<_>>().join(", ");
+        return supported
+            .map(format_as_inline_code)
+            .collect::<Vec<_>>()
+            .join(", ");
     }
     match node.get("type").and_then(Value::as_str) {
         Some("integer") => match (number("minimum"), number("maximum")) {
@@ -96,7 +99,7 @@ fn is_unsupported_value(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }
 
-fn code_span(value: &Value) -> String {
+fn format_as_inline_code(value: &Value) -> String {
     value
         .as_str()
         .map_or_else(|| format!("`{value}`"), |text| format!("`{text}`"))
@@ -113,7 +116,7 @@ fn write_rules(page: &mut String, node: &Value, path: &str) {
         );
         page.push_str(&format!("- `{field}`: {message}.\n"));
     }
-    for (name, child) in properties(node) {
+    for (name, child) in schema_properties(node) {
         write_rules(page, child, &format!("{path}.{name}"));
     }
     if let Some(items) = node.get("items") {
@@ -124,12 +127,12 @@ fn write_rules(page: &mut String, node: &Value, path: &str) {
     }
 }
 
-fn properties(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn schema_properties(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
     node["properties"].as_object().into_iter().flatten()
 }
 
 /// Returns the description of `node`, escaped for a Markdown table cell.
-fn description(node: &Value) -> String {
+fn escaped_description(node: &Value) -> String {
     let description = str_or_empty(&node["description"]);
     description.replace('\n', " ").replace('|', "\\|")
 }

@@ -11,12 +11,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use crds::admin::status::{GroupStatus, MemberRow, ServerStatus};
 use serde_json::Value;
-use testbed::admin::Admin;
-use testbed::capture::{Audit, AuditReport, LiveCapture};
+use testbed::admin::LabAdminClient;
+use testbed::capture::{AuditReport, LiveCapture, TrafficAuditor};
 use testbed::name::LabName;
 use testbed::progress::Progress;
 use testbed::state::{Lab, Node};
-use testbed::up::{UpOptions, up};
+use testbed::up::{UpOptions, bring_up};
 use testbed::{control, down, node_control, ping};
 
 use crate::traffic::{CANARY, Traffic, TrafficConfig};
@@ -38,7 +38,7 @@ pub struct Rig {
 }
 
 /// A running capture that audits the packets crossing the lab's core network.
-pub struct AuditCapture(LiveCapture<Audit>);
+pub struct AuditCapture(LiveCapture<TrafficAuditor>);
 
 impl AuditCapture {
     /// Stops the capture and returns the audit report.
@@ -69,7 +69,7 @@ impl Rig {
         progress: &mut Progress,
     ) -> Result<Self> {
         let name: LabName = name.parse()?;
-        down::down(&name)?;
+        down::tear_down(&name)?;
         let options = UpOptions {
             files: vec![file.to_owned()],
             name: Some(name.clone()),
@@ -77,7 +77,7 @@ impl Rig {
             keep: false,
         };
         Ok(Self {
-            lab: up(&options, progress)?,
+            lab: bring_up(&options, progress)?,
             name,
         })
     }
@@ -114,19 +114,19 @@ impl Rig {
     /// pairs.
     pub fn ping_all(&self) -> Result<(usize, usize)> {
         let pairs = ping::all_pairs(&self.lab);
-        let failed = ping::unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS)?;
+        let failed = ping::find_unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS)?;
         Ok((pairs.len() - failed.len(), pairs.len()))
     }
 
     /// Returns whether member `from` can ping member `to` over IPv6.
     pub fn ping_ipv6(&self, from: &str, to: &str) -> Result<bool> {
         let pair = (self.lab.node(from)?, self.lab.node(to)?);
-        Ok(ping::unreachable_pairs(&[pair], true, PING_TIMEOUT_SECONDS)?.is_empty())
+        Ok(ping::find_unreachable_pairs(&[pair], true, PING_TIMEOUT_SECONDS)?.is_empty())
     }
 
     /// Starts capturing and auditing the packets on the core network.
     pub fn start_audit(&self) -> Result<AuditCapture> {
-        let audit = Audit::new(&self.lab, CANARY);
+        let audit = TrafficAuditor::new(&self.lab, CANARY);
         let core = self.name.core_namespace();
         let live = LiveCapture::start(&core, audit, |audit, frame| {
             audit.inspect_frame(frame.bytes);
@@ -155,11 +155,11 @@ impl Rig {
     /// Returns the first group's member list from the admin API.
     pub fn member_rows(&self) -> Result<Vec<MemberRow>> {
         let group = self.group();
-        Ok(
-            Admin::new(&self.name)?.group_call(&self.lab, &group, async |client| {
-                client.members(&group).await
-            })?,
-        )
+        Ok(LabAdminClient::new(&self.name)?.call_group_primary(
+            &self.lab,
+            &group,
+            async |client| client.members(&group).await,
+        )?)
     }
 
     /// Starts sending sequence-numbered UDP packets from one member to another.
@@ -216,7 +216,7 @@ impl Rig {
     fn wait_for_primary(&self) -> Result<ServerStatus> {
         let group = self.group();
         Self::wait_for("a primary", WAIT_TIMEOUT, || {
-            Ok(node_control::primary(&self.lab, &group)?)
+            Ok(node_control::fetch_primary_status(&self.lab, &group)?)
         })
     }
 
@@ -264,7 +264,7 @@ impl Drop for Rig {
                 eprintln!("--- end of {}'s log\n{}", node.name, node.log_tail(15));
             }
         }
-        if let Err(error) = down::down(&self.name) {
+        if let Err(error) = down::tear_down(&self.name) {
             eprintln!("failed to tear down the lab: {error}");
         }
     }

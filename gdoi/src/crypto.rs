@@ -10,7 +10,7 @@ mod key_exchange;
 mod modp;
 mod signature;
 
-pub(crate) use cbc::last_block;
+pub(crate) use cbc::last_ciphertext_block;
 pub use cbc::{AesKeyLength, BLOCK_LEN, CbcKey, Iv};
 pub use hash::HashAlgorithm;
 pub use key_exchange::{KeyExchange, KeyExchangeGroup};

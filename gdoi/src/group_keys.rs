@@ -16,7 +16,7 @@ pub(crate) enum DownloadKind {
 
 /// Validates downloaded keys against the group policy. Each key must have a matching policy entry
 /// and the correct length. On failure, returns a description of the problem.
-pub(crate) fn validate(
+pub(crate) fn validate_key_download(
     policy: &GroupPolicy,
     keys: &KeyDownload,
     kind: DownloadKind,

@@ -23,14 +23,14 @@ use gikev2::wire::{IkeSpi, WriteError};
 use gikev2::{Entropy, Transmit};
 
 use crate::phase1::main_mode::parse_unencrypted_payloads;
-use crate::phase1::{CertificateAuthError, Informational, Phase1Sa, Proposal, nat};
+use crate::phase1::{CertificateAuthError, InformationalMessage, Phase1Sa, Proposal, nat};
 use crate::wire::{Cookies, ExchangeType, Header, Notification, NotifyType, PayloadType};
 
 use main_mode::MainModeState;
 use pull::{PullExchange, PullState};
 
 /// Lowest status notify type. Smaller values are errors (RFC 2408 §3.14.1).
-const FIRST_STATUS_TYPE: NotifyType = NotifyType(16_384);
+const MIN_STATUS_NOTIFY_TYPE: NotifyType = NotifyType(16_384);
 
 /// State machine for one registration attempt and the resulting phase 1 SA.
 pub struct Initiator {
@@ -158,7 +158,7 @@ impl Initiator {
         let policy = &self.config.retransmission;
         if pending.outstanding.handle_timeout(policy, now, entropy) == RetransmitAction::Resend {
             for message in pending.outstanding.datagrams() {
-                self.transmit(message);
+                self.queue_datagram(message);
             }
             return;
         }
@@ -170,7 +170,7 @@ impl Initiator {
                 error_notify: self.unauthenticated_error,
             },
         };
-        self.fail(&mut ExchangeContext { now, entropy }, error);
+        self.abort_with_error(&mut ExchangeContext { now, entropy }, error);
     }
 
     /// Returns the next datagram to send.
@@ -206,7 +206,7 @@ impl Initiator {
     /// Returns whether this member is behind a NAT.
     ///
     /// Behind a NAT, the caller must send NAT keepalives (RFC 3948 §2.3) to keep receiving unicast
-    /// rekeys. [`Self::local_and_remote_addresses`] returns the addresses to use.
+    /// rekeys. [`Self::addresses`] returns the addresses to use.
     pub fn is_behind_nat(&self) -> bool {
         self.nat.local_behind_nat
     }
@@ -223,7 +223,7 @@ impl Initiator {
         if let State::Established(sa) = &mut self.state
             && let Ok(message) = sa.phase1.build_delete(entropy)
         {
-            self.transmit(message);
+            self.queue_datagram(message);
         }
         self.state = State::Closed;
         self.outstanding = None;
@@ -241,14 +241,14 @@ impl Initiator {
             return;
         };
         match sa.phase1.handle_informational(header, message, cx.entropy) {
-            Some(Informational::Deleted) => {
+            Some(InformationalMessage::Deleted) => {
                 self.state = State::Closed;
                 self.outstanding = None;
                 self.events.push_back(Event::Deleted);
             }
-            Some(Informational::DpdRequest(response)) => self.transmit(response),
-            Some(Informational::Notify(notify_type))
-                if notify_type < FIRST_STATUS_TYPE
+            Some(InformationalMessage::DpdRequest(response)) => self.queue_datagram(response),
+            Some(InformationalMessage::Notify(notify_type))
+                if notify_type < MIN_STATUS_NOTIFY_TYPE
                     && (sa.pull.as_ref())
                         .is_some_and(|it| it.state != PullState::PolicyReceived) =>
             {
@@ -262,7 +262,7 @@ impl Initiator {
 
     /// Aborts the registration with `error`. If phase 1 is established, sends a Delete so that the
     /// key server stops waiting.
-    fn fail(&mut self, cx: &mut ExchangeContext<'_>, error: InitiatorError) {
+    fn abort_with_error(&mut self, cx: &mut ExchangeContext<'_>, error: InitiatorError) {
         self.close(cx.entropy);
         self.events.push_back(Event::Failed(error));
     }
@@ -279,9 +279,9 @@ impl Initiator {
         let Ok(message) = message else {
             let error =
                 InitiatorError::Configuration("failed to encode a request to the key server");
-            return self.fail(cx, error);
+            return self.abort_with_error(cx, error);
         };
-        self.transmit(message.clone());
+        self.queue_datagram(message.clone());
         self.outstanding = Some(PendingRequest {
             exchange,
             number,
@@ -289,7 +289,7 @@ impl Initiator {
         });
     }
 
-    fn transmit(&mut self, message: Vec<u8>) {
+    fn queue_datagram(&mut self, message: Vec<u8>) {
         self.transmits.push_back(Transmit {
             local: self.local,
             remote: self.remote,
@@ -308,5 +308,5 @@ fn parse_unencrypted_error(header: &Header, message: &[u8]) -> Option<NotifyType
     let payloads = parse_unencrypted_payloads(header, message).ok()?;
     let payload = payloads.at_most_one(PayloadType::NOTIFICATION).ok()??;
     let notify_type = Notification::parse(&payload).ok()?.notify_type;
-    (notify_type < FIRST_STATUS_TYPE).then_some(notify_type)
+    (notify_type < MIN_STATUS_NOTIFY_TYPE).then_some(notify_type)
 }

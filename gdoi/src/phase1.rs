@@ -9,7 +9,7 @@ pub(crate) mod nat;
 mod proposal;
 pub(crate) mod protection;
 
-pub(crate) use association::{Informational, Phase1Sa};
+pub(crate) use association::{InformationalMessage, Phase1Sa};
 pub use certificate::{CertificateAuthError, Credentials};
 pub use proposal::Proposal;
 pub(crate) use proposal::{AuthMethod, build_offer, select_proposal};
@@ -39,7 +39,7 @@ pub(crate) fn push_vendor_ids(
     nat_traversal: bool,
 ) -> Result<(), WriteError> {
     if nat_traversal {
-        chain.push_bytes(PayloadType::VENDOR_ID, &nat::VENDOR_ID)?;
+        chain.push_bytes(PayloadType::VENDOR_ID, &nat::NAT_T_VENDOR_ID)?;
     }
     chain.push_bytes(PayloadType::VENDOR_ID, &DPD_VENDOR_ID)
 }
@@ -52,13 +52,13 @@ pub(crate) fn parse_nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireE
         return Ok(nonce);
     }
     let field = Field::new("nonce", payload.offset);
-    Err(field.wrong_length("8 to 256", nonce.len()).into())
+    Err(field.length_error("8 to 256", nonce.len()).into())
 }
 
 /// Returns whether `identity` is an IP address equal to `address`. A peer's own address is always
 /// accepted as its identity.
 pub fn identity_matches_address(identity: &Identification, address: IpAddr) -> bool {
-    *identity == Identification::address(address.to_canonical())
+    *identity == Identification::from_ip_address(address.to_canonical())
 }
 
 #[cfg(test)]

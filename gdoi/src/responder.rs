@@ -28,7 +28,7 @@ use gikev2::responder::peers::PeerSaTable;
 use gikev2::wire::{Identification, IkeSpi};
 use gikev2::{Entropy, Transmit};
 
-use crate::phase1::{Credentials, Informational};
+use crate::phase1::{Credentials, InformationalMessage};
 use crate::wire::{ExchangeType, Header};
 
 use association::{Association, SaTableKey, State};
@@ -140,14 +140,19 @@ impl Responder {
                 self.mark_established(&mut cx, &mut association);
             }
         } else {
-            disposition =
-                self.handle_protected(&mut cx, &mut association, reply_path, &header, message);
+            disposition = self.handle_message_on_established_sa(
+                &mut cx,
+                &mut association,
+                reply_path,
+                &header,
+                message,
+            );
         }
-        self.apply_disposition(association, disposition);
+        self.store_or_drop_sa(association, disposition);
     }
 
     /// Processes a GROUPKEY-PULL or Informational message on an established SA.
-    fn handle_protected(
+    fn handle_message_on_established_sa(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         association: &mut Association,
@@ -169,11 +174,11 @@ impl Responder {
                     .handle_informational(header, message, cx.entropy);
                 let authentic = informational.is_some();
                 match informational {
-                    Some(Informational::Deleted) => disposition = SaDisposition::Remove,
-                    Some(Informational::DpdRequest(response)) => {
-                        self.transmit(reply_path, response)
+                    Some(InformationalMessage::Deleted) => disposition = SaDisposition::Remove,
+                    Some(InformationalMessage::DpdRequest(response)) => {
+                        self.queue_datagram(reply_path, response)
                     }
-                    Some(Informational::Notify(_)) | None => {}
+                    Some(InformationalMessage::Notify(_)) | None => {}
                 }
                 authentic
             }
@@ -207,9 +212,9 @@ impl Responder {
         if let State::Established(established) = &mut association.state
             && let Ok(message) = established.phase1.build_delete(entropy)
         {
-            self.transmit(association.reply_path, message);
+            self.queue_datagram(association.reply_path, message);
         }
-        self.apply_disposition(association, SaDisposition::Remove);
+        self.store_or_drop_sa(association, SaDisposition::Remove);
     }
 
     /// Returns the next datagram to send.
@@ -233,8 +238,8 @@ impl Responder {
         (self.associations.len(), self.half_open.total())
     }
 
-    fn transmit(&mut self, reply_path: ReplyPath, message: Vec<u8>) {
-        self.transmits.push_back(reply_path.reply(message));
+    fn queue_datagram(&mut self, reply_path: ReplyPath, message: Vec<u8>) {
+        self.transmits.push_back(reply_path.build_reply(message));
     }
 
     fn report_rejection(
@@ -260,7 +265,7 @@ impl Responder {
 
     /// Stores `association` in the SA table or drops it, according to `disposition`. Dropping an SA
     /// zeroizes its keys.
-    fn apply_disposition(&mut self, association: Association, disposition: SaDisposition) {
+    fn store_or_drop_sa(&mut self, association: Association, disposition: SaDisposition) {
         let cookie = association.cookies.responder;
         if disposition == SaDisposition::Keep {
             self.timers.insert((association.deadline, cookie));

@@ -25,12 +25,12 @@ pub use error::WireError;
 pub use gikev2::wire::writer::Writer;
 pub use group_policy::{GroupAssociatedPolicy, GroupPolicy};
 pub use header::{
-    Cookies, FLAG_ENCRYPTED, HEADER_LENGTH, Header, VERSION, VERSION_OFFSET, is_gdoi_message,
+    Cookies, FLAG_ENCRYPTED, HEADER_LENGTH, Header, ISAKMP_VERSION, VERSION_OFFSET, is_gdoi_message,
 };
 pub use kek_policy::KekPolicy;
 pub use key_download::{KekKeys, KeyDownload, SenderIds, TekKeys};
 pub use notification::Notification;
-pub use payload::{Payload, PayloadChain, Payloads, Trailer};
+pub use payload::{Payload, PayloadChain, Payloads, TrailingBytes};
 pub use proposal::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal};
 pub use registry::{ExchangeType, NotifyType, PayloadType};
 pub use tek_policy::{AddressPreservation, Direction, Encapsulation, EspTransform, TekPolicy};

@@ -31,8 +31,8 @@ pub use key_export::DissectorKeys;
 use crate::exchange::ExchangeContext;
 use crate::exchange::datagram::{NAT_TRAVERSAL_PORT, add_non_esp_marker, strip_non_esp_marker};
 use crate::exchange::key_schedule::Role;
-use crate::exchange::message_id::{ReceiveWindow, SendCounter};
-use crate::exchange::reassembly::Reassembly;
+use crate::exchange::message_id::{MessageIdCounter, ReceiveWindow};
+use crate::exchange::reassembly::ReassemblyBuffer;
 use crate::exchange::retransmit::{OutstandingRequest, PendingExchange, RetransmitAction};
 use crate::wire::payload::PayloadChain;
 use crate::wire::{
@@ -52,15 +52,15 @@ pub struct Initiator {
     responder_spi: IkeSpi,
     state: State,
     outstanding: Option<PendingExchange>,
-    request_ids: SendCounter,
+    request_ids: MessageIdCounter,
     window: ReceiveWindow,
     cached_response: Option<CachedResponse>,
     /// SHA-256 of the key server's last request datagram, used to recognize retransmissions.
     last_request_hash: [u8; 32],
     /// Reassembly buffer for responses. Incoming requests have their own buffer, because a request
     /// and a response can arrive at the same time.
-    reassembly: Reassembly,
-    request_reassembly: Reassembly,
+    reassembly: ReassemblyBuffer,
+    request_reassembly: ReassemblyBuffer,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
     rejected_policy: Option<GroupSecurityAssociation>,
@@ -94,12 +94,12 @@ impl Initiator {
             responder_spi: IkeSpi::ZERO,
             state: State::Closed,
             outstanding: None,
-            request_ids: SendCounter::default(),
+            request_ids: MessageIdCounter::default(),
             window: ReceiveWindow::default(),
             cached_response: None,
             last_request_hash: [0; 32],
-            reassembly: Reassembly::default(),
-            request_reassembly: Reassembly::default(),
+            reassembly: ReassemblyBuffer::default(),
+            request_reassembly: ReassemblyBuffer::default(),
             transmits: VecDeque::new(),
             events: VecDeque::new(),
             rejected_policy: None,
@@ -190,11 +190,11 @@ impl Initiator {
                     return self.fail(error);
                 }
                 let datagrams = sent.outstanding.datagrams();
-                self.transmit(datagrams);
+                self.queue_datagrams(datagrams);
             }
             RetransmitAction::GiveUp => {
                 let exchange = sent.exchange;
-                self.give_up(exchange);
+                self.close_after_timeout(exchange);
             }
         }
     }
@@ -218,7 +218,7 @@ impl Initiator {
             .map(|sent| (sent.outstanding.deadline(), "retransmission"));
         let reassembly = [&self.reassembly, &self.request_reassembly]
             .into_iter()
-            .filter_map(Reassembly::deadline)
+            .filter_map(ReassemblyBuffer::deadline)
             .map(|deadline| (deadline, "reassembly"));
         retransmission.into_iter().chain(reassembly).min()
     }
@@ -236,7 +236,7 @@ impl Initiator {
     }
 
     /// Closes the IKE SA after the last retransmission has timed out.
-    fn give_up(&mut self, exchange: ExchangeType) {
+    fn close_after_timeout(&mut self, exchange: ExchangeType) {
         match &mut self.state {
             State::SaInit(sa_init) => {
                 let error = sa_init.unauthenticated_error.take();
@@ -259,7 +259,7 @@ impl Initiator {
         self.events.push_back(final_event);
     }
 
-    fn transmit(&mut self, messages: Vec<Vec<u8>>) {
+    fn queue_datagrams(&mut self, messages: Vec<Vec<u8>>) {
         let (local, remote) = (self.local, self.remote);
         for message in messages {
             let payload = add_non_esp_marker(local, remote, message);
@@ -272,7 +272,7 @@ impl Initiator {
     }
 
     /// Queues a request and starts its retransmission timer.
-    fn send(
+    fn send_with_retransmission(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         exchange: ExchangeType,
@@ -288,7 +288,7 @@ impl Initiator {
             message_id,
             outstanding,
         });
-        self.transmit(datagrams);
+        self.queue_datagrams(datagrams);
     }
 
     /// Encrypts a request with the keys of `sa` and sends it.
@@ -306,7 +306,7 @@ impl Initiator {
             .allocate()
             .ok_or(InitiatorError::Configuration("message IDs are exhausted"))?;
         let chain = PayloadChain::write(payloads).map_err(encode_error)?;
-        let header = self.header(exchange, false, message_id);
+        let header = self.build_header(exchange, false, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
             schedule
                 .update_int_auth(Role::Initiator, &header, 0, &chain)
@@ -324,11 +324,11 @@ impl Initiator {
         } else {
             Vec::new()
         };
-        self.send(cx, exchange, message_id, datagrams, small_fragments);
+        self.send_with_retransmission(cx, exchange, message_id, datagrams, small_fragments);
         Ok(())
     }
 
-    fn header(&self, exchange: ExchangeType, response: bool, message_id: u32) -> Header {
+    fn build_header(&self, exchange: ExchangeType, response: bool, message_id: u32) -> Header {
         Header {
             initiator_spi: self.initiator_spi,
             responder_spi: self.responder_spi,

@@ -37,4 +37,4 @@ pub const REGISTRATION_CHECK_INTERVAL: std::time::Duration = std::time::Duration
 ///
 /// A member may miss the rekey that announces the restart. The delay gives that member time to poll
 /// a key server and register again.
-pub const RESET_ACTIVATION_DELAY: std::time::Duration = std::time::Duration::from_secs(20);
+pub const COLD_START_ACTIVATION_DELAY: std::time::Duration = std::time::Duration::from_secs(20);

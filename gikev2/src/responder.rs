@@ -28,16 +28,16 @@ pub use crate::exchange::delivery::RegistrationRejection;
 pub use config::{AdmissionSettings, Config, Credentials, Limits};
 pub use error::RejectReason;
 pub use event::{
-    Event, Grant, GrantKeys, IkeSaHandle, RegistrationHandle, RegistrationRequest, RekeyKey,
-    RekeyKeyGrant, RespondError,
+    Event, IkeSaHandle, RegistrationHandle, RegistrationRequest, RegistrationResponse,
+    RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey, RespondError,
 };
 
-pub use inband::{InbandError, InbandRekey};
+pub use inband::{InbandRekey, InbandRekeyError};
 
 use crate::exchange::ExchangeContext;
 use crate::exchange::cookie::CookieGenerator;
 use crate::exchange::datagram::ReplyPath;
-use crate::wire::header::{HEADER_LENGTH, VERSION};
+use crate::wire::header::{HEADER_LENGTH, IKE_VERSION};
 use crate::wire::{ExchangeType, Header, Identification, IkeSpi, Notify, NotifyType};
 use crate::{Entropy, Secret, Transmit};
 
@@ -118,7 +118,7 @@ impl Responder {
     }
 
     /// Replaces the accepted proposals and the concurrency limits for new registrations.
-    pub fn set_admission(&mut self, admission: AdmissionSettings) {
+    pub fn set_admission_settings(&mut self, admission: AdmissionSettings) {
         let AdmissionSettings {
             proposals,
             max_registrations: registrations,
@@ -166,8 +166,9 @@ impl Responder {
         let serial = known.map(|sa| sa.serial);
         match serial.and_then(|serial| self.sas.remove(&serial)) {
             Some(mut sa) => {
-                let disposition = self.handle_protected(&mut cx, &mut sa, reply_path, message);
-                self.apply_disposition(sa, disposition);
+                let disposition =
+                    self.handle_encrypted_message(&mut cx, &mut sa, reply_path, message);
+                self.reinsert_or_destroy_sa(sa, disposition);
             }
             None => self.handle_unknown_spi(now, reply_path, &header),
         }
@@ -184,7 +185,7 @@ impl Responder {
                 sa.timer = None;
                 let disposition =
                     self.handle_ike_sa_timeout(&mut ExchangeContext { now, entropy }, &mut sa);
-                self.apply_disposition(sa, disposition);
+                self.reinsert_or_destroy_sa(sa, disposition);
             }
         }
     }
@@ -194,16 +195,16 @@ impl Responder {
     pub fn delete_ike_sa(&mut self, now: Instant, ike_sa: IkeSaHandle, entropy: &mut dyn Entropy) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
             let disposition = self.close(&mut ExchangeContext { now, entropy }, &mut sa);
-            self.apply_disposition(sa, disposition);
+            self.reinsert_or_destroy_sa(sa, disposition);
         }
     }
 
     /// Keeps an authenticated IKE SA open until at least `until`, even if it is idle. A member
     /// without a Rekey SA can only be rekeyed over its IKE SA (RFC 9838 §2.4.2).
-    pub fn keep_ike_sa(&mut self, ike_sa: IkeSaHandle, until: Instant) {
+    pub fn keep_ike_sa_open_until(&mut self, ike_sa: IkeSaHandle, until: Instant) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
             if matches!(sa.state, State::Established) {
-                sa.keep_until(until);
+                sa.keep_open_until(until);
             }
             self.insert_sa(sa);
         }
@@ -230,10 +231,10 @@ impl Responder {
         (self.sas.len(), self.half_open.total())
     }
 
-    fn transmit(&mut self, reply_path: ReplyPath, messages: Vec<Vec<u8>>) {
+    fn queue_datagrams(&mut self, reply_path: ReplyPath, messages: Vec<Vec<u8>>) {
         let responses = messages
             .into_iter()
-            .map(|message| reply_path.reply(message));
+            .map(|message| reply_path.build_reply(message));
         self.transmits.extend(responses);
     }
 
@@ -252,7 +253,7 @@ impl Responder {
     }
 
     /// Reinserts or destroys an IKE SA that was taken out of the table for processing.
-    fn apply_disposition(&mut self, sa: IkeSa, disposition: SaDisposition) {
+    fn reinsert_or_destroy_sa(&mut self, sa: IkeSa, disposition: SaDisposition) {
         if !sa.state.is_half_open() || disposition == SaDisposition::Remove {
             self.half_open.remove(sa.source.ip(), sa.serial);
             let sa_init_key = (sa.source, sa.initiator_spi);
@@ -302,7 +303,7 @@ impl Responder {
     /// Removes an IKE SA from the table and destroys it.
     fn remove_sa(&mut self, serial: u64) {
         if let Some(sa) = self.sas.remove(&serial) {
-            self.apply_disposition(sa, SaDisposition::Remove);
+            self.reinsert_or_destroy_sa(sa, SaDisposition::Remove);
         }
     }
 
@@ -316,13 +317,17 @@ impl Responder {
         if patched[17] >> 4 <= 2 {
             return;
         }
-        patched[17] = VERSION;
+        patched[17] = IKE_VERSION;
         patched[24..28].copy_from_slice(&[0, 0, 0, HEADER_LENGTH as u8]);
         let Ok(header) = Header::parse(&patched) else {
             return;
         };
-        if !header.flags.is_response() && self.error_rate_limiter.allow(now, &self.config.limits) {
-            let notify = Notify::empty(NotifyType::INVALID_MAJOR_VERSION);
+        if !header.flags.is_response()
+            && self
+                .error_rate_limiter
+                .try_acquire(now, &self.config.limits)
+        {
+            let notify = Notify::without_data(NotifyType::INVALID_MAJOR_VERSION);
             self.send_unencrypted_notify(reply_path, &header, notify);
             self.report_rejection(reply_path.remote, None, RejectReason::MajorVersion);
         }
@@ -337,19 +342,21 @@ impl Responder {
             || exchange == ExchangeType::IKE_INTERMEDIATE;
         if ike
             && !header.flags.is_response()
-            && self.error_rate_limiter.allow(now, &self.config.limits)
+            && self
+                .error_rate_limiter
+                .try_acquire(now, &self.config.limits)
         {
             self.send_unencrypted_notify(
                 reply_path,
                 header,
-                Notify::empty(NotifyType::INVALID_IKE_SPI),
+                Notify::without_data(NotifyType::INVALID_IKE_SPI),
             );
         }
     }
 }
 
 impl ErrorRateLimiter {
-    fn allow(&mut self, now: Instant, limits: &Limits) -> bool {
+    fn try_acquire(&mut self, now: Instant, limits: &Limits) -> bool {
         if now.saturating_duration_since(self.window_start) >= Duration::from_secs(1) {
             *self = Self {
                 window_start: now,

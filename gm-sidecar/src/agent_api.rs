@@ -100,10 +100,13 @@ pub(crate) fn call<T: DeserializeOwned>(
 ) -> Result<T, RequestError> {
     let stream = UnixStream::connect(socket_path())?;
     stream.set_read_timeout(Some(timeout))?;
-    exchange(stream, request)?.into_result()
+    send_and_receive(stream, request)?.into_result()
 }
 
-fn exchange<T: DeserializeOwned>(stream: UnixStream, request: &Request) -> io::Result<Response<T>> {
+fn send_and_receive<T: DeserializeOwned>(
+    stream: UnixStream,
+    request: &Request,
+) -> io::Result<Response<T>> {
     write_message(&stream, request)?;
     read_message(stream)
 }
@@ -157,7 +160,7 @@ pub(crate) mod tests {
         let receive = |json: &str| {
             let (client, mut agent) = UnixStream::pair().expect("sockets");
             writeln!(agent, "{json}").expect("written");
-            exchange::<()>(client, &Request::HandOver)?.into_result()
+            send_and_receive::<()>(client, &Request::HandOver)?.into_result()
         };
         receive(r#"{"Ok":null}"#).expect("success");
         let failed = receive(r#"{"Err":"no keys"}"#);

@@ -10,14 +10,14 @@ use crate::{network_policies, tables};
 
 /// Removes the routes, TUN device and firewall rules of the stopped member `name`. Requires a tokio
 /// runtime.
-pub(crate) async fn remove(
+pub(crate) async fn remove_kernel_state(
     name: &str,
     routing: &NetworkConfig,
     device: &str,
 ) -> Result<(), RunError> {
     // Pass no interfaces, so that a deleted interface cannot make the cleanup fail.
     let mut network = Network::open(routing, &[], device).await?;
-    network.remove().await?;
+    network.remove_routing().await?;
     network.remove_device().await?;
     network_policies::remove(name)?;
     Firewall::remove(name)?;

@@ -14,7 +14,7 @@ use crate::reachability::ProbeKind;
 #[derive(Debug, Parser)]
 #[command(
     name = "gm-sidecar",
-    version = runtime::version::text(),
+    version = runtime::version::version_with_commit(),
     about,
     args_conflicts_with_subcommands = true
 )]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use gm_core::member::GroupMember;
 use runtime::clock;
 use runtime::suspension::ClockSnapshot;
-use runtime::vm_generation::VmGeneration;
+use runtime::vm_generation::VmGenerationWatcher;
 use tokio::time::{Interval, MissedTickBehavior};
 
 /// Interval between checks for a clock jump.
@@ -29,7 +29,7 @@ pub enum CloneEvent {
 
 impl CloneEvent {
     /// Logs this clone or suspend event and makes `member` re-register.
-    pub fn notify(self, member: &mut GroupMember) {
+    pub fn apply_to(self, member: &mut GroupMember) {
         match self {
             Self::Cloned => {
                 tracing::warn!(
@@ -49,7 +49,7 @@ impl CloneEvent {
 }
 
 pub struct CloneDetector {
-    generation: VmGeneration,
+    generation: VmGenerationWatcher,
     clocks: ClockSnapshot,
     check_interval: Interval,
 }
@@ -60,7 +60,7 @@ impl CloneDetector {
         let mut check_interval = tokio::time::interval(CLOCK_CHECK_INTERVAL);
         check_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
-            generation: VmGeneration::watch(),
+            generation: VmGenerationWatcher::watch(),
             clocks: ClockSnapshot::read(),
             check_interval,
         }

@@ -14,15 +14,15 @@ pub use crds::member_config::{
     LocalBypass, MemberDirection, NatTraversal, NetworkConfig,
 };
 use crds::member_config::{InvalidField, MemberConfig};
-use gikev2::exchange::proposal::{IkeProposal, UnknownProposal};
-use gm_core::sad::Queues;
+use gikev2::exchange::proposal::{IkeProposal, ParseProposalError};
+use gm_core::sad::QueueCount;
 use gm_core::spd::Selector;
 use zeroize::Zeroizing;
 
 pub use fallback::FallbackRules;
-pub(crate) use flow::selectors;
+pub(crate) use flow::build_selectors;
 
-use crate::datapath::MulticastCopies;
+use crate::datapath::MulticastReplication;
 
 /// Validated member configuration.
 #[derive(Clone, Debug)]
@@ -65,19 +65,19 @@ impl ConfigError {
 }
 
 /// Reads a configuration file, or a file that it references, as text.
-pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
+pub(crate) fn read_text_file(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
     let unreadable = |cause| ConfigError::new(path, format!("cannot be read: {cause}"));
     runtime::text::read(path).map_err(unreadable)
 }
 
 /// Returns the IKE proposals for registering with `group`. Errors: Fails on the first unknown
 /// proposal. The message describes the supported proposals.
-pub(crate) fn proposals(group: &GroupConfig) -> Result<Vec<IkeProposal>, String> {
+pub(crate) fn parse_ike_proposals(group: &GroupConfig) -> Result<Vec<IkeProposal>, String> {
     let Some(names) = &group.proposals else {
         return Ok(IkeProposal::DEFAULT.to_vec());
     };
     let parse_proposal = |name: &String| {
-        let unknown = |unknown: UnknownProposal| format!("`{name}`: {unknown}");
+        let unknown = |unknown: ParseProposalError| format!("`{name}`: {unknown}");
         name.parse().map_err(unknown)
     };
     names.iter().map(parse_proposal).collect()
@@ -86,7 +86,7 @@ pub(crate) fn proposals(group: &GroupConfig) -> Result<Vec<IkeProposal>, String>
 fn validate(config: &MemberConfig) -> Result<(), InvalidField> {
     config.check()?;
     for (index, group) in config.groups.iter().enumerate() {
-        proposals(group)
+        parse_ike_proposals(group)
             .map_err(|problem| InvalidField::new(format!("groups[{index}].proposals"), problem))?;
     }
     Ok(())
@@ -95,7 +95,7 @@ fn validate(config: &MemberConfig) -> Result<(), InvalidField> {
 impl Config {
     /// Reads and checks the file at `path`.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let mut config = Self::parse(&read(path)?, path)?;
+        let mut config = Self::parse(&read_text_file(path)?, path)?;
         config.base = path.parent().map(Path::to_owned).unwrap_or_default();
         Ok(config)
     }
@@ -122,9 +122,9 @@ impl Config {
         self.base.join(file)
     }
 
-    pub fn queues(&self) -> Queues {
+    pub fn queues(&self) -> QueueCount {
         // The `unwrap_or` default is unreachable, because `packet_queues` was validated on load.
-        Queues::new(self.packet_queues).unwrap_or(Queues::ONE)
+        QueueCount::new(self.packet_queues).unwrap_or(QueueCount::ONE)
     }
 
     /// Returns the key server addresses of all groups.
@@ -141,12 +141,12 @@ impl Config {
     }
 
     /// Returns the unicast destinations for each group that replicates multicast as unicast.
-    pub fn multicast_copies(&self) -> MulticastCopies {
+    pub fn multicast_replication(&self) -> MulticastReplication {
         let copies = self.groups.iter().filter_map(|group| {
             let receivers = group.multicast_receivers.clone()?;
             Some((group.group_id, receivers))
         });
-        MulticastCopies(copies.collect())
+        MulticastReplication(copies.collect())
     }
 
     /// Returns the flows that are allowed as plaintext before registration. If `localBypass` is
@@ -157,8 +157,10 @@ impl Config {
             LocalBypass::Include => self.groups.as_slice(),
             LocalBypass::Exclude => &[],
         };
-        let bypass = bypass.iter().flat_map(|group| selectors(&group.bypass));
-        bypass.chain(selectors(&self.allow_clear)).collect()
+        let bypass = bypass
+            .iter()
+            .flat_map(|group| build_selectors(&group.bypass));
+        bypass.chain(build_selectors(&self.allow_clear)).collect()
     }
 }
 

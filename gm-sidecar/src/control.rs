@@ -49,7 +49,7 @@ pub enum Command {
 /// Body of `POST /v1/reregister`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-struct Reregister {
+struct ReregisterRequest {
     #[serde(rename = "groupID")]
     group_id: Option<u32>,
     fresh: bool,
@@ -140,11 +140,11 @@ async fn status(State(endpoint): State<HandlerState>) -> Response {
 
 async fn reregister(State(endpoint): State<HandlerState>, body: Bytes) -> Response {
     let request = if body.is_empty() {
-        Ok(Reregister::default())
+        Ok(ReregisterRequest::default())
     } else {
         serde_json::from_slice(&body)
     };
-    let Reregister { group_id, fresh } = match request {
+    let ReregisterRequest { group_id, fresh } = match request {
         Ok(request) => request,
         Err(error) => {
             return (StatusCode::BAD_REQUEST, format!("body: {error}\n")).into_response();
@@ -163,6 +163,6 @@ async fn reregister(State(endpoint): State<HandlerState>, body: Bytes) -> Respon
 }
 
 async fn request_shutdown(State(endpoint): State<HandlerState>) -> Response {
-    endpoint.trigger.fire();
+    endpoint.trigger.request_shutdown();
     (StatusCode::ACCEPTED, "ending\n").into_response()
 }

@@ -49,10 +49,10 @@ impl CredentialWatcher {
     /// Reloads the credentials if the files changed or the last reload failed. A reload can fail
     /// temporarily because a key and its certificate are written separately.
     pub(crate) fn reload_if_changed(&mut self) -> Option<ConfigUpdate> {
-        if !self.watched.changed() && self.last_error.is_none() {
+        if !self.watched.check_for_changes() && self.last_error.is_none() {
             return None;
         }
-        match credentials::group_settings(&self.config) {
+        match credentials::load_group_settings(&self.config) {
             Ok(settings) => {
                 self.last_error = None;
                 tracing::info!("new credentials loaded; the next registration uses them");

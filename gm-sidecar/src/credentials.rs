@@ -11,13 +11,13 @@ use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::NatTraversal;
 use gikev2::wire::{IdType, Identification};
-use gm_core::member::{GdoiIdentities, GroupSettings, Protocol, Timing};
+use gm_core::member::{GdoiIdentities, GroupSettings, Protocol, RetryTiming};
 use runtime::pem;
 use zeroize::Zeroizing;
 
 use crate::config::{
     self, CertificateFiles, Config, ConfigError, GroupConfig, IdentityConfig, IdentityKind,
-    KeyProtocol, proposals, selectors,
+    KeyProtocol, build_selectors, parse_ike_proposals,
 };
 
 /// Minimum length of a pre-shared key, in bytes.
@@ -25,7 +25,7 @@ const MIN_PSK_LEN: usize = 16;
 
 /// Loads the settings and credential files of every group in `config`. Errors: Returns a
 /// [`ConfigError`] for the first unusable file.
-pub fn group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError> {
+pub fn load_group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError> {
     config
         .groups
         .iter()
@@ -54,7 +54,7 @@ pub fn certificate_warnings(
 fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, ConfigError> {
     let authentication = &group.authentication;
     let configured_identity = group.identity.as_ref().unwrap_or(&config.identity);
-    let mut identity = identification(configured_identity);
+    let mut identity = to_identification(configured_identity);
     let mut gdoi_certificate = None;
     let credentials = match (
         &authentication.pre_shared_key_file,
@@ -87,38 +87,43 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
     };
     Ok(GroupSettings {
         group_id: group.group_id,
-        protocol: protocol(group),
+        protocol: build_protocol_settings(group),
         key_servers: group.key_servers.clone(),
         identity,
-        key_server_identities: group.key_server_identities.iter().map(pattern).collect(),
+        key_server_identities: group
+            .key_server_identities
+            .iter()
+            .map(to_identity_pattern)
+            .collect(),
         credentials,
         gdoi_certificate,
-        proposals: proposals(group).map_err(|problem| ConfigError::new(&config.base, problem))?,
+        proposals: parse_ike_proposals(group)
+            .map_err(|problem| ConfigError::new(&config.base, problem))?,
         nat_traversal: match group.nat_traversal {
             config::NatTraversal::Auto => NatTraversal::Auto,
             config::NatTraversal::Required => NatTraversal::Required,
             config::NatTraversal::Disabled => NatTraversal::Disabled,
         },
-        bypass: selectors(&group.bypass),
+        bypass: build_selectors(&group.bypass),
         direction: group.direction,
         queues: config.queues(),
-        timing: Timing::default(),
+        timing: RetryTiming::default(),
     })
 }
 
-fn protocol(group: &GroupConfig) -> Protocol {
+fn build_protocol_settings(group: &GroupConfig) -> Protocol {
     match group.protocol {
         KeyProtocol::GIkev2 => Protocol::GIkev2,
         KeyProtocol::Gdoi => Protocol::Gdoi(GdoiIdentities {
             group: match group.group_address {
-                Some(address) => Identification::address(address.into()),
-                None => Identification::group(group.group_id),
+                Some(address) => Identification::from_ip_address(address.into()),
+                None => Identification::from_group_id(group.group_id),
             },
-            member: group.identity.as_ref().map(identification),
+            member: group.identity.as_ref().map(to_identification),
             key_servers: group
                 .key_server_identities
                 .iter()
-                .map(identification)
+                .map(to_identification)
                 .collect(),
         }),
     }
@@ -132,16 +137,16 @@ fn id_type(kind: IdentityKind) -> IdType {
     }
 }
 
-fn identification(identity: &IdentityConfig) -> Identification {
+fn to_identification(identity: &IdentityConfig) -> Identification {
     Identification::new(id_type(identity.kind), identity.value.as_bytes())
 }
 
-fn pattern(identity: &IdentityConfig) -> IdentityPattern {
+fn to_identity_pattern(identity: &IdentityConfig) -> IdentityPattern {
     IdentityPattern::new(id_type(identity.kind), identity.value.as_bytes())
 }
 
 fn load_pre_shared_key(path: &Path) -> Result<Credentials, ConfigError> {
-    let text = config::read(path)?;
+    let text = config::read_text_file(path)?;
     let digits: Zeroizing<String> = Zeroizing::new(text.split_whitespace().collect());
     let bytes = hex::decode(digits.as_bytes())
         .map(Zeroizing::new)
@@ -239,8 +244,8 @@ groups:
         );
         std::fs::write(&file, text).expect("written");
         let config = Config::load(&file).expect("valid");
-        let groups = group_settings(&config).expect("credentials");
-        assert_eq!(groups[0].identity, Identification::key_id(b"edge"));
+        let groups = load_group_settings(&config).expect("credentials");
+        assert_eq!(groups[0].identity, Identification::from_key_id(b"edge"));
         assert_eq!(groups[1].identity, Identification::fqdn("edge.example"));
     }
 
@@ -276,13 +281,13 @@ groups:
             write("chain.pem", certificate);
             write("trust.pem", trust);
             // The timestamp is 2027-01-15.
-            group_settings(&config).map(|groups| certificate_warnings(&groups, 1_800_000_000))
+            load_group_settings(&config).map(|groups| certificate_warnings(&groups, 1_800_000_000))
         };
         let good = issue("edge.example", 2030);
         assert!(doubts(&good, &good).expect("usable").is_empty());
         write("gdoi.yaml", &format!("{text}  protocol: GDOI\n"));
         let by_gdoi = Config::load(&home.join("gdoi.yaml"));
-        let error = group_settings(&by_gdoi.expect("valid"))
+        let error = load_group_settings(&by_gdoi.expect("valid"))
             .err()
             .expect("no RSA key");
         assert!(error.to_string().contains("own.key: GDOI needs an RSA key"));

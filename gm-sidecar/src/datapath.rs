@@ -32,11 +32,11 @@ pub use handle::{
     CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };
 pub(crate) use rx_fast_path::remove as remove_diversion;
-pub use shared::MulticastCopies;
-pub(crate) use sys::{join_source, send_ike};
+pub use shared::MulticastReplication;
+pub(crate) use sys::{join_source_specific_multicast, send_ike};
 
 pub use gm_core::DataPlane;
-pub use gm_core::sad::Totals;
+pub use gm_core::sad::TrafficTotals;
 
 /// Opens the TUN device and the sockets in the calling thread's network namespace and starts the
 /// packet threads there. If the device or a socket cannot be opened, fails without leaving anything

@@ -32,22 +32,20 @@ pub use events::{RuleEvents, RulesetChange};
 pub use plaintext::{PlaintextSource, PlaintextSources};
 pub use snat_exemption::{has_legacy_nat, sync_snat_exemption};
 
-pub(crate) use fragments::{
-    are_marked as fragments_are_marked, fast_path_mark, mark as fragment_mark,
-};
-pub(crate) use matches::{ROSTER_MARK, family_keywords, selector_match, transport_match};
-pub(crate) use nat_forwarding::mark as translated_mark;
+pub(crate) use fragments::{fast_path_mark, fragment_mark, needs_fragment_marking};
+pub(crate) use matches::{MEMBER_TRAFFIC_MARK, family_keywords, selector_match, transport_match};
+pub(crate) use nat_forwarding::translated_mark;
 pub(crate) use ruleset::ND_AND_MLD_TYPES;
 
 /// Name prefix of the counters for packets that the access list allows in plaintext.
-const BYPASS_PREFIX: &str = "bypass_";
+const BYPASS_COUNTER_PREFIX: &str = "bypass_";
 /// Name prefix of the fail-open counters. They count plaintext packets that pass before the member
 /// has a policy.
-const EXPOSED_PREFIX: &str = "exposed_";
+const FAIL_OPEN_COUNTER_PREFIX: &str = "exposed_";
 
 /// Name prefix of the nftables sets and counters for unmatched packets. An unmatched packet has a
 /// protected destination, but no permit rule covers its source address.
-const UNMATCHED_PREFIX: &str = "unmatched_";
+const UNMATCHED_SOURCE_PREFIX: &str = "unmatched_";
 
 /// A member's firewall settings. The nftables rules are generated from these settings and the
 /// traffic policy.
@@ -98,7 +96,7 @@ impl Firewall {
     /// includes rules left by an earlier process. On a [`FirewallError`], the old rules stay
     /// active.
     pub fn install(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
-        commit(&self.ruleset(plan))
+        apply_nft_script(&self.ruleset(plan))
     }
 
     /// Returns how many verdict statements the nftables rules for `plan` contain. This count is
@@ -109,12 +107,12 @@ impl Firewall {
 
     /// Validates the nftables rules for `plan` with a dry run (`nft -c`).
     pub fn check(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
-        nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
+        run_nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
     }
 
     /// Reads the installed rules from the kernel. Returns `None` if the table does not exist.
-    pub fn inspect(&self) -> Result<Option<TableSnapshot>, FirewallError> {
-        match list(&["table", "inet", &table_name(&self.member)]) {
+    pub fn read_installed_table(&self) -> Result<Option<TableSnapshot>, FirewallError> {
+        match run_nft_list(&["table", "inet", &table_name(&self.member)]) {
             Ok(listing) => Ok(Some(TableSnapshot::parse(&listing))),
             Err(FirewallError::Rejected(message)) if message.contains("No such file") => Ok(None),
             Err(error) => Err(error),
@@ -130,7 +128,7 @@ impl Firewall {
     /// Returns whether this member's table exists and has a drop rule, regardless of which process
     /// installed it.
     pub fn is_active(&self) -> Result<bool, FirewallError> {
-        let snapshot = self.inspect()?;
+        let snapshot = self.read_installed_table()?;
         Ok(snapshot.is_some_and(|found| found.rules.split_whitespace().any(|word| word == "drop")))
     }
 
@@ -230,31 +228,33 @@ fn count_verdicts(rules: &str) -> usize {
 }
 
 /// Returns whether `counter` tracks dropped packets.
-pub fn is_drop(counter: &str) -> bool {
-    !is_bypass(counter) && !is_exposure(counter) && !is_unmatched(counter)
+pub fn is_drop_counter(counter: &str) -> bool {
+    !is_bypass_counter(counter)
+        && !is_fail_open_counter(counter)
+        && !is_unmatched_source_counter(counter)
 }
 
 /// Returns whether `counter` tracks plaintext packets allowed by the access list.
-pub fn is_bypass(counter: &str) -> bool {
-    counter.starts_with(BYPASS_PREFIX)
+pub fn is_bypass_counter(counter: &str) -> bool {
+    counter.starts_with(BYPASS_COUNTER_PREFIX)
 }
 
 /// Returns whether `counter` tracks unmatched plaintext packets. Such a packet has a protected
 /// destination, but no permit rule covers its source address. A common cause is source NAT upstream
 /// of this member.
-pub fn is_unmatched(counter: &str) -> bool {
-    counter.starts_with(UNMATCHED_PREFIX)
+pub fn is_unmatched_source_counter(counter: &str) -> bool {
+    counter.starts_with(UNMATCHED_SOURCE_PREFIX)
 }
 
 /// Returns whether the firewall also records source addresses for this counter.
-pub fn records_sources(counter: &str) -> bool {
-    is_unmatched(counter) || counter == "clear_inbound"
+pub fn has_source_address_tracking(counter: &str) -> bool {
+    is_unmatched_source_counter(counter) || counter == "clear_inbound"
 }
 
 /// Returns whether `counter` tracks fail-open traffic: plaintext packets that passed before the
 /// member had a policy.
-pub fn is_exposure(counter: &str) -> bool {
-    counter.starts_with(EXPOSED_PREFIX)
+pub fn is_fail_open_counter(counter: &str) -> bool {
+    counter.starts_with(FAIL_OPEN_COUNTER_PREFIX)
 }
 
 fn table_name(member: &str) -> String {
@@ -277,7 +277,7 @@ pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), Firewa
         TableFamily::Inet => "inet",
         TableFamily::Netdev => "netdev",
     };
-    commit(&delete_table_commands(family_name, name))
+    apply_nft_script(&delete_table_commands(family_name, name))
 }
 
 /// Returns whether the nftables table exists. Also returns `true` if the query fails with an
@@ -297,17 +297,17 @@ pub(crate) fn delete_table_commands(family: &str, table: &str) -> String {
 }
 
 /// Applies an `nft` script atomically.
-pub(crate) fn commit(transaction: &str) -> Result<(), FirewallError> {
-    nft(&["-f", "-"], transaction).map(drop)
+pub(crate) fn apply_nft_script(transaction: &str) -> Result<(), FirewallError> {
+    run_nft(&["-f", "-"], transaction).map(drop)
 }
 
 /// Runs `nft list` and returns its output.
-pub(crate) fn list(arguments: &[&str]) -> Result<String, FirewallError> {
-    let output = nft(&[&["list"], arguments].concat(), "")?;
+pub(crate) fn run_nft_list(arguments: &[&str]) -> Result<String, FirewallError> {
+    let output = run_nft(&[&["list"], arguments].concat(), "")?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, FirewallError> {
+pub(crate) fn run_nft(arguments: &[&str], input: &str) -> Result<Output, FirewallError> {
     let spawn = |program: &str| {
         Command::new(program)
             .args(arguments)

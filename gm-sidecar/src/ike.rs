@@ -19,9 +19,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::datapath::{IkeDatagram, IkeSender, send_ike};
-use rekey_multicast::GroupMembership;
+use rekey_multicast::MulticastSubscription;
 
-pub use rekey_multicast::RekeyGroup;
+pub use rekey_multicast::RekeyMulticastGroup;
 
 /// Capacity of the queue of received datagrams. When it is full, datagrams wait in the socket
 /// buffers.
@@ -74,7 +74,7 @@ pub struct IkeSockets {
     sources: Vec<IpAddr>,
     /// Sender for the NAT-T (ESP) port. `None` until the data path has started.
     nat_traversal: Option<IkeSender>,
-    groups: BTreeMap<RekeyGroup, GroupMembership>,
+    groups: BTreeMap<RekeyMulticastGroup, MulticastSubscription>,
     sender: mpsc::Sender<ReceivedDatagram>,
     receiver: mpsc::Receiver<ReceivedDatagram>,
 }

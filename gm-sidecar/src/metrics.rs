@@ -19,7 +19,7 @@ use prometheus_client::registry::Registry;
 use runtime::lock;
 use runtime::message::EventCountCollector;
 
-use crate::control::report::{GroupReport, PacketReport, Report};
+use crate::control::report::{GroupReport, PacketTotals, Report};
 use crate::messages;
 
 /// The most recent status report, shared between the member's event loop and the metrics endpoint.
@@ -37,12 +37,12 @@ impl LatestReport {
 }
 
 /// Creates a registry that exports `latest` as metrics.
-pub fn registry(latest: LatestReport) -> Registry {
+pub fn build_registry(latest: LatestReport) -> Registry {
     let mut registry = Registry::with_prefix("getvpn_member");
     registry.register(
         "build",
         "Version and commit of this binary",
-        Info::new(runtime::version::labels()),
+        Info::new(runtime::version::build_info_labels()),
     );
     registry.register_collector(Box::new(ReportCollector(latest)));
     registry.register_collector(Box::new(EventCountCollector(messages::ALL)));
@@ -59,44 +59,44 @@ impl Collector for ReportCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let report = self.0.get();
         let mut scrape = ScrapeEncoder(encoder);
-        scrape.gauges(
+        scrape.encode_gauge(
             "ready",
             "Whether keys, receive path and firewall rules are in place",
-            unlabelled(bool_value(report.ready)),
+            unlabelled_sample(bool_to_f64(report.ready)),
         )?;
-        scrape.gauges(
+        scrape.encode_gauge(
             "fail_closed",
             "Whether all traffic that is not explicitly allowed is dropped because a group was never joined",
-            unlabelled(bool_value(report.guard.closed)),
+            unlabelled_sample(bool_to_f64(report.guard.closed)),
         )?;
-        scrape.gauges(
+        scrape.encode_gauge(
             "exposed",
             "Whether protected traffic may go unencrypted, because a group was never joined",
-            unlabelled(bool_value(report.guard.exposed)),
+            unlabelled_sample(bool_to_f64(report.guard.exposed)),
         )?;
-        encode_packets(&mut scrape, &report)?;
-        encode_groups(&mut scrape, &report.groups)
+        encode_packet_metrics(&mut scrape, &report)?;
+        encode_group_metrics(&mut scrape, &report.groups)
     }
 }
 
-fn encode_packets(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt::Result {
-    let per_queue = |counts: fn(&PacketReport) -> [u64; 2]| {
+fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt::Result {
+    let per_queue = |counts: fn(&PacketTotals) -> [u64; 2]| {
         let mut samples = Vec::new();
         for (queue, packets) in report.queues.iter().enumerate() {
             for (direction, count) in ["outbound", "inbound"].into_iter().zip(counts(packets)) {
                 let direction = ("direction", direction.to_owned());
                 let labels = vec![direction, ("queue", queue.to_string())];
-                samples.push((labels, as_value(count)));
+                samples.push((labels, count_to_f64(count)));
             }
         }
         samples
     };
-    scrape.counters(
+    scrape.encode_counter(
         "packets",
         "Packets encrypted and sent, or received and decrypted",
         per_queue(|packets| [packets.sent, packets.received]),
     )?;
-    scrape.counters(
+    scrape.encode_counter(
         "octets",
         "Bytes of the inner packets encrypted and sent, or received and decrypted",
         per_queue(|packets| [packets.sent_octets, packets.received_octets]),
@@ -105,45 +105,48 @@ fn encode_packets(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt::Resul
     // first drop, and `rate()` would miss that drop.
     let drops = DropReason::ALL.iter().map(|reason| {
         let count = report.drops.get(reason.label()).copied().unwrap_or(0);
-        (vec![("reason", reason.label().to_owned())], as_value(count))
+        (
+            vec![("reason", reason.label().to_owned())],
+            count_to_f64(count),
+        )
     });
-    scrape.counters("drops", "Packets dropped by the data path", drops.collect())?;
-    scrape.gauges(
+    scrape.encode_counter("drops", "Packets dropped by the data path", drops.collect())?;
+    scrape.encode_gauge(
         "replay_windows",
         "Replay windows, one for each sender and key",
-        unlabelled(as_value(report.replay_windows.kept)),
+        unlabelled_sample(count_to_f64(report.replay_windows.kept)),
     )?;
-    scrape.counters(
+    scrape.encode_counter(
         "replay_windows_evicted",
         "Replay windows evicted because the table was full",
-        unlabelled(as_value(report.replay_windows.evicted)),
+        unlabelled_sample(count_to_f64(report.replay_windows.evicted)),
     )?;
     let by_rule = report.guard.drops.iter();
-    let by_rule = by_rule.map(|(rule, count)| (vec![("rule", rule.clone())], as_value(*count)));
-    scrape.counters(
+    let by_rule = by_rule.map(|(rule, count)| (vec![("rule", rule.clone())], count_to_f64(*count)));
+    scrape.encode_counter(
         "guard_drops",
         "Unencrypted packets dropped by the kernel",
         by_rule.collect(),
     )?;
-    scrape.counters(
+    scrape.encode_counter(
         "guard_unmatched",
         "Unencrypted packets that match a permit rule's destination but no permit rule's source",
-        unlabelled(as_value(report.guard.unmatched.values().sum())),
+        unlabelled_sample(count_to_f64(report.guard.unmatched.values().sum())),
     )
 }
 
-fn encode_groups(scrape: &mut ScrapeEncoder<'_>, groups: &[GroupReport]) -> fmt::Result {
+fn encode_group_metrics(scrape: &mut ScrapeEncoder<'_>, groups: &[GroupReport]) -> fmt::Result {
     let label = |group: &GroupReport| ("group", group.group_id.to_string());
     let per_group = |value: fn(&GroupReport) -> Option<f64>| {
         let sample = |group| Some((vec![label(group)], value(group)?));
         groups.iter().filter_map(sample).collect()
     };
-    scrape.gauges(
+    scrape.encode_gauge(
         "registered",
         "Whether a key server has admitted the member",
-        per_group(|group| Some(bool_value(group.registered))),
+        per_group(|group| Some(bool_to_f64(group.registered))),
     )?;
-    scrape.gauges(
+    scrape.encode_gauge(
         "traffic_key_remaining_seconds",
         "Time until the last traffic key expires",
         per_group(|group| {
@@ -151,49 +154,49 @@ fn encode_groups(scrape: &mut ScrapeEncoder<'_>, groups: &[GroupReport]) -> fmt:
             remaining.reduce(f64::max)
         }),
     )?;
-    scrape.gauges(
+    scrape.encode_gauge(
         "rekey_sa_remaining_seconds",
         "Time until the Rekey SA expires",
         per_group(|group| group.rekey_sa_remaining_seconds),
     )?;
-    scrape.gauges(
+    scrape.encode_gauge(
         "policy_revision",
         "Revision of the group's policy",
-        per_group(|group| group.policy_revision.map(as_value)),
+        per_group(|group| group.policy_revision.map(count_to_f64)),
     )?;
-    scrape.counters(
+    scrape.encode_counter(
         "registrations",
         "Registrations that succeeded",
-        per_group(|group| Some(as_value(group.registrations))),
+        per_group(|group| Some(count_to_f64(group.registrations))),
     )?;
-    scrape.counters(
+    scrape.encode_counter(
         "registration_failures",
         "Attempts to register that failed",
-        per_group(|group| Some(as_value(group.failed_attempts))),
+        per_group(|group| Some(count_to_f64(group.failed_attempts))),
     )?;
     let mut rekeys = Vec::new();
     for group in groups {
         let labels = |result: &str| vec![label(group), ("result", result.to_owned())];
-        rekeys.push((labels("accepted"), as_value(group.rekeys_accepted)));
-        rekeys.push((labels("repeated"), as_value(group.rekeys_repeated)));
+        rekeys.push((labels("accepted"), count_to_f64(group.rekeys_accepted)));
+        rekeys.push((labels("repeated"), count_to_f64(group.rekeys_repeated)));
         for cause in RekeyError::LABELS {
             let count = group.rekeys_refused.get(*cause).copied().unwrap_or(0);
-            rekeys.push((labels(cause), as_value(count)));
+            rekeys.push((labels(cause), count_to_f64(count)));
         }
     }
     let help = "Rekey messages received, by result";
-    scrape.counters("rekeys", help, rekeys)
+    scrape.encode_counter("rekeys", help, rekeys)
 }
 
 /// Encoder for the metrics of one scrape.
 struct ScrapeEncoder<'a>(DescriptorEncoder<'a>);
 
 impl ScrapeEncoder<'_> {
-    fn gauges(&mut self, name: &str, help: &str, samples: Vec<Sample>) -> fmt::Result {
+    fn encode_gauge(&mut self, name: &str, help: &str, samples: Vec<Sample>) -> fmt::Result {
         self.encode(name, help, samples, ConstGauge::new)
     }
 
-    fn counters(&mut self, name: &str, help: &str, samples: Vec<Sample>) -> fmt::Result {
+    fn encode_counter(&mut self, name: &str, help: &str, samples: Vec<Sample>) -> fmt::Result {
         self.encode(name, help, samples, ConstCounter::new)
     }
 
@@ -217,17 +220,17 @@ impl ScrapeEncoder<'_> {
 }
 
 /// Returns the single sample of a metric without labels.
-fn unlabelled(value: f64) -> Vec<Sample> {
+fn unlabelled_sample(value: f64) -> Vec<Sample> {
     vec![(Vec::new(), value)]
 }
 
-fn bool_value(value: bool) -> f64 {
+fn bool_to_f64(value: bool) -> f64 {
     if value { 1.0 } else { 0.0 }
 }
 
 /// Converts a count to a Prometheus sample. Like all Prometheus values, it loses precision above
 /// 2^53.
-fn as_value(count: u64) -> f64 {
+fn count_to_f64(count: u64) -> f64 {
     count as f64
 }
 
@@ -239,7 +242,7 @@ mod tests {
     #[test]
     fn a_scrape_shows_the_latest_report() {
         let latest = LatestReport::default();
-        let registry = registry(latest.clone());
+        let registry = build_registry(latest.clone());
         let mut report = Report {
             ready: true,
             ..Report::default()

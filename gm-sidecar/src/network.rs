@@ -34,7 +34,7 @@ use routing_plan::{HostNetwork, Route, RouteKind, RoutingParams, RoutingPlan, Ru
 
 pub use error::NetworkError;
 pub use events::NetworkEvents;
-pub use handover::RoutingSlots;
+pub use handover::RoutingIdsInUse;
 pub use multicast::MulticastMirror;
 pub use stacked_interfaces::StackedInterface;
 pub use tunnels::{check_interfaces, other_tunnels};
@@ -48,7 +48,7 @@ pub fn is_forwarding() -> bool {
 
 /// Maximum number of routing rules. Updates alternate between two `ip rule` preference ranges of
 /// this size.
-const RULES_PER_BANK: u32 = 2000;
+const MAX_ROUTING_RULES: u32 = 2000;
 /// Interface index that means no device. Kernel indices start at 1.
 const NO_DEVICE: u32 = 0;
 /// Maximum GSO size of the TUN device, in bytes.
@@ -60,7 +60,7 @@ const GSO_MAX_SIZE: u32 = 61_000;
 ///
 /// With such a rule, sockets use the GSO limit of the protected interface. A lower limit on the TUN
 /// device would force software segmentation.
-const ROSTER_GSO_MAX_SIZE: u32 = 65_536;
+const MEMBER_TO_MEMBER_GSO_MAX_SIZE: u32 = 65_536;
 
 /// Inputs from which the routes and rules are computed.
 #[derive(PartialEq)]
@@ -76,7 +76,7 @@ struct RoutingInputs {
 /// tokio runtime.
 pub async fn remove_stale_routing(config: &NetworkConfig) -> Result<(), NetworkError> {
     RtnetlinkClient::open()?
-        .remove_owned(config.routing_table)
+        .remove_member_routing(config.routing_table)
         .await
 }
 
@@ -133,7 +133,7 @@ impl Network {
         tun: &str,
     ) -> Result<Self, NetworkError> {
         let kernel = RtnetlinkClient::open()?;
-        kernel.indices_of(interfaces).await?;
+        kernel.interface_indices(interfaces).await?;
         Ok(Self {
             kernel,
             params: RoutingParams {
@@ -169,12 +169,13 @@ impl Network {
     /// Returns a [`NetworkError`]. A failure cannot leak plaintext, because the firewall does not
     /// depend on routes.
     pub async fn apply(&mut self, plan: &TrafficPlan, tun_index: u32) -> Result<(), NetworkError> {
-        let (mut host, installed_count) = self.read_host().await?;
-        if plan.roster_groups().next().is_some() {
+        let (mut host, installed_count) = self.read_host_network().await?;
+        if plan.member_to_member_group_ids().next().is_some() {
             host.main_routes = self.kernel.main_routes().await?;
             let previous = self.applied_inputs.as_ref();
             if previous.is_none_or(|it| it.host.main_routes.is_empty()) {
-                self.set_gso_max_size(tun_index, ROSTER_GSO_MAX_SIZE).await;
+                self.set_gso_max_size(tun_index, MEMBER_TO_MEMBER_GSO_MAX_SIZE)
+                    .await;
             }
         }
         if self
@@ -208,7 +209,7 @@ impl Network {
     /// Blocks protected traffic (fail-close) using only routes. This is the fallback if the
     /// firewall cannot be installed. Needs no TUN device.
     pub async fn block_with_routes(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
-        let (host, _) = self.read_host().await?;
+        let (host, _) = self.read_host_network().await?;
         let inputs = RoutingInputs {
             plan: plan.clone(),
             host,
@@ -227,14 +228,14 @@ impl Network {
         let parity = if plan == self.plan {
             self.table_parity
         } else {
-            self.table_parity.flipped()
+            self.table_parity.opposite()
         };
         let compact = |plan: RoutingPlan| {
-            plan.compact(self.params.table, parity, inputs.host.has_later_rules)
+            plan.merge_rules_into_tables(self.params.table, parity, inputs.host.has_later_rules)
                 .with_prohibit_fallbacks()
         };
         let mut desired = compact(plan.clone());
-        if desired.rules.len() > RULES_PER_BANK as usize {
+        if desired.rules.len() > MAX_ROUTING_RULES as usize {
             // Omit the source-specific rules to get under the rule limit. Packets from sources
             // outside the policy are then dropped, which is better than installing no routes.
             desired = compact(RoutingPlan {
@@ -252,18 +253,18 @@ impl Network {
                 |kind| matches!(kind, RouteKind::Tunnel | RouteKind::TunnelMulticast);
             desired.routes.retain(|route| !needs_device(route.kind));
         }
-        if desired.rules.len() > RULES_PER_BANK as usize {
+        if desired.rules.len() > MAX_ROUTING_RULES as usize {
             return Err(NetworkError::TooManyRules(desired.rules.len()));
         }
         if desired.rules != self.rules || desired.routes != self.routes {
             self.installed_count = None;
         }
         if self.may_have_stale_routing {
-            self.kernel.remove_owned(self.params.table).await?;
+            self.kernel.remove_member_routing(self.params.table).await?;
             self.may_have_stale_routing = false;
         }
         if std::mem::replace(&mut self.update_incomplete, true) {
-            self.remove_leftovers().await?;
+            self.remove_obsolete_rules_and_routes().await?;
             self.needs_reinstall = true;
         }
         let known: HashSet<&Route> = self.routes.iter().collect();
@@ -296,13 +297,15 @@ impl Network {
             }
         }
         if std::mem::take(&mut self.taking_over) {
-            self.remove_leftovers().await?;
+            self.remove_obsolete_rules_and_routes().await?;
         }
         self.needs_reinstall = false;
         self.update_incomplete = false;
         if self.installed_count.is_none() {
-            let installed_count = self.read_host().await?.1;
-            let complete = self.expected_counts().contains(&installed_count);
+            let installed_count = self.read_host_network().await?.1;
+            let complete = self
+                .expected_rule_and_route_counts()
+                .contains(&installed_count);
             self.count_verified |= complete;
             // Schedule a reinstall if another process removed rules or routes during this update.
             // The removal raises a netlink event, which triggers the reinstall.
@@ -328,9 +331,9 @@ impl Network {
     }
 
     /// Removes all of the member's rules and routes and restores the `rp_filter` settings.
-    pub async fn remove(&mut self) -> Result<(), NetworkError> {
+    pub async fn remove_routing(&mut self) -> Result<(), NetworkError> {
         self.restore_rp_filters().await;
-        self.kernel.remove_owned(self.params.table).await
+        self.kernel.remove_member_routing(self.params.table).await
     }
 
     /// Restores the `rp_filter` settings. The routing rules stay installed and reject protected
@@ -351,8 +354,11 @@ impl Network {
     }
 
     /// Reads the host's network state and counts our installed rules and routes.
-    async fn read_host(&self) -> Result<(HostNetwork, usize), NetworkError> {
-        let (mut host, routes) = self.kernel.read_host(&self.params.interfaces).await?;
+    async fn read_host_network(&self) -> Result<(HostNetwork, usize), NetworkError> {
+        let (mut host, routes) = self
+            .kernel
+            .read_host_network(&self.params.interfaces)
+            .await?;
         let (rules, has_later_rules) = self.kernel.count_rules(self.preference).await?;
         host.has_later_rules = has_later_rules;
         if self.kernel.is_multihomed(&self.params.tun).await? {
@@ -365,7 +371,7 @@ impl Network {
 
     /// Returns how many of our rules and routes the kernel should report, as
     /// `[with IPv6, without IPv6]`.
-    fn expected_counts(&self) -> [usize; 2] {
+    fn expected_rule_and_route_counts(&self) -> [usize; 2] {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
         let routes = routes.filter(|route| route.destination.addr().is_ipv4());
@@ -376,11 +382,11 @@ impl Network {
     }
 
     /// Removes our obsolete rules and routes, such as those left by a failed update.
-    async fn remove_leftovers(&self) -> Result<(), NetworkError> {
+    async fn remove_obsolete_rules_and_routes(&self) -> Result<(), NetworkError> {
         let count = u32::try_from(self.rules.len()).unwrap_or(u32::MAX);
         let preferences = self.first_preference..self.first_preference.saturating_add(count);
         self.kernel
-            .remove_owned_except(&preferences, &self.routes)
+            .remove_member_routing_except(&preferences, &self.routes)
             .await
     }
 
@@ -392,7 +398,7 @@ impl Network {
     /// complete old list.
     async fn add_rules(&mut self, desired: Vec<Rule>) -> Result<(Vec<Rule>, u32), NetworkError> {
         let first = if self.first_preference == self.preference {
-            self.preference.saturating_add(RULES_PER_BANK)
+            self.preference.saturating_add(MAX_ROUTING_RULES)
         } else {
             self.preference
         };
@@ -414,7 +420,7 @@ impl Network {
     async fn relax_rp_filters(&mut self) -> Result<(), NetworkError> {
         for device in self.params.interfaces.iter().chain([&self.params.tun]) {
             if let Some(previous) = sysctl::rp_filter_if_strict(device) {
-                let index = self.kernel.index_of(device).await?;
+                let index = self.kernel.interface_index(device).await?;
                 self.kernel
                     .set_rp_filter(index, sysctl::RP_FILTER_LOOSE)
                     .await?;

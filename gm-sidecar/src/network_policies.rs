@@ -12,7 +12,8 @@ use gm_core::feed::HELLO_PORT;
 use ipnet::IpNet;
 
 use crate::firewall::{
-    FirewallError, ROSTER_MARK, TableFamily, commit, delete_table_commands, has_table, remove_table,
+    FirewallError, MEMBER_TRAFFIC_MARK, TableFamily, apply_nft_script, delete_table_commands,
+    has_table, remove_table,
 };
 
 /// Replaces the installed NetworkPolicy rules with `policies`. `None` allows all traffic. Errors:
@@ -23,7 +24,7 @@ pub(crate) fn install(
     policies: Option<&NetworkPolicies>,
 ) -> Result<(), FirewallError> {
     match policies {
-        Some(policies) => commit(&ruleset(member, tun_device, policies)),
+        Some(policies) => apply_nft_script(&render_ruleset(member, tun_device, policies)),
         None => remove(member),
     }
 }
@@ -42,7 +43,7 @@ fn table_name(member: &str) -> String {
     format!("getvpn_{member}_network_policies")
 }
 
-fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String {
+fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String {
     let name = table_name(member);
     let mut text = format!(
         "{}table inet {name} {{\n",
@@ -70,15 +71,16 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
             // never reach an application.
             let _ = writeln!(
                 text,
-                "\t\tudp dport {HELLO_PORT} meta mark {ROSTER_MARK:#x} accept"
+                "\t\tudp dport {HELLO_PORT} meta mark {MEMBER_TRAFFIC_MARK:#x} accept"
             );
             for allowed in allowed {
-                for peers in peer_matches(allowed, address) {
+                for peers in render_peer_expressions(allowed, address) {
                     if allowed.ports.is_empty() {
                         let _ = writeln!(text, "\t\t{peers}accept");
                     }
                     for ports in &allowed.ports {
-                        let _ = writeln!(text, "\t\t{peers}{} accept", port_match(ports));
+                        let _ =
+                            writeln!(text, "\t\t{peers}{} accept", render_port_expression(ports));
                     }
                 }
             }
@@ -92,7 +94,7 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
 
 /// Renders nftables expressions that match the allowed peers, one per IP family. Returns one empty
 /// expression if all peers are allowed.
-fn peer_matches(allowed: &Allowed, address: &str) -> Vec<String> {
+fn render_peer_expressions(allowed: &Allowed, address: &str) -> Vec<String> {
     if allowed.networks.is_empty() {
         return vec![String::new()];
     }
@@ -118,7 +120,7 @@ fn peer_matches(allowed: &Allowed, address: &str) -> Vec<String> {
         .collect()
 }
 
-fn port_match(ports: &AllowedPorts) -> String {
+fn render_port_expression(ports: &AllowedPorts) -> String {
     let protocol = match ports.protocol {
         ServiceProtocol::Tcp => "tcp",
         ServiceProtocol::Udp => "udp",
@@ -135,7 +137,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::firewall::nft;
+    use crate::firewall::run_nft;
 
     fn policies() -> NetworkPolicies {
         let policies = json!({
@@ -152,7 +154,7 @@ mod tests {
 
     #[test]
     fn drops_unlisted_traffic_only_in_restricted_directions() {
-        let text = ruleset("pod", "getvpn0", &policies());
+        let text = render_ruleset("pod", "getvpn0", &policies());
         for line in [
             "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80-80 accept\n",
             "\t\tip6 saddr { fd00::7/128 } meta l4proto sctp accept\n",
@@ -167,6 +169,10 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn the_kernel_accepts_the_rules() {
-        nft(&["-c", "-f", "-"], &ruleset("pod", "getvpn0", &policies())).expect("accepted");
+        run_nft(
+            &["-c", "-f", "-"],
+            &render_ruleset("pod", "getvpn0", &policies()),
+        )
+        .expect("accepted");
     }
 }

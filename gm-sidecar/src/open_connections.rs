@@ -18,16 +18,16 @@ use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::firewall::{
-    FirewallError, TableFamily, commit, delete_table_commands, family_keywords, has_table,
-    remove_table,
+    FirewallError, TableFamily, apply_nft_script, delete_table_commands, family_keywords,
+    has_table, remove_table,
 };
 use crate::netfilter::conntrack;
-use crate::netfilter::elements::{Batch, Field, Value, Writer};
-use crate::netfilter::tcp_conntrack::{Connection, ConntrackTable, Entry};
+use crate::netfilter::elements::{Batch, Field, SetElementClient, Value};
+use crate::netfilter::tcp_conntrack::{ConntrackTable, Entry, TcpTuple};
 pub(crate) use sockets::TcpSockets;
 
 /// Name of the nftables table that pauses connections while their NAT entries are moved.
-const PAUSE_TABLE: &str = "getvpn_adoption";
+const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
 
 /// The number of connections that are paused at a time.
 const BATCH_SIZE: usize = 16;
@@ -40,7 +40,7 @@ fn table_name(member: &str) -> String {
 ///
 /// Without these entries, the kernel would treat the connections as new and apply Service DNAT and
 /// NetworkPolicies to them.
-pub(crate) fn track(member: &str) -> io::Result<()> {
+pub(crate) fn start_tracking(member: &str) -> io::Result<()> {
     let name = table_name(member);
     if has_table(TableFamily::Inet, &name) {
         return Ok(());
@@ -68,7 +68,7 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
     add_missing()?;
     // Add a no-op NAT chain, which makes the kernel keep conntrack and NAT enabled.
     let chain = "chain keep { type nat hook output priority -99; ct state new accept; }";
-    commit(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
+    apply_nft_script(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
     add_missing()?;
     // Remove the entries that we added for sockets that have since closed. Conntrack may not have
     // seen those connections end.
@@ -81,7 +81,7 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
 }
 
 /// Undoes [`start_tracking`], unless an open connection still depends on NAT in the pod.
-pub(crate) fn release(member: &str) -> Result<(), FirewallError> {
+pub(crate) fn stop_tracking(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
         // Delete the conntrack entries of DNATed UDP flows. Without a member, these flows would
         // stay pinned to their current Service endpoint.
@@ -89,7 +89,7 @@ pub(crate) fn release(member: &str) -> Result<(), FirewallError> {
             outgoing.protocol == Some(Protocol::Udp) && outgoing.destination != reply.source
         })?;
         let open = TcpSockets::list()?.open;
-        io::Result::Ok(filter_without_nat(open.iter().copied())?.len() < open.len())
+        io::Result::Ok(connections_without_nat(open.iter().copied())?.len() < open.len())
     };
     let name = table_name(member);
     if has_table(TableFamily::Inet, &name) && !is_needed().unwrap_or(true) {
@@ -99,9 +99,9 @@ pub(crate) fn release(member: &str) -> Result<(), FirewallError> {
 }
 
 /// Returns the `connections` that have no NAT entry in the pod.
-pub(crate) fn filter_without_nat(
-    connections: impl Iterator<Item = Connection>,
-) -> io::Result<Vec<Connection>> {
+pub(crate) fn connections_without_nat(
+    connections: impl Iterator<Item = TcpTuple>,
+) -> io::Result<Vec<TcpTuple>> {
     let (conntrack, mut found) = (ConntrackTable::open()?, Vec::new());
     for connection in connections {
         if conntrack.get(connection)?.is_none_or(|it| !it.has_nat()) {
@@ -118,11 +118,11 @@ pub(crate) fn filter_without_nat(
 /// Also disables the node's TCP window checks for all of the pod's connections. The node cannot
 /// track sequence numbers while a connection is encrypted. It would treat later plaintext packets
 /// as invalid.
-pub(crate) fn adopt(
+pub(crate) fn take_over_node_nat(
     node: &ConntrackTable,
     addresses: &[IpAddr],
     services: &BTreeSet<SocketAddr>,
-) -> io::Result<Vec<Connection>> {
+) -> io::Result<Vec<TcpTuple>> {
     let pod = ConntrackTable::open()?;
     let (mut movable, mut unknown) = (Vec::new(), Vec::new());
     // Consider only the pod's own addresses, because a privileged pod can bind sockets to other
@@ -158,9 +158,9 @@ pub(crate) fn adopt(
         }
     }
     if !movable.is_empty() {
-        commit(&pause_rules()).map_err(io::Error::other)?;
-        let moved = move_connections(node, &pod, &movable);
-        remove_table(TableFamily::Inet, PAUSE_TABLE).map_err(io::Error::other)?;
+        apply_nft_script(&render_pause_ruleset()).map_err(io::Error::other)?;
+        let moved = move_nat_entries(node, &pod, &movable);
+        remove_table(TableFamily::Inet, PAUSED_CONNECTIONS_TABLE).map_err(io::Error::other)?;
         moved?;
         tracing::info!(
             ?addresses,
@@ -175,16 +175,16 @@ pub(crate) fn adopt(
 /// during the move.
 ///
 /// `connections` gives each connection's addresses before and after NAT in the pod.
-fn move_connections(
+fn move_nat_entries(
     node: &ConntrackTable,
     pod: &ConntrackTable,
-    connections: &[(Connection, Connection)],
+    connections: &[(TcpTuple, TcpTuple)],
 ) -> io::Result<()> {
-    let mut writer = Writer::default();
+    let mut writer = SetElementClient::default();
     for chunk in connections.chunks(BATCH_SIZE) {
         let (mut pause, mut resume) = (Batch::default(), Batch::default());
         for (
-            Connection {
+            TcpTuple {
                 source,
                 destination,
             },
@@ -204,7 +204,7 @@ fn move_connections(
             resume.add(set.clone(), key.clone(), Value::None);
             resume.delete(set, key);
         }
-        writer.commit(PAUSE_TABLE, pause)?;
+        writer.commit(PAUSED_CONNECTIONS_TABLE, pause)?;
         for &(outgoing, after_pod_nat) in chunk {
             if let Some(Entry { translated, .. }) = node.get(after_pod_nat)?.filter(Entry::is_open)
             {
@@ -217,7 +217,7 @@ fn move_connections(
                     .or_else(|_| node.disable_window_check(translated))?;
             }
         }
-        writer.commit(PAUSE_TABLE, resume)?;
+        writer.commit(PAUSED_CONNECTIONS_TABLE, resume)?;
     }
     Ok(())
 }
@@ -227,10 +227,10 @@ fn move_connections(
 /// Outbound packets of a paused connection are dropped. Inbound packets bypass conntrack, because
 /// the node has already applied NAT. Set elements expire, so connections resume even if the agent
 /// dies.
-fn pause_rules() -> String {
+fn render_pause_ruleset() -> String {
     let mut text = format!(
-        "{}table inet {PAUSE_TABLE} {{\n",
-        delete_table_commands("inet", PAUSE_TABLE)
+        "{}table inet {PAUSED_CONNECTIONS_TABLE} {{\n",
+        delete_table_commands("inet", PAUSED_CONNECTIONS_TABLE)
     );
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(

@@ -63,14 +63,14 @@ pub struct PodEnvironment {
     /// Directory for the private key, the certificates and the control socket.
     pub state_dir: PathBuf,
     /// Pod details from the node agent if the member runs on the node. `None` in a sidecar.
-    pub on_node: Option<NodePlacement>,
+    pub on_node: Option<NodeModePod>,
     /// Whether the pod ran unencrypted before it became a member.
     pub was_running: bool,
 }
 
 /// Identity and addresses of a pod whose member is run by the node agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodePlacement {
+pub struct NodeModePod {
     pub pod: PodName,
     /// The pod's IP addresses, separated by commas.
     pub addresses: String,
@@ -136,7 +136,7 @@ impl PodEnvironment {
             required(pod_layout::POD_NAME)?,
             required(pod_layout::POD_NAMESPACE)?,
         );
-        let on_node = optional(pod_layout::POD_UID).map(|uid| NodePlacement {
+        let on_node = optional(pod_layout::POD_UID).map(|uid| NodeModePod {
             pod: PodName {
                 namespace: namespace.clone(),
                 name: name.clone(),
@@ -197,14 +197,14 @@ pub async fn install_initial_firewall(
     // Leave the firewall unchanged during a handover, because the previous member process is still
     // handling packets.
     if !pod_env.has_predecessor() {
-        runner::install_firewall_checked(&firewall, &plan).await?;
+        runner::check_interfaces_and_install_firewall(&firewall, &plan).await?;
         // Remove stale routes, which would make reverse-path filtering drop the operator's
         // responses.
         let removed = remove_stale_routing(&NetworkConfig::default()).await;
         removed.map_err(RunError::from)?;
     }
     if firewall.restrict_mark_to_ports.is_some() {
-        raw_sockets::block_frames(&firewall);
+        raw_sockets::block_raw_frames_on_interfaces(&firewall);
     }
     endpoint?;
     Ok((firewall, plan))
@@ -255,7 +255,7 @@ pub async fn run(
         }
     };
     let mut options = match pod_env.on_node {
-        Some(_) => handover::prepare(&pod_env, &first.config, trigger.clone())?,
+        Some(_) => handover::set_up_handover(&pod_env, &first.config, trigger.clone())?,
         None => RunOptions::default(),
     };
     options.open_until = match is_joining && tables.sends_unencrypted() {

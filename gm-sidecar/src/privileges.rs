@@ -30,7 +30,7 @@ pub fn has_net_admin() -> bool {
 /// Drops all capabilities except `RETAINED_CAPABILITIES`. Call this while the process has one
 /// thread, because only threads created later inherit the result. Errors: Returns a
 /// [`PrivilegeError`]. The member can continue with the capabilities that it has.
-pub fn drop_unneeded() -> Result<(), PrivilegeError> {
+pub fn drop_unneeded_capabilities() -> Result<(), PrivilegeError> {
     let failed_to = |action| move |source| PrivilegeError { action, source };
     let before = capabilities(None).map_err(failed_to("read the process's capabilities"))?;
     let kept = before.permitted.intersection(RETAINED_CAPABILITIES);

@@ -48,7 +48,7 @@ impl Failure {
 /// This function is in the library rather than the binary so that the code it calls is compiled
 /// only once.
 pub fn main() -> ExitCode {
-    if plugin::is_invoked() {
+    if plugin::is_invoked_as_cni_plugin() {
         return plugin::main();
     }
     let cli = Cli::parse();
@@ -59,15 +59,15 @@ pub fn main() -> ExitCode {
     let outcome = match cli.command {
         None => run(cli.run),
         Some(Command::Run(arguments)) => run(arguments),
-        Some(Command::Check(arguments)) => check(&arguments.file.config, arguments.files_only),
-        Some(Command::Cleanup(arguments)) => cleanup(&arguments.config),
-        Some(Command::Status(arguments)) => status(&arguments),
-        Some(Command::Reregister(arguments)) => reregister(&arguments),
+        Some(Command::Check(arguments)) => run_check(&arguments.file.config, arguments.files_only),
+        Some(Command::Cleanup(arguments)) => run_cleanup(&arguments.config),
+        Some(Command::Status(arguments)) => print_status(&arguments),
+        Some(Command::Reregister(arguments)) => run_reregister(&arguments),
         Some(Command::Pod) => run_pod(),
         Some(Command::Probe(arguments)) => {
             probe::run(arguments.probe, &arguments.socket).map_err(Failure::runtime)
         }
-        Some(Command::Reach(arguments)) => reach(arguments),
+        Some(Command::Reach(arguments)) => run_reachability_probe(arguments),
         Some(Command::NodeAgent(arguments)) if arguments.check => {
             readiness::probe().map_err(Failure::runtime)
         }
@@ -77,7 +77,7 @@ pub fn main() -> ExitCode {
             run_in_pod::run(&arguments.uid, &arguments.command).map_err(Failure::runtime)
         }
     };
-    traces::finish();
+    traces::flush_and_shut_down();
     match outcome {
         Ok(()) => ExitCode::from(exit::OK),
         Err(Failure(code, message)) => {
@@ -95,8 +95,8 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
         // On a terminal, validate before installing any rules: the user may be connected through an
         // interface that fail-close would block.
         let config = Config::load(&path).map_err(preflight_failure)?;
-        check::credentials(&config).map_err(preflight_failure)?;
-        let interfaces = runtime()?.block_on(check::interfaces(&config));
+        check::validate_credentials(&config).map_err(preflight_failure)?;
+        let interfaces = runtime()?.block_on(check::validate_interfaces(&config));
         interfaces.map_err(preflight_failure)?;
     }
     // Install the firewall first, so that no protected traffic can leak during startup.
@@ -214,25 +214,25 @@ fn run_pod() -> Result<(), Failure> {
         .map_err(|error| Failure::runtime(format!("cannot hand over to the next process: {error}")))
 }
 
-fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
+fn run_check(path: &Path, files_only: bool) -> Result<(), Failure> {
     let config = Config::load(path).map_err(Failure::usage)?;
-    let certificate_warnings = check::credentials(&config).map_err(Failure::usage)?;
+    let certificate_warnings = check::validate_credentials(&config).map_err(Failure::usage)?;
     if !files_only {
         runtime()?
-            .block_on(check::interfaces(&config))
+            .block_on(check::validate_interfaces(&config))
             .map_err(Failure::usage)?;
     }
     print_output(format_args!("{}: valid\n", path.display()))?;
     for warning in certificate_warnings
         .into_iter()
-        .chain(check::warnings(&config))
+        .chain(check::collect_warnings(&config))
     {
         print_output(format_args!("warning: {warning}\n"))?;
     }
     if files_only {
         return Ok(());
     }
-    for obstacle in check::startup_blockers(&config) {
+    for obstacle in check::find_startup_blockers(&config) {
         print_output(format_args!(
             "warning: `run` would fail on this host: {obstacle}\n"
         ))?;
@@ -254,7 +254,7 @@ fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn cleanup(path: &Path) -> Result<(), Failure> {
+fn run_cleanup(path: &Path) -> Result<(), Failure> {
     let config = Config::load(path).map_err(Failure::usage)?;
     let socket = config.control_socket();
     if let Some(process) = client::describe_listener(&socket) {
@@ -264,7 +264,8 @@ fn cleanup(path: &Path) -> Result<(), Failure> {
             socket.display()
         )));
     }
-    let removed = crate::cleanup::remove(&config.name, &config.network, &config.tun_device);
+    let removed =
+        crate::cleanup::remove_kernel_state(&config.name, &config.network, &config.tun_device);
     runtime()?.block_on(removed).map_err(|error| match error {
         RunError::Network(NetworkError::Open(_)) => Failure::usage(error),
         _ => Failure::runtime(error),
@@ -277,7 +278,7 @@ fn cleanup(path: &Path) -> Result<(), Failure> {
     }
 }
 
-fn reach(arguments: ReachArguments) -> Result<(), Failure> {
+fn run_reachability_probe(arguments: ReachArguments) -> Result<(), Failure> {
     let probe = reachability::ReachProbe {
         target: SocketAddr::new(arguments.address, arguments.port),
         kind: arguments.protocol,
@@ -287,8 +288,8 @@ fn reach(arguments: ReachArguments) -> Result<(), Failure> {
     };
     match &probe.through {
         Some(device) if arguments.watch => {
-            let outcome =
-                reachability::probe_counting_plaintext(&probe, device).map_err(Failure::runtime)?;
+            let outcome = reachability::probe_and_count_plaintext(&probe, device)
+                .map_err(Failure::runtime)?;
             let text = serde_json::to_string(&outcome).map_err(Failure::runtime)?;
             print_output(format_args!("{text}\n"))
         }
@@ -305,12 +306,12 @@ fn control_socket(member: &MemberArgs) -> Result<PathBuf, Failure> {
     }
 }
 
-fn reregister(arguments: &ReregisterArguments) -> Result<(), Failure> {
+fn run_reregister(arguments: &ReregisterArguments) -> Result<(), Failure> {
     let socket = control_socket(&arguments.which)?;
     client::reregister(&socket, arguments.fresh).map_err(Failure::runtime)
 }
 
-fn status(arguments: &StatusArguments) -> Result<(), Failure> {
+fn print_status(arguments: &StatusArguments) -> Result<(), Failure> {
     let socket = control_socket(&arguments.which)?;
     let report = client::status(&socket).map_err(Failure::runtime)?;
     match arguments.output {

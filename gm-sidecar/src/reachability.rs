@@ -65,13 +65,13 @@ pub struct ProbeOutcome {
 
 /// Probes the host and counts the probe packets that bypass the TUN device. Fails if the nftables
 /// counters cannot be installed or read. An unreachable host is reported in `ProbeOutcome::error`.
-pub fn probe_counting_plaintext(
+pub fn probe_and_count_plaintext(
     probe: &ReachProbe,
     device: &str,
 ) -> Result<ProbeOutcome, FirewallError> {
     let counter = PlaintextCounter::new(probe, device)?;
     let error = probe_host(probe).err();
-    let clear = counter.packets()?;
+    let clear = counter.read_packet_count()?;
     Ok(ProbeOutcome { error, clear })
 }
 
@@ -95,12 +95,12 @@ fn send_probe(probe: &ReachProbe) -> io::Result<()> {
     }
     match (probe.kind, probe.target) {
         (ProbeKind::Tcp, _) => connect(&socket, probe),
-        (ProbeKind::Udp, _) => exchange(socket, probe, PROBE_PAYLOAD),
+        (ProbeKind::Udp, _) => send_until_response(socket, probe, PROBE_PAYLOAD),
         (ProbeKind::Icmp, SocketAddr::V4(_)) => {
-            exchange(socket, probe, &echo_request(ECHO_REQUEST))
+            send_until_response(socket, probe, &build_echo_request(ECHO_REQUEST))
         }
         (ProbeKind::Icmp, SocketAddr::V6(_)) => {
-            exchange(socket, probe, &echo_request(ECHO_REQUEST_V6))
+            send_until_response(socket, probe, &build_echo_request(ECHO_REQUEST_V6))
         }
     }
 }
@@ -167,14 +167,14 @@ fn connect(socket: &Socket, probe: &ReachProbe) -> io::Result<()> {
 }
 
 /// Builds an ICMP echo request. The kernel fills in the identifier and checksum.
-fn echo_request(kind: u8) -> Vec<u8> {
+fn build_echo_request(kind: u8) -> Vec<u8> {
     let mut message = vec![kind, 0, 0, 0, 0, 0, 0, 1];
     message.extend(PROBE_PAYLOAD);
     message
 }
 
 /// Retransmits `message` until a datagram ending in `PROBE_PAYLOAD` arrives or the probe times out.
-fn exchange(socket: Socket, probe: &ReachProbe, message: &[u8]) -> io::Result<()> {
+fn send_until_response(socket: Socket, probe: &ReachProbe, message: &[u8]) -> io::Result<()> {
     socket.connect(&probe.target.into())?;
     let socket = UdpSocket::from(socket);
     socket.set_read_timeout(Some(RETRANSMIT_INTERVAL))?;

@@ -29,18 +29,18 @@ use crate::config::Config;
 use crate::control::Command;
 use crate::datapath::{Handle, UnknownSpi};
 use crate::firewall::Firewall;
-use crate::ike::{IkeSockets, ReceivedDatagram, RekeyGroup};
+use crate::ike::{IkeSockets, ReceivedDatagram, RekeyMulticastGroup};
 use crate::metrics::LatestReport;
 use crate::network::{Network, NetworkError};
 use crate::tables::{self, Tables};
 use crate::{await_or_pending, network_policies};
 use drops::DropLogLimiter;
-use enforcement::Enforcement;
+use enforcement::PolicyEnforcer;
 use event_log::EventLog;
 use monitoring::{KernelEvents, TICK_INTERVAL};
 
 pub use handover::{Handover, HandoverState};
-pub(crate) use start::install_firewall_checked;
+pub(crate) use start::check_interfaces_and_install_firewall;
 pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
 
 /// Time to drain the TUN queue after flows switch to plaintext, in timer ticks. Queued packets are
@@ -49,7 +49,7 @@ const DRAIN_TICKS: u8 = 2;
 
 /// Delay for batching firewall and route updates while the firewall blocks all traffic. Each update
 /// rewrites the rules of all groups, so batching helps a member with many groups at startup.
-const ENFORCE_BATCH_DELAY: Duration = Duration::from_secs(1);
+const KERNEL_UPDATE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeout for leaving the groups at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -96,7 +96,7 @@ struct Runner {
     member: GroupMember,
     ike: IkeSockets,
     network: Network,
-    enforcement: Enforcement,
+    enforcement: PolicyEnforcer,
     tables: Tables,
     /// Whether the installed NetworkPolicy rules differ from the configuration.
     policies_outdated: bool,
@@ -145,7 +145,7 @@ impl Runner {
                 () = shutdown.wait() => return Ok(()),
                 kernel_event = self.kernel_events.next() => self.handle_kernel_event(kernel_event).await,
                 clone_event = clone_detector.next() => {
-                    clone_event.notify(&mut self.member);
+                    clone_event.apply_to(&mut self.member);
                     self.install_data_plane();
                 }
                 datagram = self.ike.receive() => self.handle_datagram(&datagram),
@@ -199,7 +199,7 @@ impl Runner {
                 let mut count = 0;
                 for membership in self.member.memberships_mut() {
                     if group_id.is_none_or(|group| group == membership.group_id()) {
-                        membership.register_again(now, fresh);
+                        membership.force_reregistration(now, fresh);
                         count += 1;
                     }
                 }
@@ -219,7 +219,7 @@ impl Runner {
             let due = self.enforce_at.is_some_and(|at| at <= clock::now());
             if due || self.enforcement.firewall_stale {
                 self.enforce_at = None;
-                self.enforce().await;
+                self.apply_policy_and_keys().await;
             }
             if !self.send_datagrams().await {
                 return;
@@ -243,7 +243,7 @@ impl Runner {
             sent = true;
             if let Err(error) = self.ike.send(&transmit).await {
                 self.event_log
-                    .send_failed(clock::now(), transmit.remote, &error);
+                    .record_send_failure(clock::now(), transmit.remote, &error);
             }
         }
         sent || self.member.poll_connect().is_some()
@@ -275,16 +275,20 @@ impl Runner {
     /// other members may already use them.
     fn schedule_enforcement(&mut self) {
         let now = clock::now();
-        if self.enforcement.can_defer(&self.member.traffic_plan()) {
+        if self
+            .enforcement
+            .can_defer_update(&self.member.traffic_plan())
+        {
             self.install_data_plane();
-            self.enforce_at.get_or_insert(now + ENFORCE_BATCH_DELAY);
+            self.enforce_at
+                .get_or_insert(now + KERNEL_UPDATE_BATCH_DELAY);
         } else {
             self.enforce_at = Some(now);
         }
     }
 
     /// Applies the state machine's policy and keys to the data path, the routes and the firewall.
-    async fn enforce(&mut self) {
+    async fn apply_policy_and_keys(&mut self) {
         let mut plan = self.member.traffic_plan();
         let rekey_groups = self.join_rekey_groups();
         let mut control_ports = self.ike.ports();
@@ -293,12 +297,12 @@ impl Runner {
             // Fail closed and retry later. Without the set of member addresses, a member-to-member
             // rule would match no traffic.
             plan.closed = true;
-            self.enforce_at = Some(clock::now() + ENFORCE_BATCH_DELAY);
+            self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
         }
         // Order the updates so that no packet is dropped in between. To start encrypting a flow,
         // update the data path, then the routes, then the firewall. To switch a flow to plaintext,
         // use the reverse order.
-        let loosens = self.enforcement.loosens(&plan);
+        let loosens = self.enforcement.switches_flows_to_plaintext(&plan);
         let firewall_first = plan.closed || loosens;
         if firewall_first {
             self.enforcement
@@ -322,10 +326,14 @@ impl Runner {
                 .update_firewall(plan.clone(), &rekey_groups);
         }
         self.tables
-            .finish_plan_update(&plan, self.data_path.tun_mtu().into());
+            .finish_policy_update(&plan, self.data_path.tun_mtu().into());
         self.block_readiness_if("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
-        self.block_readiness_if("activation", waiting, Membership::awaits_activation);
+        self.block_readiness_if(
+            "activation",
+            waiting,
+            Membership::is_awaiting_key_activation,
+        );
         // Report not ready if the member was excluded from a group. Its keys remain valid until
         // they expire, but other members no longer encrypt with them.
         self.block_readiness_if("membership", "excluded from group", Membership::is_excluded);
@@ -345,10 +353,10 @@ impl Runner {
             .map(|group| group.group_id().to_string())
             .collect();
         if affected.is_empty() {
-            self.health.unblock(blocker);
+            self.health.unblock_readiness(blocker);
         } else {
             self.health
-                .block(blocker, format!("{reason} {}", affected.join(", ")));
+                .block_readiness(blocker, format!("{reason} {}", affected.join(", ")));
         }
     }
 
@@ -358,9 +366,12 @@ impl Runner {
         let desired = memberships.filter_map(|membership| {
             let group = self.config.group(membership.group_id());
             let sources = group.map(|group| group.rekey_sources.clone());
-            Some((membership.rekey_group()?, sources.unwrap_or_default()))
+            Some((
+                membership.rekey_multicast_address()?,
+                sources.unwrap_or_default(),
+            ))
         });
-        let groups = RekeyGroup::merge(desired);
+        let groups = RekeyMulticastGroup::merge(desired);
         self.ike
             .set_rekey_groups(&groups, &self.enforcement.interfaces);
         groups.iter().map(|group| group.address).collect()
@@ -375,11 +386,11 @@ impl Runner {
             }
         }
         match self.data_path.install(data_plane) {
-            Ok(()) => self.health.unblock("data path"),
+            Ok(()) => self.health.unblock_readiness("data path"),
             Err(error) => {
                 tracing::error!(%error, "the data path rejected the new keys");
                 let reason = format!("the data path rejected the new keys: {error}");
-                self.health.block("data path", reason);
+                self.health.block_readiness("data path", reason);
             }
         }
         runtime::memory::erase_stack();
@@ -405,7 +416,7 @@ impl Runner {
             }
         }
         if remove_firewall {
-            self.network.remove().await?;
+            self.network.remove_routing().await?;
         } else {
             self.network.restore_rp_filters().await;
         }

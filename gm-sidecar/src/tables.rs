@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use crds::feed::{Items, Response, Settings};
+use crds::feed::{FeedState, Response, SubscriptionSettings};
 use crds::v1alpha1::MigrationStep;
-use gm_core::feed::{Changes, Replica};
+use gm_core::feed::{GroupReplica, ReplicaChanges};
 use gm_core::member::TrafficPlan;
 use runtime::health::Health;
 use runtime::{clock, lock};
@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 
 use crate::config::Config;
 use crate::firewall::{FirewallError, TableFamily, remove_table};
-use crate::netfilter::elements::Writer;
+use crate::netfilter::elements::SetElementClient;
 use crate::{await_or_pending, open_connections};
 use flows::RuleInputs;
 use monitor::Monitor;
@@ -33,15 +33,15 @@ use roster::RosterTable;
 use services::ServiceTable;
 
 /// Name of the readiness check that fails if the nftables tables cannot be updated.
-const TABLES_BLOCKER: &str = "services";
+const NFTABLES_READINESS_CHECK: &str = "services";
 /// Name of the readiness check that fails until the other members know this pod's address.
-const ROSTER_BLOCKER: &str = "roster";
+const ROSTER_READINESS_CHECK: &str = "roster";
 
 /// Removes the nftables tables for member addresses and Services, if they exist.
 pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Inet, &services::table_name(member))?;
     remove_table(TableFamily::Inet, &roster::table_name(member))?;
-    open_connections::release(member)
+    open_connections::stop_tracking(member)
 }
 
 /// Shared handle to the nftables tables for member addresses and Services. The event loop and the
@@ -69,10 +69,10 @@ struct State {
     pod: PodInfo,
     monitor: Monitor,
     /// Settings for the operator's update stream, or `None` if the member does not subscribe to it.
-    settings: Option<Settings>,
-    replicas: BTreeMap<u32, Replica>,
+    settings: Option<SubscriptionSettings>,
+    replicas: BTreeMap<u32, GroupReplica>,
     /// Services listed in the configuration.
-    configured_services: Items,
+    configured_services: FeedState,
     /// IDs of the groups that have a member-to-member rule. Such a rule needs the addresses of all
     /// members (the roster).
     roster_groups: BTreeSet<u32>,
@@ -91,7 +91,7 @@ struct KernelTables {
     health: Health,
     device: String,
     mark: u32,
-    writer: Writer,
+    writer: SetElementClient,
     services: ServiceTable,
     roster: RosterTable,
     /// Whether [`open_connections::start_tracking`] has run.
@@ -110,7 +110,10 @@ impl Tables {
     }
 
     /// Applies `change` to the state and writes the resulting `Changes` to the kernel.
-    fn modify(&self, change: impl FnOnce(&mut State) -> Changes) -> Result<(), FirewallError> {
+    fn modify(
+        &self,
+        change: impl FnOnce(&mut State) -> ReplicaChanges,
+    ) -> Result<(), FirewallError> {
         let mut state = self.state();
         let changes = change(&mut state);
         self.changed.notify_waiters();
@@ -128,7 +131,7 @@ impl Tables {
     }
 
     /// Sets the groups for which the member receives updates from the operator.
-    pub(crate) fn set_feed_settings(&self, settings: Option<Settings>) {
+    pub(crate) fn set_feed_settings(&self, settings: Option<SubscriptionSettings>) {
         if self.state().settings == settings {
             return;
         }
@@ -141,7 +144,7 @@ impl Tables {
                 };
                 for group in &settings.groups {
                     let replica = state.replicas.entry(group.group_id);
-                    replica.or_insert_with(|| Replica::new(&settings.addresses, step));
+                    replica.or_insert_with(|| GroupReplica::new(&settings.addresses, step));
                 }
                 if let Some(rules) = state
                     .kernel
@@ -152,8 +155,8 @@ impl Tables {
                 }
             }
             state.settings = settings;
-            state.remove_unused();
-            Changes::everything()
+            state.remove_unused_groups();
+            ReplicaChanges::new_full_resync()
         });
     }
 
@@ -171,14 +174,18 @@ impl Tables {
 
     /// Applies an update from the operator to a group's state. Returns whether the update must be
     /// acknowledged.
-    pub(crate) fn handle(&self, group_id: u32, response: Response) -> Result<bool, FirewallError> {
+    pub(crate) fn handle_operator_update(
+        &self,
+        group_id: u32,
+        response: Response,
+    ) -> Result<bool, FirewallError> {
         let mut needs_ack = false;
         self.modify(|state| {
             let replica = state.replicas.get_mut(&group_id);
-            let changes = replica.and_then(|it| it.handle(response, clock::now()));
+            let changes = replica.and_then(|it| it.handle_response(response, clock::now()));
             needs_ack = changes.is_some();
             if state.settings.is_some() && state.first_unsynced_group().is_none() {
-                state.configured_services = Items::default();
+                state.configured_services = FeedState::default();
             }
             changes.unwrap_or_default()
         })?;
@@ -186,12 +193,12 @@ impl Tables {
     }
 
     /// Returns whether all members of the group have acknowledged this pod's addresses.
-    pub(crate) fn is_confirmed(&self, group_id: u32) -> bool {
+    pub(crate) fn is_confirmed_by_all_members(&self, group_id: u32) -> bool {
         let state = self.state();
         state
             .replicas
             .get(&group_id)
-            .is_some_and(Replica::is_confirmed)
+            .is_some_and(GroupReplica::is_known_to_all_members)
     }
 
     /// Takes ownership of the nftables tables and writes the current state to them.
@@ -203,13 +210,13 @@ impl Tables {
             if roster.exists() {
                 state.roster_groups = state.replicas.keys().copied().collect();
             }
-            state.configured_services = Items::from(&config.services);
+            state.configured_services = FeedState::from(&config.services);
             let kernel = state.kernel.insert(KernelTables {
                 member: config.name.clone(),
                 health,
                 device: config.tun_device.clone(),
                 mark,
-                writer: Writer::default(),
+                writer: SetElementClient::default(),
                 services: ServiceTable::new(&config.name, mark, state.pod.name.clone()),
                 roster,
                 is_tracking: false,
@@ -217,18 +224,18 @@ impl Tables {
             if config.network_policies.is_some() {
                 kernel.track_connections();
             }
-            Changes::everything()
+            ReplicaChanges::new_full_resync()
         })
     }
 
     /// Loads the Services from a new configuration. Does nothing if the operator streams the
     /// Services instead.
-    pub(crate) fn configure(&self, config: &Config) {
+    pub(crate) fn load_configured_services(&self, config: &Config) {
         if self.state().settings.is_none() {
             // Ignore the error, because `restore_if_needed` retries the update.
             let _ = self.modify(|state| {
-                state.configured_services = Items::from(&config.services);
-                Changes::everything()
+                state.configured_services = FeedState::from(&config.services);
+                ReplicaChanges::new_full_resync()
             });
         }
     }
@@ -236,7 +243,7 @@ impl Tables {
     /// Installs the member address sets that the policy's member-to-member rules need. Returns
     /// `false` on failure. The caller must then fail closed.
     pub(crate) fn install_rosters(&self, plan: &TrafficPlan, control_ports: Vec<u16>) -> bool {
-        let groups: BTreeSet<u32> = plan.roster_groups().collect();
+        let groups: BTreeSet<u32> = plan.member_to_member_group_ids().collect();
         if groups.is_empty() {
             return true;
         }
@@ -260,14 +267,14 @@ impl Tables {
                 kernel.roster.is_current &= !is_new && kernel.roster.rules == rules;
                 kernel.roster.rules = rules;
             }
-            Changes::default()
+            ReplicaChanges::default()
         });
         let state = self.state();
         let has_snapshot = |id| {
             state
                 .replicas
                 .get(id)
-                .is_some_and(|it| it.items().is_some())
+                .is_some_and(|it| it.group_state().is_some())
         };
         groups.iter().all(has_snapshot)
             && state.kernel.as_ref().is_some_and(|it| it.roster.is_current)
@@ -275,29 +282,29 @@ impl Tables {
 
     /// Removes the member addresses that the new policy no longer needs. Call this after the policy
     /// has taken effect. `mtu` is the TUN device's MTU.
-    pub(crate) fn finish_plan_update(&self, plan: &TrafficPlan, mtu: usize) {
-        let groups: BTreeSet<u32> = plan.roster_groups().collect();
+    pub(crate) fn finish_policy_update(&self, plan: &TrafficPlan, mtu: usize) {
+        let groups: BTreeSet<u32> = plan.member_to_member_group_ids().collect();
         // Ignore the error, because `restore_if_needed` retries the update.
         let _ = self.modify(|state| {
             (state.can_send, state.mtu) = (!plan.closed, mtu);
             if state.roster_groups == groups {
-                return Changes::default();
+                return ReplicaChanges::default();
             }
             state.roster_groups = groups;
-            state.remove_unused();
-            Changes::everything()
+            state.remove_unused_groups();
+            ReplicaChanges::new_full_resync()
         });
     }
 
     /// Restores the tables if another program has removed them, or if a change has failed.
-    pub(crate) fn verify(&self) {
+    pub(crate) fn restore_if_needed(&self) {
         let _ = self.modify(|state| {
             if let Some(kernel) = &mut state.kernel {
-                kernel.services.verify();
+                kernel.services.invalidate_if_missing();
                 kernel.roster.is_current &=
                     state.roster_groups.is_empty() || kernel.roster.exists();
             }
-            Changes::default()
+            ReplicaChanges::default()
         });
     }
 
@@ -324,7 +331,7 @@ impl State {
 
     /// Discards the state of groups that the pod has left. Keeps a group while a policy rule still
     /// needs its member addresses.
-    fn remove_unused(&mut self) {
+    fn remove_unused_groups(&mut self) {
         let mut replicas = std::mem::take(&mut self.replicas);
         replicas.retain(|id, _| self.is_subscribed(*id) || self.roster_groups.contains(id));
         self.replicas = replicas;
@@ -333,7 +340,7 @@ impl State {
     /// Returns the ID of a group whose initial state has not yet arrived from the operator.
     fn first_unsynced_group(&self) -> Option<u32> {
         let mut replicas = self.replicas.iter();
-        replicas.find_map(|(id, it)| it.items().is_none().then_some(*id))
+        replicas.find_map(|(id, it)| it.group_state().is_none().then_some(*id))
     }
 
     fn next_timeout(&self) -> Option<Instant> {
@@ -341,24 +348,24 @@ impl State {
             let sends = self.can_send && self.roster_groups.contains(id);
             [
                 replica.next_expiry(),
-                replica.next_hello().filter(|_| sends),
+                replica.next_hello_deadline().filter(|_| sends),
             ]
         });
         timeouts.flatten().min()
     }
 
-    fn handle_timeout(&mut self, now: Instant) -> Changes {
-        let mut changes = Changes::default();
+    fn handle_timeout(&mut self, now: Instant) -> ReplicaChanges {
+        let mut changes = ReplicaChanges::default();
         for (id, replica) in &mut self.replicas {
             changes.members.extend(replica.expire(now).members);
             if self.can_send && self.roster_groups.contains(id) {
-                probes::send_hellos(&replica.hellos(now));
+                probes::send_hellos(&replica.poll_hello_recipients(now));
             }
         }
         changes
     }
 
-    fn write(&mut self, changes: &Changes) -> Result<(), FirewallError> {
+    fn write(&mut self, changes: &ReplicaChanges) -> Result<(), FirewallError> {
         let waiting = self.first_unsynced_group();
         let followed: Vec<u32> = self
             .replicas
@@ -369,30 +376,34 @@ impl State {
         let Some(kernel) = &mut self.kernel else {
             return Ok(());
         };
-        let active: Vec<&Replica> = self
+        let active: Vec<&GroupReplica> = self
             .roster_groups
             .iter()
             .filter_map(|id| self.replicas.get(id))
             .collect();
         let waiting = waiting.or_else(|| {
-            let is_admitted = |id: &u32| self.replicas.get(id).is_some_and(Replica::is_admitted);
+            let is_admitted = |id: &u32| {
+                self.replicas
+                    .get(id)
+                    .is_some_and(GroupReplica::can_pod_start)
+            };
             self.roster_groups
                 .iter()
                 .copied()
                 .find(|id| !is_admitted(id))
         });
         match waiting {
-            Some(id) => kernel.health.block(
-                ROSTER_BLOCKER,
+            Some(id) => kernel.health.block_readiness(
+                ROSTER_READINESS_CHECK,
                 format!("waiting for the operator's feed of group {id}"),
             ),
-            None => kernel.health.unblock(ROSTER_BLOCKER),
+            None => kernel.health.unblock_readiness(ROSTER_READINESS_CHECK),
         }
         let sources = followed
             .iter()
-            .filter_map(|id| self.replicas.get(id)?.items());
-        let sources: Vec<&Items> = sources.chain([&self.configured_services]).collect();
-        let default = Settings::default();
+            .filter_map(|id| self.replicas.get(id)?.group_state());
+        let sources: Vec<&FeedState> = sources.chain([&self.configured_services]).collect();
+        let default = SubscriptionSettings::default();
         let settings = self.settings.as_ref().unwrap_or(&default);
         if !active.is_empty() || sources.iter().any(|it| !it.ports.is_empty()) {
             kernel.track_connections();
@@ -405,14 +416,16 @@ impl State {
             .update(&mut kernel.writer, &sources, settings, changes);
         let result = roster.and_then(|new_steps| Ok(services? || new_steps));
         match &result {
-            Ok(_) => kernel.health.unblock(TABLES_BLOCKER),
+            Ok(_) => kernel.health.unblock_readiness(NFTABLES_READINESS_CHECK),
             Err(error) => {
                 tracing::error!(%error, "cannot update the roster or the Service NAT rules; retrying");
-                kernel.health.block(TABLES_BLOCKER, error.to_string());
+                kernel
+                    .health
+                    .block_readiness(NFTABLES_READINESS_CHECK, error.to_string());
             }
         }
         if (result? || changes.everything) && self.settings.is_some() {
-            self.adopt_connections();
+            self.take_over_node_nat();
             self.update_report(true);
         }
         Ok(())
@@ -422,7 +435,7 @@ impl State {
 impl KernelTables {
     fn track_connections(&mut self) {
         if !std::mem::replace(&mut self.is_tracking, true)
-            && let Err(error) = open_connections::track(&self.member)
+            && let Err(error) = open_connections::start_tracking(&self.member)
         {
             tracing::warn!(%error, "cannot track the connections that are already open; they may be reset");
         }

@@ -11,5 +11,5 @@ mod serve;
 mod signing_keys;
 mod trail;
 
-pub use routes::router;
-pub use serve::{AdminError, ENDPOINT, bind};
+pub use routes::build_router;
+pub use serve::{AdminBindError, CONNECTION_LIMITS, bind};

@@ -7,7 +7,7 @@ use runtime::logging::LogArguments;
 
 /// Cooperative key server of GET VPN groups (G-IKEv2, RFC 9838).
 #[derive(Debug, Parser)]
-#[command(name = "keyserver", version = runtime::version::text(), about)]
+#[command(name = "keyserver", version = runtime::version::version_with_commit(), about)]
 pub struct Arguments {
     /// Configuration file (YAML)
     #[arg(long, env = "GETVPN_CONFIG", value_name = "FILE", global = true)]

@@ -19,12 +19,12 @@ use runtime::tls::TlsFiles;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
-pub use pre_shared_keys::{PreSharedKey, pre_shared_keys};
+pub use pre_shared_keys::{PreSharedKey, load_pre_shared_keys};
 
-use crate::raft::{InitialMember, Roster, Timing};
+use crate::raft::{ConfiguredKeyServers, InitialMember, Timing};
 use crate::raft_types::KeyServerNode;
 pub use access::AccessRules;
-use file::resolve;
+use file::resolve_settings;
 
 /// A validated configuration. Relative paths are relative to the working directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,18 +138,19 @@ impl Config {
     /// Reads and validates the configuration file at `path`. Relative paths in the file are
     /// resolved against its directory.
     pub fn load(path: &Path, environment: &Environment) -> Result<Self, ConfigError> {
-        Self::parse(&read(path)?, path, environment)
+        Self::parse(&read_config_file(path)?, path, environment)
     }
 
     /// Parses and validates `text`, the contents of the file at `path`.
     pub fn parse(text: &str, path: &Path, environment: &Environment) -> Result<Self, ConfigError> {
         let file: KeyServerConfig = parse(text, path)?;
-        let resolved =
-            resolve(&file, environment).map_err(|(field, message)| ConfigError::Field {
+        let resolved = resolve_settings(&file, environment).map_err(|(field, message)| {
+            ConfigError::Field {
                 path: path.to_owned(),
                 field,
                 message,
-            })?;
+            }
+        })?;
         let directory = path.parent().unwrap_or(Path::new(""));
         let resolve_path = |path: PathBuf| directory.join(path);
         let cooperative = RaftSettings {
@@ -245,8 +246,8 @@ impl Config {
 
     /// Returns the configured key servers, together with this key server's own name, addresses and
     /// priority.
-    pub fn roster(&self) -> Roster {
-        Roster {
+    pub fn configured_key_servers(&self) -> ConfiguredKeyServers {
+        ConfiguredKeyServers {
             local_node: KeyServerNode {
                 name: self.name.clone(),
                 raft_address: self.cooperative.advertised_address.clone(),
@@ -269,7 +270,7 @@ fn default_admin_address(listen: SocketAddr, raft_address: &str) -> String {
     }
 }
 
-fn read(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
+fn read_config_file(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
     runtime::text::read(path).map_err(|error| ConfigError::File {
         path: path.to_owned(),
         cause: error.to_string(),

@@ -61,7 +61,7 @@ pub struct GdoiCredentials {
 
 impl GdoiCredentials {
     /// Enables GDOI on the given key server, using these credentials.
-    pub fn install(self, core: &mut KeyServer) {
+    pub fn enable_gdoi(self, core: &mut KeyServer) {
         core.serve_gdoi(Box::new(SharedPskTable(self.keys)));
         core.set_gdoi_certificate(self.certificate);
     }
@@ -75,10 +75,10 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
     let shared = || keys.clone().map(SharedPskTable);
     let files = authentication.certificate.as_ref();
     let (certificate, key) = files.map(load_certificate).transpose()?.unzip();
-    let identity = own_identity(&config.identity, certificate.as_ref())?;
+    let identity = build_local_identity(&config.identity, certificate.as_ref())?;
     if let (Some(files), Some(own)) = (files, &certificate)
         && let Err(error) = own.check_identity(&identity)
-        && error.is_file_error()
+        && error.is_malformed_or_mismatched_file()
     {
         return Err(certificate_error("chainFile", &files.chain_file, error));
     }
@@ -146,7 +146,7 @@ pub fn check_certificate(
     Ok(warnings)
 }
 
-fn own_identity(
+fn build_local_identity(
     identity: &IdentityPattern,
     certificate: Option<&CertificateCredentials>,
 ) -> Result<Identification, IkeError> {
@@ -168,21 +168,21 @@ fn own_identity(
         IdentityKind::Fqdn
         | IdentityKind::KeyId
         | IdentityKind::Address
-        | IdentityKind::FqdnByPreSharedKey => identification(identity).map_err(to_error),
+        | IdentityKind::FqdnByPreSharedKey => convert_to_ike_identity(identity).map_err(to_error),
     }
 }
 
-fn identification(identity: &IdentityPattern) -> Result<Identification, &'static str> {
+fn convert_to_ike_identity(identity: &IdentityPattern) -> Result<Identification, &'static str> {
     if identity.value.contains('*') {
         return Err("expected a single identity, not a wildcard pattern");
     }
     match identity.kind {
         IdentityKind::Fqdn => Ok(Identification::fqdn(&identity.value.to_ascii_lowercase())),
-        IdentityKind::KeyId => Ok(Identification::key_id(identity.value.as_bytes())),
+        IdentityKind::KeyId => Ok(Identification::from_key_id(identity.value.as_bytes())),
         IdentityKind::Address => identity
             .value
             .parse()
-            .map(Identification::address)
+            .map(Identification::from_ip_address)
             .map_err(|_| "the identity's value is not an IP address"),
         IdentityKind::DistinguishedName => Err(
             "a DistinguishedName identity requires a certificate and cannot use a pre-shared key",
@@ -243,7 +243,7 @@ struct PskTable {
 impl PskTable {
     fn load(path: &Path) -> Result<Self, IkeError> {
         let (mut keys, mut shared) = (BTreeMap::new(), BTreeMap::new());
-        for entry in config::pre_shared_keys(path)? {
+        for entry in config::load_pre_shared_keys(path)? {
             let key = Secret::from_slice(&entry.key);
             let is_pattern =
                 entry.identity.kind == IdentityKind::Fqdn && entry.identity.value.contains('*');
@@ -255,7 +255,10 @@ impl PskTable {
                     identity: entry.identity.to_string(),
                     reason,
                 };
-                keys.insert(identification(&entry.identity).map_err(to_error)?, key)
+                keys.insert(
+                    convert_to_ike_identity(&entry.identity).map_err(to_error)?,
+                    key,
+                )
             };
             if previous.is_some() {
                 return Err(IkeError::Duplicate {
@@ -293,7 +296,7 @@ impl PreSharedKeys for SharedPskTable {
 
 impl gdoi::responder::PreSharedKeys for SharedPskTable {
     fn key(&self, address: IpAddr) -> Option<&Secret> {
-        self.0.keys.get(&Identification::address(address))
+        self.0.keys.get(&Identification::from_ip_address(address))
     }
 }
 
@@ -319,7 +322,11 @@ mod tests {
             .expect("known");
         assert_eq!(found.as_bytes(), [11; 32]);
         assert!(table.key(&Identification::fqdn("m-2.member")).is_none());
-        assert!(table.key(&Identification::key_id(b"m-1.member")).is_none());
+        assert!(
+            table
+                .key(&Identification::from_key_id(b"m-1.member"))
+                .is_none()
+        );
     }
 
     #[test]

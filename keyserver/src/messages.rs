@@ -6,7 +6,7 @@ use runtime::message::Message;
 use runtime::message::Severity::{Debug, Error, Info, Warning};
 
 /// Returns the log message for an audit event from `keyserver-core`.
-pub(crate) fn for_event(event: &AuditEvent) -> &'static Message {
+pub(crate) fn message_for_audit_event(event: &AuditEvent) -> &'static Message {
     match event {
         AuditEvent::Registered { .. } => &REGISTERED,
         AuditEvent::RegisteredWithoutQuorum { .. } => &REGISTERED_WITHOUT_QUORUM,

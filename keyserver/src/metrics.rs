@@ -115,7 +115,7 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         registry.register(
             "build",
             "Build information",
-            Info::new(runtime::version::labels()),
+            Info::new(runtime::version::build_info_labels()),
         );
         registry
             .sub_registry_with_prefix("keyserver")
@@ -147,7 +147,7 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
 
     /// Records how many Raft voters the primary can and cannot reach. Passing `None` (unknown)
     /// clears the metric.
-    pub fn observe_voters(&self, voters: Option<(usize, usize)>) {
+    pub fn update_voter_metrics(&self, voters: Option<(usize, usize)>) {
         self.voters.clear();
         let Some((reachable, unreachable)) = voters else {
             return;
@@ -160,7 +160,7 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
 
     /// Updates the per-peer message and byte counters in place. Clearing and refilling them would
     /// look like a counter reset to a concurrent scrape.
-    pub fn observe_peers(&self, peers: &[(String, TrafficStats)]) {
+    pub fn update_peer_metrics(&self, peers: &[(String, TrafficStats)]) {
         for (peer, stats) in peers {
             for (family, direction, count) in [
                 (&self.peer_messages, "sent", stats.messages_sent),
@@ -181,7 +181,7 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
     /// Updates the per-group metrics from the status of each group.
     ///
     /// `unix_seconds` is the current wall-clock time.
-    pub fn observe_groups(&self, groups: &[GroupStatus], unix_seconds: f64) {
+    pub fn update_group_metrics(&self, groups: &[GroupStatus], unix_seconds: f64) {
         self.group_info.clear();
         self.members_capacity.clear();
         self.members.clear();
@@ -238,13 +238,13 @@ mod tests {
             .registration_rejected
             .get_or_create(&ReasonLabel { reason: "identity" })
             .inc();
-        metrics.observe_voters(Some((2, 1)));
+        metrics.update_voter_metrics(Some((2, 1)));
         let stats = TrafficStats {
             messages_received: 3,
             ..TrafficStats::default()
         };
         for _ in 0..2 {
-            metrics.observe_peers(&[("ks-1".to_owned(), stats)]);
+            metrics.update_peer_metrics(&[("ks-1".to_owned(), stats)]);
         }
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");

@@ -16,13 +16,13 @@ use runtime::health::Health;
 use runtime::log_event;
 use runtime::shutdown::{Shutdown, Trigger};
 use runtime::tls::TlsError;
-use runtime::vm_generation::VmGeneration;
+use runtime::vm_generation::VmGenerationWatcher;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub use self::check::check;
+pub use self::check::check_configuration;
 use self::credentials::{CertificateMetrics, CredentialSenders, CredentialSources, Credentials};
-use crate::admin::{self, AdminError};
+use crate::admin::{self, AdminBindError};
 use crate::config::{Config, ConfigError, Environment};
 use crate::ike::IkeError;
 use crate::messages;
@@ -51,7 +51,7 @@ pub enum ProcessError {
     #[error(transparent)]
     Udp(#[from] UdpError),
     #[error(transparent)]
-    Admin(#[from] AdminError),
+    Admin(#[from] AdminBindError),
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
     /// The health and metrics listener could not be bound.
@@ -101,7 +101,7 @@ pub enum StopReason {
 
 /// Runs the key server with the configuration at `path` until it has to stop or fails.
 pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
-    let mut generation = VmGeneration::watch();
+    let mut generation = VmGenerationWatcher::watch();
     let environment = Environment::from_env();
     let watched = FileWatcher::new(vec![path.to_owned()]);
     let config = Config::load(path, &environment)?;
@@ -109,7 +109,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let (trigger, shutdown) =
         Shutdown::on_signals().map_err(|error| ProcessError::Environment(error.to_string()))?;
     let health = Health::new();
-    health.block("group", "starting");
+    health.block_readiness("group", "starting");
     let (metrics, registry) = Metrics::new();
     let sources = CredentialSources::new(&config);
     let credentials = Credentials::load(&config)?;
@@ -146,11 +146,12 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let (ike, credentials_rx) = tokio::sync::mpsc::channel(1);
     let runner = Runner::new(&config, credentials.ike, sockets, metrics.clone());
     let (application, commit_rx) = RunnerApplication::channel(&runner);
-    let signing_keys = runner.signing_keys();
+    let signing_keys = runner.subscribe_signing_key_fingerprints();
     let mut runner_task =
         tokio::spawn(runner.run(commit_rx, request_rx, credentials_rx, raft_handle_rx));
 
-    let (roster, current_roster) = watch::channel(config.roster());
+    let (configured_servers_tx, configured_servers_rx) =
+        watch::channel(config.configured_key_servers());
     let (peer_server, server_tls) = watch::channel(Arc::new(credentials.peer_server));
     let (peer_client, client_tls) = watch::channel(Arc::new(credentials.peer_client));
     let (admin, admin_tls) = watch::channel(Arc::new(credentials.admin));
@@ -163,7 +164,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
 
     let failure = store.watch_failure();
     let settings = ConsensusSettings {
-        roster: current_roster,
+        configured_servers: configured_servers_rx,
         signing_keys,
         listen: config.cooperative.listen,
         server_tls,
@@ -176,10 +177,10 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     // Ignore the result. Sending cannot fail, because the event loop outlives Raft.
     let _ = raft_handle_tx.send(consensus.handle.clone());
     tasks.spawn(runtime::https::serve(
-        admin::ENDPOINT,
+        admin::CONNECTION_LIMITS,
         admin_listener,
         admin_tls,
-        admin::router(runner_handle.clone(), config.admin.access.clone()),
+        admin::build_router(runner_handle.clone(), config.admin.access.clone()),
         shutdown.clone(),
     ));
     let RaftHandle {
@@ -188,7 +189,11 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         ..
     } = &consensus.handle;
     let (role, waiting) = (role.clone(), waiting.subscribe());
-    tasks.spawn(readiness::watch(health.clone(), role, waiting));
+    tasks.spawn(readiness::update_on_role_change(
+        health.clone(),
+        role,
+        waiting,
+    ));
     // Keep the two file watchers in a separate task set. They never finish, so shutdown must not
     // wait for them.
     let mut watchers = JoinSet::new();
@@ -197,7 +202,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         environment,
         watched,
         config.clone(),
-        roster,
+        configured_servers_tx,
         renew_before,
     ));
     watchers.spawn(credentials::watch_files(
@@ -229,7 +234,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         })),
     };
     if let Err(error) = &outcome {
-        health.fail(error.to_string());
+        health.mark_failed(error.to_string());
     }
     let evictions = match outcome {
         Ok(StopReason::Diverged) => {
@@ -288,7 +293,7 @@ async fn wait_for_shutdown(
 /// election timeout.
 async fn stop(consensus: Consensus<RunnerApplication>, trigger: Trigger, mut tasks: JoinSet<()>) {
     consensus.shutdown().await;
-    trigger.fire();
+    trigger.request_shutdown();
     let finished = async { while tasks.join_next().await.is_some() {} };
     // Give the tasks two seconds to finish, then abort them.
     let _ = tokio::time::timeout(Duration::from_secs(2), finished).await;

@@ -41,14 +41,14 @@ pub fn main() -> ExitCode {
         return ExitCode::from(exit::USAGE);
     };
     let result = match arguments.command.unwrap_or(Command::Run) {
-        Command::Check => process::check(path).and_then(|summary| {
+        Command::Check => process::check_configuration(path).and_then(|summary| {
             standard_output::print_output(format_args!("{summary}\n")).map_err(|error| {
                 ProcessError::Environment(format!("cannot write to standard output: {error}"))
             })
         }),
         Command::Run => run(path),
     };
-    runtime::traces::finish();
+    runtime::traces::flush_and_shut_down();
     match result {
         Ok(()) => ExitCode::from(exit::OK),
         Err(error) => {
@@ -78,14 +78,14 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
         StopReason::Signal => Ok(()),
         StopReason::Diverged | StopReason::MachineRestored => {
             drop(executor);
-            let error = restart();
+            let error = reexec_process();
             Err(ProcessError::Stopped(format!("cannot restart: {error}")))
         }
     }
 }
 
 /// Re-executes the current binary with the same PID and arguments. Returns only on failure.
-fn restart() -> std::io::Error {
+fn reexec_process() -> std::io::Error {
     let mut arguments = std::env::args_os();
     match std::env::current_exe() {
         Ok(program) => std::process::Command::new(program)

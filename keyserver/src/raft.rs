@@ -22,13 +22,14 @@ mod rpc_server;
 pub mod state_machine;
 pub mod transport;
 
-pub use configured_servers::{InitialMember, Roster};
+pub use configured_servers::{ConfiguredKeyServers, InitialMember};
 pub use consensus::{Consensus, ConsensusError, ConsensusSettings};
-pub use election::Witnesses;
+pub use election::VoteTracker;
 pub use foreign_peers::{ForeignPeer, ForeignPeers};
 pub use handles::{RaftHandle, Timing};
 pub use membership_changes::{
-    ClusterView, MembershipStep, RemovalBlocker, desired_voters, next_step, removal_step,
+    ClusterView, MembershipStep, RemovalBlocker, desired_voter_count, next_membership_change,
+    next_removal_step,
 };
 pub use proposal::ProposeError;
 pub use removal::RemovalError;

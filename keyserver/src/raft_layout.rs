@@ -27,18 +27,18 @@ pub(crate) struct LayoutError(String);
 
 /// Conversion between an openraft type and a serializable form that stays stable across openraft
 /// versions.
-pub(crate) trait Layout: Sized {
+pub(crate) trait StableEncoding: Sized {
     type Record: Serialize + DeserializeOwned;
 
     fn to_record(&self) -> Self::Record;
     fn from_record(record: Self::Record) -> Result<Self, LayoutError>;
 }
 
-pub(crate) fn encode(value: &impl Layout) -> Zeroizing<Vec<u8>> {
+pub(crate) fn encode(value: &impl StableEncoding) -> Zeroizing<Vec<u8>> {
     Zeroizing::new(postcard::to_stdvec(&value.to_record()).expect("records serialise to memory"))
 }
 
-pub(crate) fn decode<T: Layout>(bytes: &[u8]) -> Result<T, LayoutError> {
+pub(crate) fn decode<T: StableEncoding>(bytes: &[u8]) -> Result<T, LayoutError> {
     match postcard::take_from_bytes(bytes) {
         Ok((record, [])) => T::from_record(record),
         Ok((_, rest)) => Err(LayoutError(format!("{} trailing bytes", rest.len()))),
@@ -49,48 +49,48 @@ pub(crate) fn decode<T: Layout>(bytes: &[u8]) -> Result<T, LayoutError> {
 /// Serializes an openraft type in this module's stable format. This function and [`deserialize`]
 /// implement `#[serde(with = "raft_layout")]`.
 pub(crate) fn serialize<S: Serializer>(
-    value: &impl Layout,
+    value: &impl StableEncoding,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     value.to_record().serialize(serializer)
 }
 
-pub(crate) fn deserialize<'de, T: Layout, D: Deserializer<'de>>(
+pub(crate) fn deserialize<'de, T: StableEncoding, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     T::from_record(T::Record::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 /// A serialized log ID: term, leader ID and index.
-type LogIdRecord = (u64, NodeId, u64);
+type SerializedLogId = (u64, NodeId, u64);
 /// A serialized vote: term, candidate ID and whether a quorum granted the vote.
-type VoteRecord = (u64, NodeId, bool);
+type SerializedVote = (u64, NodeId, bool);
 /// A serialized membership: the voter sets and all nodes.
-type MembershipRecord = (Vec<BTreeSet<NodeId>>, BTreeMap<NodeId, KeyServerNode>);
+type SerializedMembership = (Vec<BTreeSet<NodeId>>, BTreeMap<NodeId, KeyServerNode>);
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum PayloadRecord {
+pub(crate) enum SerializedEntryPayload {
     Blank,
     Command(CommandBytes),
-    Membership(MembershipRecord),
+    Membership(SerializedMembership),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum AppendResponseRecord {
+pub(crate) enum SerializedAppendResponse {
     Success,
-    PartialSuccess(Option<LogIdRecord>),
+    PartialSuccess(Option<SerializedLogId>),
     Conflict,
-    HigherVote(VoteRecord),
+    HigherVote(SerializedVote),
 }
 
 /// A serialized leadership transfer error. Each variant holds the expected and the actual value.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum TransferErrorRecord {
-    VoteChanged(VoteRecord, VoteRecord),
-    LogNotFlushed(Option<LogIdRecord>, Option<LogIdRecord>),
+pub(crate) enum SerializedTransferError {
+    VoteChanged(SerializedVote, SerializedVote),
+    LogNotFlushed(Option<SerializedLogId>, Option<SerializedLogId>),
 }
 
-impl<T: Layout> Layout for Option<T> {
+impl<T: StableEncoding> StableEncoding for Option<T> {
     type Record = Option<T::Record>;
 
     fn to_record(&self) -> Self::Record {
@@ -102,27 +102,27 @@ impl<T: Layout> Layout for Option<T> {
     }
 }
 
-impl Layout for LogId {
-    type Record = LogIdRecord;
+impl StableEncoding for LogId {
+    type Record = SerializedLogId;
 
-    fn to_record(&self) -> LogIdRecord {
+    fn to_record(&self) -> SerializedLogId {
         let leader = self.committed_leader_id();
         (leader.term, leader.node_id, self.index())
     }
 
-    fn from_record((term, node_id, index): LogIdRecord) -> Result<Self, LayoutError> {
+    fn from_record((term, node_id, index): SerializedLogId) -> Result<Self, LayoutError> {
         Ok(Self::new(CommittedLeaderId { term, node_id }, index))
     }
 }
 
-impl Layout for Vote {
-    type Record = VoteRecord;
+impl StableEncoding for Vote {
+    type Record = SerializedVote;
 
-    fn to_record(&self) -> VoteRecord {
+    fn to_record(&self) -> SerializedVote {
         (self.leader_id.term, self.leader_id.node_id, self.committed)
     }
 
-    fn from_record((term, node_id, committed): VoteRecord) -> Result<Self, LayoutError> {
+    fn from_record((term, node_id, committed): SerializedVote) -> Result<Self, LayoutError> {
         Ok(Self {
             leader_id: CommittedLeaderId { term, node_id },
             committed,
@@ -130,15 +130,15 @@ impl Layout for Vote {
     }
 }
 
-impl Layout for Membership {
-    type Record = MembershipRecord;
+impl StableEncoding for Membership {
+    type Record = SerializedMembership;
 
-    fn to_record(&self) -> MembershipRecord {
+    fn to_record(&self) -> SerializedMembership {
         let nodes = self.nodes().map(|(id, node)| (*id, node.clone()));
         (self.get_joint_config().clone(), nodes.collect())
     }
 
-    fn from_record((voters, nodes): MembershipRecord) -> Result<Self, LayoutError> {
+    fn from_record((voters, nodes): SerializedMembership) -> Result<Self, LayoutError> {
         if voters.is_empty() && nodes.is_empty() {
             return Ok(Self::default());
         }
@@ -146,15 +146,15 @@ impl Layout for Membership {
     }
 }
 
-impl Layout for Entry {
-    type Record = (LogIdRecord, PayloadRecord);
+impl StableEncoding for Entry {
+    type Record = (SerializedLogId, SerializedEntryPayload);
 
     fn to_record(&self) -> Self::Record {
         let payload = match &self.payload {
-            EntryPayload::Blank => PayloadRecord::Blank,
-            EntryPayload::Normal(command) => PayloadRecord::Command(command.clone()),
+            EntryPayload::Blank => SerializedEntryPayload::Blank,
+            EntryPayload::Normal(command) => SerializedEntryPayload::Command(command.clone()),
             EntryPayload::Membership(membership) => {
-                PayloadRecord::Membership(membership.to_record())
+                SerializedEntryPayload::Membership(membership.to_record())
             }
         };
         (self.log_id.to_record(), payload)
@@ -163,16 +163,22 @@ impl Layout for Entry {
     fn from_record((position, payload): Self::Record) -> Result<Self, LayoutError> {
         let log_id = LogId::from_record(position)?;
         let payload = match payload {
-            PayloadRecord::Blank => EntryPayload::Blank,
-            PayloadRecord::Command(command) => EntryPayload::Normal(command),
-            PayloadRecord::Membership(it) => EntryPayload::Membership(Layout::from_record(it)?),
+            SerializedEntryPayload::Blank => EntryPayload::Blank,
+            SerializedEntryPayload::Command(command) => EntryPayload::Normal(command),
+            SerializedEntryPayload::Membership(it) => {
+                EntryPayload::Membership(StableEncoding::from_record(it)?)
+            }
         };
         Ok(Self { log_id, payload })
     }
 }
 
-impl Layout for SnapshotMeta {
-    type Record = (Option<LogIdRecord>, Option<LogIdRecord>, MembershipRecord);
+impl StableEncoding for SnapshotMeta {
+    type Record = (
+        Option<SerializedLogId>,
+        Option<SerializedLogId>,
+        SerializedMembership,
+    );
 
     fn to_record(&self) -> Self::Record {
         let stored = &self.last_membership;
@@ -182,22 +188,22 @@ impl Layout for SnapshotMeta {
 
     fn from_record((last, since, membership): Self::Record) -> Result<Self, LayoutError> {
         let (since, membership) = (
-            Layout::from_record(since)?,
-            Layout::from_record(membership)?,
+            StableEncoding::from_record(since)?,
+            StableEncoding::from_record(membership)?,
         );
         Ok(Self {
-            last_log_id: Layout::from_record(last)?,
+            last_log_id: StableEncoding::from_record(last)?,
             last_membership: StoredMembership::new(since, membership),
         })
     }
 }
 
-impl Layout for AppendEntriesRequest<Types> {
+impl StableEncoding for AppendEntriesRequest<Types> {
     type Record = (
-        VoteRecord,
-        Option<LogIdRecord>,
-        Vec<(LogIdRecord, PayloadRecord)>,
-        Option<LogIdRecord>,
+        SerializedVote,
+        Option<SerializedLogId>,
+        Vec<(SerializedLogId, SerializedEntryPayload)>,
+        Option<SerializedLogId>,
     );
 
     fn to_record(&self) -> Self::Record {
@@ -211,42 +217,44 @@ impl Layout for AppendEntriesRequest<Types> {
     ) -> Result<Self, LayoutError> {
         let entries = entries.into_iter().map(Entry::from_record);
         Ok(Self {
-            vote: Layout::from_record(vote)?,
-            prev_log_id: Layout::from_record(previous)?,
+            vote: StableEncoding::from_record(vote)?,
+            prev_log_id: StableEncoding::from_record(previous)?,
             entries: entries.collect::<Result<_, _>>()?,
-            leader_commit: Layout::from_record(committed)?,
+            leader_commit: StableEncoding::from_record(committed)?,
         })
     }
 }
 
-impl Layout for AppendEntriesResponse<Types> {
-    type Record = AppendResponseRecord;
+impl StableEncoding for AppendEntriesResponse<Types> {
+    type Record = SerializedAppendResponse;
 
-    fn to_record(&self) -> AppendResponseRecord {
+    fn to_record(&self) -> SerializedAppendResponse {
         match self {
-            Self::Success => AppendResponseRecord::Success,
+            Self::Success => SerializedAppendResponse::Success,
             Self::PartialSuccess(matched) => {
-                AppendResponseRecord::PartialSuccess(matched.to_record())
+                SerializedAppendResponse::PartialSuccess(matched.to_record())
             }
-            Self::Conflict => AppendResponseRecord::Conflict,
-            Self::HigherVote(vote) => AppendResponseRecord::HigherVote(vote.to_record()),
+            Self::Conflict => SerializedAppendResponse::Conflict,
+            Self::HigherVote(vote) => SerializedAppendResponse::HigherVote(vote.to_record()),
         }
     }
 
-    fn from_record(record: AppendResponseRecord) -> Result<Self, LayoutError> {
+    fn from_record(record: SerializedAppendResponse) -> Result<Self, LayoutError> {
         Ok(match record {
-            AppendResponseRecord::Success => Self::Success,
-            AppendResponseRecord::PartialSuccess(matched) => {
-                Self::PartialSuccess(Layout::from_record(matched)?)
+            SerializedAppendResponse::Success => Self::Success,
+            SerializedAppendResponse::PartialSuccess(matched) => {
+                Self::PartialSuccess(StableEncoding::from_record(matched)?)
             }
-            AppendResponseRecord::Conflict => Self::Conflict,
-            AppendResponseRecord::HigherVote(vote) => Self::HigherVote(Layout::from_record(vote)?),
+            SerializedAppendResponse::Conflict => Self::Conflict,
+            SerializedAppendResponse::HigherVote(vote) => {
+                Self::HigherVote(StableEncoding::from_record(vote)?)
+            }
         })
     }
 }
 
-impl Layout for VoteRequest<Types> {
-    type Record = (VoteRecord, Option<LogIdRecord>, bool);
+impl StableEncoding for VoteRequest<Types> {
+    type Record = (SerializedVote, Option<SerializedLogId>, bool);
 
     fn to_record(&self) -> Self::Record {
         let last = self.last_log_id.to_record();
@@ -255,15 +263,15 @@ impl Layout for VoteRequest<Types> {
 
     fn from_record((vote, last, leadership_transfer): Self::Record) -> Result<Self, LayoutError> {
         Ok(Self {
-            vote: Layout::from_record(vote)?,
-            last_log_id: Layout::from_record(last)?,
+            vote: StableEncoding::from_record(vote)?,
+            last_log_id: StableEncoding::from_record(last)?,
             leadership_transfer,
         })
     }
 }
 
-impl Layout for VoteResponse<Types> {
-    type Record = (VoteRecord, bool, Option<LogIdRecord>);
+impl StableEncoding for VoteResponse<Types> {
+    type Record = (SerializedVote, bool, Option<SerializedLogId>);
 
     fn to_record(&self) -> Self::Record {
         let last = self.last_log_id.to_record();
@@ -272,12 +280,12 @@ impl Layout for VoteResponse<Types> {
 
     fn from_record((vote, granted, last): Self::Record) -> Result<Self, LayoutError> {
         let vote = Vote::from_record(vote)?;
-        Ok(Self::new(vote, Layout::from_record(last)?, granted))
+        Ok(Self::new(vote, StableEncoding::from_record(last)?, granted))
     }
 }
 
-impl Layout for TransferLeaderRequest<Types> {
-    type Record = (VoteRecord, NodeId, Option<LogIdRecord>);
+impl StableEncoding for TransferLeaderRequest<Types> {
+    type Record = (SerializedVote, NodeId, Option<SerializedLogId>);
 
     fn to_record(&self) -> Self::Record {
         let last = self.last_log_id().map(LogId::to_record);
@@ -288,21 +296,21 @@ impl Layout for TransferLeaderRequest<Types> {
         Ok(Self::new(
             Vote::from_record(from)?,
             to,
-            Layout::from_record(last)?,
+            StableEncoding::from_record(last)?,
         ))
     }
 }
 
-impl Layout for TransferLeaderResponse<Types> {
-    type Record = Result<(), TransferErrorRecord>;
+impl StableEncoding for TransferLeaderResponse<Types> {
+    type Record = Result<(), SerializedTransferError>;
 
     fn to_record(&self) -> Self::Record {
         self.clone().map_err(|error| match error {
             TransferLeaderError::VoteChanged { expected, actual } => {
-                TransferErrorRecord::VoteChanged(expected.to_record(), actual.to_record())
+                SerializedTransferError::VoteChanged(expected.to_record(), actual.to_record())
             }
             TransferLeaderError::LogNotFlushed { expected, actual } => {
-                TransferErrorRecord::LogNotFlushed(expected.to_record(), actual.to_record())
+                SerializedTransferError::LogNotFlushed(expected.to_record(), actual.to_record())
             }
         })
     }
@@ -312,30 +320,30 @@ impl Layout for TransferLeaderResponse<Types> {
             return Ok(Ok(()));
         };
         Ok(Err(match record {
-            TransferErrorRecord::VoteChanged(expected, actual) => {
+            SerializedTransferError::VoteChanged(expected, actual) => {
                 TransferLeaderError::VoteChanged {
-                    expected: Layout::from_record(expected)?,
-                    actual: Layout::from_record(actual)?,
+                    expected: StableEncoding::from_record(expected)?,
+                    actual: StableEncoding::from_record(actual)?,
                 }
             }
-            TransferErrorRecord::LogNotFlushed(expected, actual) => {
+            SerializedTransferError::LogNotFlushed(expected, actual) => {
                 TransferLeaderError::LogNotFlushed {
-                    expected: Layout::from_record(expected)?,
-                    actual: Layout::from_record(actual)?,
+                    expected: StableEncoding::from_record(expected)?,
+                    actual: StableEncoding::from_record(actual)?,
                 }
             }
         }))
     }
 }
 
-impl Layout for SnapshotResponse<Types> {
-    type Record = VoteRecord;
+impl StableEncoding for SnapshotResponse<Types> {
+    type Record = SerializedVote;
 
-    fn to_record(&self) -> VoteRecord {
+    fn to_record(&self) -> SerializedVote {
         self.vote.to_record()
     }
 
-    fn from_record(vote: VoteRecord) -> Result<Self, LayoutError> {
+    fn from_record(vote: SerializedVote) -> Result<Self, LayoutError> {
         Vote::from_record(vote).map(Self::new)
     }
 }
@@ -343,13 +351,13 @@ impl Layout for SnapshotResponse<Types> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_types::RetiredNode;
+    use crate::raft_types::RemovedNode;
 
     #[test]
     fn retired_nodes_round_trip() {
         let node = KeyServerNode {
             name: "ks-0".to_owned(),
-            retired: vec![RetiredNode {
+            retired: vec![RemovedNode {
                 node_id: 7,
                 name: "ks-2".to_owned(),
             }],

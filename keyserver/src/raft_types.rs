@@ -64,7 +64,7 @@ pub(crate) fn replication_lag(metrics: &Metrics, id: NodeId) -> u64 {
 }
 
 /// Fingerprints of the rekey signing keys, by group name.
-pub type SigningKeys = BTreeMap<String, String>;
+pub type SigningKeyFingerprints = BTreeMap<String, String>;
 
 /// Metadata of a key server, stored in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,12 +82,12 @@ pub struct KeyServerNode {
     /// Nodes that an administrator removed from the cluster. The leader stores this list in its own
     /// node metadata.
     #[serde(default)]
-    pub retired: Vec<RetiredNode>,
+    pub retired: Vec<RemovedNode>,
 }
 
 impl KeyServerNode {
     /// Compares the metadata of two nodes, ignoring their lists of removed nodes.
-    pub fn eq_ignoring_retired(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_removed_nodes(&self, other: &Self) -> bool {
         let mut same = self.clone();
         same.retired.clone_from(&other.retired);
         same == *other
@@ -96,14 +96,14 @@ impl KeyServerNode {
 
 /// A node that an administrator removed from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RetiredNode {
+pub struct RemovedNode {
     pub node_id: NodeId,
     /// Name of the removed key server.
     pub name: String,
 }
 
 /// Returns all nodes that `membership` records as removed.
-pub fn retired_nodes(membership: &Membership) -> impl Iterator<Item = &RetiredNode> {
+pub fn iter_removed_nodes(membership: &Membership) -> impl Iterator<Item = &RemovedNode> {
     membership.nodes().flat_map(|(_, node)| &node.retired)
 }
 
@@ -187,15 +187,15 @@ impl serde::de::Visitor<'_> for BytesVisitor {
 /// Data and messages from another cluster are rejected, because Raft's behaviour is undefined if
 /// two clusters are mixed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Incarnation(pub [u8; 16]);
+pub struct RaftClusterId(pub [u8; 16]);
 
-impl fmt::Debug for Incarnation {
+impl fmt::Debug for RaftClusterId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, formatter)
     }
 }
 
-impl fmt::Display for Incarnation {
+impl fmt::Display for RaftClusterId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&hex::encode(self.0))
     }

@@ -29,8 +29,8 @@ const MIN_PASSPHRASE_CHARS: usize = 12;
 /// Iteration count that OWASP recommends for PBKDF2 with HMAC-SHA-256.
 const PBKDF2_ITERATIONS: u32 = 600_000;
 
-const RSA_ENCRYPTION: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
-const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
+const RSA_ENCRYPTION_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
+const ED25519_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
 /// DER prefix of an Ed25519 SubjectPublicKeyInfo (RFC 8410 §4). The 32-byte public key comes after
 /// this prefix.
 const ED25519_SPKI_PREFIX: [u8; 12] = [
@@ -88,12 +88,12 @@ pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, Sig
         SignatureAlgorithm::RsaPss3072 => {
             let key = PrivateKey::new(&mut KernelRandom, RSA_BITS).map_err(generation_error)?;
             let private_key = key.to_pkcs8_der().map_err(generation_error)?;
-            rsa_material(&key, private_key.as_bytes())
+            build_rsa_key_material(&key, private_key.as_bytes())
         }
         SignatureAlgorithm::Ed25519 => {
             let document =
                 Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new()).map_err(generation_error)?;
-            ed25519_material(document.as_ref())
+            build_ed25519_key_material(document.as_ref())
         }
     }
 }
@@ -139,15 +139,15 @@ pub fn import(
     let info =
         PrivateKeyInfoRef::try_from(document.as_bytes()).map_err(|_| SigningKeyError::Decrypt)?;
     let algorithm = info.algorithm.oid;
-    if algorithm == RSA_ENCRYPTION {
+    if algorithm == RSA_ENCRYPTION_OID {
         let key = PrivateKey::from_pkcs8_der(document.as_bytes()).map_err(invalid_key_error)?;
         let bits = key.n().bit_width_vartime() as usize;
         if !(MIN_RSA_BITS..=MAX_RSA_BITS).contains(&bits) {
             return Err(SigningKeyError::Size(bits));
         }
-        rsa_material(&key, document.as_bytes())
-    } else if algorithm == ED25519 {
-        ed25519_material(document.as_bytes())
+        build_rsa_key_material(&key, document.as_bytes())
+    } else if algorithm == ED25519_OID {
+        build_ed25519_key_material(document.as_bytes())
     } else {
         Err(SigningKeyError::Algorithm(algorithm.to_string()))
     }
@@ -161,7 +161,10 @@ fn invalid_key_error(error: impl ToString) -> SigningKeyError {
     SigningKeyError::Invalid(error.to_string())
 }
 
-fn rsa_material(key: &PrivateKey, der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
+fn build_rsa_key_material(
+    key: &PrivateKey,
+    der: &[u8],
+) -> Result<SigningKeyMaterial, SigningKeyError> {
     let public_key = key
         .to_public_key()
         .to_public_key_der()
@@ -173,7 +176,7 @@ fn rsa_material(key: &PrivateKey, der: &[u8]) -> Result<SigningKeyMaterial, Sign
     })
 }
 
-fn ed25519_material(der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
+fn build_ed25519_key_material(der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
     let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(invalid_key_error)?;
     let mut public_key = ED25519_SPKI_PREFIX.to_vec();
     public_key.extend_from_slice(pair.public_key().as_ref());

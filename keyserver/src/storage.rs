@@ -17,7 +17,7 @@ mod writer;
 
 pub use error::StorageError;
 pub use format::{FORMAT_VERSION, NodeIdentity};
-pub use sealing::{OpenError, SealingKey, SealingKeyId};
+pub use sealing::{DecryptError, SealingKey, SealingKeyId};
 pub use store::Store;
 
 #[cfg(test)]

@@ -140,7 +140,10 @@ impl Sockets {
             return;
         };
         let (local, remote) = (transmit.local, transmit.remote);
-        match self.send_failure_log_limiter.admit(runtime::clock::now()) {
+        match self
+            .send_failure_log_limiter
+            .try_acquire(runtime::clock::now())
+        {
             Some(left_out) => log_event!(&messages::SEND_FAILED, %local, %remote, %error, left_out),
             None => messages::SEND_FAILED.count(),
         }

@@ -19,7 +19,7 @@ use crate::explain::PacketQuery;
 
 /// Group encrypted transport VPN: show and manage groups, key servers and members.
 #[derive(Parser)]
-#[command(name = "kubectl-getvpn", bin_name = "kubectl getvpn", version = runtime::version::text(), after_help = EXAMPLES)]
+#[command(name = "kubectl-getvpn", bin_name = "kubectl getvpn", version = runtime::version::version_with_commit(), after_help = EXAMPLES)]
 pub struct Arguments {
     #[command(flatten)]
     pub cluster: ClusterArguments,
@@ -48,7 +48,7 @@ pub struct PacketArgs {
     /// Destination address. On a cluster, this can also be a pod, workload or Service
     pub destination: String,
     /// IP protocol, such as TCP, UDP or ICMP, or its number; all by default
-    #[arg(long, value_parser = crate::explain::protocol)]
+    #[arg(long, value_parser = crate::explain::parse_protocol)]
     pub protocol: Option<u8>,
     /// Source port and destination port; all ports by default
     #[arg(long, num_args = 2, value_names = ["SOURCE", "DESTINATION"])]

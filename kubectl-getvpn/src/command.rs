@@ -19,13 +19,13 @@ use crate::cluster::table::render_structured;
 use crate::explain::explain;
 use crate::import::cisco_ios::MigrationAddresses;
 use testbed::error::LabError;
-use testbed::resources::Resources;
+use testbed::resources::ValidatedManifests;
 
 /// Exit code for a command whose checks found problems.
 const EXIT_CHECKS_FAILED: u8 = 3;
 
 /// Returns exit code 0 if the checks passed, and 3 otherwise.
-fn check_exit_code(passed: bool) -> ExitCode {
+fn exit_code_for_checks(passed: bool) -> ExitCode {
     ExitCode::from(if passed { 0 } else { EXIT_CHECKS_FAILED })
 }
 
@@ -41,7 +41,7 @@ pub(crate) enum CommandError {
 
 impl CommandError {
     /// Creates an error for an invalid command line or a reference to a missing object.
-    fn usage(message: impl Into<String>) -> Self {
+    fn usage_error(message: impl Into<String>) -> Self {
         ClusterError::Usage(message.into()).into()
     }
 
@@ -82,11 +82,11 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {
         Command::Explain { file, packet } => {
             let address = |text: &str| {
                 let message = format!("{text:?} is not an IP address; omit --file to use pod names");
-                text.parse().map_err(|_| CommandError::usage(message))
+                text.parse().map_err(|_| CommandError::usage_error(message))
             };
             let query = packet.to_query(address(&packet.source)?, address(&packet.destination)?);
-            let resources = Resources::load(&file)?;
-            for note in resources.notes() {
+            let resources = ValidatedManifests::load(&file)?;
+            for note in resources.warning_messages() {
                 runtime::print_error!("note: {note}");
             }
             let explanations = explain(&resources, &query)?;
@@ -103,8 +103,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {
             match shell {
                 CompletionTarget::Kubectl if words.is_empty() => try_print!("{}", completion::KUBECTL_COMPLETION_SCRIPT),
                 CompletionTarget::Kubectl => {
-                    let candidates = completion::candidates(Arguments::command(), &words);
-                    let names = cluster::completion_names(&candidates);
+                    let candidates = completion::find_candidates(Arguments::command(), &words);
+                    let names = cluster::fetch_completion_names(&candidates);
                     try_print!("{}", candidates.render(names));
                 }
                 CompletionTarget::Shell(shell) => {
@@ -122,7 +122,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Version => {
-            try_println!("kubectl-getvpn {}", version::text());
+            try_println!("kubectl-getvpn {}", version::version_with_commit());
             Ok(ExitCode::SUCCESS)
         }
     }

@@ -10,16 +10,16 @@ use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
 use operator_core::bypass_pods::to_wildcard_flow;
 use operator_core::explain::{PolicyMatch, rules_in_order};
-use operator_core::group_member::coverage::bypass_rules;
+use operator_core::group_member::coverage::bypass_flow_to_deny_rules;
 use serde::Serialize;
 
 pub(crate) use pods::{PacketEndpoint, explain_between};
-pub(crate) use query::{PacketQuery, protocol};
+pub(crate) use query::{PacketQuery, parse_protocol};
 
 use query::RuleMatch;
 use testbed::error::LabError;
-use testbed::plan::Plan;
-use testbed::resources::Resources;
+use testbed::plan::LabPlan;
+use testbed::resources::ValidatedManifests;
 
 /// UDP ports used for registrations and rekeys.
 const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
@@ -50,14 +50,14 @@ impl fmt::Display for Explanation {
 ///
 /// Fails if the packet mixes address families or a policy cannot be built.
 pub(crate) fn explain(
-    resources: &Resources,
+    resources: &ValidatedManifests,
     query: &PacketQuery,
 ) -> Result<Vec<Explanation>, LabError> {
     query.validate()?;
     let policies = resources
         .groups
         .iter()
-        .map(|group| resources.policy(group.metadata.name.as_deref().unwrap_or_default()))
+        .map(|group| resources.build_policy(group.metadata.name.as_deref().unwrap_or_default()))
         .collect::<Result<Vec<_>, _>>()?;
     let mut lines = Vec::new();
     for policy in &policies {
@@ -72,14 +72,14 @@ pub(crate) fn explain(
 /// Returns the distinct group lists of members that join several groups. Each list keeps the
 /// member's own order. If there is no such member, returns one list of all groups.
 fn group_combinations<'a>(
-    resources: &Resources,
+    resources: &ValidatedManifests,
     policies: &'a [GroupPolicy],
 ) -> Vec<Vec<&'a GroupPolicy>> {
     if policies.len() < 2 {
         return Vec::new();
     }
     let mut found: Vec<Vec<&GroupPolicy>> = Vec::new();
-    let members = Plan::new(resources, None)
+    let members = LabPlan::new(resources, None)
         .map(|plan| plan.members)
         .unwrap_or_default();
     for member in members {
@@ -100,7 +100,7 @@ fn group_combinations<'a>(
 /// Explains how members of the given groups handle an outbound packet. If GroupMembers handle it
 /// differently, each gets its own explanation.
 fn explain_for_members(
-    resources: &Resources,
+    resources: &ValidatedManifests,
     policies: &[&GroupPolicy],
     query: &PacketQuery,
 ) -> Vec<Explanation> {
@@ -147,7 +147,7 @@ fn describe_verdict(
     let rule_match = |flow: &Flow| {
         // Match only the outbound rules of a bypass flow. Skip the mirrored inbound rules, because
         // the packet is outbound.
-        let rules = bypass_rules(flow)
+        let rules = bypass_flow_to_deny_rules(flow)
             .into_iter()
             .filter(|rule| rule.name == flow.name);
         let matches = rules.map(|rule| query.match_rule(&rule));
@@ -169,10 +169,13 @@ fn describe_verdict(
             }
         }
         for flow in &member.spec.bypass_pods {
-            const POD_CONDITION: &str = "it goes to one of the pods that the flow names";
+            const BYPASS_PODS_CONDITION_TEXT: &str =
+                "it goes to one of the pods that the flow names";
             let condition = match rule_match(&to_wildcard_flow(flow)) {
-                RuleMatch::Yes => POD_CONDITION.to_owned(),
-                RuleMatch::Conditional(condition) => format!("{condition}, and {POD_CONDITION}"),
+                RuleMatch::Yes => BYPASS_PODS_CONDITION_TEXT.to_owned(),
+                RuleMatch::Conditional(condition) => {
+                    format!("{condition}, and {BYPASS_PODS_CONDITION_TEXT}")
+                }
                 RuleMatch::No => continue,
             };
             output += &conditional_clause(&condition, &outcome(&flow.name, "bypassPods"));
@@ -187,7 +190,7 @@ fn describe_verdict(
             if rule_match == RuleMatch::No {
                 continue;
             }
-            let caveat = encryption_caveat(policy, member.copied(), rule, query);
+            let caveat = describe_encryption_exception(policy, member.copied(), rule, query);
             let outcome = format!("{}{caveat}", PolicyMatch::Rule { association, rule });
             match rule_match {
                 RuleMatch::Conditional(condition) => {
@@ -206,7 +209,7 @@ fn conditional_clause(condition: &str, outcome: &str) -> String {
 
 /// Describes why a packet might be sent unencrypted despite matching a permit rule. Returns an
 /// empty string if no such exception applies.
-fn encryption_caveat(
+fn describe_encryption_exception(
     policy: &GroupPolicy,
     member: Option<&GroupMember>,
     rule: &Rule,

@@ -18,17 +18,19 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, PostParams, Preconditions};
 use kube::{Api, Client, ResourceExt};
-use operator_core::key_server::build::secrets::TLS_TRUST;
+use operator_core::key_server::build::secrets::TLS_CA_BUNDLE_FILE;
 use operator_core::{labels, names};
 use runtime::{pem, text};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
 pub use inspect::inspect_certificate;
-pub use issue::{Ca, CertificateUsage, IssueError, IssuedCertificate, Subject, requested_name};
+pub use issue::{
+    Ca, CertificateUsage, IssuanceError, IssuedCertificate, Subject, parse_csr_dns_name,
+};
 
 /// Maximum lifetime of a member certificate, in seconds.
-const MAX_MEMBER_CERTIFICATE_SECONDS: u64 = 7 * 24 * 3600;
+const MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS: u64 = 7 * 24 * 3600;
 
 /// An error from loading a group's CAs or issuing a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +60,7 @@ pub enum CaError {
     Kubernetes(#[from] kube::Error),
     /// The CSR is invalid, or generating the certificate failed.
     #[error(transparent)]
-    Issue(#[from] IssueError),
+    Issue(#[from] IssuanceError),
 }
 
 /// The TLS CA and the IKE CA of one group.
@@ -116,7 +118,7 @@ impl CaStore {
     /// Returns the CAs of a group. Fails with [`CaError::NotCreated`] if they do not exist yet.
     pub async fn get(&self, namespace: &str, group: &str) -> Result<Arc<GroupCas>, CaError> {
         let key = (namespace.to_owned(), group.to_owned());
-        let name = names::ca_secret(namespace, group);
+        let name = names::ca_secret_name(namespace, group);
         let found = self.secrets.get_opt(&name).await?;
         let mut cache = self.cache.lock().await;
         let Some(secret) = found else {
@@ -162,7 +164,7 @@ impl CaStore {
     /// Deletes the CA Secret of a group, if it exists. An unrelated Secret with the same name is
     /// left untouched.
     pub async fn delete(&self, namespace: &str, group: &str) -> Result<(), CaError> {
-        let name = names::ca_secret(namespace, group);
+        let name = names::ca_secret_name(namespace, group);
         let Some(secret) = self.secrets.get_opt(&name).await? else {
             return Ok(());
         };
@@ -198,12 +200,12 @@ impl CaStore {
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
         let found = secrets.get_opt(secret).await?;
         let mut data = found.and_then(|found| found.data).unwrap_or_default();
-        let ca_bundle = data.remove(TLS_TRUST);
+        let ca_bundle = data.remove(TLS_CA_BUNDLE_FILE);
         for value in data.into_values() {
             drop(Zeroizing::new(value.0));
         }
         ca_bundle
-            .filter(|ca_bundle| pem::certificates(&ca_bundle.0, TLS_TRUST).is_ok())
+            .filter(|ca_bundle| pem::parse_certificates(&ca_bundle.0, TLS_CA_BUNDLE_FILE).is_ok())
             .map(|ca_bundle| format!("{}\n", text::decode_ascii(&ca_bundle.0).trim_end()))
             .ok_or_else(|| CaError::InvalidUserSecret(secret.to_owned()))
     }
@@ -217,7 +219,7 @@ impl CaStore {
     /// # Errors
     /// Returns [`CaError::Issue`] if the CSR is invalid. Depending on the group's authentication
     /// settings, can also return [`CaError::IssuanceDisabled`] or [`CaError::InvalidUserSecret`].
-    pub async fn sign_member(
+    pub async fn issue_member_certificate(
         &self,
         group: &GetVpnGroup,
         request: &str,
@@ -236,8 +238,8 @@ impl CaStore {
         let namespace = group.namespace().unwrap_or_default();
         let cas = self.get(&namespace, &name).await?;
         let seconds = u64::try_from(source.duration_seconds)
-            .unwrap_or(MAX_MEMBER_CERTIFICATE_SECONDS)
-            .min(MAX_MEMBER_CERTIFICATE_SECONDS);
+            .unwrap_or(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS)
+            .min(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS);
         let chain = cas.ike.sign_request(
             request,
             identity,
@@ -266,10 +268,10 @@ impl CaStore {
 
 /// Type of the Secret that stores a group's CAs.
 const CA_SECRET_TYPE: &str = "getvpn.dev/authority";
-const TLS_CERTIFICATE: &str = "tls.crt";
-const TLS_KEY: &str = "tls.key";
-const IKE_CERTIFICATE: &str = "ike.crt";
-const IKE_KEY: &str = "ike.key";
+const TLS_CA_CERTIFICATE_ENTRY: &str = "tls.crt";
+const TLS_CA_KEY_ENTRY: &str = "tls.key";
+const IKE_CA_CERTIFICATE_ENTRY: &str = "ike.crt";
+const IKE_CA_KEY_ENTRY: &str = "ike.key";
 
 fn generate_ca_secret(namespace: &str, group: &str) -> Result<Secret, CaError> {
     let now = runtime::clock::since_epoch();
@@ -278,12 +280,12 @@ fn generate_ca_secret(namespace: &str, group: &str) -> Result<Secret, CaError> {
         immutable: Some(true),
         ..Secret::default()
     };
-    secret.metadata.name = Some(names::ca_secret(namespace, group));
+    secret.metadata.name = Some(names::ca_secret_name(namespace, group));
     secret.metadata.labels = Some(labels::for_group(group));
     let data = secret.data.get_or_insert_default();
     for (purpose, certificate_entry, key_entry) in [
-        ("TLS", TLS_CERTIFICATE, TLS_KEY),
-        ("IKE", IKE_CERTIFICATE, IKE_KEY),
+        ("TLS", TLS_CA_CERTIFICATE_ENTRY, TLS_CA_KEY_ENTRY),
+        ("IKE", IKE_CA_CERTIFICATE_ENTRY, IKE_CA_KEY_ENTRY),
     ] {
         let common_name = format!("{purpose} authority of {namespace}/{group}");
         let (certificate, key) = Ca::generate(&common_name, now)?;
@@ -314,8 +316,8 @@ fn parse_ca_secret(name: &str, secret: &Secret) -> Result<GroupCas, CaError> {
             .map_err(|error| invalid_secret(error.to_string()))
     };
     Ok(GroupCas {
-        tls: load(TLS_CERTIFICATE, TLS_KEY)?,
-        ike: load(IKE_CERTIFICATE, IKE_KEY)?,
+        tls: load(TLS_CA_CERTIFICATE_ENTRY, TLS_CA_KEY_ENTRY)?,
+        ike: load(IKE_CA_CERTIFICATE_ENTRY, IKE_CA_KEY_ENTRY)?,
     })
 }
 
@@ -375,7 +377,9 @@ mod tests {
         let shared = json!({ "groupRef": { "name": "host" } });
         for (name, from) in [("host", json!(null)), ("guest", shared)] {
             let group = group(name, &json!({ "groupID": 1, "keyServersFrom": from }));
-            let issued = cas.sign_member(&group, &request, identity).await;
+            let issued = cas
+                .issue_member_certificate(&group, &request, identity)
+                .await;
             let issued = issued.expect("a certificate");
             assert_eq!(issued.ca_bundle, host.ike.certificate(), "{name}");
             let der = CertificateDer::from_pem_slice(issued.chain.as_bytes()).expect("PEM");

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand, ValueEnum};
 use operator_core::injection::TunDevice;
 use operator_core::key_server::admission::KeyServerRestrictions;
-use operator_core::traces::Collector;
+use operator_core::traces::TraceCollector;
 use runtime::logging::LogArguments;
 
 /// Kubernetes operator for GET VPN groups: manages key servers, policy and members.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "operator", version = runtime::version::text(), about)]
+#[command(name = "operator", version = runtime::version::version_with_commit(), about)]
 pub struct Arguments {
     /// Namespace the operator runs in; holds its Lease and the private keys of the groups' CAs
     #[arg(long, env = "GETVPN_NAMESPACE", default_value = "getvpn-system")]
@@ -48,8 +48,8 @@ pub struct Arguments {
     /// `--admitted-image`, a certificate Secret not issued for the key servers, or a custom CA
     /// without `subjects`. If disabled, the problem is only reported in a status condition. `auto`
     /// rejects them unless the installation predates this flag
-    #[arg(long, env = "GETVPN_RESTRICT_GROUPS", value_enum, default_value_t = Restriction::Auto)]
-    pub restrict_groups: Restriction,
+    #[arg(long, env = "GETVPN_RESTRICT_GROUPS", value_enum, default_value_t = RestrictGroupsMode::Auto)]
+    pub restrict_groups: RestrictGroupsMode,
     /// Pull Secret for the key server image; must exist in the namespace of each group. Can be
     /// repeated
     #[arg(
@@ -82,8 +82,8 @@ pub struct Arguments {
     pub traces_authorities: Option<String>,
     /// Whether node agents are deployed; pods with `placement: Node` use a node agent instead of a
     /// sidecar
-    #[arg(long, env = "GETVPN_NODE_AGENTS", value_enum, default_value_t = Switch::Disabled)]
-    pub node_agents: Switch,
+    #[arg(long, env = "GETVPN_NODE_AGENTS", value_enum, default_value_t = FeatureToggle::Disabled)]
+    pub node_agents: FeatureToggle,
     /// Listen address for health probes and metrics
     #[arg(
         long,
@@ -93,8 +93,8 @@ pub struct Arguments {
     )]
     pub metrics_listen: SocketAddr,
     /// Whether to serve the admission webhook
-    #[arg(long, env = "GETVPN_WEBHOOK", value_enum, default_value_t = Switch::Enabled)]
-    pub webhook: Switch,
+    #[arg(long, env = "GETVPN_WEBHOOK", value_enum, default_value_t = FeatureToggle::Enabled)]
+    pub webhook: FeatureToggle,
     /// Listen address of the admission webhook
     #[arg(
         long,
@@ -109,8 +109,8 @@ pub struct Arguments {
     #[arg(long, env = "GETVPN_WEBHOOK_CLIENT_AUTHORITY", value_name = "FILE")]
     pub webhook_client_authority: Option<PathBuf>,
     /// Whether to serve the member enrolment endpoint
-    #[arg(long, env = "GETVPN_ENROLMENT", value_enum, default_value_t = Switch::Enabled)]
-    pub enrolment: Switch,
+    #[arg(long, env = "GETVPN_ENROLMENT", value_enum, default_value_t = FeatureToggle::Enabled)]
+    pub enrolment: FeatureToggle,
     /// Listen address of the member enrolment endpoint
     #[arg(
         long,
@@ -121,8 +121,8 @@ pub struct Arguments {
     pub enrolment_listen: SocketAddr,
     /// Whether to elect a leader, so that only one replica modifies the cluster; required with more
     /// than one replica
-    #[arg(long, env = "GETVPN_LEADER_ELECTION", value_enum, default_value_t = Switch::Enabled)]
-    pub leader_election: Switch,
+    #[arg(long, env = "GETVPN_LEADER_ELECTION", value_enum, default_value_t = FeatureToggle::Enabled)]
+    pub leader_election: FeatureToggle,
     /// Seconds after which another replica may take over a lease that was not renewed
     #[arg(long, env = "GETVPN_LEASE_DURATION_SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u32).range(5..=300), value_name = "SECONDS")]
     pub lease_duration_seconds: u32,
@@ -142,23 +142,23 @@ pub struct Arguments {
 
 impl Arguments {
     /// Returns the trace collector for key servers and sidecars, if one is configured.
-    pub fn trace_collector(&self) -> Option<Collector> {
+    pub fn trace_collector(&self) -> Option<TraceCollector> {
         let ca_config_map = self.traces_authorities.clone();
-        Some(Collector {
-            endpoint: self.log.collector()?.to_owned(),
+        Some(TraceCollector {
+            endpoint: self.log.trace_collector_url()?.to_owned(),
             ca_config_map: ca_config_map.filter(|name| !name.is_empty()),
         })
     }
 
     /// Returns the restrictions on groups' key server settings. `is_new_installation` is false if
     /// the installation predates `--restrict-groups`.
-    pub fn admission(&self, is_new_installation: bool) -> KeyServerRestrictions {
+    pub fn key_server_restrictions(&self, is_new_installation: bool) -> KeyServerRestrictions {
         KeyServerRestrictions {
             images: self.admitted_images.clone(),
             is_restricted: match self.restrict_groups {
-                Restriction::Auto => is_new_installation,
-                Restriction::Enabled => true,
-                Restriction::Disabled => false,
+                RestrictGroupsMode::Auto => is_new_installation,
+                RestrictGroupsMode::Enabled => true,
+                RestrictGroupsMode::Disabled => false,
             },
         }
     }
@@ -173,7 +173,7 @@ pub enum Command {
 
 /// Value of a flag that enables or disables a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Switch {
+pub enum FeatureToggle {
     /// Enable the feature.
     Enabled,
     /// Disable the feature.
@@ -183,7 +183,7 @@ pub enum Switch {
 /// Value of `--restrict-groups`, which controls whether groups with unsafe key server settings are
 /// rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Restriction {
+pub enum RestrictGroupsMode {
     /// Restrict groups in new installations only.
     Auto,
     /// Always restrict groups.
@@ -227,7 +227,9 @@ mod tests {
     fn restrict_groups_auto_applies_only_to_new_installations() {
         let restricted = |value: &str, is_new_installation| {
             let arguments = Arguments::parse_from(["operator", "--restrict-groups", value]);
-            arguments.admission(is_new_installation).is_restricted
+            arguments
+                .key_server_restrictions(is_new_installation)
+                .is_restricted
         };
         assert!(restricted("auto", true) && !restricted("auto", false));
         assert!(restricted("enabled", false) && !restricted("disabled", true));

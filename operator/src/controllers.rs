@@ -20,12 +20,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::backoff::with_jitter;
-use crate::cli::Switch;
+use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::Error;
 use crate::k8s::kube_requests::StaticResource;
 use crate::k8s::watch_store;
-use crate::metrics::{KindLabel, OutcomeLabel};
+use crate::metrics::{ReconcileOutcomeLabels, ResourceKindLabel};
 use crate::node_agents;
 use crate::pki::ca_bundle;
 use crate::pki::certificate_requests;
@@ -54,7 +54,7 @@ impl LeaderTasks {
     ///
     /// Without the timeout, a controller that lacks the `list` permission in its namespace would
     /// block shutdown forever.
-    pub async fn finish(mut self, grace_period: Duration) {
+    pub async fn shut_down_gracefully(mut self, grace_period: Duration) {
         let drained = async { while self.controllers.join_next().await.is_some() {} };
         if timeout(grace_period, drained).await.is_err() {
             tracing::warn!(
@@ -72,11 +72,17 @@ impl LeaderTasks {
 }
 
 /// Starts all controllers. On `shutdown`, they finish their running reconciles and exit.
-pub fn start(context: &Context, serving: &ServingTls, shutdown: &Shutdown) -> LeaderTasks {
+pub fn start_controllers(
+    context: &Context,
+    serving: &ServingTls,
+    shutdown: &Shutdown,
+) -> LeaderTasks {
     let (mut tasks, mut triggers) = (JoinSet::new(), JoinSet::new());
     let queues = Arc::new(WorkQueues::default());
     let mut state = ControllerState::new(context.clone(), queues.clone());
-    state.admission = context.arguments.admission(serving.is_restricted);
+    state.admission = context
+        .arguments
+        .key_server_restrictions(serving.is_restricted);
     let state = Arc::new(state);
     triggers::start(context, &queues, &mut triggers);
     triggers.spawn(ca_bundle::run_publisher(
@@ -89,10 +95,10 @@ pub fn start(context: &Context, serving: &ServingTls, shutdown: &Shutdown) -> Le
         context.clone(),
         state.applier.clone(),
     ));
-    if context.arguments.node_agents == Switch::Enabled {
+    if context.arguments.node_agents == FeatureToggle::Enabled {
         triggers.spawn(node_agents::run_controller(context.clone()));
         let queues = queues.clone();
-        triggers.spawn(node_agents::running_pods::watch_candidates(
+        triggers.spawn(node_agents::running_pods::watch_non_member_pods(
             context.clone(),
             move |namespace, name| queues.members.push(namespace, name),
         ));
@@ -183,26 +189,26 @@ async fn run_controller<K: StaticResource, F>(
             let metrics = &state.context.metrics;
             metrics
                 .reconcile_seconds
-                .get_or_create(&KindLabel { kind })
+                .get_or_create(&ResourceKindLabel { kind })
                 .observe(runtime::clock::now().duration_since(started).as_secs_f64());
             let outcome = match &result {
                 Ok(_) => {
                     state.backoff.reset(&backoff_key(kind, &*object));
                     "Success"
                 }
-                Err(error) => error.reason(),
+                Err(error) => error.metric_label(),
             };
             metrics
                 .reconciles
-                .get_or_create(&OutcomeLabel { kind, outcome })
+                .get_or_create(&ReconcileOutcomeLabels { kind, outcome })
                 .inc();
             runtime::traces::record("reconcile", started, |span| {
-                span.set("getvpn.kind", kind);
-                span.set("k8s.namespace.name", namespace);
-                span.set("getvpn.name", meta.name.clone().unwrap_or_default());
-                span.set("getvpn.outcome", outcome);
+                span.set_attribute("getvpn.kind", kind);
+                span.set_attribute("k8s.namespace.name", namespace);
+                span.set_attribute("getvpn.name", meta.name.clone().unwrap_or_default());
+                span.set_attribute("getvpn.outcome", outcome);
                 if let Err(error) = &result {
-                    span.fail(runtime::error_chain(error));
+                    span.set_error(runtime::error_chain(error));
                 }
             });
             result
@@ -271,8 +277,11 @@ mod tests {
             controllers,
             triggers: JoinSet::new(),
         };
-        timeout(Duration::from_secs(30), leader_tasks.finish(Duration::ZERO))
-            .await
-            .expect("finish returns");
+        timeout(
+            Duration::from_secs(30),
+            leader_tasks.shut_down_gracefully(Duration::ZERO),
+        )
+        .await
+        .expect("finish returns");
     }
 }

@@ -47,7 +47,7 @@ use changes::ChangeScope;
 pub use bypass_pods::BypassPodWatches;
 pub use changes::{ChangeNotifier, start_change_notifier};
 pub use feed::FeedHandle;
-pub use pod_events::PodEvents;
+pub use pod_events::PodEventPublisher;
 pub use tokens::{ReviewCache, ReviewLimiter};
 
 const MAX_REQUEST_BYTES: usize = 64 << 10;
@@ -71,7 +71,7 @@ pub struct EnrolmentState {
     /// Watches for the pods listed in `bypassPods`. Traffic with these pods is not encrypted.
     pub bypass_pods: BypassPodWatches,
     /// Publishes and deduplicates Events for pods that are waiting for keys.
-    pub pod_events: PodEvents,
+    pub pod_events: PodEventPublisher,
     /// Limits the number of concurrent TokenReviews.
     pub review_limiter: ReviewLimiter,
     pub agent_reviews: ReviewCache,
@@ -101,7 +101,7 @@ impl EnrolmentError {
     }
 
     /// Creates a 503 error, which makes the member retry later.
-    fn not_ready(message: impl Into<String>) -> Self {
+    fn service_unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "NotReady", message)
     }
 }
@@ -113,7 +113,7 @@ impl From<CaError> for EnrolmentError {
             CaError::Issue(_) => Self::forbidden("CertificateRequest", message),
             CaError::IssuanceDisabled(_) => Self::forbidden("NotInternal", message),
             CaError::NotCreated(_) | CaError::InvalidUserSecret(_) | CaError::Kubernetes(_) => {
-                Self::not_ready(message)
+                Self::service_unavailable(message)
             }
             CaError::InvalidCaSecret { .. } => Self::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
@@ -137,8 +137,8 @@ impl IntoResponse for EnrolmentError {
 pub fn router(enrolment: EnrolmentState) -> Router {
     Router::new()
         .route(ENROL, post(enrol))
-        .route(WATCH, post(watch))
-        .route(crds::feed::PATH, post(feed::subscribe))
+        .route(WATCH, post(watch_config))
+        .route(crds::feed::ENDPOINT_PATH, post(feed::subscribe))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .route(
             node_member::CHANGES,
@@ -153,10 +153,11 @@ async fn enrol(
     Json(request): Json<EnrolRequest>,
 ) -> Result<Json<EnrolResponse>, EnrolmentError> {
     let caller = Caller::authenticate(&enrolment, &headers).await;
-    let caller = caller
-        .inspect_err(|rejection| record_outcome(&enrolment, "enrol", None, Some(rejection)))?;
+    let caller = caller.inspect_err(|rejection| {
+        log_and_count_request(&enrolment, "enrol", None, Some(rejection))
+    })?;
     let response = issue_certificates(&enrolment, &caller, &request).await;
-    record_outcome(&enrolment, "enrol", Some(&caller), response.as_ref().err());
+    log_and_count_request(&enrolment, "enrol", Some(&caller), response.as_ref().err());
     if let Err(rejection) = &response {
         let events = &enrolment.context.events;
         enrolment
@@ -182,12 +183,12 @@ async fn issue_certificates(
     for group in pod_member.certificate_groups {
         let issued = context
             .ca_store
-            .sign_member(&group, &request.certificate_request, &identity)
+            .issue_member_certificate(&group, &request.certificate_request, &identity)
             .await?;
         context.metrics.certificates.inc();
         renew_after_seconds = renew_after_seconds.min(issued.renew_after_seconds);
         certificates.push(GroupCertificate {
-            group: GroupKey::from_group(&group).directory(&caller.key.namespace),
+            group: GroupKey::from_group(&group).credentials_directory_name(&caller.key.namespace),
             chain: issued.chain,
             trust: issued.ca_bundle,
         });
@@ -204,14 +205,14 @@ async fn issue_certificates(
 /// terminating, and no gateway may use the same name.
 fn check_certificate_eligibility(
     pod: &Pod,
-    find_member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
+    lookup_member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
 ) -> Result<(), EnrolmentError> {
     if is_finished_or_terminating(pod) {
         let message = "the pod has terminated or is being deleted";
         return Err(EnrolmentError::forbidden("PodEnds", message));
     }
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    if find_member(name).is_some_and(|find_member| is_gateway(&find_member)) {
+    if lookup_member(name).is_some_and(|lookup_member| is_gateway(&lookup_member)) {
         let message = format!(
             "GroupMember `{name}` belongs to a gateway or VM with the same name as this pod; rename the pod"
         );
@@ -220,15 +221,16 @@ fn check_certificate_eligibility(
     Ok(())
 }
 
-async fn watch(
+async fn watch_config(
     State(enrolment): State<EnrolmentState>,
     headers: HeaderMap,
     Json(request): Json<WatchRequest>,
 ) -> Result<Response, EnrolmentError> {
     let context = &enrolment.context;
     let caller = Caller::authenticate(&enrolment, &headers).await;
-    let mut caller = caller
-        .inspect_err(|rejection| record_outcome(&enrolment, "watch", None, Some(rejection)))?;
+    let mut caller = caller.inspect_err(|rejection| {
+        log_and_count_request(&enrolment, "watch", None, Some(rejection))
+    })?;
     let report = request.report.clone().within_limits();
     enrolment
         .pod_events
@@ -243,7 +245,7 @@ async fn watch(
     let mut subscription = enrolment.changes.new_subscription();
     subscription.subscribe(ChangeScope::Pod(caller.key.uid.clone()));
     loop {
-        caller.refresh(context);
+        caller.reload_pod(context);
         match member_config::build_and_subscribe(&enrolment, &caller, &group_ids, &mut subscription)
         {
             Ok(pod_member) if !pod_member.response.matches_revision(&request.revision) => {
@@ -254,7 +256,7 @@ async fn watch(
             // current configuration.
             Err(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Err(rejection) => {
-                record_outcome(&enrolment, "watch", Some(&caller), Some(&rejection));
+                log_and_count_request(&enrolment, "watch", Some(&caller), Some(&rejection));
                 return Err(rejection);
             }
         }
@@ -284,7 +286,7 @@ fn long_poll_timeout(request: &WatchRequest) -> Duration {
     Duration::from_secs(request.wait_seconds.clamp(1, max_seconds).into())
 }
 
-fn record_outcome(
+fn log_and_count_request(
     enrolment: &EnrolmentState,
     request: &'static str,
     caller: Option<&Caller>,
@@ -312,7 +314,9 @@ fn record_outcome(
             // Any client can send unauthenticated requests, so log at most one per second.
             let left_out = match caller {
                 Some(_) => Some(0),
-                None => enrolment.rejection_log_limiter.admit(runtime::clock::now()),
+                None => enrolment
+                    .rejection_log_limiter
+                    .try_acquire(runtime::clock::now()),
             };
             if let Some(left_out) = left_out {
                 tracing::warn!(

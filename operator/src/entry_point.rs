@@ -32,7 +32,7 @@ pub fn main() -> ExitCode {
         }
     };
     let result = executor.block_on(crate::supervisor::run(arguments));
-    runtime::traces::finish();
+    runtime::traces::flush_and_shut_down();
     match result {
         Ok(()) => ExitCode::from(exit::OK),
         Err(error) => {

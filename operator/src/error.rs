@@ -99,7 +99,7 @@ impl<T> AdminContext<T> for Result<T, ClientError> {
 
 impl Error {
     /// All values that [`Self::metric_label`] can return.
-    pub const REASONS: [&str; 10] = [
+    pub const METRIC_LABELS: [&str; 10] = [
         "Kubernetes",
         "Authority",
         "KeyServer",
@@ -113,7 +113,7 @@ impl Error {
     ];
 
     /// Returns the metric label value for this error.
-    pub fn reason(&self) -> &'static str {
+    pub fn metric_label(&self) -> &'static str {
         match self {
             Self::Kubernetes { .. } | Self::Finalizer(_) => "Kubernetes",
             Self::Ca(_) => "Authority",

@@ -7,7 +7,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::group_member::pods::{
-    group_members_for_pod, has_member_on_node, is_finished_or_terminating,
+    group_members_for_pod, is_finished_or_terminating, uses_node_agent,
 };
 use operator_core::injection::injected_version;
 use operator_core::sharing::GroupKey;
@@ -17,7 +17,7 @@ use crate::cache::sharing::group_namespaces;
 use crate::context::Context;
 
 /// Returns the pods that a GroupMember of `group` selects or once selected.
-pub(crate) fn list(context: &Context, group: &GetVpnGroup) -> Vec<Arc<Pod>> {
+pub(crate) fn list_group_pods(context: &Context, group: &GetVpnGroup) -> Vec<Arc<Pod>> {
     let cache = &context.cache;
     let belongs_to_group =
         |member: &&GroupMember| GroupKey::from_member(member) == GroupKey::from_group(group);
@@ -37,7 +37,7 @@ pub(crate) fn list(context: &Context, group: &GetVpnGroup) -> Vec<Arc<Pod>> {
 
 /// Checks that all of the group's pods support `between: Members` rules. If any run an older
 /// version, returns an error message that names them.
-pub(crate) fn roster_support_error(context: &Context, group: &GetVpnGroup) -> Option<String> {
+pub(crate) fn describe_outdated_pods(context: &Context, group: &GetVpnGroup) -> Option<String> {
     let version = |pod: &Arc<Pod>| {
         let (namespace, name, uid) = (pod.namespace()?, pod.name_any(), pod.uid()?);
         let display_name = format!("{namespace}/{name}");
@@ -46,19 +46,19 @@ pub(crate) fn roster_support_error(context: &Context, group: &GetVpnGroup) -> Op
             name,
             uid,
         });
-        let injected = || injected_version(&pod.metadata).filter(|_| !has_member_on_node(pod));
+        let injected = || injected_version(&pod.metadata).filter(|_| !uses_node_agent(pod));
         Some((
             display_name,
             reported.map(|it| it.version).or_else(injected)?,
         ))
     };
-    let pods = list(context, group);
+    let pods = list_group_pods(context, group);
     let pod_versions: Vec<_> = pods
         .iter()
         .filter(|pod| !is_finished_or_terminating(pod))
         .filter_map(version)
         .collect();
-    versions::describe_members_without_roster(
+    versions::describe_unsupported_members_rule(
         pod_versions
             .iter()
             .map(|(name, version)| ReportedVersion { name, version }),

@@ -16,7 +16,7 @@ use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::cli::{Arguments, Switch};
+use crate::cli::{Arguments, FeatureToggle};
 
 /// Timeout of one check, including retries. A fresh installation may need several seconds to become
 /// ready.
@@ -44,7 +44,7 @@ pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
     };
     let resources = retry_until_timeout(|| installation.check_crds()).await;
     report("the API server serves the three resources", resources)?;
-    if arguments.webhook == Switch::Enabled {
+    if arguments.webhook == FeatureToggle::Enabled {
         let trusted = retry_until_timeout(|| installation.check_webhook_ca_bundle()).await;
         report("the API server trusts the webhook", trusted)?;
         let reachable = retry_until_timeout(|| {
@@ -53,7 +53,7 @@ pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
         .await;
         report("the webhook answers", reachable)?;
     }
-    if arguments.enrolment == Switch::Enabled {
+    if arguments.enrolment == FeatureToggle::Enabled {
         let reachable = retry_until_timeout(|| {
             installation.check_tls_endpoint(names::ENROLMENT_SERVICE, ENROLMENT_PORT)
         })
@@ -146,7 +146,7 @@ impl Installation<'_> {
     /// operator's CA.
     async fn check_tls_endpoint(&self, service: &str, port: u16) -> anyhow::Result<()> {
         let host = names::service_host(service, self.namespace);
-        let trusted = pem::certificates(&self.read_ca_bundle().await?, "ca.crt")?;
+        let trusted = pem::parse_certificates(&self.read_ca_bundle().await?, "ca.crt")?;
         let config = runtime::tls::client_builder(trusted)?.with_no_client_auth();
         let address = format!("{host}:{port}");
         let stream = TcpStream::connect(&address)

@@ -64,7 +64,11 @@ impl KeyServerConnector {
 
     /// Returns a client for the key servers of a group. Fails if the group has no CAs or a client
     /// certificate cannot be issued.
-    pub async fn for_group(&self, namespace: &str, group: &str) -> Result<KeyServerClient, Error> {
+    pub async fn client_for_group(
+        &self,
+        namespace: &str,
+        group: &str,
+    ) -> Result<KeyServerClient, Error> {
         let cas = self.ca_store.get(namespace, group).await?;
         let key = (namespace.to_owned(), group.to_owned());
         let mut cache = self.credentials.lock().await;
@@ -76,7 +80,7 @@ impl KeyServerConnector {
         let tls = match usable {
             Some(credentials) => credentials.tls.clone(),
             None => {
-                let tls = client_config(&cas.tls)
+                let tls = build_tls_client_config(&cas.tls)
                     .map_err(|error| Error::Credentials(error.to_string()))?;
                 let issued = Credentials {
                     tls: tls.clone(),
@@ -132,7 +136,7 @@ impl KeyServerClient {
     }
 
     /// Returns the ordinal of the primary and a client for it, if a primary responded.
-    pub fn primary(&self, observed: &ObservedKeyServers) -> Option<(usize, Client)> {
+    pub fn primary_client(&self, observed: &ObservedKeyServers) -> Option<(usize, Client)> {
         let (ordinal, _) = observed.primary()?;
         Some((
             ordinal,
@@ -143,7 +147,7 @@ impl KeyServerClient {
     /// Returns a client for one pod, with the timeout for write requests.
     pub fn pod_client(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
         let address = SocketAddr::new(pod.address?, ADMIN_PORT);
-        let host = names::host(&self.group, &self.namespace, ordinal);
+        let host = names::key_server_dns_name(&self.group, &self.namespace, ordinal);
         let name = ServerName::try_from(host).ok()?;
         Some(
             Client::new(vec![address.to_string()], self.tls.clone())
@@ -154,10 +158,10 @@ impl KeyServerClient {
     }
 }
 
-fn client_config(ca: &Ca) -> anyhow::Result<Arc<ClientConfig>> {
+fn build_tls_client_config(ca: &Ca) -> anyhow::Result<Arc<ClientConfig>> {
     let (chain, key) =
         ca.issue_operator_certificate(Vec::new(), CertificateUsage::Client, CLIENT_CERT_LIFETIME)?;
-    let trusted = pem::certificates(ca.certificate().as_bytes(), "tls.crt")?;
+    let trusted = pem::parse_certificates(ca.certificate().as_bytes(), "tls.crt")?;
     let config = runtime::tls::client_builder(trusted)?.with_client_auth_cert(chain, key)?;
     Ok(Arc::new(config))
 }

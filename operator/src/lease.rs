@@ -61,7 +61,7 @@ impl KubernetesLease {
 
     /// Waits until this replica gains or loses leadership, and returns whether it is now the
     /// leader.
-    pub async fn leadership_changed(&mut self) -> bool {
+    pub async fn wait_for_leadership_change(&mut self) -> bool {
         loop {
             let before = self.renewed_at;
             self.renewed_at = match before {
@@ -128,11 +128,11 @@ impl KubernetesLease {
 
     /// Renews the Lease, or acquires it if it is free. Returns whether this replica now holds it.
     async fn try_acquire_or_renew(&mut self) -> Result<bool, kube::Error> {
-        let lease = match self.leases.get_opt(rbac::LEASE).await? {
+        let lease = match self.leases.get_opt(rbac::LEADER_LEASE_NAME).await? {
             Some(lease) => lease,
             None => {
                 let mut lease = coordination::Lease::default();
-                lease.metadata.name = Some(rbac::LEASE.to_owned());
+                lease.metadata.name = Some(rbac::LEADER_LEASE_NAME.to_owned());
                 self.leases.create(&PostParams::default(), &lease).await?
             }
         };
@@ -164,7 +164,8 @@ impl KubernetesLease {
         };
         // Include the resource version, so that only one of two competing replicas succeeds.
         let patch = json!({ "metadata": { "resourceVersion": version }, "spec": spec });
-        let written = kube_requests::merge_patch(&self.leases, rbac::LEASE, patch).await?;
+        let written =
+            kube_requests::merge_patch(&self.leases, rbac::LEADER_LEASE_NAME, patch).await?;
         self.observed = Some((written.resource_version(), now));
         Ok(true)
     }
@@ -192,7 +193,7 @@ async fn release_if_holder(
         Err(kube::Error::Api(status)) if status.code == 409 => {}
         result => return result,
     }
-    let lease = leases.get(rbac::LEASE).await?;
+    let lease = leases.get(rbac::LEADER_LEASE_NAME).await?;
     let version = lease.resource_version();
     let holder = lease.spec.and_then(|spec| spec.holder_identity);
     if holder.as_deref() == Some(identity) {
@@ -210,7 +211,7 @@ async fn clear_holder(
         "metadata": { "resourceVersion": version },
         "spec": { "holderIdentity": null },
     });
-    kube_requests::merge_patch(leases, rbac::LEASE, patch)
+    kube_requests::merge_patch(leases, rbac::LEADER_LEASE_NAME, patch)
         .await
         .map(drop)
 }
@@ -251,7 +252,7 @@ mod tests {
                     }
                 }
                 let lease = json!({
-                    "metadata": { "name": rbac::LEASE, "resourceVersion": state.0.to_string() },
+                    "metadata": { "name": rbac::LEADER_LEASE_NAME, "resourceVersion": state.0.to_string() },
                     "spec": state.1,
                 });
                 (StatusCode::OK, Json(lease))
@@ -262,7 +263,7 @@ mod tests {
     }
 
     async fn next_leadership_change(lease: &mut KubernetesLease) -> bool {
-        timeout(Duration::from_secs(30), lease.leadership_changed())
+        timeout(Duration::from_secs(30), lease.wait_for_leadership_change())
             .await
             .expect("leadership changes within the timeout")
     }

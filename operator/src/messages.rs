@@ -1,30 +1,30 @@
 //! Catalog of the Kubernetes Events that the operator publishes. Each Event is also logged.
 
-use operator_core::events::Reason;
+use operator_core::events::EventReason;
 use runtime::message::Message;
 use runtime::message::Severity::{Info, Warning};
 
 /// Returns the catalog entry for an Event reason.
-pub(crate) fn for_reason(reason: Reason) -> &'static Message {
+pub(crate) fn message_for_reason(reason: EventReason) -> &'static Message {
     match reason {
-        Reason::GroupStalled => &GROUP_STALLED,
-        Reason::MigrationFailed => &MIGRATION_FAILED,
-        Reason::NotInjected => &NOT_INJECTED,
-        Reason::PolicyRejected => &POLICY_REJECTED,
-        Reason::PrimaryElected => &PRIMARY_ELECTED,
-        Reason::PrimaryMoved => &PRIMARY_MOVED,
-        Reason::QuorumLost => &QUORUM_LOST,
-        Reason::QuorumRestored => &QUORUM_RESTORED,
-        Reason::ReconciliationPaused => &RECONCILIATION_PAUSED,
-        Reason::ReconciliationResumed => &RECONCILIATION_RESUMED,
-        Reason::RekeyIncomplete => &REKEY_INCOMPLETE,
-        Reason::RekeyOverdue => &REKEY_OVERDUE,
-        Reason::RekeyRequestHandled => &REKEY_REQUEST_HANDLED,
-        Reason::RekeySent => &REKEY_SENT,
-        Reason::ResourceRefused => &RESOURCE_REFUSED,
-        Reason::SigningKeyNotReady => &SIGNING_KEY_NOT_READY,
-        Reason::SigningKeyRotated => &SIGNING_KEY_ROTATED,
-        Reason::TrafficInClear => &TRAFFIC_UNENCRYPTED,
+        EventReason::GroupStalled => &GROUP_STALLED,
+        EventReason::MigrationFailed => &MIGRATION_FAILED,
+        EventReason::NotInjected => &NOT_INJECTED,
+        EventReason::PolicyRejected => &POLICY_REJECTED,
+        EventReason::PrimaryElected => &PRIMARY_ELECTED,
+        EventReason::PrimaryMoved => &PRIMARY_MOVED,
+        EventReason::QuorumLost => &QUORUM_LOST,
+        EventReason::QuorumRestored => &QUORUM_RESTORED,
+        EventReason::ReconciliationPaused => &RECONCILIATION_PAUSED,
+        EventReason::ReconciliationResumed => &RECONCILIATION_RESUMED,
+        EventReason::RekeyIncomplete => &REKEY_INCOMPLETE,
+        EventReason::RekeyOverdue => &REKEY_OVERDUE,
+        EventReason::RekeyRequestHandled => &REKEY_REQUEST_HANDLED,
+        EventReason::RekeySent => &REKEY_SENT,
+        EventReason::ResourceRefused => &RESOURCE_REFUSED,
+        EventReason::SigningKeyNotReady => &SIGNING_KEY_NOT_READY,
+        EventReason::SigningKeyRotated => &SIGNING_KEY_ROTATED,
+        EventReason::TrafficInClear => &TRAFFIC_UNENCRYPTED,
     }
 }
 

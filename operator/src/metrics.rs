@@ -20,13 +20,13 @@ use crate::messages;
 const RECONCILED_KINDS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct KindLabel {
+pub struct ResourceKindLabel {
     pub kind: &'static str,
 }
 
 /// Labels for the resource kind and outcome of a reconcile.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct OutcomeLabel {
+pub struct ReconcileOutcomeLabels {
     pub kind: &'static str,
     /// `Success`, or a stable identifier of the error.
     pub outcome: &'static str,
@@ -34,14 +34,14 @@ pub struct OutcomeLabel {
 
 /// Label for a key server rollout step.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct StepLabel {
+pub struct RolloutStepLabel {
     /// `HandOver`, `Remove` or `Replace`.
     pub step: &'static str,
 }
 
 /// Label for the webhook's injection decision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct DecisionLabel {
+pub struct InjectionDecisionLabel {
     /// `NotSelected`, `AlreadyInjected`, `Injected`, `Skipped` or `Refused`.
     pub decision: &'static str,
 }
@@ -71,18 +71,18 @@ const FLOW_WINDOW_SECONDS: i64 = 300;
 pub struct Metrics {
     /// 1 while this replica is the leader, otherwise 0.
     pub leader: Gauge,
-    pub reconciles: Family<OutcomeLabel, Counter>,
+    pub reconciles: Family<ReconcileOutcomeLabels, Counter>,
     /// Reconcile duration, by resource kind.
-    pub reconcile_seconds: Family<KindLabel, Histogram>,
+    pub reconcile_seconds: Family<ResourceKindLabel, Histogram>,
     /// Number of successful server-side applies, by resource kind.
-    pub applies: Family<KindLabel, Counter>,
-    pub status_writes: Family<KindLabel, Counter>,
+    pub applies: Family<ResourceKindLabel, Counter>,
+    pub status_writes: Family<ResourceKindLabel, Counter>,
     pub certificates: Counter,
     /// Number of policies pushed to key servers.
     pub policies_pushed: Counter,
-    pub rollout_steps: Family<StepLabel, Counter>,
+    pub rollout_steps: Family<RolloutStepLabel, Counter>,
     /// Number of pods reviewed by the webhook, by decision.
-    pub injections: Family<DecisionLabel, Counter>,
+    pub injections: Family<InjectionDecisionLabel, Counter>,
     /// Time that the webhook takes to review one pod.
     pub injection_seconds: Histogram,
     pub enrolments: Family<EnrolmentLabel, Counter>,
@@ -173,7 +173,7 @@ impl Metrics {
         registry.register(
             "build",
             "Build information of the running binary",
-            Info::new(runtime::version::labels()),
+            Info::new(runtime::version::build_info_labels()),
         );
         registry.register_collector(Box::new(EventCountCollector(messages::ALL)));
         register_extra(&mut registry);
@@ -181,7 +181,7 @@ impl Metrics {
     }
 
     /// Updates the gauge of recent unencrypted flows from the GroupMembers' statuses.
-    pub(crate) fn count_flows(&self, members: &[Arc<GroupMember>]) {
+    pub(crate) fn update_unencrypted_flow_gauge(&self, members: &[Arc<GroupMember>]) {
         let exposures = members
             .iter()
             .filter_map(|it| it.status.as_ref()?.exposure.as_ref());
@@ -211,18 +211,21 @@ impl Metrics {
     /// Initializes the known series to zero. Prometheus would miss the first increment of a series
     /// that starts at 1.
     fn initialize_series(&self) {
-        self.count_flows(&[]);
+        self.update_unencrypted_flow_gauge(&[]);
         for kind in RECONCILED_KINDS {
-            for outcome in std::iter::once("Success").chain(Error::REASONS) {
+            for outcome in std::iter::once("Success").chain(Error::METRIC_LABELS) {
                 drop(
                     self.reconciles
-                        .get_or_create(&OutcomeLabel { kind, outcome }),
+                        .get_or_create(&ReconcileOutcomeLabels { kind, outcome }),
                 );
             }
-            drop(self.status_writes.get_or_create(&KindLabel { kind }));
+            drop(
+                self.status_writes
+                    .get_or_create(&ResourceKindLabel { kind }),
+            );
         }
         for step in ["HandOver", "Remove", "Replace"] {
-            drop(self.rollout_steps.get_or_create(&StepLabel { step }));
+            drop(self.rollout_steps.get_or_create(&RolloutStepLabel { step }));
         }
         for decision in [
             "NotSelected",
@@ -231,7 +234,10 @@ impl Metrics {
             "Skipped",
             "Refused",
         ] {
-            drop(self.injections.get_or_create(&DecisionLabel { decision }));
+            drop(
+                self.injections
+                    .get_or_create(&InjectionDecisionLabel { decision }),
+            );
         }
     }
 }

@@ -14,8 +14,8 @@ use std::time::Duration;
 use crds::node_member::{NODE_LABEL, READY, ROLE};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{has_member_on_node, is_ready};
-use operator_core::injection::leave_patch;
+use operator_core::group_member::pods::{is_ready, uses_node_agent};
+use operator_core::injection::build_group_leave_patch;
 use operator_core::labels;
 use serde_json::json;
 
@@ -37,8 +37,8 @@ pub(crate) async fn run_controller(context: Context) {
         // Resubscribe to discard queued pod events. The code below reconciles all pods anyway.
         let mut pod_events = context.cache.pods.subscribe();
         let agents_needed = any_member_uses_agents(&context);
-        let gate_result = readiness_gate::update_all(&context).await;
-        let release_result = running_pods::release_opted_out(&context)
+        let gate_result = readiness_gate::update_all_pod_conditions(&context).await;
+        let release_result = running_pods::remove_opted_out_pods(&context)
             .await
             .and(gate_result);
         let delay = match update_node_labels(&context, agents_needed)
@@ -54,14 +54,20 @@ pub(crate) async fn run_controller(context: Context) {
         let pod_changed = async {
             while let Ok(event) = pod_events.recv().await {
                 let needs_full_pass = match &event {
-                    WatchEvent::Applied(pod) if is_agent(pod) || leave_patch(pod).is_some() => true,
+                    WatchEvent::Applied(pod)
+                        if is_agent(pod) || build_group_leave_patch(pod).is_some() =>
+                    {
+                        true
+                    }
                     WatchEvent::Applied(pod) => {
-                        readiness_gate::initialize(&context, pod).await.is_err()
+                        readiness_gate::set_initial_condition(&context, pod)
+                            .await
+                            .is_err()
                     }
                     // Reconcile again if the deletion may have made a node's agent label
                     // unnecessary.
                     WatchEvent::Deleted(pod) => {
-                        is_agent(pod) || (!agents_needed && has_member_on_node(pod))
+                        is_agent(pod) || (!agents_needed && uses_node_agent(pod))
                     }
                 };
                 if needs_full_pass {
@@ -110,14 +116,14 @@ fn node_names(pods: impl Iterator<Item = Arc<Pod>>) -> BTreeSet<String> {
 }
 
 /// Returns the nodes whose agent is ready and not terminating.
-fn ready_nodes(context: &Context) -> BTreeSet<String> {
+fn nodes_with_ready_agent(context: &Context) -> BTreeSet<String> {
     let not_terminating = |pod: &Pod| pod.metadata.deletion_timestamp.is_none();
     node_names(agent_pods(context).filter(|pod| is_ready(pod) && not_terminating(pod)))
 }
 
 /// Returns the nodes with a running agent. This includes agents that are not ready or are being
 /// replaced, because they still encrypt their pods' traffic.
-pub(crate) fn running_nodes(context: &Context) -> BTreeSet<String> {
+pub(crate) fn nodes_with_running_agent(context: &Context) -> BTreeSet<String> {
     let is_running = |pod: &Arc<Pod>| {
         let mut containers = pod
             .status
@@ -135,9 +141,9 @@ pub(crate) fn running_nodes(context: &Context) -> BTreeSet<String> {
 
 async fn update_node_labels(context: &Context, agents_needed: bool) -> Result<(), Error> {
     let agent_backed_pods = context.cache.pods.all().into_iter();
-    let agent_backed_pods = agent_backed_pods.filter(|pod| has_member_on_node(pod));
+    let agent_backed_pods = agent_backed_pods.filter(|pod| uses_node_agent(pod));
     let needed = node_names(agent_backed_pods.chain(agent_pods(context).filter(|_| agents_needed)));
-    let ready = ready_nodes(context);
+    let ready = nodes_with_ready_agent(context);
     let nodes: Api<Node> = Api::all(context.client.clone());
     for node in context.cache.nodes.all() {
         let name = node.name_any();

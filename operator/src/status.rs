@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::kube_requests::NamespacedResource;
-use crate::metrics::KindLabel;
+use crate::metrics::ResourceKindLabel;
 
 /// Updates an object's status if the status has changed. Returns whether a write happened.
 ///
@@ -48,14 +48,14 @@ pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
     if *migration != json!(current)["migration"] || !migration["from"].is_null() {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
     }
-    let parameters = PatchParams::apply(labels::STATUS_MANAGER).force();
+    let parameters = PatchParams::apply(labels::STATUS_FIELD_MANAGER).force();
     match api
         .patch_status(&name, &parameters, &Patch::Apply(&patch))
         .await
     {
         Ok(_) => {
             let writes = &context.metrics.status_writes;
-            writes.get_or_create(&KindLabel { kind }).inc();
+            writes.get_or_create(&ResourceKindLabel { kind }).inc();
             Ok(true)
         }
         // Skip the write: the object was deleted, modified or recreated in the meantime.

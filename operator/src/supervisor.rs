@@ -16,7 +16,7 @@ use runtime::shutdown::Shutdown;
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
 
-use crate::cli::{Arguments, Command, Switch};
+use crate::cli::{Arguments, Command, FeatureToggle};
 use crate::context::Context;
 use crate::controllers;
 use crate::enrolment::{ChangeNotifier, FeedHandle};
@@ -32,14 +32,14 @@ use crate::{enrolment, webhook};
 /// The API server reuses connections and closes them after 90 s of idle time (client-go,
 /// `SetTransportDefaults`). It does not retry a review that hits a closing connection, so the idle
 /// timeout here must be longer.
-const WEBHOOK_ENDPOINT: Endpoint = Endpoint {
+const WEBHOOK_CONNECTION_LIMITS: Endpoint = Endpoint {
     name: "webhook",
     max_connections: 256,
     idle_timeout: Duration::from_secs(120),
     max_connection_age: Duration::from_secs(300),
 };
 /// Connection limits of the enrolment endpoint, where members long-poll for configuration changes.
-const ENROLMENT_ENDPOINT: Endpoint = Endpoint {
+const ENROLMENT_CONNECTION_LIMITS: Endpoint = Endpoint {
     name: "enrolment",
     max_connections: 4096,
     idle_timeout: DEFAULT_IDLE_TIMEOUT,
@@ -60,7 +60,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     }
     let (trigger, shutdown) = Shutdown::on_signals().context("cannot install signal handlers")?;
     let health = Health::new();
-    health.block(
+    health.block_readiness(
         "watches",
         "waiting for the initial list of all watched resources",
     );
@@ -86,19 +86,19 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         shutdown.clone(),
     ));
     let cache = context.cache.clone();
-    unblock_after(&mut tasks, &health, "watches", async move {
+    unblock_readiness_after(&mut tasks, &health, "watches", async move {
         cache.wait_until_synced().await;
     });
-    health.block(
+    health.block_readiness(
         "definitions",
         "waiting for the API server's admission plugins to discover the GroupMember CRD (up to 30 s)",
     );
     let client = context.client.clone();
     let namespace = context.arguments.namespace.clone();
-    unblock_after(&mut tasks, &health, "definitions", async move {
+    unblock_readiness_after(&mut tasks, &health, "definitions", async move {
         crd_discovery::wait_until_discovered(&client, &namespace).await;
     });
-    health.block(
+    health.block_readiness(
         "endpoints",
         "the webhook and the enrolment endpoint are not listening yet",
     );
@@ -107,7 +107,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         () = async { shutdown.clone().wait().await } => return Ok(()),
     };
     let feeds = start_endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;
-    health.unblock("endpoints");
+    health.unblock_readiness("endpoints");
     let mut leader_task = tokio::spawn(run_leader_election(
         context.clone(),
         serving,
@@ -124,7 +124,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         Some(result) = tasks.join_next() => Err(unexpected_exit_error("a watch", result)),
         Some(result) = servers.join_next() => Err(unexpected_exit_error("an endpoint", result)),
     };
-    trigger.fire();
+    trigger.request_shutdown();
     if !leader_task.is_finished()
         && tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut leader_task)
             .await
@@ -150,7 +150,7 @@ fn unexpected_exit_error(task: &str, result: Result<(), JoinError>) -> anyhow::E
 /// Spawns a task that awaits `done` and then marks the named readiness check as passed.
 ///
 /// The task never returns, because the process exits if any task does.
-fn unblock_after(
+fn unblock_readiness_after(
     tasks: &mut JoinSet<()>,
     health: &Health,
     name: &'static str,
@@ -159,7 +159,7 @@ fn unblock_after(
     let health = health.clone();
     tasks.spawn(async move {
         done.await;
-        health.unblock(name);
+        health.unblock_readiness(name);
         std::future::pending::<()>().await;
     });
 }
@@ -175,7 +175,9 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
 async fn update_flow_metrics(context: Context) {
     loop {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        context.metrics.count_flows(&context.cache.members.all());
+        context
+            .metrics
+            .update_unencrypted_flow_gauge(&context.cache.members.all());
     }
 }
 
@@ -190,19 +192,19 @@ async fn start_endpoints(
     servers: &mut JoinSet<()>,
 ) -> anyhow::Result<Option<(FeedHandle, ChangeNotifier)>> {
     let (arguments, mut feed_inputs) = (&context.arguments, None);
-    if arguments.webhook == Switch::Enabled {
+    if arguments.webhook == FeatureToggle::Enabled {
         let router = webhook::router(context.clone(), serving.identity.clone());
         let listener = bind("--webhook-listen", arguments.webhook_listen).await?;
         let (tls, shutdown) = (serving.webhook_tls.clone(), shutdown.clone());
         servers.spawn(https::serve(
-            WEBHOOK_ENDPOINT,
+            WEBHOOK_CONNECTION_LIMITS,
             listener,
             tls,
             router,
             shutdown,
         ));
     }
-    if arguments.enrolment == Switch::Enabled {
+    if arguments.enrolment == FeatureToggle::Enabled {
         let changes = enrolment::start_change_notifier(&context.cache, tasks);
         let feeds = FeedHandle::default();
         feed_inputs = Some((feeds.clone(), changes.clone()));
@@ -212,7 +214,7 @@ async fn start_endpoints(
             bypass_pods: enrolment::BypassPodWatches::start(context, &changes, tasks),
             changes,
             feeds,
-            pod_events: enrolment::PodEvents::default(),
+            pod_events: enrolment::PodEventPublisher::default(),
             review_limiter: enrolment::ReviewLimiter::default(),
             agent_reviews: enrolment::ReviewCache::default(),
             rejection_log_limiter: Arc::default(),
@@ -220,7 +222,7 @@ async fn start_endpoints(
         let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
         let (tls, shutdown) = (serving.enrolment_tls.clone(), shutdown.clone());
         servers.spawn(https::serve(
-            ENROLMENT_ENDPOINT,
+            ENROLMENT_CONNECTION_LIMITS,
             listener,
             tls,
             router,
@@ -240,8 +242,8 @@ async fn run_leader_election(
 ) -> anyhow::Result<()> {
     let arguments = &context.arguments;
     let mut lease = match arguments.leader_election {
-        Switch::Disabled => None,
-        Switch::Enabled => Some(KubernetesLease::new(
+        FeatureToggle::Disabled => None,
+        FeatureToggle::Enabled => Some(KubernetesLease::new(
             // Use a dedicated client, because shared connections may be busy or silently dead.
             create_client(arguments).await?,
             &arguments.namespace,
@@ -255,7 +257,7 @@ async fn run_leader_election(
         let is_leading = leader_tasks.is_some();
         let changed = async {
             match &mut lease {
-                Some(lease) => lease.leadership_changed().await,
+                Some(lease) => lease.wait_for_leadership_change().await,
                 // Wait forever. Without leader election, this replica never loses leadership.
                 None if is_leading => std::future::pending().await,
                 None => true,
@@ -269,8 +271,9 @@ async fn run_leader_election(
         match (is_leader, leader_tasks.take()) {
             (true, None) => {
                 tracing::info!("this replica is the leader");
-                let started =
-                    leader_tasks.insert(controllers::start(&context, &serving, &shutdown));
+                let started = leader_tasks.insert(controllers::start_controllers(
+                    &context, &serving, &shutdown,
+                ));
                 if let Some((feeds, changes)) = feeds.clone() {
                     started.spawn(feeds.serve(context.clone(), changes));
                 }
@@ -283,7 +286,7 @@ async fn run_leader_election(
         }
     }
     if let Some(running) = leader_tasks {
-        running.finish(RECONCILE_GRACE_PERIOD).await;
+        running.shut_down_gracefully(RECONCILE_GRACE_PERIOD).await;
     }
     if let Some(lease) = &mut lease {
         lease.release().await;

@@ -15,8 +15,8 @@ use crds::v1alpha1::{GroupMember, Resources};
 use k8s_openapi::ByteString;
 use kube::ResourceExt as _;
 use operator_core::injection::{
-    Catalog, Decision, InjectionFailure, OperatorIdentity, PROTECT_WEBHOOK_PATH, Template,
-    WEBHOOK_PATH, decide, decide_protected,
+    Decision, InjectionFailure, InjectionTemplate, OperatorIdentity, PROTECT_WEBHOOK_PATH,
+    ResourceIndex, WEBHOOK_PATH, decide_injection, decide_injection_in_protected_namespace,
 };
 use runtime::message::Message;
 use serde_json::{Value, json};
@@ -24,11 +24,11 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::cache::fetch::NamespaceResources;
 use crate::cache::validation_cache::ValidatedNamespace;
-use crate::cli::{Arguments, Switch};
+use crate::cli::{Arguments, FeatureToggle};
 use crate::context::Context;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
-use crate::metrics::DecisionLabel;
-use live_namespaces::LiveNamespaces;
+use crate::metrics::InjectionDecisionLabel;
+use live_namespaces::UncachedNamespaceReader;
 
 /// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates
 /// parts of the pod.
@@ -43,45 +43,51 @@ const MAX_CONCURRENT_REVIEWS: usize = 4;
 struct WebhookState {
     context: Context,
     identity: watch::Receiver<Arc<OperatorIdentity>>,
-    live_namespaces: LiveNamespaces,
+    live_namespaces: UncachedNamespaceReader,
     permits: Arc<Semaphore>,
-    decide: fn(&Value, &Catalog<'_>, &Template) -> Decision,
+    decide: fn(&Value, &ResourceIndex<'_>, &InjectionTemplate) -> Decision,
 }
 
 /// Builds the webhook's router. `identity` is injected into pods, so that members can verify the
 /// enrolment endpoint.
 pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>) -> Router {
     let webhook = WebhookState {
-        live_namespaces: LiveNamespaces::new(context.client.clone()),
+        live_namespaces: UncachedNamespaceReader::new(context.client.clone()),
         permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REVIEWS)),
         identity,
         context,
-        decide,
+        decide: decide_injection,
     };
     let protected = WebhookState {
-        decide: decide_protected,
+        decide: decide_injection_in_protected_namespace,
         ..webhook.clone()
     };
     Router::new()
-        .route(PROTECT_WEBHOOK_PATH, post(mutate).with_state(protected))
-        .route(WEBHOOK_PATH, post(mutate))
+        .route(
+            PROTECT_WEBHOOK_PATH,
+            post(handle_admission_review).with_state(protected),
+        )
+        .route(WEBHOOK_PATH, post(handle_admission_review))
         .layer(DefaultBodyLimit::max(MAX_REVIEW_BYTES))
         .with_state(webhook)
 }
 
 /// Builds the sidecar settings that are common to all injected pods.
-pub(crate) fn injection_template(arguments: &Arguments, identity: OperatorIdentity) -> Template {
-    Template {
+pub(crate) fn build_injection_template(
+    arguments: &Arguments,
+    identity: OperatorIdentity,
+) -> InjectionTemplate {
+    InjectionTemplate {
         image: arguments.sidecar_image.clone(),
         image_pull_policy: arguments.image_pull_policy.clone(),
         version: runtime::version::number().to_owned(),
         tun: arguments.tun_device.clone(),
         resources: default_sidecar_resources(),
         traces: arguments.trace_collector(),
-        node_agents: arguments.node_agents == Switch::Enabled,
+        node_agents: arguments.node_agents == FeatureToggle::Enabled,
         // Inject the operator's TLS identity only if the enrolment endpoint is enabled. Otherwise
         // members enrol elsewhere or not at all.
-        operator: (arguments.enrolment == Switch::Enabled).then_some(identity),
+        operator: (arguments.enrolment == FeatureToggle::Enabled).then_some(identity),
     }
 }
 
@@ -100,7 +106,7 @@ fn default_sidecar_resources() -> Resources {
     }
 }
 
-async fn mutate(
+async fn handle_admission_review(
     State(webhook): State<WebhookState>,
     body: Bytes,
 ) -> Result<Json<Value>, StatusCode> {
@@ -112,7 +118,7 @@ async fn mutate(
         let is_synced = cache.is_namespace_synced(namespace);
         is_synced.then(|| context.validations.for_namespace(cache, namespace))
     };
-    let (review, decision, resources) = webhook.evaluate(&body, &from_cache).await?;
+    let (review, decision, resources) = webhook.decide_injection(&body, &from_cache).await?;
     if !matches!(decision, Decision::NotSelected | Decision::Reject(_)) {
         return Ok(Json(build_response(
             context, &review, &decision, &resources, started,
@@ -139,13 +145,13 @@ async fn mutate(
     let live_count = webhook.live_namespaces.count_members(&namespace);
     let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());
     let (review, decision, resources) = if is_current {
-        webhook.evaluate(&body, from_cache).await?
+        webhook.decide_injection(&body, from_cache).await?
     } else {
         let add_shared =
             |resources: NamespaceResources| resources.with_shared_groups(cache, &namespace);
         let resources = webhook.live_namespaces.fetch(&namespace, add_shared).await;
         let resources = resources.map_err(unavailable)?;
-        webhook.evaluate(&body, |_| Some(resources)).await?
+        webhook.decide_injection(&body, |_| Some(resources)).await?
     };
     Ok(Json(build_response(
         context, &review, &decision, &resources, started,
@@ -155,7 +161,7 @@ async fn mutate(
 impl WebhookState {
     /// Parses an AdmissionReview and decides whether to inject the sidecar. `find` looks up the
     /// getvpn resources of the pod's namespace.
-    async fn evaluate(
+    async fn decide_injection(
         &self,
         body: &[u8],
         find: impl FnOnce(&str) -> Option<Arc<ValidatedNamespace>>,
@@ -173,7 +179,7 @@ impl WebhookState {
         }
         let resources = find(namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
         let identity = OperatorIdentity::clone(&self.identity.borrow());
-        let template = injection_template(&self.context.arguments, identity);
+        let template = build_injection_template(&self.context.arguments, identity);
         let catalog = &resources.borrow_dependent().catalog;
         let decision = (self.decide)(&review["request"]["object"], catalog, &template);
         Ok((review, decision, resources))
@@ -210,7 +216,7 @@ fn build_response(
         Decision::Skip { notice, patch } => {
             response["warnings"] = json!([format!("getvpn: {}", notice.message)]);
             if !dry_run {
-                report_notice(context, resources, namespace, pod, notice, &NOT_INJECTED);
+                report_injection_failure(context, resources, namespace, pod, notice, &NOT_INJECTED);
             }
             ("Skipped", Some(patch))
         }
@@ -222,7 +228,7 @@ fn build_response(
                 "message": format!("getvpn: {}: {}", notice.reason.as_str(), notice.message),
             });
             if !dry_run {
-                report_notice(context, resources, namespace, pod, notice, &POD_REFUSED);
+                report_injection_failure(context, resources, namespace, pod, notice, &POD_REFUSED);
             }
             ("Refused", None)
         }
@@ -234,17 +240,19 @@ fn build_response(
         response["patch"] = json!(ByteString(bytes));
     }
     let metrics = &context.metrics;
-    let metric_label = DecisionLabel { decision: label };
+    let metric_label = InjectionDecisionLabel { decision: label };
     metrics.injections.get_or_create(&metric_label).inc();
     runtime::traces::record("admission", started, |span| {
-        span.set("k8s.namespace.name", namespace.to_owned());
-        span.set("k8s.pod.name", pod_name(pod).to_owned());
-        span.set("getvpn.decision", label);
+        span.set_attribute("k8s.namespace.name", namespace.to_owned());
+        span.set_attribute("k8s.pod.name", pod_name(pod).to_owned());
+        span.set_attribute("getvpn.decision", label);
         match decision {
-            Decision::Skip { notice, .. } => span.set("getvpn.reason", notice.reason.as_str()),
+            Decision::Skip { notice, .. } => {
+                span.set_attribute("getvpn.reason", notice.reason.as_str())
+            }
             Decision::Reject(notice) => {
-                span.set("getvpn.reason", notice.reason.as_str());
-                span.fail(notice.message.clone());
+                span.set_attribute("getvpn.reason", notice.reason.as_str());
+                span.set_error(notice.message.clone());
             }
             Decision::NotSelected | Decision::AlreadyInjected | Decision::Inject(_) => {}
         }
@@ -282,7 +290,7 @@ fn is_valid_name_prefix(text: &str) -> bool {
     text.len() <= 253 && labels_reversed.all(|(index, label)| is_valid_label(label, index == 0))
 }
 
-fn report_notice(
+fn report_injection_failure(
     context: &Context,
     resources: &ValidatedNamespace,
     namespace: &str,

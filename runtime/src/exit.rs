@@ -9,10 +9,10 @@ pub const USAGE: u8 = 2;
 /// Checks were run and at least one failed.
 pub const CHECKS_FAILED: u8 = 3;
 /// Stored data is corrupt, or was sealed with a different key.
-pub const CORRUPT: u8 = 10;
+pub const DATA_CORRUPT: u8 = 10;
 /// A disk write failed (disk full or I/O error).
-pub const DISK: u8 = 11;
+pub const DISK_WRITE_FAILED: u8 = 11;
 /// The stored data belongs to another key server cluster or application.
-pub const FOREIGN_DATA: u8 = 12;
+pub const DATA_OWNER_MISMATCH: u8 = 12;
 /// Another process holds the lock on the data directory.
-pub const LOCKED: u8 = 13;
+pub const DATA_DIR_LOCKED: u8 = 13;

@@ -29,13 +29,13 @@ const CRL_LABEL: &str = "X509 CRL";
 /// Reads all certificates from the file at `path`, and fails if there are none. The caller should
 /// prefix a [`PemError`] with the file name.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    certificates(&read(path)?, &path.display().to_string())
+    parse_certificates(&read(path)?, &path.display().to_string())
 }
 
 /// Reads the private key from the file at `path`. The caller should prefix a [`PemError`] with the
 /// file name.
 pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
-    private_key(&read(path)?, &path.display().to_string())
+    parse_private_key(&read(path)?, &path.display().to_string())
 }
 
 /// Reads the CRLs, if any, from the file at `path`. The caller should prefix a [`PemError`] with
@@ -43,7 +43,7 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError>
 pub fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
-    revocation_lists(&read(path)?)
+    parse_revocation_lists(&read(path)?)
 }
 
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
@@ -55,7 +55,10 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
 /// malformed.
 ///
 /// `file` is the file name, used only in error messages.
-pub fn certificates(bytes: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
+pub fn parse_certificates(
+    bytes: &[u8],
+    file: &str,
+) -> Result<Vec<CertificateDer<'static>>, PemError> {
     if let Some(der_kind) = DerKind::detect(bytes) {
         return Err(PemError(der_kind.certificate_error_message(file)));
     }
@@ -84,7 +87,7 @@ pub fn certificates(bytes: &[u8], file: &str) -> Result<Vec<CertificateDer<'stat
 }
 
 /// Parses the CRLs in `bytes`. The result may be empty.
-pub fn revocation_lists(
+pub fn parse_revocation_lists(
     bytes: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
     block::parse_all(&text::decode_ascii(bytes))?
@@ -97,7 +100,7 @@ pub fn revocation_lists(
 /// Parses the first private key in `bytes`, in PKCS#8, SEC1 or PKCS#1 format.
 ///
 /// `file` is the file name, used only in error messages.
-pub fn private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
+pub fn parse_private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
     if let Some(der_kind) = DerKind::detect(bytes) {
         return Err(PemError(der_kind.private_key_error_message(file)));
     }

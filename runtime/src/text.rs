@@ -70,18 +70,18 @@ pub fn decode_ascii(bytes: &[u8]) -> Zeroizing<String> {
 /// leave a copy of a secret in freed memory.
 ///
 /// Converting UTF-16 or Latin-1 to UTF-8 at most doubles the size.
-fn output_buffer(bytes: &[u8]) -> Zeroizing<String> {
+fn allocate_output_buffer(bytes: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(String::with_capacity(bytes.len() * 2))
 }
 
 /// UTF-16 input, with its BOM removed.
 struct Utf16<'a> {
     bytes: &'a [u8],
-    decode_unit: DecodeUnit,
+    decode_unit: CodeUnitDecoder,
 }
 
 /// A function that converts two bytes to a UTF-16 code unit in the input's byte order.
-type DecodeUnit = fn([u8; 2]) -> u16;
+type CodeUnitDecoder = fn([u8; 2]) -> u16;
 
 impl<'a> Utf16<'a> {
     /// Detects UTF-16 by its BOM, or by the zero bytes of ASCII characters. Returns `None` for
@@ -92,7 +92,7 @@ impl<'a> Utf16<'a> {
             let alternate_bytes = bytes.iter().skip(offset).step_by(2);
             half > 1 && alternate_bytes.filter(|byte| **byte == 0).count() > half / 2
         };
-        let (bytes, decode_unit): (&[u8], DecodeUnit) = match bytes {
+        let (bytes, decode_unit): (&[u8], CodeUnitDecoder) = match bytes {
             [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
             [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
             _ if mostly_zero(1) && !mostly_zero(0) => (bytes, u16::from_le_bytes),
@@ -113,7 +113,7 @@ impl<'a> Utf16<'a> {
     }
 
     fn decode_lossy(&self) -> Zeroizing<String> {
-        let mut text = output_buffer(self.bytes);
+        let mut text = allocate_output_buffer(self.bytes);
         let characters = self.characters();
         text.extend(characters.map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)));
         text
@@ -130,7 +130,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
         return Ok(Zeroizing::new(text.to_owned()));
     }
     let end = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
-    let mut text = output_buffer(bytes);
+    let mut text = allocate_output_buffer(bytes);
     for (index, line) in bytes.split_inclusive(|byte| *byte == end).enumerate() {
         let (code, comment) = line.split_at(comment_start(line));
         let code = std::str::from_utf8(code);
@@ -162,7 +162,7 @@ fn comment_start(line: &[u8]) -> usize {
 }
 
 fn decode_latin1(bytes: &[u8]) -> Zeroizing<String> {
-    let mut text = output_buffer(bytes);
+    let mut text = allocate_output_buffer(bytes);
     text.extend(bytes.iter().map(|byte| char::from(*byte)));
     text
 }

@@ -49,7 +49,7 @@ pub enum TlsError {
 }
 
 /// Returns the aws-lc-rs crypto provider that all connections use.
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
@@ -68,14 +68,14 @@ pub fn fingerprint(certificate: &[u8]) -> String {
 }
 
 /// Builds a server configuration that requires a client certificate from a CA in `files.trust`.
-pub fn server(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
+pub fn build_server_config(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
     let roots = Arc::new(load_root_store(&files.trust)?);
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider())
         .with_crls(load_crls(&files.trust)?)
         .allow_unknown_revocation_status()
         .build()
         .map_err(|error| file_error(&files.trust, error))?;
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| credentials_error(files, error))?
         .with_client_cert_verifier(verifier)
@@ -92,11 +92,11 @@ pub fn server(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
 
 /// Builds a client configuration that presents its certificate and verifies the server against
 /// `files.trust`.
-pub fn client(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
-    ClientConfig::builder_with_provider(provider())
+pub fn build_client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
+    ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| credentials_error(files, error))?
-        .with_webpki_verifier(server_verifier(files)?)
+        .with_webpki_verifier(build_server_verifier(files)?)
         .with_client_auth_cert(
             load_certificates(&files.certificate)?,
             load_private_key(&files.key)?,
@@ -119,7 +119,7 @@ pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<Stri
     let Some((leaf, intermediates)) = chain.split_first() else {
         return Ok(None);
     };
-    let verifier = server_verifier(files)?;
+    let verifier = build_server_verifier(files)?;
     let certificate_error =
         match verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now()) {
             Ok(_) => return Ok(None),
@@ -146,9 +146,9 @@ pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<Stri
     }
 }
 
-fn server_verifier(files: &TlsFiles) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
+fn build_server_verifier(files: &TlsFiles) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
     let roots = Arc::new(load_root_store(&files.trust)?);
-    WebPkiServerVerifier::builder_with_provider(roots, provider())
+    WebPkiServerVerifier::builder_with_provider(roots, crypto_provider())
         .with_crls(load_crls(&files.trust)?)
         .allow_unknown_revocation_status()
         .build()
@@ -188,7 +188,7 @@ pub fn build_root_store(
 pub fn client_builder(
     ca_certificates: Vec<CertificateDer<'static>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
-    let builder = ClientConfig::builder_with_provider(provider());
+    let builder = ClientConfig::builder_with_provider(crypto_provider());
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
     Ok(builder.with_root_certificates(build_root_store(ca_certificates)?))
 }
@@ -239,8 +239,8 @@ mod tests {
             key,
             trust: certificate,
         };
-        assert!(server(&files).is_ok());
-        assert!(client(&files).is_ok());
+        assert!(build_server_config(&files).is_ok());
+        assert!(build_client_config(&files).is_ok());
     }
 
     #[test]

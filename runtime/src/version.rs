@@ -39,17 +39,17 @@ pub fn commit() -> &'static str {
 }
 
 /// Returns the text of `--version`, such as `0.2.0 (abcdef1)`.
-pub fn text() -> &'static str {
-    static TEXT: OnceLock<String> = OnceLock::new();
-    TEXT.get_or_init(|| format(number(), commit()))
+pub fn version_with_commit() -> &'static str {
+    static VERSION_WITH_COMMIT: OnceLock<String> = OnceLock::new();
+    VERSION_WITH_COMMIT.get_or_init(|| format_version(number(), commit()))
 }
 
 /// Returns the labels of the `build_info` metrics.
-pub fn labels() -> Vec<(&'static str, &'static str)> {
+pub fn build_info_labels() -> Vec<(&'static str, &'static str)> {
     vec![("version", number()), ("commit", commit())]
 }
 
-fn format(version: &str, commit: &str) -> String {
+fn format_version(version: &str, commit: &str) -> String {
     match commit {
         "" => version.to_owned(),
         commit => format!("{version} ({commit})"),
@@ -62,8 +62,8 @@ mod tests {
 
     #[test]
     fn version_text_includes_commit_only_if_known() {
-        assert_eq!(format("1.2.3", "abcdef1"), "1.2.3 (abcdef1)");
-        assert_eq!(format("1.2.3", ""), "1.2.3");
+        assert_eq!(format_version("1.2.3", "abcdef1"), "1.2.3 (abcdef1)");
+        assert_eq!(format_version("1.2.3", ""), "1.2.3");
     }
 
     #[test]

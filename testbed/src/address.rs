@@ -9,7 +9,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Number of member subnets per IPv4 /16.
-const MEMBERS_PER_BLOCK: u16 = 250;
+const MEMBER_SUBNETS_PER_SLASH_16: u16 = 250;
 
 /// Maximum number of key servers per lab.
 pub const MAX_KEY_SERVERS: u16 = 32;
@@ -39,8 +39,8 @@ impl NodeAddresses {
     /// Returns the addresses of the member with this 1-based number.
     pub fn member(number: u16) -> Self {
         let position = number.saturating_sub(1);
-        let block = low_byte(1 + position / MEMBERS_PER_BLOCK);
-        let network = low_byte(1 + position % MEMBERS_PER_BLOCK);
+        let block = low_byte(1 + position / MEMBER_SUBNETS_PER_SLASH_16);
+        let network = low_byte(1 + position % MEMBER_SUBNETS_PER_SLASH_16);
         Self::from_prefixes([10, block, network], [0xfd00, 0x1, number])
     }
 

@@ -104,7 +104,7 @@ impl LabError {
     }
 
     /// Returns a `map_err` adapter that adds the operation and path to a file error.
-    pub fn file(
+    pub fn file_context(
         action: &'static str,
         path: impl AsRef<Path>,
     ) -> impl FnOnce(std::io::Error) -> Self {
@@ -117,7 +117,9 @@ impl LabError {
     }
 
     /// Returns a `map_err` adapter that adds the operation to a system call error.
-    pub fn system<E: Into<std::io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> Self {
+    pub fn syscall_context<E: Into<std::io::Error>>(
+        action: impl Into<String>,
+    ) -> impl FnOnce(E) -> Self {
         let action = action.into();
         move |source| Self::System {
             action,

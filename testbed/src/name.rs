@@ -17,7 +17,7 @@ pub const NAMESPACE_ROOT: &str = "/run/netns";
 const NAMESPACE_PREFIX: &str = "gvl-";
 
 /// Name suffix of the core router's network namespace. The core router connects all lab nodes.
-const CORE: &str = "core";
+const CORE_ROUTER_NAMESPACE_SUFFIX: &str = "core";
 
 /// Maximum length of a lab name, in characters.
 pub const MAX_NAME_LEN: usize = 30;
@@ -79,7 +79,7 @@ impl LabName {
     /// Returns the name of the core router's network namespace. The core router connects all lab
     /// nodes.
     pub fn core_namespace(&self) -> String {
-        self.namespace(CORE)
+        self.namespace(CORE_ROUTER_NAMESPACE_SUFFIX)
     }
 
     /// Returns whether the named network namespace belongs to this lab.

@@ -13,7 +13,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 
 use super::address::{MAX_KEY_SERVERS, MAX_MEMBERS, NodeAddresses};
 use super::error::LabError;
-use super::resources::Resources;
+use super::resources::ValidatedManifests;
 use super::site::{self, BEHIND_ANNOTATION, GatewaySpec, Site};
 
 /// GroupMember annotation with a member count or a list of member names.
@@ -23,12 +23,12 @@ pub const MEMBERS_ANNOTATION: &str = "lab.getvpn.dev/members";
 pub const TIME_SCALE_ANNOTATION: &str = "lab.getvpn.dev/time-scale";
 
 /// Number of members for a GroupMember without the members annotation.
-const DEFAULT_MEMBERS: u16 = 2;
+const DEFAULT_MEMBER_COUNT: u16 = 2;
 
 /// Default priority of the first key server.
-const FIRST_PRIORITY: u8 = 100;
+const FIRST_KEY_SERVER_PRIORITY: u8 = 100;
 /// Decrease in default priority for each subsequent key server.
-const PRIORITY_STEP: u8 = 5;
+const KEY_SERVER_PRIORITY_DECREMENT: u8 = 5;
 
 /// A planned key server cluster.
 #[derive(Debug, Clone)]
@@ -67,7 +67,7 @@ pub struct MemberPlan {
 
 /// The planned topology of a lab.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct LabPlan {
     /// The key server clusters.
     pub clusters: Vec<ClusterPlan>,
     pub groups: Vec<GroupPlan>,
@@ -76,12 +76,12 @@ pub struct Plan {
     pub sites: Vec<Site>,
 }
 
-impl Plan {
+impl LabPlan {
     /// Computes a lab's topology from validated manifests. If `members` is set, it overrides each
     /// GroupMember's member count.
     ///
     /// Fails on an invalid annotation, a reference to a missing object, or too many nodes.
-    pub fn new(resources: &Resources, members: Option<u16>) -> Result<Self, LabError> {
+    pub fn new(resources: &ValidatedManifests, members: Option<u16>) -> Result<Self, LabError> {
         let clusters = plan_clusters(&resources.groups)?;
         let groups = resources
             .groups
@@ -159,7 +159,7 @@ fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
         for ordinal in 0..key_servers.replicas {
             let decrement = u8::try_from(ordinal)
                 .unwrap_or(u8::MAX)
-                .saturating_mul(PRIORITY_STEP);
+                .saturating_mul(KEY_SERVER_PRIORITY_DECREMENT);
             let configured = key_servers
                 .priorities
                 .iter()
@@ -168,7 +168,7 @@ fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
             planned.push(KeyServerPlan {
                 name: format!("{prefix}-{ordinal}"),
                 addresses: NodeAddresses::key_server(index),
-                priority: configured.unwrap_or(FIRST_PRIORITY.saturating_sub(decrement)),
+                priority: configured.unwrap_or(FIRST_KEY_SERVER_PRIORITY.saturating_sub(decrement)),
             });
             index += 1;
             if index > MAX_KEY_SERVERS {
@@ -186,12 +186,12 @@ fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
 }
 
 fn plan_group(
-    resources: &Resources,
+    resources: &ValidatedManifests,
     group: &GetVpnGroup,
     clusters: &[ClusterPlan],
 ) -> Result<GroupPlan, LabError> {
     let name = group_name(group);
-    let mut policy = resources.policy(name)?;
+    let mut policy = resources.build_policy(name)?;
     let owner = match &group.spec.key_servers_from {
         Some(other) => other.group_ref.name.clone(),
         None => name.to_owned(),
@@ -313,7 +313,7 @@ fn member_numbers(
     };
     let in_range = |number: &u16| (1..=MAX_MEMBERS).contains(number);
     match (text, named) {
-        (None, _) => Ok(following(DEFAULT_MEMBERS)),
+        (None, _) => Ok(following(DEFAULT_MEMBER_COUNT)),
         (Some(_), Some(names)) => names
             .split(',')
             .map(|name| {

@@ -12,7 +12,7 @@ use super::manifests;
 
 /// The validated resources from a set of manifest files.
 #[derive(Debug, Clone)]
-pub struct Resources {
+pub struct ValidatedManifests {
     pub groups: Vec<GetVpnGroup>,
     pub security_associations: Vec<SecurityAssociation>,
     pub members: Vec<GroupMember>,
@@ -22,7 +22,7 @@ pub struct Resources {
     pub skipped: Vec<String>,
 }
 
-impl Resources {
+impl ValidatedManifests {
     /// Loads manifests and validates them, individually and together, as the API server and the
     /// operator would. `-` means stdin, and a directory is expanded to its files.
     ///
@@ -68,7 +68,7 @@ impl Resources {
     }
 
     /// Returns the warnings, plus a note that lists any skipped objects.
-    pub fn notes(&self) -> Vec<String> {
+    pub fn warning_messages(&self) -> Vec<String> {
         let mut notes = self.warnings.clone();
         if !self.skipped.is_empty() {
             let skipped = self.skipped.join(", ");
@@ -85,7 +85,7 @@ impl Resources {
 
     /// Builds a group's policy from its GetVpnGroup and SecurityAssociations. Fails if the group
     /// does not exist or a key server would reject the policy.
-    pub fn policy(&self, name: &str) -> Result<GroupPolicy, LabError> {
+    pub fn build_policy(&self, name: &str) -> Result<GroupPolicy, LabError> {
         let mut groups = self
             .groups
             .iter()

@@ -177,7 +177,7 @@ impl Site {
     }
 
     fn set_network(&mut self, network: IpNet) -> Result<(), &'static str> {
-        const TOO_SMALL: &str =
+        const NETWORK_TOO_SMALL_MESSAGE: &str =
             "is too small: the prefix length must be at most 27 for IPv4 and 120 for IPv6";
         match network {
             IpNet::V4(network) if (1..=MAX_PREFIX_LENS.0).contains(&network.prefix_len()) => {
@@ -190,7 +190,7 @@ impl Site {
             IpNet::V6(network) if (1..=MAX_PREFIX_LENS.1).contains(&network.prefix_len()) => {
                 self.networks.1 = network;
             }
-            _ => return Err(TOO_SMALL),
+            _ => return Err(NETWORK_TOO_SMALL_MESSAGE),
         }
         Ok(())
     }

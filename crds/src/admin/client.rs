@@ -389,14 +389,14 @@ impl Client {
             address: address.to_owned(),
             source,
         };
-        let tcp = io_timeout(self.connect_timeout, TcpStream::connect(address))
+        let tcp = with_io_timeout(self.connect_timeout, TcpStream::connect(address))
             .await
             .map_err(|source| ClientError::Connect {
                 address: address.to_owned(),
                 source,
             })?;
         let handshake = TlsConnector::from(self.tls.clone()).connect(name, tcp);
-        let tls = io_timeout(self.connect_timeout, handshake)
+        let tls = with_io_timeout(self.connect_timeout, handshake)
             .await
             .map_err(|source| ClientError::Tls {
                 address: address.to_owned(),
@@ -440,7 +440,7 @@ impl Client {
 }
 
 /// Awaits `future`, failing with `TimedOut` after `limit`.
-async fn io_timeout<T>(
+async fn with_io_timeout<T>(
     limit: Duration,
     future: impl Future<Output = std::io::Result<T>>,
 ) -> std::io::Result<T> {

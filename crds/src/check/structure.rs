@@ -28,7 +28,7 @@ const METADATA_FIELDS: [&str; 14] = [
 ];
 
 /// Validates the structure of `object` against `schema` and returns all violations.
-pub(super) fn violations(schema: &Value, object: &Value) -> Vec<Violation> {
+pub(super) fn find_violations(schema: &Value, object: &Value) -> Vec<Violation> {
     let mut validator = StructureValidator(Vec::new());
     validator.check_value(schema, object, "");
     validator.check_metadata(object.get("metadata"));
@@ -38,7 +38,7 @@ pub(super) fn violations(schema: &Value, object: &Value) -> Vec<Violation> {
 struct StructureValidator(Vec<Violation>);
 
 impl StructureValidator {
-    fn report(&mut self, field: &str, message: impl Into<String>) {
+    fn add_violation(&mut self, field: &str, message: impl Into<String>) {
         self.0.push(Violation {
             field: field.to_owned(),
             message: message.into(),
@@ -47,24 +47,24 @@ impl StructureValidator {
 
     fn check_metadata(&mut self, metadata: Option<&Value>) {
         let Some(metadata) = metadata.and_then(Value::as_object) else {
-            self.report("metadata", "is required");
+            self.add_violation("metadata", "is required");
             return;
         };
         match metadata.get("name").and_then(Value::as_str) {
-            Some("") | None => self.report("metadata.name", "is required"),
+            Some("") | None => self.add_violation("metadata.name", "is required"),
             Some(_) => {}
         }
         for (key, value) in metadata {
             let field = format!("metadata.{key}");
             if !METADATA_FIELDS.contains(&key.as_str()) {
-                self.report(
+                self.add_violation(
                     &field,
                     unknown_field_message(METADATA_FIELDS.into_iter(), key),
                 );
             } else if matches!(key.as_str(), "annotations" | "labels") {
                 self.check_string_map(&field, value);
             } else if matches!(key.as_str(), "name" | "namespace") && !value.is_string() {
-                self.report(
+                self.add_violation(
                     &field,
                     format!("must be a string, not {}", describe_type(value)),
                 );
@@ -74,7 +74,7 @@ impl StructureValidator {
 
     fn check_string_map(&mut self, field: &str, value: &Value) {
         let Some(map) = value.as_object() else {
-            self.report(
+            self.add_violation(
                 field,
                 format!("must be an object, not {}", describe_type(value)),
             );
@@ -82,7 +82,7 @@ impl StructureValidator {
         };
         for (key, value) in map {
             if !value.is_string() {
-                self.report(
+                self.add_violation(
                     &format!("{field}[{key}]"),
                     format!(
                         "must be a string, not {}; put it in quotes",
@@ -98,14 +98,14 @@ impl StructureValidator {
         let must_be = |kind: &str| format!("must be {kind}, not {}", describe_type(value));
         match (expected_type, value) {
             (Some("object"), Value::Object(object)) => self.check_object(schema, object, field),
-            (Some("object"), _) => self.report(field, must_be("an object")),
+            (Some("object"), _) => self.add_violation(field, must_be("an object")),
             (Some("array"), Value::Array(items)) => self.check_list(schema, items, field),
-            (Some("array"), _) => self.report(field, must_be("a list")),
+            (Some("array"), _) => self.add_violation(field, must_be("a list")),
             (Some("string"), Value::String(text)) => self.check_string(schema, text, field),
-            (Some("string"), _) => self.report(field, must_be("a string")),
+            (Some("string"), _) => self.add_violation(field, must_be("a string")),
             (Some("integer"), _) => match value.as_i64() {
                 Some(number) => self.check_integer(schema, number, field),
-                None => self.report(field, must_be("an integer")),
+                None => self.add_violation(field, must_be("an integer")),
             },
             _ => {}
         }
@@ -113,12 +113,16 @@ impl StructureValidator {
             && expected_type == Some(json_type(value))
             && !allowed.contains(value)
         {
-            let allowed = allowed.iter().map(quote).collect::<Vec<_>>().join(", ");
+            let allowed = allowed
+                .iter()
+                .map(quote_if_string)
+                .collect::<Vec<_>>()
+                .join(", ");
             let message = format!(
                 "{} is not supported; must be one of {allowed}",
-                quote(value)
+                quote_if_string(value)
             );
-            self.report(field, message);
+            self.add_violation(field, message);
         }
     }
 
@@ -131,12 +135,12 @@ impl StructureValidator {
             }
         };
         for missing in string_items(&schema["required"]).filter(|key| !object.contains_key(*key)) {
-            self.report(&join(missing), "is required");
+            self.add_violation(&join(missing), "is required");
         }
         if let Some(maximum) = schema.get("maxProperties").and_then(Value::as_u64)
             && object.len() as u64 > maximum
         {
-            self.report(field, format!("must have no more than {maximum} entries"));
+            self.add_violation(field, format!("must have no more than {maximum} entries"));
         }
         let properties = schema.get("properties").and_then(Value::as_object);
         let additional = schema.get("additionalProperties");
@@ -152,7 +156,7 @@ impl StructureValidator {
                     .into_iter()
                     .flat_map(Map::keys)
                     .map(String::as_str);
-                self.report(&join(key), unknown_field_message(known, key));
+                self.add_violation(&join(key), unknown_field_message(known, key));
             }
         }
     }
@@ -162,12 +166,12 @@ impl StructureValidator {
         if let Some(minimum) = schema.get("minItems").and_then(Value::as_u64)
             && count < minimum
         {
-            self.report(field, format!("must have at least {minimum} items"));
+            self.add_violation(field, format!("must have at least {minimum} items"));
         }
         if let Some(maximum) = schema.get("maxItems").and_then(Value::as_u64)
             && count > maximum
         {
-            self.report(field, format!("must have no more than {maximum} items"));
+            self.add_violation(field, format!("must have no more than {maximum} items"));
         }
         let list_type = schema.get("x-kubernetes-list-type").and_then(Value::as_str);
         let mut seen = BTreeSet::new();
@@ -184,7 +188,7 @@ impl StructureValidator {
                 _ => continue,
             };
             if !seen.insert(identity) {
-                self.report(&item_path, "is in the list twice");
+                self.add_violation(&item_path, "is in the list twice");
             }
         }
     }
@@ -194,12 +198,12 @@ impl StructureValidator {
         if let Some(minimum) = schema.get("minLength").and_then(Value::as_u64)
             && length < minimum
         {
-            self.report(field, format!("must be at least {minimum} characters long"));
+            self.add_violation(field, format!("must be at least {minimum} characters long"));
         }
         if let Some(maximum) = schema.get("maxLength").and_then(Value::as_u64)
             && length > maximum
         {
-            self.report(
+            self.add_violation(
                 field,
                 format!("must be no more than {maximum} characters long"),
             );
@@ -218,7 +222,7 @@ impl StructureValidator {
                 (None, Some(maximum)) => format!("less than or equal to {maximum}"),
                 (None, None) => return,
             };
-            self.report(field, format!("must be {range}, not {number}"));
+            self.add_violation(field, format!("must be {range}, not {number}"));
         }
     }
 }
@@ -235,7 +239,7 @@ fn unknown_field_message<'a>(known: impl Iterator<Item = &'a str>, key: &str) ->
     }
 }
 
-fn quote(value: &Value) -> String {
+fn quote_if_string(value: &Value) -> String {
     match value.as_str() {
         Some(text) => format!("'{text}'"),
         None => value.to_string(),
@@ -255,7 +259,7 @@ fn json_type(value: &Value) -> &'static str {
     }
 }
 
-fn is_whole(number: &serde_json::Number) -> bool {
+fn is_whole_number(number: &serde_json::Number) -> bool {
     number.as_f64().is_some_and(|number| number.fract() == 0.0)
 }
 
@@ -264,7 +268,7 @@ fn describe_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "nothing",
         Value::Bool(_) => "a boolean",
-        Value::Number(number) if number.is_f64() && is_whole(number) => {
+        Value::Number(number) if number.is_f64() && is_whole_number(number) => {
             "a number that begins with 0 (kubectl reads it as octal)"
         }
         Value::Number(_) => "a number",

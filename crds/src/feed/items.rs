@@ -16,7 +16,7 @@ use crate::v1alpha1::MigrationStep;
 /// and Services are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Items {
+pub struct FeedState {
     /// IP addresses of all pods in the group (the roster).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<IpAddr>,
@@ -36,17 +36,17 @@ pub struct Items {
     pub passed: BTreeSet<IpAddr>,
     /// The Service ports that members DNAT, indexed by an opaque key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub ports: BTreeMap<String, Port>,
+    pub ports: BTreeMap<String, PortMapping>,
 }
 
 /// A map of Service ports. The values are `Cow`s so that the operator can compute a diff without
 /// cloning unchanged ports.
-pub type Ports<'a> = BTreeMap<&'a str, Cow<'a, Port>>;
+pub type PortMap<'a> = BTreeMap<&'a str, Cow<'a, PortMapping>>;
 
 /// The frontends and endpoints of one Service port, or of a member pod's `hostPort`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Port {
+pub struct PortMapping {
     /// The addresses that clients connect to.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub frontends: BTreeSet<Frontend>,
@@ -110,7 +110,7 @@ pub struct Endpoint {
     pub node: Option<Box<str>>,
     /// The topology hints from the EndpointSlice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hints: Option<Box<Hints>>,
+    pub hints: Option<Box<TopologyHints>>,
 }
 
 impl From<SocketAddr> for Endpoint {
@@ -127,14 +127,14 @@ impl From<SocketAddr> for Endpoint {
 /// Topology hints of an endpoint: the nodes and zones whose clients should use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Hints {
+pub struct TopologyHints {
     /// Names of nodes.
     pub nodes: Vec<String>,
     /// Names of zones.
     pub zones: Vec<String>,
 }
 
-impl Port {
+impl PortMapping {
     /// Returns the endpoints that kube-proxy would use on `node`.
     ///
     /// If `local` is true, returns only the endpoints on `node`. Otherwise, filters by topology
@@ -147,7 +147,7 @@ impl Port {
                 .filter(|it| it.node.as_deref() == Some(node))
                 .collect();
         }
-        let hinted = |names: fn(&Hints) -> &[String], target: &str| {
+        let hinted = |names: fn(&TopologyHints) -> &[String], target: &str| {
             let mut selected = Vec::new();
             for endpoint in all().filter(|it| it.state == EndpointState::Ready) {
                 let names = endpoint.hints.as_deref().map(names);
@@ -184,16 +184,16 @@ impl Port {
 pub struct Update {
     /// The entries to remove.
     #[serde(skip_serializing_if = "is_default")]
-    pub remove: Items,
+    pub remove: FeedState,
     /// The entries to add.
     #[serde(skip_serializing_if = "is_default")]
-    pub add: Items,
+    pub add: FeedState,
 }
 
 impl Update {
     /// Returns the update that turns `old` into `new`.
-    pub fn between(old: &Items, new: &Items) -> Self {
-        Self::with_ports(
+    pub fn between(old: &FeedState, new: &FeedState) -> Self {
+        Self::diff_with_ports(
             old,
             new,
             new.ports
@@ -205,7 +205,7 @@ impl Update {
 
     /// Returns the update that turns `old` into `new`, like [`Self::between`]. Takes the new
     /// Service ports from `ports` and ignores `new.ports`.
-    pub fn with_ports(old: &Items, new: &Items, mut ports: Ports<'_>) -> Self {
+    pub fn diff_with_ports(old: &FeedState, new: &FeedState, mut ports: PortMap<'_>) -> Self {
         let (mut remove, mut add) = (old.difference(new), new.difference(old));
         for (key, before) in &old.ports {
             let after = ports.remove(key.as_str()).unwrap_or_default();
@@ -231,22 +231,22 @@ impl Update {
     }
 }
 
-impl Items {
+impl FeedState {
     /// Applies an update.
     pub fn apply(&mut self, Update { remove, add }: &Update) {
-        patch(&mut self.members, &remove.members, &add.members);
+        apply_set_diff(&mut self.members, &remove.members, &add.members);
         for address in remove.steps.keys() {
             self.steps.remove(address);
         }
         self.steps.extend(&add.steps);
-        patch(&mut self.nodes, &remove.nodes, &add.nodes);
-        patch(&mut self.passed, &remove.passed, &add.passed);
-        patch(
+        apply_set_diff(&mut self.nodes, &remove.nodes, &add.nodes);
+        apply_set_diff(&mut self.passed, &remove.passed, &add.passed);
+        apply_set_diff(
             &mut self.service_networks,
             &remove.service_networks,
             &add.service_networks,
         );
-        let unchanged = Port::default();
+        let unchanged = PortMapping::default();
         let only_added = add
             .ports
             .keys()
@@ -254,8 +254,8 @@ impl Items {
         for key in remove.ports.keys().chain(only_added) {
             let [remove, add] = [remove, add].map(|it| it.ports.get(key).unwrap_or(&unchanged));
             let port = self.ports.entry(key.clone()).or_default();
-            patch(&mut port.frontends, &remove.frontends, &add.frontends);
-            patch(&mut port.endpoints, &remove.endpoints, &add.endpoints);
+            apply_set_diff(&mut port.frontends, &remove.frontends, &add.frontends);
+            apply_set_diff(&mut port.endpoints, &remove.endpoints, &add.endpoints);
             if port.is_empty() {
                 self.ports.remove(key);
             }
@@ -277,7 +277,7 @@ impl Items {
     }
 }
 
-fn patch<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, add: &BTreeSet<T>) {
+fn apply_set_diff<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, add: &BTreeSet<T>) {
     for item in remove {
         set.remove(item);
     }
@@ -285,7 +285,7 @@ fn patch<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, add: &BTre
 }
 
 /// Converts the Services from a member's configuration into the format that the operator streams.
-impl From<&Services> for Items {
+impl From<&Services> for FeedState {
     fn from(services: &Services) -> Self {
         let mut ports = BTreeMap::new();
         for service in &services.services {
@@ -303,7 +303,7 @@ impl From<&Services> for Items {
                     ..SocketAddr::new(endpoint.address, endpoint.port).into()
                 });
                 let key = format!("{}/{:?}/{}", service.name, port.protocol, port.port);
-                let port = Port {
+                let port = PortMapping {
                     frontends: frontends.collect(),
                     endpoints: endpoints.collect(),
                 };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::{Items, Line, Response, Update, encode};
+use super::{EncodedMessage, FeedState, Response, Update, encode};
 
 /// A publisher of snapshots and updates. Holds the current state and tracks each subscriber's
 /// acknowledgements.
@@ -14,15 +14,15 @@ use super::{Items, Line, Response, Update, encode};
 /// subscribers acknowledge every message in order.
 #[derive(Debug, Default)]
 pub struct Publisher {
-    items: Option<Items>,
+    items: Option<FeedState>,
     sequence: u64,
     /// Cached encoding of `items`, cleared when they change.
-    snapshot: Option<Line>,
-    subscribers: BTreeMap<u64, Progress>,
+    snapshot: Option<EncodedMessage>,
+    subscribers: BTreeMap<u64, AckProgress>,
 }
 
 #[derive(Debug)]
-struct Progress {
+struct AckProgress {
     /// Sequence number of the next message that the subscriber will acknowledge.
     next: u64,
     applied: u64,
@@ -31,25 +31,26 @@ struct Progress {
 /// Borrowed form of [`Response::Snapshot`], for serializing without a clone.
 #[derive(Serialize)]
 struct Snapshot<'a> {
-    snapshot: &'a Items,
+    snapshot: &'a FeedState,
 }
 
 impl Publisher {
     /// Returns the published state, or `None` before the first call to [`Self::publish_snapshot`].
-    pub fn items(&self) -> Option<&Items> {
+    pub fn items(&self) -> Option<&FeedState> {
         self.items.as_ref()
     }
 
     /// Returns the sequence number of the last snapshot or update.
-    pub fn sequence(&self) -> u64 {
+    pub fn last_sequence(&self) -> u64 {
         self.sequence
     }
 
     /// Adds a subscriber and returns its initial snapshot. Returns `None` if nothing has been
     /// published yet.
-    pub fn subscribe(&mut self, id: u64) -> Option<Line> {
+    pub fn subscribe(&mut self, id: u64) -> Option<EncodedMessage> {
         let next = self.sequence.max(1);
-        self.subscribers.insert(id, Progress { next, applied: 0 });
+        self.subscribers
+            .insert(id, AckProgress { next, applied: 0 });
         let snapshot = self.items.as_ref()?;
         let line = self
             .snapshot
@@ -69,7 +70,7 @@ impl Publisher {
 
     /// Replaces the published state with `items`. Returns the encoded snapshot to send to all
     /// subscribers.
-    pub fn reset(&mut self, items: Items) -> Line {
+    pub fn publish_snapshot(&mut self, items: FeedState) -> EncodedMessage {
         let line = encode(&Snapshot { snapshot: &items });
         (self.items, self.snapshot) = (Some(items), Some(line.clone()));
         self.sequence += 1;
@@ -78,7 +79,7 @@ impl Publisher {
 
     /// Applies `update` and returns the encoded message to send to all subscribers. Does nothing
     /// before the first snapshot.
-    pub fn update(&mut self, update: Update) -> Option<Line> {
+    pub fn publish_update(&mut self, update: Update) -> Option<EncodedMessage> {
         self.items.as_mut()?.apply(&update);
         self.snapshot.take_if(|_| !update.is_empty());
         self.sequence += 1;
@@ -96,7 +97,7 @@ impl Publisher {
     }
 
     /// Returns the sequence number of the last message that a subscriber has acknowledged, or 0.
-    pub fn applied(&self, id: u64) -> u64 {
+    pub fn last_acked_sequence(&self, id: u64) -> u64 {
         self.subscribers.get(&id).map_or(0, |it| it.applied)
     }
 }

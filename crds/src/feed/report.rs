@@ -26,14 +26,14 @@ pub struct Report {
     /// migration, it probes once per second.
     pub probe_rounds: u32,
     /// Problems that block the next migration step, as (peer address, problem) pairs.
-    pub problems: Vec<(IpAddr, Problem)>,
+    pub problems: Vec<(IpAddr, MigrationProblem)>,
     /// Whether the pod's firewall rejects connections from non-members.
     pub denies_outsiders: bool,
 }
 
 impl Report {
     /// The maximum length of `flows` and of `problems`.
-    pub const MAX_ITEMS: usize = 64;
+    pub const MAX_LIST_LEN: usize = 64;
 
     /// Returns whether both reports list the same flows, ignoring flow ages. Also compares whether
     /// each report was truncated or recorded an overflow.
@@ -63,7 +63,7 @@ pub struct Flow {
 /// A problem with a peer. It stops the migration between plaintext and encryption from advancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Problem {
+pub enum MigrationProblem {
     /// The peer has not answered encrypted probes. Holds the number of consecutive unanswered
     /// probes; 0 means that the first probe is in flight.
     Unanswered(u32),

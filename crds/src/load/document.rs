@@ -10,7 +10,7 @@ use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Location, Spanned, UserMessageFormatter};
 
 use super::error::{LoadError, LoadErrors, Problem};
-use crate::generate::exact_integer;
+use crate::generate::to_exact_integer;
 
 /// Maximum number of YAML documents per file.
 const MAX_DOCUMENTS: usize = 10_000;
@@ -34,10 +34,10 @@ pub(super) struct Document {
 ///
 /// # Errors
 /// If the text is not valid YAML or exceeds the size limits.
-pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> {
+pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> {
     let source: Vec<&str> = text.lines().collect();
     // Count the documents before parsing, because parsing an oversized file is slow.
-    if let Some(line) = document_starts(&source).nth(MAX_DOCUMENTS) {
+    if let Some(line) = document_start_lines(&source).nth(MAX_DOCUMENTS) {
         let problem = Problem::TooLong {
             most: MAX_DOCUMENTS,
             what: "documents",
@@ -55,7 +55,7 @@ pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> 
         },
     };
     let nodes = serde_saphyr::from_multiple_with_options(text, options);
-    let nodes: Vec<Spanned<Node>> = nodes.map_err(|error| {
+    let nodes: Vec<Spanned<YamlNode>> = nodes.map_err(|error| {
         let line = error.location().map(|location| location.line());
         let number = line.and_then(|line| usize::try_from(line).ok()?.checked_sub(1));
         let source_line = number.and_then(|number| source.get(number).copied());
@@ -88,7 +88,7 @@ pub fn begins_document(line: &str) -> bool {
 }
 
 /// Returns the indices of the lines on which documents start.
-fn document_starts(source: &[&str]) -> impl Iterator<Item = usize> {
+fn document_start_lines(source: &[&str]) -> impl Iterator<Item = usize> {
     let is_content = |line: &&str| !line.trim().is_empty() && !line.starts_with(['#', '%']);
     let first = source.iter().position(is_content);
     let lines = source.iter().enumerate();
@@ -146,7 +146,7 @@ impl Document {
     }
 
     /// Creates an error located at `field` of this document or list item.
-    pub(super) fn error(&self, file: &str, field: &str, problem: Problem) -> LoadError {
+    pub(super) fn error_at_field(&self, file: &str, field: &str, problem: Problem) -> LoadError {
         let field = match (self.item.as_str(), field) {
             ("", path) | (path, "") => path.to_owned(),
             (item, field) => format!("{item}.{field}"),
@@ -158,7 +158,7 @@ impl Document {
         });
         LoadError {
             file: file.to_owned(),
-            line: self.line(&field),
+            line: self.line_of_field(&field),
             document: Some(self.number),
             object,
             field,
@@ -168,7 +168,7 @@ impl Document {
 
     /// Returns the source line of `field`, or of its nearest ancestor that is present in the
     /// document.
-    fn line(&self, field: &str) -> Option<u64> {
+    fn line_of_field(&self, field: &str) -> Option<u64> {
         let mut path = field;
         loop {
             if let Some(line) = self.lines.get(path) {
@@ -183,33 +183,33 @@ impl Document {
 }
 
 /// A YAML node.
-enum Node {
+enum YamlNode {
     Scalar(Value),
-    List(Vec<Spanned<Node>>),
-    Object(Vec<(Spanned<String>, Spanned<Node>)>),
+    List(Vec<Spanned<YamlNode>>),
+    Object(Vec<(Spanned<String>, Spanned<YamlNode>)>),
 }
 
 fn into_value(
-    node: Spanned<Node>,
+    node: Spanned<YamlNode>,
     path: String,
     source: &[&str],
     lines: &mut BTreeMap<String, u64>,
 ) -> Value {
     let line = node.referenced.line();
     let value = match node.value {
-        Node::Scalar(value) => match value.as_f64().filter(|_| value.is_f64()) {
+        YamlNode::Scalar(value) => match value.as_f64().filter(|_| value.is_f64()) {
             // Treat `3600.0` and `3.6e3` as integers, as kubectl does.
             Some(number) if is_float_literal(source, node.defined) => {
-                exact_integer(number).map_or(value, Value::from)
+                to_exact_integer(number).map_or(value, Value::from)
             }
             _ => value,
         },
-        Node::List(items) => items
+        YamlNode::List(items) => items
             .into_iter()
             .enumerate()
             .map(|(index, item)| into_value(item, format!("{path}[{index}]"), source, lines))
             .collect(),
-        Node::Object(entries) => Value::Object(
+        YamlNode::Object(entries) => Value::Object(
             entries
                 .into_iter()
                 .map(|(key, entry)| {
@@ -247,7 +247,7 @@ fn is_float_literal(source: &[&str], location: Location) -> bool {
         .any(|c| matches!(c, '.' | 'e' | 'E'))
 }
 
-impl<'de> Deserialize<'de> for Node {
+impl<'de> Deserialize<'de> for YamlNode {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(NodeVisitor)
     }
@@ -256,57 +256,57 @@ impl<'de> Deserialize<'de> for Node {
 struct NodeVisitor;
 
 impl<'de> Visitor<'de> for NodeVisitor {
-    type Value = Node;
+    type Value = YamlNode;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("any YAML value")
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::Bool(value)))
+    fn visit_bool<E>(self, value: bool) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::Bool(value)))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::from(value)))
+    fn visit_i64<E>(self, value: i64) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::from(value)))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::from(value)))
+    fn visit_u64<E>(self, value: u64) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::from(value)))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::from(value)))
+    fn visit_f64<E>(self, value: f64) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::from(value)))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::from(value)))
+    fn visit_str<E>(self, value: &str) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::from(value)))
     }
 
-    fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::Null))
+    fn visit_unit<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::Null))
     }
 
-    fn visit_none<E>(self) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::Null))
+    fn visit_none<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::Null))
     }
 
-    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
-        Node::deserialize(deserializer)
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<YamlNode, D::Error> {
+        YamlNode::deserialize(deserializer)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<YamlNode, A::Error> {
         let mut list = Vec::new();
         while let Some(item) = items.next_element()? {
             list.push(item);
         }
-        Ok(Node::List(list))
+        Ok(YamlNode::List(list))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Node, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<YamlNode, A::Error> {
         let mut object = Vec::new();
         while let Some(entry) = entries.next_entry()? {
             object.push(entry);
         }
-        Ok(Node::Object(object))
+        Ok(YamlNode::Object(object))
     }
 }

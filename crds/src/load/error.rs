@@ -43,7 +43,10 @@ pub enum Problem {
         what: &'static str,
     },
     /// The file contains no document.
-    #[error("contains no document; must contain at least one {}", kinds())]
+    #[error(
+        "contains no document; must contain at least one {}",
+        format_supported_kinds()
+    )]
     Empty,
     /// The document is a list or a bare value.
     #[error("must be an object with `apiVersion`, `kind`, `metadata` and `spec`")]
@@ -55,7 +58,10 @@ pub enum Problem {
         found: String,
     },
     /// The `kind` is not a getvpn resource.
-    #[error("'{found}' is not supported; must be one of {}", kinds())]
+    #[error(
+        "'{found}' is not supported; must be one of {}",
+        format_supported_kinds()
+    )]
     UnknownKind {
         /// The document's `kind`.
         found: String,
@@ -71,7 +77,7 @@ pub enum Problem {
     Invalid(String),
 }
 
-fn kinds() -> String {
+fn format_supported_kinds() -> String {
     Kind::ALL.map(|kind| format!("'{kind}'")).join(", ")
 }
 

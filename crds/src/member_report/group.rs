@@ -78,7 +78,7 @@ pub struct GroupReport {
     pub rules: Vec<String>,
     /// Sources of recently dropped packets, most recent first.
     #[serde(default)]
-    pub last_offenders: Vec<OffenderReport>,
+    pub last_offenders: Vec<DropSourceReport>,
 }
 
 /// State of one TEK.
@@ -131,7 +131,7 @@ pub enum KeyPhase {
 /// A source of packets that were dropped as replayed, outside the time window, or unencrypted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct OffenderReport {
+pub struct DropSourceReport {
     /// Source IP address.
     pub source: String,
     /// Name of the pod or node that owns the source address. Filled in by `kubectl getvpn`, not by

@@ -11,13 +11,13 @@ pub const NEVER_OBSERVED: i64 = -1;
 pub const MAX_CONDITION_MESSAGE_LEN: usize = 32_768;
 
 /// Returns [`NEVER_OBSERVED`], for use as a serde default.
-pub(crate) fn never_observed() -> i64 {
+pub(crate) fn default_observed_generation() -> i64 {
     NEVER_OBSERVED
 }
 
 /// Returns the schema of `conditions`: standard `meta/v1` Conditions, keyed by type, with the usual
 /// bounds.
-pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn conditions_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
         "maxItems": 16,
@@ -66,7 +66,7 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
 }
 
 /// Returns the schema of `observedGeneration`.
-pub(crate) fn observed_generation(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn observed_generation_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "integer",
         "format": "int64",
@@ -76,7 +76,7 @@ pub(crate) fn observed_generation(_: &mut SchemaGenerator) -> Schema {
 }
 
 /// Returns the schema of a timestamp.
-pub(crate) fn date_time(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn date_time_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "string", "format": "date-time" })
 }
 

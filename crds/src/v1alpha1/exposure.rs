@@ -5,7 +5,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::condition::date_time;
+use super::condition::date_time_schema;
 
 /// The maximum length of [`ExposureStatus::flows`].
 pub const MAX_EXPOSED_FLOWS: usize = 128;
@@ -25,15 +25,15 @@ pub enum Outsiders {
 #[serde(rename_all = "camelCase")]
 pub struct ExposureStatus {
     /// Start of the reporting period. Flows have been recorded for all workloads since this time.
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub since_time: Time,
     /// Time at which the list of flows was last updated.
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub update_time: Time,
     /// Time at which a pod's flow table last overflowed. If set, the list of flows may be
     /// incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub overflow_time: Option<Time>,
     /// The number of observed flows that are omitted from the list.
     #[serde(default)]
@@ -76,7 +76,7 @@ pub struct ExposedFlow {
     /// `Deny` rule.
     pub reason: ExposureReason,
     /// Time of the most recent packet from the side that opened the connections.
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub last_seen_time: Time,
 }
 

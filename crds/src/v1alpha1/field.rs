@@ -13,12 +13,12 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 /// Returns a constant `i32`, for use as a serde default: `#[serde(default = "default_i32::<10>")]`.
-pub(crate) fn int<const VALUE: i32>() -> i32 {
+pub(crate) fn default_i32<const VALUE: i32>() -> i32 {
     VALUE
 }
 
 /// Returns a constant `i64`, for use as a serde default: `#[serde(default = "default_i64::<10>")]`.
-pub(crate) fn long<const VALUE: i64>() -> i64 {
+pub(crate) fn default_i64<const VALUE: i64>() -> i64 {
     VALUE
 }
 
@@ -37,11 +37,11 @@ macro_rules! default_is_empty_object {
 pub(crate) use default_is_empty_object;
 
 /// CEL rule that makes a field, such as `groupRef` or `groupID`, immutable.
-pub(crate) const IMMUTABLE: (&str, &str) = ("self == oldSelf", "is immutable");
+pub(crate) const IMMUTABLE_RULE: (&str, &str) = ("self == oldSelf", "is immutable");
 
 /// CEL rule that forbids duplicates in a list. Used where order matters, which rules out
 /// `x-kubernetes-list-type: set`.
-pub(crate) const NO_DUPLICATES: (&str, &str) = (
+pub(crate) const NO_DUPLICATES_RULE: (&str, &str) = (
     "self.all(item, self.exists_one(other, other == item))",
     "must not contain duplicates",
 );
@@ -57,12 +57,12 @@ pub struct GroupRef {
     /// GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
-    #[x_kube(validation = LABEL)]
+    #[x_kube(validation = DNS_LABEL_RULE)]
     pub namespace: Option<String>,
 }
 
 /// Returns a CEL rule that forbids a cross-namespace `groupRef`.
-pub(crate) fn local_group_ref() -> Rule {
+pub(crate) fn forbid_cross_namespace_group_ref() -> Rule {
     Rule::new("!has(self.groupRef.__namespace__)")
         .message("may not be set: this object must be in the namespace of the group that it names")
         .field_path(".groupRef.namespace")
@@ -162,7 +162,7 @@ impl JsonSchema for Ordinal {
 }
 
 /// Returns the schema of a map of short strings with at most `MAX` entries.
-pub(crate) fn string_map<const MAX: u32>(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn string_map_schema<const MAX: u32>(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
         "maxProperties": MAX,
@@ -171,52 +171,57 @@ pub(crate) fn string_map<const MAX: u32>(_: &mut SchemaGenerator) -> Schema {
 }
 
 /// Returns the schema of a map of resource quantities, as in a container's `resources`.
-pub(crate) fn quantity_map(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn quantity_map_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
         "maxProperties": 8,
         "additionalProperties": {
             "type": "string",
             "maxLength": 32,
-            "x-kubernetes-validations": [{ "rule": POSITIVE_QUANTITY.0, "message": POSITIVE_QUANTITY.1 }],
+            "x-kubernetes-validations": [{ "rule": POSITIVE_QUANTITY_RULE.0, "message": POSITIVE_QUANTITY_RULE.1 }],
         },
     })
 }
 
 /// CEL rule that requires a positive Kubernetes quantity, such as `500m`, `1Gi` or `2`.
-pub(crate) const POSITIVE_QUANTITY: (&str, &str) = (
+pub(crate) const POSITIVE_QUANTITY_RULE: (&str, &str) = (
     "isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))",
     "must be a quantity greater than 0, for example '1Gi' or '500m'",
 );
 
 /// CEL rule that requires a name to be a valid DNS label. Applies to traffic rules, flows and
 /// namespaces.
-pub(crate) const LABEL: (&str, &str) = (
+pub(crate) const DNS_LABEL_RULE: (&str, &str) = (
     "self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')",
     "must contain only lower-case letters, digits and '-', and start and end with a letter or digit",
 );
 
 /// Builds a CEL rule: `field` is required when the `discriminator` field equals `value`, and
 /// forbidden otherwise.
-pub(crate) fn exactly_when(field: &str, choice: &str, value: &str) -> Rule {
-    let message =
-        format!("`{field}` must be set when `{choice}` is '{value}' and may not be set otherwise");
-    Rule::new(format!("(self.{choice} == '{value}') == has(self.{field})"))
-        .message(message.as_str())
-        .field_path(format!(".{field}"))
+pub(crate) fn require_field_iff(field: &str, discriminator: &str, value: &str) -> Rule {
+    let message = format!(
+        "`{field}` must be set when `{discriminator}` is '{value}' and may not be set otherwise"
+    );
+    Rule::new(format!(
+        "(self.{discriminator} == '{value}') == has(self.{field})"
+    ))
+    .message(message.as_str())
+    .field_path(format!(".{field}"))
 }
 
 /// Builds a CEL rule: `field` is forbidden unless the `discriminator` field equals `value`.
-pub(crate) fn only_when(field: &str, choice: &str, value: &str) -> Rule {
-    let message = format!("`{field}` may be set only when `{choice}` is '{value}'");
-    Rule::new(format!("self.{choice} == '{value}' || !has(self.{field})"))
-        .message(message.as_str())
-        .field_path(format!(".{field}"))
+pub(crate) fn allow_field_only_if(field: &str, discriminator: &str, value: &str) -> Rule {
+    let message = format!("`{field}` may be set only when `{discriminator}` is '{value}'");
+    Rule::new(format!(
+        "self.{discriminator} == '{value}' || !has(self.{field})"
+    ))
+    .message(message.as_str())
+    .field_path(format!(".{field}"))
 }
 
 /// Builds a CEL rule that forbids a port list unless `protocol` is TCP or UDP. `field` is the name
 /// of the list.
-pub(crate) fn only_with_ports(field: &str) -> Rule {
+pub(crate) fn allow_field_only_for_tcp_or_udp(field: &str) -> Rule {
     let message = format!("`{field}` may be set only when `protocol` is 'TCP' or 'UDP'");
     Rule::new(format!(
         "!has(self.{field}) || self.protocol in ['TCP', 'UDP']"
@@ -227,7 +232,7 @@ pub(crate) fn only_with_ports(field: &str) -> Rule {
 
 /// CEL rule that restricts the characters in interface names, because the names are interpolated
 /// into firewall rules.
-pub(crate) const INTERFACES: (&str, &str) = (
+pub(crate) const INTERFACE_NAMES_RULE: (&str, &str) = (
     "self.all(name, name.matches('^[A-Za-z0-9_.@-]+$'))",
     "names must contain only letters, digits, '_', '.', '@' and '-'",
 );
@@ -242,11 +247,11 @@ pub struct Resources {
     /// Requests by resource name: `cpu`, `memory`, `ephemeral-storage`. Values are quantities
     /// written as strings, such as `500m` or `128Mi`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "quantity_map")]
+    #[schemars(schema_with = "quantity_map_schema")]
     pub requests: StringMap,
     /// Limits by resource name. Values are quantities written as strings.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "quantity_map")]
+    #[schemars(schema_with = "quantity_map_schema")]
     pub limits: StringMap,
 }
 

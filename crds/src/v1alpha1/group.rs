@@ -13,7 +13,10 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::field::{GroupRef, IMMUTABLE, default_is_empty_object, int, local_group_ref, long};
+use super::field::{
+    GroupRef, IMMUTABLE_RULE, default_i32, default_i64, default_is_empty_object,
+    forbid_cross_namespace_group_ref,
+};
 use super::migration::Migration;
 
 pub use access::*;
@@ -126,7 +129,7 @@ pub struct GetVpnGroupSpec {
     /// Group ID that members request when they register. It cannot be changed.
     #[serde(rename = "groupID")]
     #[schemars(range(min = 0, max = 2147483647))]
-    #[x_kube(validation = IMMUTABLE)]
+    #[x_kube(validation = IMMUTABLE_RULE)]
     pub group_id: i32,
     /// Free-form description of the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -227,7 +230,7 @@ pub enum MulticastDelivery {
 /// A reference to the group whose key servers this group shares.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = local_group_ref())]
+#[x_kube(validation = forbid_cross_namespace_group_ref())]
 pub struct KeyServersFrom {
     /// The group that owns the key servers. It must be in the same namespace as this group.
     pub group_ref: GroupRef,
@@ -246,35 +249,35 @@ pub struct KeyServersFrom {
 )]
 pub struct Traffic {
     /// Lifetime of a traffic key, in seconds. A SecurityAssociation can override this value.
-    #[serde(default = "int::<3600>")]
+    #[serde(default = "default_i32::<3600>")]
     #[schemars(range(min = 120, max = 86400))]
     pub lifetime_seconds: i32,
     /// Volume-based lifetime of a traffic key, in kilobytes encrypted per member. The key is
     /// replaced when it reaches either this limit or `lifetimeSeconds`. A SecurityAssociation can
     /// override this value.
-    #[serde(default = "long::<4608000>")]
+    #[serde(default = "default_i64::<4608000>")]
     #[schemars(range(min = 2560, max = 4294967295i64))]
     pub lifetime_kilobytes: i64,
     /// Number of future traffic keys that members receive in advance. If all key servers are down,
     /// each future key keeps traffic flowing for about one more key lifetime. Evicting a member
     /// also replaces the future keys.
-    #[serde(default = "int::<1>")]
+    #[serde(default = "default_i32::<1>")]
     #[schemars(range(min = 0, max = 3))]
     pub prestaged_keys: i32,
     /// Delay between receiving an immediate rekey and sending with the new key, in seconds. This
     /// gives all receivers time to install the key.
-    #[serde(default = "int::<5>")]
+    #[serde(default = "default_i32::<5>")]
     #[schemars(range(min = 1, max = 60))]
     pub activation_delay_seconds: i32,
     /// How long receivers keep accepting an old key after a rollover, in seconds. This avoids
     /// dropping packets in flight.
-    #[serde(default = "int::<15>")]
+    #[serde(default = "default_i32::<15>")]
     #[schemars(range(min = 2, max = 120))]
     pub deactivation_delay_seconds: i32,
     /// Width of the Sender-ID within the 64-bit IV, in bits. More bits allow more registrations
     /// before the IDs are exhausted and all members must re-register. Fewer bits allow more packets
     /// per sender: 2^(64 - `senderIDBits`).
-    #[serde(default = "int::<24>", rename = "senderIDBits")]
+    #[serde(default = "default_i32::<24>", rename = "senderIDBits")]
     #[schemars(range(min = 8, max = 32), extend("enum" = [8, 12, 16, 24, 32]))]
     pub sender_id_bits: i32,
 }

@@ -7,11 +7,14 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::condition::{conditions, date_time, never_observed, observed_generation};
+use super::condition::{
+    conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
+};
 use super::exposure::{ExposureStatus, Outsiders};
 use super::field::{
-    Cidr, GroupRef, IMMUTABLE, INTERFACES, LABEL, LogLevel, NO_DUPLICATES, Ordinal, PortRange,
-    Resources, StringMap, default_is_empty_object, int, only_when, only_with_ports, string_map,
+    Cidr, DNS_LABEL_RULE, GroupRef, IMMUTABLE_RULE, INTERFACE_NAMES_RULE, LogLevel,
+    NO_DUPLICATES_RULE, Ordinal, PortRange, Resources, StringMap, allow_field_only_for_tcp_or_udp,
+    allow_field_only_if, default_i32, default_is_empty_object, string_map_schema,
 };
 use super::migration::MigrationStatus;
 use super::pod_flow::PodFlow;
@@ -55,12 +58,12 @@ pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTra
         .message("`localInterface` must be set when more than one interface is listed").field_path(".localInterface"),
     validation = Rule::new("!has(self.localInterface) || self.localInterface in self.interfaces")
         .message("`localInterface` must be one of `interfaces`").field_path(".localInterface"),
-    validation = only_when("failClosed", "failureMode", "FailClosed"),
+    validation = allow_field_only_if("failClosed", "failureMode", "FailClosed"),
 )]
 pub struct GroupMemberSpec {
     /// The group to join. It cannot be changed. A pod may join several groups through several
     /// GroupMembers.
-    #[x_kube(validation = IMMUTABLE)]
+    #[x_kube(validation = IMMUTABLE_RULE)]
     pub group_ref: GroupRef,
     /// Selects the member pods by label. If absent, pods opt in by listing this GroupMember in
     /// their `getvpn.dev/group-members` annotation.
@@ -69,7 +72,7 @@ pub struct GroupMemberSpec {
     /// Network interfaces whose traffic is protected.
     #[serde(default = "default_interfaces")]
     #[schemars(length(min = 1, max = 8), inner(length(min = 1, max = 15)))]
-    #[x_kube(merge_strategy = ListMerge::Set, validation = INTERFACES)]
+    #[x_kube(merge_strategy = ListMerge::Set, validation = INTERFACE_NAMES_RULE)]
     pub interfaces: Vec<String>,
     /// Interface whose address is used as the source address for registration. Required if
     /// `interfaces` has more than one entry. By default, the routing table selects the address.
@@ -83,14 +86,14 @@ pub struct GroupMemberSpec {
     /// rules.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
-    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES)]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
     pub bypass: Vec<Flow>,
     /// Like `bypass`, but for flows to and from non-member pods, such as an ingress controller. The
     /// pods are selected by label, and the operator resolves their addresses. These flows are
     /// evaluated after `bypass`. Not supported for gateways and VMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
-    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES)]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
     pub bypass_pods: Vec<PodFlow>,
     /// Handling of protected traffic while the member has no keys. `FailClosed`: the traffic is
     /// dropped. `FailOpen`: the traffic is sent unencrypted until the first registration.
@@ -104,7 +107,7 @@ pub struct GroupMemberSpec {
     /// group's order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
-    #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES)]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES_RULE)]
     pub key_server_order: Vec<Ordinal>,
     /// Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
     /// send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, but send
@@ -168,7 +171,7 @@ pub enum NetworkPolicyMode {
 }
 
 /// CEL rule that requires unique names in a list of flows.
-const UNIQUE_FLOW_NAMES: (&str, &str) = (
+const UNIQUE_FLOW_NAMES_RULE: (&str, &str) = (
     "self.all(flow, self.exists_one(other, other.name == flow.name))",
     "flow names must be unique",
 );
@@ -191,7 +194,7 @@ default_is_empty_object!(
 pub struct PodSelector {
     /// Labels that a pod must have. All labels must match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "string_map::<16>")]
+    #[schemars(schema_with = "string_map_schema::<16>")]
     pub match_labels: StringMap,
 }
 
@@ -201,19 +204,19 @@ pub struct PodSelector {
 #[x_kube(
     validation = Rule::new("!has(self.source) || !has(self.destination) || !isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()")
         .message("`source` and `destination` must be of the same IP family").field_path(".destination"),
-    validation = only_with_ports("sourcePorts"),
-    validation = only_with_ports("destinationPorts"),
+    validation = allow_field_only_for_tcp_or_udp("sourcePorts"),
+    validation = allow_field_only_for_tcp_or_udp("destinationPorts"),
     validation = Rule::new("!has(self.protocolNumber) || self.protocol == 'Any'")
         .message("`protocolNumber` may be set only when `protocol` is 'Any'").field_path(".protocolNumber"),
 )]
 pub struct Flow {
     /// Name of the flow, unique in its list.
     #[schemars(length(min = 1, max = 63))]
-    #[x_kube(validation = LABEL)]
+    #[x_kube(validation = DNS_LABEL_RULE)]
     pub name: String,
     /// Optional action. The only supported value is `Deny`, which leaves the flow unencrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "flow_action")]
+    #[schemars(schema_with = "flow_action_schema")]
     pub action: Option<FlowAction>,
     /// Protocol of the packets.
     #[serde(default)]
@@ -254,7 +257,7 @@ pub enum FlowAction {
 /// Unlike [`FlowAction`], the schema includes `Permit`. A CEL rule rejects it with a helpful
 /// message, for users who copy legacy ACLs. `Permit` cannot work here: key servers generate no keys
 /// for a member's local flows, so the traffic would be dropped.
-fn flow_action(_: &mut SchemaGenerator) -> Schema {
+fn flow_action_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
         "enum": ["Deny", "Permit"],
@@ -272,7 +275,7 @@ pub struct FailClosed {
     /// Flows that are allowed unencrypted before the first registration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
-    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES)]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
     pub allow_clear: Vec<Flow>,
     /// Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
     /// the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
@@ -337,7 +340,7 @@ pub struct Sidecar {
     /// Number of packet queues: 1, 2, 4, 8 or 16, each with one thread per direction. More queues
     /// help a member with many peers on a machine with more than two CPUs; half the CPU count works
     /// best. Takes effect when the member starts.
-    #[serde(default = "int::<1>")]
+    #[serde(default = "default_i32::<1>")]
     #[schemars(range(min = 1, max = 16))]
     #[x_kube(validation = ("self in [1, 2, 4, 8, 16]", "must be 1, 2, 4, 8 or 16"))]
     pub packet_queues: i32,
@@ -353,7 +356,7 @@ pub struct Sidecar {
 #[serde(rename_all = "camelCase")]
 pub struct GroupMemberStatus {
     /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
-    #[serde(default = "never_observed")]
+    #[serde(default = "default_observed_generation")]
     #[schemars(schema_with = "observed_generation_schema")]
     pub observed_generation: i64,
     /// Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
@@ -429,6 +432,6 @@ pub struct UnhealthyPod {
     pub reason: String,
     /// Time at which the pod became unhealthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub since_time: Option<Time>,
 }

@@ -5,8 +5,8 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::condition::date_time;
-use super::field::{default_is_empty_object, int};
+use super::condition::date_time_schema;
+use super::field::{default_i32, default_is_empty_object};
 
 /// Settings for a gradual migration between plaintext and encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
@@ -21,7 +21,7 @@ pub struct Migration {
     pub waves: Vec<Wave>,
     /// Soak time, in seconds. The operator watches for failures for this long, and only then tells
     /// members to drop unencrypted packets.
-    #[serde(default = "int::<30>")]
+    #[serde(default = "default_i32::<30>")]
     #[schemars(range(min = 1, max = 3600))]
     pub hold_seconds: i32,
     /// Action to take if members fail during the soak time (`holdSeconds`). `RollBack`: members go
@@ -131,7 +131,7 @@ pub struct MigrationStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<MigrationStep>,
     /// Start time of the current step.
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub since_time: Time,
     /// Description of what must happen before the next migration step.
     #[serde(default, skip_serializing_if = "Option::is_none")]

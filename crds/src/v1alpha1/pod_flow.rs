@@ -6,7 +6,9 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::field::{LABEL, PortRange, StringMap, only_with_ports, string_map};
+use super::field::{
+    DNS_LABEL_RULE, PortRange, StringMap, allow_field_only_for_tcp_or_udp, string_map_schema,
+};
 use super::security_association::Protocol;
 
 /// An encryption exemption for traffic between the member and selected non-member pods. The
@@ -16,13 +18,13 @@ use super::security_association::Protocol;
 #[x_kube(
     validation = Rule::new("has(self.podSelector) || has(self.namespaceSelector)")
         .message("`podSelector` or `namespaceSelector` must be set").field_path(".podSelector"),
-    validation = only_with_ports("sourcePorts"),
-    validation = only_with_ports("destinationPorts"),
+    validation = allow_field_only_for_tcp_or_udp("sourcePorts"),
+    validation = allow_field_only_for_tcp_or_udp("destinationPorts"),
 )]
 pub struct PodFlow {
     /// Name of the flow, unique in its list.
     #[schemars(length(min = 1, max = 63))]
-    #[x_kube(validation = LABEL)]
+    #[x_kube(validation = DNS_LABEL_RULE)]
     pub name: String,
     /// Selects the namespaces of the peer pods. Defaults to the GroupMember's own namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,7 +60,7 @@ pub struct PodFlow {
 pub struct LabelSelector {
     /// Labels that must be present with exactly these values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "string_map::<16>")]
+    #[schemars(schema_with = "string_map_schema::<16>")]
     pub match_labels: StringMap,
     /// Additional set-based label requirements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

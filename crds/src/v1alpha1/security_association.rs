@@ -5,10 +5,12 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::condition::{conditions, never_observed, observed_generation};
+use super::condition::{
+    conditions_schema, default_observed_generation, observed_generation_schema,
+};
 use super::field::{
-    Cidr, GroupRef, IMMUTABLE, LABEL, PortRange, default_is_empty_object, only_when,
-    only_with_ports,
+    Cidr, DNS_LABEL_RULE, GroupRef, IMMUTABLE_RULE, PortRange, allow_field_only_for_tcp_or_udp,
+    allow_field_only_if, default_is_empty_object,
 };
 pub use crate::policy::Action;
 
@@ -41,10 +43,10 @@ pub use crate::policy::Action;
     printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Accepted')].reason", description = "Reason of the Accepted condition", priority = 1),
 )]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = super::field::local_group_ref())]
+#[x_kube(validation = super::field::forbid_cross_namespace_group_ref())]
 pub struct SecurityAssociationSpec {
     /// The group that these rules belong to. It cannot be changed.
-    #[x_kube(validation = IMMUTABLE)]
+    #[x_kube(validation = IMMUTABLE_RULE)]
     pub group_ref: GroupRef,
     /// Evaluation order of this SecurityAssociation. Lower numbers are evaluated first. Must be
     /// unique within the group.
@@ -128,7 +130,7 @@ pub enum Encryption {
 ///
 /// Plain CBC is unsupported because it provides no integrity. Its random IVs also have no room for
 /// per-sender counters.
-fn encryption(_: &mut SchemaGenerator) -> Schema {
+fn encryption_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
         "enum": [
@@ -159,8 +161,8 @@ pub enum Encapsulation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = only_when("windowSeconds", "mode", "TimeBased"),
-    validation = only_when("windowMilliseconds", "mode", "TimeBased"),
+    validation = allow_field_only_if("windowSeconds", "mode", "TimeBased"),
+    validation = allow_field_only_if("windowMilliseconds", "mode", "TimeBased"),
     validation = Rule::new("!has(self.windowSeconds) || !has(self.windowMilliseconds)")
         .message("only one of `windowSeconds` and `windowMilliseconds` may be set").field_path(".windowMilliseconds"),
 )]
@@ -204,8 +206,8 @@ pub enum AntiReplayMode {
     // Skip the family check for malformed CIDRs, which another rule already reports.
     validation = Rule::new("!has(self.source) || !has(self.destination) || !isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()")
         .message("`source` and `destination` must be of the same IP family").field_path(".destination"),
-    validation = only_with_ports("sourcePorts"),
-    validation = only_with_ports("destinationPorts"),
+    validation = allow_field_only_for_tcp_or_udp("sourcePorts"),
+    validation = allow_field_only_for_tcp_or_udp("destinationPorts"),
     validation = Rule::new("!has(self.protocolNumber) || self.protocol == 'Any'")
         .message("`protocolNumber` may be set only when `protocol` is 'Any'").field_path(".protocolNumber"),
     validation = Rule::new("!has(self.source) || !isCIDR(self.source) || !(self.protocol in ['ICMP', 'ICMPv6']) || (cidr(self.source).ip().family() == 6) == (self.protocol == 'ICMPv6')")
@@ -218,7 +220,7 @@ pub enum AntiReplayMode {
 pub struct TrafficRule {
     /// Name of the rule, unique in this object. It appears in messages and counters.
     #[schemars(length(min = 1, max = 63))]
-    #[x_kube(validation = LABEL)]
+    #[x_kube(validation = DNS_LABEL_RULE)]
     pub name: String,
     /// `Permit`: matching packets are encrypted. `Deny`: matching packets are left unencrypted.
     pub action: Action,
@@ -308,7 +310,7 @@ pub enum Mirror {
 #[serde(rename_all = "camelCase")]
 pub struct SecurityAssociationStatus {
     /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
-    #[serde(default = "never_observed")]
+    #[serde(default = "default_observed_generation")]
     #[schemars(schema_with = "observed_generation_schema")]
     pub observed_generation: i64,
     /// The Ready and Accepted conditions.

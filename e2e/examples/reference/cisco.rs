@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use kubectl_getvpn::cli::cisco::EQUIVALENTS;
+use kubectl_getvpn::cli::cisco::COMMAND_EQUIVALENTS;
 
 pub(crate) fn page() -> String {
     let mut text = String::from(
@@ -13,7 +13,7 @@ pub(crate) fn page() -> String {
          | Cisco IOS | here | |\n\
          |---|---|---|\n",
     );
-    for equivalent in EQUIVALENTS {
+    for equivalent in COMMAND_EQUIVALENTS {
         let _ = writeln!(
             text,
             "| `{}` | `{}` | {} |",

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use gm_sidecar::control::report::{GroupReport, PacketReport, Report, TrafficKeyReport};
+use gm_sidecar::control::report::{GroupReport, PacketTotals, Report, TrafficKeyReport};
 use gm_sidecar::metrics::LatestReport;
 use keyserver::metrics::{CertificateLabel, GroupInfoLabel, GroupLabel};
 use keyserver::raft::transport::TrafficStats;
-use operator::metrics::{EnrolmentLabel, KindLabel};
+use operator::metrics::{EnrolmentLabel, ResourceKindLabel};
 use prometheus_client::registry::Registry;
 use runtime::exposition::Format;
 
@@ -51,8 +51,8 @@ fn key_server_registry() -> Arc<Registry> {
     let group = GroupLabel {
         group: String::from("voice"),
     };
-    metrics.observe_voters(Some((2, 1)));
-    metrics.observe_peers(&[(String::from("voice-ks-1"), TrafficStats::default())]);
+    metrics.update_voter_metrics(Some((2, 1)));
+    metrics.update_peer_metrics(&[(String::from("voice-ks-1"), TrafficStats::default())]);
     let info = GroupInfoLabel {
         group: String::from("voice"),
         group_id: 7,
@@ -84,7 +84,7 @@ pub fn member() -> Result<Metrics> {
 
 fn member_registry() -> Registry {
     let mut report = Report::default();
-    report.queues.push(PacketReport::default());
+    report.queues.push(PacketTotals::default());
     report.guard.drops.insert(String::from("clear_inbound"), 1);
     report.groups.push(GroupReport {
         policy_revision: Some(1),
@@ -94,7 +94,7 @@ fn member_registry() -> Registry {
     });
     let latest = LatestReport::default();
     latest.set(report);
-    gm_sidecar::metrics::registry(latest)
+    gm_sidecar::metrics::build_registry(latest)
 }
 
 /// Returns the metrics that the operator exports.
@@ -104,7 +104,7 @@ pub fn operator() -> Result<Metrics> {
 
 fn operator_registry() -> Arc<Registry> {
     let (metrics, registry) = operator::metrics::Metrics::new(|_| {});
-    let kind = KindLabel {
+    let kind = ResourceKindLabel {
         kind: "GetVpnGroup",
     };
     metrics.reconcile_seconds.get_or_create(&kind).observe(1.0);

@@ -10,7 +10,10 @@ use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 use gikev2::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
-use gikev2::responder::{self, Grant, GrantKeys, RekeyKey, RekeyKeyGrant, Responder};
+use gikev2::responder::{
+    self, RegistrationResponse, RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey,
+    Responder,
+};
 use gikev2::wire::{
     AddressRange, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, IdType,
     Identification, KeyWrapId, Message, Payload, PayloadChain, PortRange, RekeySaPolicy, RekeySpi,
@@ -119,18 +122,18 @@ fn policy(data_sa_count: u32) -> GroupSecurityAssociation {
     }
 }
 
-fn grant() -> Grant {
-    Grant {
+fn grant() -> RegistrationResponse {
+    RegistrationResponse {
         gsa: policy(1),
-        keys: GrantKeys {
-            rekey: Some(RekeyKeyGrant {
+        keys: RegistrationResponseKeys {
+            rekey: Some(RekeySaSpiAndKey {
                 spi: RekeySpi(*b"REKEYSA1REKEYSA2"),
-                key: RekeyKey::Plain(Secret::new(vec![1; 68])),
+                key: RekeySaKeyMaterial::Plain(Secret::new(vec![1; 68])),
             }),
             data: vec![(Spi(0xc0ff_ee00), Secret::new(vec![2; 36]))],
             auth_key: Some(AUTH_KEY.to_vec()),
             sender_ids: vec![5],
-            ..GrantKeys::default()
+            ..RegistrationResponseKeys::default()
         },
         registration_id: 1,
     }
@@ -169,7 +172,7 @@ impl RegistrationBench {
             Credentials::PreSharedKey(shared_key()),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
             IkeSaPurpose::Registration(RegistrationParameters {
-                group: Identification::group(GROUP_ID),
+                group: Identification::from_group_id(GROUP_ID),
                 capabilities: Vec::new(),
                 sender_ids: Some(1),
                 supports_rekey_acks: true,

@@ -19,8 +19,8 @@ use keyserver_core::identity::MemberIdentity;
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{AdminRequest, Config, KeyServer, Role};
 use keyserver_core::state::State;
-use keyserver_core::state::command::{self, Command, CommandKey, Register};
-use keyserver_core::state::key_tree::JOIN_ENTROPY_LEN;
+use keyserver_core::state::command::{self, Command, CommandKey, RegisterParams};
+use keyserver_core::state::key_tree::REGISTRATION_ENTROPY_LEN;
 
 use crate::Case;
 use crate::messages::{DeterministicEntropy, responder_config};
@@ -58,7 +58,7 @@ impl Primary {
             responder: responder_config(),
         };
         let mut server = KeyServer::new(config, State::new(), now, 0, &mut entropy);
-        server.handle_role(now, Role::Primary, 1, &mut entropy);
+        server.handle_role_update(now, Role::Primary, 1, &mut entropy);
         let mut primary = Self {
             server,
             now,
@@ -117,7 +117,7 @@ impl Primary {
         let name = Identification::fqdn(&format!("m-{number}.member.getvpn"));
         let mut key = [0; 16];
         self.entropy.fill(&mut key);
-        let register = Register {
+        let register = RegisterParams {
             group_id: GROUP_ID,
             identity: MemberIdentity::new(&name, None),
             other_names: Vec::new(),
@@ -128,7 +128,7 @@ impl Primary {
             acknowledgement_key: SecretBytes::random(32, &mut self.entropy),
             fragmentation: true,
             used_traffic_keys: Vec::new(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, &mut self.entropy),
+            tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, &mut self.entropy),
             key_server: "ks-0".to_owned(),
         };
         self.commit(&Command {
@@ -147,7 +147,7 @@ impl Primary {
         let command = Command::decode(&bytes).expect("a command");
         self.log_index += 1;
         self.server
-            .handle_committed(self.now, self.log_index, &command, &mut self.entropy);
+            .apply_committed_command(self.now, self.log_index, &command, &mut self.entropy);
     }
 
     fn run_until_idle(&mut self) {
@@ -159,7 +159,7 @@ impl Primary {
             }
             if let Some(index) = self.server.pending_replication_index() {
                 self.server
-                    .handle_replicated(self.now, index, &mut self.entropy);
+                    .update_replicated_index(self.now, index, &mut self.entropy);
                 idle = false;
             }
             while let Some(datagram) = self.server.poll_transmit() {

@@ -17,8 +17,8 @@ use gm_core::ip::Family;
 use gm_core::ip::flow::{Flow, address_to_u128};
 use gm_core::ip::virtio::{Segmentation, VirtioHeader};
 use gm_core::sad::{
-    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink,
-    ReplayTable, Route, SendOutcome,
+    CounterRegistry, Inbound, InstalledDataPlane, Outbound, OutboundOutcome, OuterHeader,
+    PacketSink, ReplayTable, Route, SendOutcome,
 };
 use gm_core::spd::{AccessList, Action, AddressRange, Rule, Selector};
 
@@ -153,9 +153,9 @@ fn install(
     sender: u32,
     now: Instant,
     ciphers: &dyn AeadProvider,
-) -> InstalledPlane {
+) -> InstalledDataPlane {
     let plane = build_data_plane(&features, sender, now);
-    InstalledPlane::new(
+    InstalledDataPlane::new(
         &plane,
         1,
         LINK_MTU,
@@ -256,9 +256,9 @@ pub fn seal_workload(
     let mut buffer = template.clone();
     move || {
         buffer.copy_from_slice(&template);
-        let outcome = outbound.handle(&installed, now, &mut buffer, &mut NullCarrier);
-        assert_ne!(outcome, Outcome::Sealed(0));
-        assert!(matches!(outcome, Outcome::Sealed(_)), "{outcome:?}");
+        let outcome = outbound.process_packet(&installed, now, &mut buffer, &mut NullCarrier);
+        assert_ne!(outcome, OutboundOutcome::Sealed(0));
+        assert!(matches!(outcome, OutboundOutcome::Sealed(_)), "{outcome:?}");
         outbound.flush(now, &mut NullCarrier);
     }
 }
@@ -283,7 +283,7 @@ pub fn seal_and_open_workload(
     };
     move || {
         buffer.copy_from_slice(&template);
-        outbound.handle(&sender, now, &mut buffer, &mut wire);
+        outbound.process_packet(&sender, now, &mut buffer, &mut wire);
         outbound.flush(now, &mut wire);
         let route = wire.route.expect("sent");
         let outer = OuterHeader {
@@ -293,7 +293,7 @@ pub fn seal_and_open_workload(
             encapsulation: route.encapsulation,
         };
         for packet in wire.bytes.chunks_mut(wire.segment_size) {
-            let result = inbound.handle(&receiver, now, &outer, packet);
+            let result = inbound.process_packet(&receiver, now, &outer, packet);
             assert!(result.is_ok(), "{result:?}");
         }
     }
@@ -382,7 +382,7 @@ pub fn cases() -> Vec<Case> {
         }),
         batch("seal-and-open-batch-replay-bitmap", || {
             bench_seal_and_open_batch(Features {
-                anti_replay: AntiReplay::COUNTER,
+                anti_replay: AntiReplay::COUNTER_BASED,
                 ..BASELINE
             })
         }),

@@ -82,7 +82,7 @@ impl MemberPair {
 impl Drop for MemberPair {
     fn drop(&mut self) {
         // Use a shutdown signal that never fires, because cleanup must also run after an interrupt.
-        let (_trigger, no_shutdown) = Shutdown::manual();
+        let (_trigger, no_shutdown) = Shutdown::without_signal_handlers();
         if let Err(error) = run(&mut script("down"), SCRIPT_TIMEOUT, &no_shutdown) {
             eprintln!("failed to stop the members: {error:#}");
         }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use processes::{Stat, with_descendants};
+use processes::{ProcStat, collect_process_tree};
 use runtime::shutdown::Shutdown;
 
 use super::child::check_interrupted;
@@ -76,7 +76,7 @@ impl BackgroundLoad {
     fn cpu_seconds(&self) -> f64 {
         // The CPU time of a process that exits between two snapshots is still counted, as part of
         // its parent's.
-        let processes = Stat::all();
+        let processes = ProcStat::read_all();
         let times = unrelated_processes(&processes, &self.own_pids).map(|it| it.cpu_time);
         times.sum::<Duration>().as_secs_f64()
     }
@@ -84,10 +84,10 @@ impl BackgroundLoad {
 
 /// Returns all processes except `own_pids`, their descendants and kernel threads.
 fn unrelated_processes<'a>(
-    processes: &'a [Stat],
+    processes: &'a [ProcStat],
     own_pids: &[u32],
-) -> impl Iterator<Item = &'a Stat> {
-    let own_pids = with_descendants(own_pids, processes);
+) -> impl Iterator<Item = &'a ProcStat> {
+    let own_pids = collect_process_tree(own_pids, processes);
     processes.iter().filter(move |it| {
         it.id != KTHREADD_PID && it.parent != KTHREADD_PID && !own_pids.contains(&it.id)
     })
@@ -100,17 +100,17 @@ mod tests {
     #[test]
     fn cpu_time_includes_exited_children() {
         let stat = "17 (a) b (c) S 4 17 17 0 -1 4194560 9 0 0 0 150 25 7 3 20 0 1 0 5 0 0";
-        let process = Stat::parse(stat).expect("stat line is complete");
+        let process = ProcStat::parse(stat).expect("stat line is complete");
         assert_eq!((process.parent, process.cpu_time.as_millis()), (4, 1850));
-        assert!(Stat::parse("17 (a) S 1").is_none());
+        assert!(ProcStat::parse("17 (a) S 1").is_none());
     }
 
     #[test]
     fn excludes_own_processes_descendants_and_kernel_threads() {
-        let process = |id, parent| Stat {
+        let process = |id, parent| ProcStat {
             id,
             parent,
-            ..Stat::default()
+            ..ProcStat::default()
         };
         let all = [
             process(1, 0),
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn excludes_current_process() {
         let (own, background) = (std::process::id(), BackgroundLoad::excluding(&[]));
-        let processes = Stat::all();
+        let processes = ProcStat::read_all();
         assert!(processes.iter().any(|it| it.id == own));
         assert!(unrelated_processes(&processes, &background.own_pids).all(|it| it.id != own));
     }

@@ -44,7 +44,7 @@ pub fn run(plan: &BenchPlan, progress: &mut Progress, shutdown: &Shutdown) -> Re
     for number in 1..=plan.rounds {
         for (path, installed) in &plan.paths {
             check_interrupted(shutdown)?;
-            progress.begin(&format!("round {number} of {}: {path}", plan.rounds));
+            progress.begin_step(&format!("round {number} of {}: {path}", plan.rounds));
             let mut round = Round {
                 path: *path,
                 number,
@@ -55,10 +55,10 @@ pub fn run(plan: &BenchPlan, progress: &mut Progress, shutdown: &Shutdown) -> Re
                 measure_data_path(plan, installed.as_ref(), &mut round, progress, shutdown);
             check_interrupted(shutdown)?;
             match outcome {
-                Ok(()) => progress.done(&format_summary(&round)),
+                Ok(()) => progress.finish_step(&format_summary(&round)),
                 Err(error) => {
-                    progress.failed();
-                    progress.line(&format!("      {error:#}"));
+                    progress.fail_step();
+                    progress.print_line(&format!("      {error:#}"));
                     round.failure = Some(format!("{error:#}"));
                 }
             }

@@ -82,7 +82,7 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         bin_dir: resolve_bin_dir(arguments.programs.as_deref())?,
     };
     let machine = Machine::detect(shutdown)?;
-    let rounds = rounds::run(&plan, &mut Progress::visible(), shutdown)?;
+    let rounds = rounds::run(&plan, &mut Progress::on_stderr(), shutdown)?;
     println!(
         "\n{}, {} processors, {}, {}, getvpn {}\n",
         machine.cpu_model, machine.cpu_count, machine.kernel, machine.iperf3, machine.commit

@@ -37,7 +37,7 @@ fn main() -> ExitCode {
     let outcome = preflight::become_root()
         .map_err(anyhow::Error::from)
         .and_then(|()| run_until_interrupted(file));
-    user_namespace::release();
+    user_namespace::destroy_if_unused();
     if matches!(outcome, Ok(false)) {
         eprintln!("error: the demo lost packets or captured unencrypted traffic: see the table");
     }
@@ -74,7 +74,7 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
         ensure!(!shutdown.is_requested(), "interrupted");
         Ok(())
     };
-    let mut progress = Progress::visible();
+    let mut progress = Progress::on_stderr();
     let mut rig = Rig::up_with_progress(file, "demo", None, &mut progress)?;
     check_interrupted()?;
     let members = rig.members();
@@ -84,23 +84,23 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     let (first, second) = (first.name.clone(), second.name.clone());
     let watch = rig.start_audit()?;
 
-    progress.begin("ping every pair");
+    progress.begin_step("ping every pair");
     let (replies, pairs) = rig.ping_all()?;
-    progress.done(&format!("{replies} of {pairs}"));
+    progress.finish_step(&format!("{replies} of {pairs}"));
     check_interrupted()?;
 
     let registrations = rig.registrations()?;
 
-    progress.begin(&format!("{REKEY_COUNT} rekeys under {rate} packets/s"));
+    progress.begin_step(&format!("{REKEY_COUNT} rekeys under {rate} packets/s"));
     let traffic = rig.start_traffic(&first, &second, rate)?;
     for _ in 0..REKEY_COUNT {
         rig.rekey_and_wait(&RekeyRequest::default())?;
         check_interrupted()?;
     }
     let rekeys = traffic.stop()?;
-    progress.done("");
+    progress.finish_step("");
 
-    progress.begin("kill the primary under traffic");
+    progress.begin_step("kill the primary under traffic");
     let (primary, _) = rig.primary()?;
     let traffic = rig.start_traffic(&second, &first, rate)?;
     Rig::wait_for("traffic", STEP_TIMEOUT, || {
@@ -117,7 +117,7 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     check_interrupted()?;
     rig.heal(&primary)?;
     let loss = traffic.stop()?;
-    progress.done(&format!("{primary} killed, {successor} took over"));
+    progress.finish_step(&format!("{primary} killed, {successor} took over"));
     let seconds = takeover.as_secs_f64();
     let rekeyed = format!("{REKEY_COUNT} times to a new key");
     let taken_over =
@@ -145,9 +145,9 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     );
     println!("members that had to register again: {reregistrations}");
     println!("pings answered: {replies} of {pairs}");
-    progress.begin("lab down");
+    progress.begin_step("lab down");
     drop(rig);
-    progress.done("");
+    progress.finish_step("");
     println!("total: {:.0} s", progress.elapsed().as_secs_f64());
     Ok(rekeys.lost() + loss.lost() == 0
         && audit.is_clean()

@@ -172,7 +172,7 @@ impl ExternalServerArguments {
         let Some(path) = &self.pre_shared_keys else {
             return Ok(None);
         };
-        let entries = keyserver::config::pre_shared_keys(path)?;
+        let entries = keyserver::config::load_pre_shared_keys(path)?;
         let mut keys = Vec::with_capacity(members);
         for index in 0..members {
             let name = credentials::member_name(index);

@@ -95,24 +95,24 @@ impl<'a> Quickstart<'a> {
 
     /// Applies the example, and encrypts its namespaces with the plugin at `plugin`.
     pub fn protect(&self, plugin: &Path, progress: &mut Progress) -> Result<ProtectReport> {
-        progress.begin("start an application in three namespaces, and capture its traffic");
+        progress.begin_step("start an application in three namespaces, and capture its traffic");
         self.apply()?;
         let before = self.capture()?;
-        progress.done("");
+        progress.finish_step("");
 
         let mut arguments = vec!["protect", "namespace"];
         arguments.extend(self.workloads.iter().map(|[namespace, ..]| namespace));
         arguments.push("--hold-seconds=5");
-        progress.begin(&format!("kubectl getvpn {}", arguments.join(" ")));
+        progress.begin_step(&format!("kubectl getvpn {}", arguments.join(" ")));
         let (started, kubeconfig) = (Instant::now(), self.cluster.paths.kubeconfig());
         processes::run(
             Command::new(plugin)
                 .env("KUBECONFIG", kubeconfig)
                 .args(arguments),
         )?;
-        progress.done(&format!("{:.1} s", started.elapsed().as_secs_f64()));
+        progress.finish_step(&format!("{:.1} s", started.elapsed().as_secs_f64()));
 
-        progress.begin("capture its traffic again");
+        progress.begin_step("capture its traffic again");
         let after = self.capture()?;
         Cluster::wait_for("the group's status", TIMEOUT, || {
             let status =
@@ -123,7 +123,7 @@ impl<'a> Quickstart<'a> {
             ensure!(summaries == ["3/3", "4/4"], "{summaries:?}");
             Ok(Some(()))
         })?;
-        progress.done("");
+        progress.finish_step("");
         Ok(ProtectReport { before, after })
     }
 

@@ -59,7 +59,8 @@ pub fn from_pre_shared_keys(keys: &[Vec<u8>]) -> Vec<Credentials> {
 
 /// Issues a certificate for each of `count` members, in parallel on all CPUs.
 pub fn certificates(ca: &LabCa, count: usize) -> Result<Vec<Credentials>> {
-    let trusted = runtime::pem::certificates(ca.certificate().as_bytes(), "the CA certificate")?;
+    let trusted =
+        runtime::pem::parse_certificates(ca.certificate().as_bytes(), "the CA certificate")?;
     let anchors = Arc::new(TrustAnchors::new(trusted.iter().map(|it| it.to_vec()))?);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let chunk_size = count.div_ceil(threads).max(1);

@@ -115,7 +115,7 @@ impl Member {
             .await
             .with_context(|| format!("failed to bind the socket of {}", plan.name))?;
         let parameters = RegistrationParameters {
-            group: Identification::group(plan.group_id),
+            group: Identification::from_group_id(plan.group_id),
             capabilities: Vec::new(),
             sender_ids: Some(1),
             supports_rekey_acks: true,
@@ -227,9 +227,9 @@ impl Member {
             && let Some(receiver) = self
                 .receiver
                 .as_mut()
-                .filter(|it| it.matches_message(message))
+                .filter(|it| it.matches_message_spi(message))
         {
-            let received = receiver.handle(now, message);
+            let received = receiver.handle_rekey(now, message);
             self.handle_rekey(remote, received);
             return;
         }

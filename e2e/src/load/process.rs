@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use processes::Stat;
+use processes::ProcStat;
 
 /// The CPU and memory usage of one or more processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ impl ResourceUsage {
                 std::fs::read_to_string(format!("/proc/{pid}/{name}"))
                     .with_context(|| format!("process {pid} is not running"))
             };
-            usage.cpu_time += Stat::parse(&read("stat")?)
+            usage.cpu_time += ProcStat::parse(&read("stat")?)
                 .with_context(|| format!("failed to parse /proc/{pid}/stat"))?
                 .cpu_time;
             usage.rss_bytes += parse_rss(&read("status")?)
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn parses_cpu_time_when_process_name_has_parentheses() {
         let stat = "17 (a) b (c) S 1 17 17 0 -1 4194560 9 0 0 0 150 25 10 5 20 0 1 0 5 0 0";
-        let cpu_time = |text| Stat::parse(text).map(|it| it.cpu_time);
+        let cpu_time = |text| ProcStat::parse(text).map(|it| it.cpu_time);
         assert_eq!(cpu_time(stat), Some(Duration::from_millis(1900)));
         assert_eq!(cpu_time("17 (a) S 1"), None);
     }

@@ -384,7 +384,10 @@ fn write_config_files(
     }
     let files = issue(&tls, directory, "administrator")?;
     let addresses = servers.iter().map(|it| it.admin.to_string()).collect();
-    let client = Client::new(addresses, Arc::new(runtime::tls::client(&files)?));
+    let client = Client::new(
+        addresses,
+        Arc::new(runtime::tls::build_client_config(&files)?),
+    );
     Ok(client
         .with_timeout(READY_TIMEOUT)
         .with_connect_timeout(READY_TIMEOUT))

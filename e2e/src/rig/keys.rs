@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use crds::admin::request::{EvictRequest, RekeyRequest};
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 
 use super::{Rig, WAIT_TIMEOUT};
 
@@ -15,9 +15,9 @@ impl Rig {
     /// If an election leaves the outcome unknown, the retry may cause a second rekey. Fails on
     /// timeout with the key servers' last error.
     pub fn rekey(&self, request: &RekeyRequest) -> Result<u64> {
-        let (admin, group) = (Admin::new(&self.name)?, self.group());
+        let (admin, group) = (LabAdminClient::new(&self.name)?, self.group());
         Self::wait_for("the rekey to be committed", WAIT_TIMEOUT, || {
-            let accepted = admin.group_call(&self.lab, &group, async |client| {
+            let accepted = admin.call_group_primary(&self.lab, &group, async |client| {
                 client.rekey(&group, request).await
             })?;
             Ok(Some(accepted.generation))
@@ -53,7 +53,7 @@ impl Rig {
     /// If an election leaves the outcome unknown, the member list shows whether the eviction
     /// succeeded. Fails on timeout with the key servers' last error.
     pub fn evict(&self, member: &str) -> Result<()> {
-        let (admin, group) = (Admin::new(&self.name)?, self.group());
+        let (admin, group) = (LabAdminClient::new(&self.name)?, self.group());
         let request = EvictRequest {
             member: self.lab.node(member)?.identity.clone(),
         };
@@ -65,7 +65,7 @@ impl Rig {
                 return Ok(Some(()));
             }
             requested |= listed;
-            admin.group_call(&self.lab, &group, async |client| {
+            admin.call_group_primary(&self.lab, &group, async |client| {
                 client.evict(&group, &request).await
             })?;
             Ok(Some(()))

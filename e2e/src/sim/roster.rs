@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{Join, Line, Request, Response};
+use crds::feed::{EncodedMessage, JoinRequest, Request, Response};
 use crds::v1alpha1::MigrationStep;
-use gm_core::feed::{LEARNED_TIMEOUT, Output, Relay, Replica};
-use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
+use gm_core::feed::{GroupReplica, LEARNED_MEMBER_TIMEOUT, Relay, RelayOutput};
+use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod, Subscriber, Topic};
 
 use super::rng::Rng;
 
@@ -37,13 +37,13 @@ pub enum RosterBug {
 #[derive(Default)]
 struct Stream {
     id: u64,
-    responses: VecDeque<Line>,
+    responses: VecDeque<EncodedMessage>,
     requests: VecDeque<Request>,
     stalled_until: Option<Instant>,
 }
 
 struct Pod {
-    listed: RosterPod,
+    listed: PublishedMemberPod,
     address: IpAddr,
     /// The index of the relay on the pod's node, or `None` for a pod with a sidecar.
     relay: Option<usize>,
@@ -51,7 +51,7 @@ struct Pod {
     address_visible_at: Instant,
     stream: Stream,
     has_joined: bool,
-    replica: Replica,
+    replica: GroupReplica,
     learned: BTreeMap<IpAddr, Instant>,
 }
 
@@ -95,7 +95,9 @@ pub fn run(seed: u64, bug: Option<RosterBug>) -> Result<usize, String> {
     }
     let all: BTreeSet<IpAddr> = simulation.pods.iter().map(|it| it.address).collect();
     for pod in &simulation.pods {
-        if !pod.replica.is_confirmed() || pod.replica.members().collect::<BTreeSet<_>>() != all {
+        if !pod.replica.is_known_to_all_members()
+            || pod.replica.members().collect::<BTreeSet<_>>() != all
+        {
             return Err(format!("seed {seed}: {} has not recovered", pod.address));
         }
     }
@@ -169,19 +171,19 @@ impl RosterSimulation {
     fn start_pod(&mut self) {
         let (node, number) = (self.rng.below(NODES), self.last_id.to_be_bytes());
         self.pods.push(Pod {
-            listed: RosterPod {
+            listed: PublishedMemberPod {
                 uid: self.last_id.to_string(),
                 namespace: NAMESPACE.to_owned(),
                 node: node.to_string(),
                 groups: vec![(GROUP.to_owned(), MigrationStep::Bidirectional)],
-                ..RosterPod::default()
+                ..PublishedMemberPod::default()
             },
             address: [10, 0, number[6], number[7]].into(),
             relay: self.rng.chance_per_mille(600).then_some(node),
             address_visible_at: self.now + self.rng.millis_between(0, 2500),
             stream: Stream::default(),
             has_joined: false,
-            replica: Replica::default(),
+            replica: GroupReplica::default(),
             learned: BTreeMap::new(),
         });
         self.connect_pod(self.pods.len() - 1);
@@ -216,23 +218,23 @@ impl RosterSimulation {
     }
 
     fn run_operator(&mut self) {
-        let listed = self.pods.iter().map(|pod| RosterPod {
+        let listed = self.pods.iter().map(|pod| PublishedMemberPod {
             addresses: (pod.address_visible_at <= self.now)
                 .then_some(pod.address)
                 .into_iter()
                 .collect(),
             ..pod.listed.clone()
         });
-        let pods: Vec<RosterPod> = listed.collect();
+        let pods: Vec<PublishedMemberPod> = listed.collect();
         let content: Vec<_> = pods.iter().map(|it| (&it.uid, &it.addresses)).collect();
-        let namespace = Namespace {
+        let namespace = NamespaceState {
             revision: Some(operator_core::fingerprint::hash_u64(&content)),
             pods,
             services: Vec::new(),
         };
-        let cluster = Cluster {
+        let cluster = ClusterState {
             namespaces: [(NAMESPACE.to_owned(), namespace)].into(),
-            ..Cluster::default()
+            ..ClusterState::default()
         };
         let sidecars = self
             .pods
@@ -268,8 +270,8 @@ impl RosterSimulation {
             }
             for output in relay.take_outputs() {
                 match output {
-                    Output::Operator(request) => upstream.requests.push_back(request),
-                    Output::Member(id, line) => {
+                    RelayOutput::Operator(request) => upstream.requests.push_back(request),
+                    RelayOutput::Member(id, line) => {
                         if let Some(pod) = self.pods.iter_mut().find(|it| it.stream.id == id) {
                             pod.stream.responses.push_back(line);
                         }
@@ -283,22 +285,22 @@ impl RosterSimulation {
         let mut hellos = Vec::new();
         for pod in &mut self.pods {
             while let Some(response) = pod.stream.receive(self.now) {
-                if pod.replica.handle(response, self.now).is_none() {
+                if pod.replica.handle_response(response, self.now).is_none() {
                     continue;
                 }
                 pod.stream.requests.push_back(Request::Ack);
                 if !std::mem::replace(&mut pod.has_joined, true) {
-                    pod.stream.requests.push_back(Request::Join(Join {
+                    pod.stream.requests.push_back(Request::Join(JoinRequest {
                         pod: pod.listed.uid.clone(),
                         addresses: vec![pod.address],
-                        confirmed: pod.replica.is_confirmed(),
+                        confirmed: pod.replica.is_known_to_all_members(),
                     }));
                 }
             }
             pod.replica.expire(self.now);
             hellos.extend(
                 pod.replica
-                    .hellos(self.now)
+                    .poll_hello_recipients(self.now)
                     .into_iter()
                     .map(|to| (pod.address, to)),
             );
@@ -307,7 +309,7 @@ impl RosterSimulation {
         for (from, to) in hellos {
             if let Some(pod) = self.pods.iter_mut().find(|it| it.address == to) {
                 self.hellos += usize::from(!pod.replica.contains(from));
-                pod.learned.insert(from, self.now + LEARNED_TIMEOUT);
+                pod.learned.insert(from, self.now + LEARNED_MEMBER_TIMEOUT);
             }
         }
     }
@@ -315,8 +317,8 @@ impl RosterSimulation {
     /// Checks that no running pod would send unencrypted packets to another running pod.
     fn check(&self) -> Result<(), String> {
         let is_running = |pod: &&Pod| match self.bug {
-            Some(RosterBug::NoBarrier) => pod.replica.items().is_some(),
-            _ => pod.replica.is_admitted(),
+            Some(RosterBug::NoBarrier) => pod.replica.group_state().is_some(),
+            _ => pod.replica.can_pod_start(),
         };
         for from in self.pods.iter().filter(is_running) {
             for to in self.pods.iter().filter(is_running) {

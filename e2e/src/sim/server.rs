@@ -171,12 +171,12 @@ impl Server {
     ) {
         self.term = term;
         self.core
-            .handle_role(self.local_time(now), role, term, entropy);
+            .handle_role_update(self.local_time(now), role, term, entropy);
     }
 
     pub(super) fn voter_state(&self) -> VoterState {
         VoterState {
-            current: self.core.is_current(),
+            current: self.core.is_state_up_to_date(),
             primary_term: (*self.core.role() == Role::Primary).then_some(self.term),
             accepts_commands: self.core.accepts_commands(),
             applied: self.applied,
@@ -193,7 +193,9 @@ impl Server {
         self.applied += 1;
         let index = u64::try_from(self.applied).unwrap_or(u64::MAX);
         let now = self.local_time(now);
-        let outcome = self.core.handle_committed(now, index, command, entropy);
+        let outcome = self
+            .core
+            .apply_committed_command(now, index, command, entropy);
         if !self.core.is_restoring_evictions() {
             self.disk.evictions.clear();
         }

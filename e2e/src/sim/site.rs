@@ -16,11 +16,11 @@ use gm_core::drop_reason::DropReason;
 use gm_core::esp::Encapsulation;
 use gm_core::ip::header::Header;
 use gm_core::ip::virtio::VirtioHeader;
-use gm_core::member::traffic_plan::Treatment;
-use gm_core::member::{GroupMember, GroupSettings, Timing, TrafficPlan};
+use gm_core::member::traffic_plan::FlowAction;
+use gm_core::member::{GroupMember, GroupSettings, RetryTiming, TrafficPlan};
 use gm_core::sad::{
-    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink, Queues,
-    Route, SendOutcome,
+    CounterRegistry, Inbound, InstalledDataPlane, Outbound, OutboundOutcome, OuterHeader,
+    PacketSink, QueueCount, Route, SendOutcome,
 };
 use gm_core::spd::Selector;
 use gm_sidecar::datapath::CipherProvider;
@@ -79,7 +79,7 @@ pub(super) struct Site {
     /// The number of packets rejected by time-based anti-replay, and the number accepted.
     pub(super) inbound_counts: (u64, u64),
     plan: TrafficPlan,
-    installed: InstalledPlane,
+    installed: InstalledDataPlane,
     registry: CounterRegistry,
     outbound: Outbound,
     inbound: Inbound,
@@ -116,7 +116,7 @@ impl Site {
             unknown_spi: None,
             inbound_counts: (0, 0),
             plan: TrafficPlan::before_registration(mode == FailureMode::FailClosed, Vec::new()),
-            installed: InstalledPlane::empty(LINK_MTU),
+            installed: InstalledDataPlane::empty(LINK_MTU),
             registry: CounterRegistry::default(),
             outbound: Outbound::new(Arc::default(), 1),
             inbound: Inbound::new(MAX_REPLAY_WINDOWS),
@@ -168,7 +168,7 @@ impl Site {
             return;
         }
         self.generation += 1;
-        let installed = InstalledPlane::new(
+        let installed = InstalledDataPlane::new(
             plane,
             self.generation,
             LINK_MTU,
@@ -178,7 +178,7 @@ impl Site {
         // Ignore an inconsistent data plane, as the real member does.
         if let Ok(installed) = installed {
             self.installed = installed;
-            self.inbound.retain(&self.installed);
+            self.inbound.prune_replay_windows(&self.installed);
         }
     }
 
@@ -199,7 +199,7 @@ impl Site {
             .iter()
             .filter(|sa| !sa.senders.is_empty() && sa.can_seal_at(now));
         sealing.map(|sa| sa.spi.0).find(|spi| {
-            let group = self.installed.by_spi(gm_core::esp::Spi(*spi)).first();
+            let group = self.installed.find_by_spi(gm_core::esp::Spi(*spi)).first();
             group.is_some_and(|sa| {
                 self.installed
                     .outbound_sa(sa.group, sa.association, sa.family, now)
@@ -225,21 +225,23 @@ impl Site {
             return Transmission::Dropped;
         }
         match treatment(&self.plan, &packet) {
-            Some(Treatment::Protect { .. }) => {}
-            Some(Treatment::Plaintext) | None => return Transmission::Plaintext(packet),
+            Some(FlowAction::Protect { .. }) => {}
+            Some(FlowAction::Plaintext) | None => return Transmission::Plaintext(packet),
         }
-        let mut frame = VirtioHeader::PLAIN.write().to_vec();
+        let mut frame = VirtioHeader::NO_OFFLOAD.write().to_vec();
         frame.extend_from_slice(&packet);
         let mut collector = PacketCollector::default();
         let at = self.clock.local_time(self.stuck_at.unwrap_or(now));
         let outcome = self
             .outbound
-            .handle(&self.installed, at, &mut frame, &mut collector);
+            .process_packet(&self.installed, at, &mut frame, &mut collector);
         self.outbound.flush(at, &mut collector);
         match outcome {
-            Outcome::Sealed(_) => Transmission::Sealed(collector.0),
-            Outcome::Dropped(DropReason::PolicyPlaintext) => Transmission::Plaintext(packet),
-            Outcome::Dropped(_) | Outcome::Ignored => Transmission::Dropped,
+            OutboundOutcome::Sealed(_) => Transmission::Sealed(collector.0),
+            OutboundOutcome::Dropped(DropReason::PolicyPlaintext) => {
+                Transmission::Plaintext(packet)
+            }
+            OutboundOutcome::Dropped(_) | OutboundOutcome::Ignored => Transmission::Dropped,
         }
     }
 
@@ -260,7 +262,7 @@ impl Site {
         };
         let range = self
             .inbound
-            .handle(
+            .process_packet(
                 &self.installed,
                 self.clock.local_time(now),
                 &outer,
@@ -300,17 +302,17 @@ fn member(number: usize, servers: usize, mode: FailureMode, now: Instant) -> Gro
         nat_traversal: NatTraversal::Auto,
         bypass: Vec::new(),
         direction: MemberDirection::Inherit,
-        queues: Queues::ONE,
-        timing: Timing {
+        queues: QueueCount::ONE,
+        timing: RetryTiming {
             retry_max: Duration::from_secs(15),
-            ..Timing::default()
+            ..RetryTiming::default()
         },
     };
     GroupMember::new(vec![settings], mode, Vec::new(), now)
 }
 
 /// Returns the treatment of the first traffic plan entry that matches `packet`.
-fn treatment(plan: &TrafficPlan, packet: &[u8]) -> Option<Treatment> {
+fn treatment(plan: &TrafficPlan, packet: &[u8]) -> Option<FlowAction> {
     let header = Header::parse(packet).ok()?;
     let (source_port, destination_port) = header.ports?;
     let matches = |selector: &Selector| {

@@ -426,7 +426,7 @@ impl World {
                 let (rejected, accepted) = site.inbound_counts;
                 let now = site.clock.local_time(self.now);
                 site.member
-                    .observe_packets(now, rejected, accepted, &mut self.entropy);
+                    .check_clock_skew(now, rejected, accepted, &mut self.entropy);
             }
         }
         let mut expected = self.expected_packets.iter();

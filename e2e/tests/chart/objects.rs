@@ -1,7 +1,7 @@
 //! Tests of the operator's Deployment and its supporting objects.
 
 use clap::Parser;
-use operator::cli::{Arguments, Switch};
+use operator::cli::{Arguments, FeatureToggle};
 use serde_json::{Value, json};
 
 use crate::render::{Helm, filter_by_kind, find_object};
@@ -53,9 +53,9 @@ fn operator_parses_arguments_rendered_from_values() {
     assert_eq!(args.watch_namespaces, ["blue", "green"]);
     assert_eq!(args.max_concurrent_reconciles, 3);
     assert_eq!(args.lease_duration_seconds, 30);
-    assert_eq!(args.webhook, Switch::Enabled);
-    assert_eq!(args.leader_election, Switch::Enabled);
-    let admission = args.admission(false);
+    assert_eq!(args.webhook, FeatureToggle::Enabled);
+    assert_eq!(args.leader_election, FeatureToggle::Enabled);
+    let admission = args.key_server_restrictions(false);
     assert_eq!(admission.images, ["registry.example.com/own", "*"]);
     assert!(admission.is_restricted);
     let client_ca = args.webhook_client_authority.as_deref();

@@ -56,7 +56,8 @@ fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
     expected["name"] = json!("protection.getvpn.dev");
     expected["clientConfig"]["service"]["path"] =
         json!(operator_core::injection::PROTECT_WEBHOOK_PATH);
-    expected["namespaceSelector"]["matchLabels"][labels::INJECTION] = json!(labels::PROTECT);
+    expected["namespaceSelector"]["matchLabels"][labels::NAMESPACE_INJECTION_LABEL] =
+        json!(labels::INJECTION_PROTECT);
     assert_eq!(*protection, expected);
     let selector = &webhook["namespaceSelector"];
     assert!(selector_matches(selector, &namespace_labels("wan")));
@@ -85,9 +86,12 @@ fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
     // Key server pods bypass the webhook, so they can be recreated while the operator is down.
     assert!(!selector_matches(
         pods,
-        &[(labels::ROLE, labels::KEY_SERVER)]
+        &[(labels::ROLE_LABEL, labels::ROLE_KEY_SERVER)]
     ));
-    assert!(selector_matches(pods, &[(labels::ROLE, labels::MEMBER)]));
+    assert!(selector_matches(
+        pods,
+        &[(labels::ROLE_LABEL, labels::ROLE_MEMBER)]
+    ));
     assert_eq!(
         webhook["matchConditions"][0]["expression"],
         "!request.namespace.startsWith('kube-')"

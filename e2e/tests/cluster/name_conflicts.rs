@@ -80,6 +80,6 @@ fn group_leaves_unowned_objects_alone_and_is_ready_once_names_are_free() {
         .wait_for_group_ready("news", TIMEOUT)
         .expect("the names are free");
     for object in get_conflicting_objects(&namespace) {
-        assert_eq!(object["metadata"]["labels"][labels::GROUP], "news");
+        assert_eq!(object["metadata"]["labels"][labels::GROUP_LABEL], "news");
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use e2e::compatibility::Interface;
 use e2e::rig::Rig;
-use testbed::down::down;
+use testbed::down::tear_down;
 
 use crate::support::binaries::binary_path;
 
@@ -76,7 +76,7 @@ struct Cleanup;
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        let _ = down(&LAB_NAME.parse().expect("a name"));
+        let _ = tear_down(&LAB_NAME.parse().expect("a name"));
     }
 }
 

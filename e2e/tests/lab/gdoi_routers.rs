@@ -11,7 +11,7 @@ use crds::admin::request::{EvictRequest, RekeyRequest};
 use crds::policy::{EspEncryption, GroupPolicy};
 use e2e::gdoi_peer::GdoiPeer;
 use e2e::rig::Rig;
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 use testbed::capture::{LiveCapture, Packet, protocol};
 
 use crate::support::router::RouterHost;
@@ -46,9 +46,9 @@ fn admit_routers_only(rig: &Rig, change: impl FnOnce(&mut GroupPolicy)) {
     let mut policy = rig.lab.groups[0].policy.clone();
     policy.registration.proposals.clear();
     change(&mut policy);
-    let admin = Admin::new(rig.lab.lab_name()).expect("an administrator");
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
     Rig::wait_for("the policy", TIMEOUT, || {
-        let put = admin.group_call(&rig.lab, "wan", async |client| {
+        let put = admin.call_group_primary(&rig.lab, "wan", async |client| {
             client.put_group(&policy).await
         });
         Ok(Some(put?))
@@ -195,9 +195,9 @@ fn routers_keep_keys_through_rekeys_and_failovers_until_evicted() {
     let request = EvictRequest {
         member: format!("Address:{}", hosts[1].address),
     };
-    let admin = Admin::new(rig.lab.lab_name()).expect("an administrator");
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
     Rig::wait_for("the eviction", TIMEOUT, || {
-        let evicted = admin.group_call(&rig.lab, "wan", async |client| {
+        let evicted = admin.call_group_primary(&rig.lab, "wan", async |client| {
             client.evict("wan", &request).await
         });
         Ok(Some(evicted?))

@@ -16,8 +16,8 @@ use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 use gm_core::ip::virtio;
 use gm_core::sad::{
-    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink, Route,
-    SendOutcome,
+    CounterRegistry, Inbound, InstalledDataPlane, Outbound, OutboundOutcome, OuterHeader,
+    PacketSink, Route, SendOutcome,
 };
 use gm_core::spd::{Action, AddressRange, Rule, Selector};
 use gm_sidecar::datapath::CipherProvider;
@@ -75,7 +75,7 @@ fn install_data_plane(
     algorithm: Algorithm,
     family: Family,
     encapsulation: Encapsulation,
-) -> InstalledPlane {
+) -> InstalledDataPlane {
     let now = Instant::now();
     let any = match family {
         Family::V4 => AddressRange::V4(Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST),
@@ -110,7 +110,7 @@ fn install_data_plane(
         activate_at: now,
         stop_sending_at: now + Duration::from_secs(3600),
         delete_at: now + Duration::from_secs(3600),
-        anti_replay: AntiReplay::COUNTER,
+        anti_replay: AntiReplay::COUNTER_BASED,
         encapsulation,
     };
     let plane = DataPlane {
@@ -118,7 +118,7 @@ fn install_data_plane(
         groups: vec![group],
         associations: vec![Arc::new(association)],
     };
-    InstalledPlane::new(
+    InstalledDataPlane::new(
         &plane,
         1,
         1500,
@@ -151,7 +151,7 @@ impl PacketSink for PacketRecorder {
 }
 
 /// Encrypts the `inner` packets, and returns the IP packets that a member would send.
-fn seal_packets(installed: &InstalledPlane, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn seal_packets(installed: &InstalledDataPlane, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let now = Instant::now();
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
     let mut wire = PacketRecorder::default();
@@ -159,8 +159,8 @@ fn seal_packets(installed: &InstalledPlane, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
         let mut read = vec![0; virtio::HEADER_LEN];
         read.extend_from_slice(packet);
         assert_eq!(
-            outbound.handle(installed, now, &mut read, &mut wire),
-            Outcome::Sealed(1)
+            outbound.process_packet(installed, now, &mut read, &mut wire),
+            OutboundOutcome::Sealed(1)
         );
     }
     outbound.flush(now, &mut wire);
@@ -250,7 +250,7 @@ fn decrypts_scapy_esp_and_rejects_forgery_and_replay() {
         let mut open = |bytes: &[u8]| {
             let mut bytes = bytes.to_vec();
             inbound
-                .handle(&installed, now, &outer, &mut bytes)
+                .process_packet(&installed, now, &outer, &mut bytes)
                 .map(|range| bytes[range].to_vec())
         };
         let mut forged = esp.to_vec();

@@ -17,7 +17,10 @@ use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 use gikev2::initiator::{self, DissectorKeys, IkeSaPurpose, Initiator, RegistrationParameters};
-use gikev2::responder::{self, Grant, GrantKeys, RekeyKey, RekeyKeyGrant, Responder};
+use gikev2::responder::{
+    self, RegistrationResponse, RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey,
+    Responder,
+};
 use gikev2::wire::{
     AddressRange, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, IdType, Identification,
     KeyWrapId, PortRange, RekeySaPolicy, SaPolicy, TrafficSelector, Transform,
@@ -33,7 +36,7 @@ const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(172, 20, 0, 2);
 
 /// Returns the policies and keys that the key server grants for the test group in
 /// `support/group.rs`.
-fn grant(signer: &dyn Signer) -> Grant {
+fn grant(signer: &dyn Signer) -> RegistrationResponse {
     let port = |address| TrafficSelector {
         protocol: 17,
         ports: PortRange::single(848),
@@ -53,7 +56,7 @@ fn grant(signer: &dyn Signer) -> Grant {
         next_spis: Vec::new(),
         unknown: Vec::new(),
     };
-    Grant {
+    RegistrationResponse {
         gsa: GroupSecurityAssociation {
             policies: vec![SaPolicy::Rekey(rekey), group::data_policy(group::OLD_SPI)],
             group_wide: Some(GroupWidePolicy {
@@ -61,15 +64,15 @@ fn grant(signer: &dyn Signer) -> Grant {
                 ..GroupWidePolicy::default()
             }),
         },
-        keys: GrantKeys {
-            rekey: Some(RekeyKeyGrant {
+        keys: RegistrationResponseKeys {
+            rekey: Some(RekeySaSpiAndKey {
                 spi: group::REKEY_SPI,
-                key: RekeyKey::Plain(Secret::new(group::rekey_material())),
+                key: RekeySaKeyMaterial::Plain(Secret::new(group::rekey_material())),
             }),
             data: vec![(group::OLD_SPI, Secret::new(group::data_material()))],
             auth_key: Some(signer.public_key_spki().to_vec()),
             sender_ids: vec![5],
-            ..GrantKeys::default()
+            ..RegistrationResponseKeys::default()
         },
         registration_id: 1,
     }
@@ -92,7 +95,7 @@ fn register(
         Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY)),
         vec![IdentityPattern::new(IdType::FQDN, SERVER_FQDN)],
         IkeSaPurpose::Registration(RegistrationParameters {
-            group: Identification::group(1234),
+            group: Identification::from_group_id(1234),
             capabilities: Vec::new(),
             sender_ids: Some(1),
             supports_rekey_acks: true,

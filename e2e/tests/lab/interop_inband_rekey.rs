@@ -15,7 +15,9 @@ use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
-use gikev2::responder::{self, Grant, GrantKeys, InbandRekey, Responder};
+use gikev2::responder::{
+    self, InbandRekey, RegistrationResponse, RegistrationResponseKeys, Responder,
+};
 use gikev2::wire::{
     AddressRange, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, IdType,
     Identification, KeyWrapId, PortRange, RekeySaPolicy, RekeySpi, SaPolicy, SequenceNumbersId,
@@ -79,7 +81,7 @@ impl ConnectedPair {
             Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY)),
             vec![IdentityPattern::new(IdType::FQDN, SERVER_FQDN)],
             IkeSaPurpose::Registration(RegistrationParameters {
-                group: Identification::group(1234),
+                group: Identification::from_group_id(1234),
                 capabilities: Vec::new(),
                 sender_ids: None,
                 supports_rekey_acks: false,
@@ -134,15 +136,15 @@ impl ConnectedPair {
     }
 }
 
-fn grant() -> Grant {
-    Grant {
+fn grant() -> RegistrationResponse {
+    RegistrationResponse {
         gsa: GroupSecurityAssociation {
             policies: vec![data_policy(OLD_SPI)],
             group_wide: None,
         },
-        keys: GrantKeys {
+        keys: RegistrationResponseKeys {
             data: vec![(OLD_SPI, Secret::new(vec![1; 36]))],
-            ..GrantKeys::default()
+            ..RegistrationResponseKeys::default()
         },
         registration_id: 1,
     }
@@ -173,7 +175,7 @@ fn inband_rekey_wraps_keys_with_ike_sa_key_and_has_no_auth() {
     };
     let ike_sa = pair.ike_sa.expect("a registration");
     pair.server
-        .rekey_inband(pair.now, ike_sa, &content, &mut entropy::fill)
+        .send_inband_rekey(pair.now, ike_sa, &content, &mut entropy::fill)
         .expect("sent");
     let server_datagrams = pair.run_until_idle();
     let [message] = server_datagrams.as_slice() else {

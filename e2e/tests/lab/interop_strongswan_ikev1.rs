@@ -163,7 +163,7 @@ secrets {{
     }
 
     fn run_as_responder(&self) {
-        let mut config = initiator::Config::new(pre_shared_key(), Identification::group(1));
+        let mut config = initiator::Config::new(pre_shared_key(), Identification::from_group_id(1));
         config.retransmission.max_retransmissions = 4;
         config.nat_traversal_port = Some(4500);
         config.certificate = self.certificate.clone();
@@ -206,7 +206,7 @@ fn charon_authenticates_to_our_key_server_in_main_mode() {
     for nat_address in [None, Some(PEER_ADDRESS)] {
         let peer = CharonPeer::start(false, nat_address);
         let identity = peer.run_as_initiator();
-        assert_eq!(identity, Identification::address(PEER_ADDRESS));
+        assert_eq!(identity, Identification::from_ip_address(PEER_ADDRESS));
     }
 }
 

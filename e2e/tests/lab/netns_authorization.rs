@@ -12,14 +12,14 @@ use crds::admin::error::ErrorCode;
 use crds::admin::request::{RekeyRequest, SigningKeyExportRequest};
 use e2e::rig::Rig;
 use e2e::rig::resources::read_example;
-use keyserver::raft::transport::{CallError, Peers};
+use keyserver::raft::transport::{CallError, PeerPool};
 use keyserver::storage::{SealingKey, Store};
 use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
 use runtime::tls::TlsFiles;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
-use testbed::admin::{credentials, reader_credentials};
+use testbed::admin::{admin_credentials, reader_credentials};
 use testbed::error::LabError;
 use testbed::namespace;
 use testbed::provision::certificates::{LabCa, Subject};
@@ -153,9 +153,10 @@ impl Fixture {
                 "m-4.member.getvpn",
             ),
             "a reader" => Actor::new(from_tls_files(reader_credentials(lab)), "reader.getvpn"),
-            "an administrator" => {
-                Actor::new(from_tls_files(credentials(lab)), "administrator.getvpn")
-            }
+            "an administrator" => Actor::new(
+                from_tls_files(admin_credentials(lab)),
+                "administrator.getvpn",
+            ),
             "an administrator whose certificate has ended" => {
                 Actor::new(self.issue_expired("tls", "administrator"), "administrator")
             }
@@ -226,17 +227,19 @@ impl Fixture {
 
     /// Builds a TLS client configuration with the actor's certificate.
     fn tls_config(&self, actor: &Actor) -> Result<Arc<ClientConfig>> {
-        let trust = credentials(self.rig.lab.lab_name()).trust;
+        let trust = admin_credentials(self.rig.lab.lab_name()).trust;
         let config = match &actor.tls {
-            Some(CertificateFiles(certificate, key)) => runtime::tls::client(&TlsFiles {
-                certificate: certificate.clone(),
-                key: key.clone(),
-                trust,
-            })?,
+            Some(CertificateFiles(certificate, key)) => {
+                runtime::tls::build_client_config(&TlsFiles {
+                    certificate: certificate.clone(),
+                    key: key.clone(),
+                    trust,
+                })?
+            }
             None => {
                 let mut roots = RootCertStore::empty();
                 roots.add(CertificateDer::from_pem_file(trust)?)?;
-                ClientConfig::builder_with_provider(runtime::tls::provider())
+                ClientConfig::builder_with_provider(runtime::tls::crypto_provider())
                     .with_safe_default_protocol_versions()?
                     .with_root_certificates(roots)
                     .with_no_client_auth()
@@ -283,8 +286,8 @@ impl Fixture {
         let response = self.run_in_core(async || {
             let store = Store::open(&temp_dir.path().join("data"), sealing).expect("a store");
             let (_, tls) = tokio::sync::watch::channel(tls);
-            let peers = Peers::new(store, tls, Default::default());
-            peers.hello(&address, TIMEOUT).await
+            let peers = PeerPool::new(store, tls, Default::default());
+            peers.query_identity(&address, TIMEOUT).await
         })?;
         match response {
             Ok(_) => Ok(true),

@@ -60,7 +60,7 @@ fn site_hosts_communicate_through_gateways_and_fail_over() {
     assert_eq!(pairs.len(), 56);
     let watch = rig.start_audit().expect("capture");
     let unreachable_pairs =
-        ping::unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS).expect("ping");
+        ping::find_unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS).expect("ping");
     let unreachable_pairs: Vec<_> = unreachable_pairs
         .iter()
         .map(|(from, to)| format!("{} -> {}", from.name, to.name))
@@ -80,7 +80,7 @@ fn site_hosts_communicate_through_gateways_and_fail_over() {
         (host("vault"), host("paris")),
     ];
     assert!(
-        ping::unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS)
+        ping::find_unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS)
             .expect("ping")
             .is_empty()
     );

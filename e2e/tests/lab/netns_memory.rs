@@ -22,7 +22,7 @@ fn fetch_traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
     let key = std::fs::read_to_string(node.configuration.with_file_name("psk.key"));
     let key = hex::decode(key.expect("a key").trim()).expect("hexadecimal");
     let parameters = RegistrationParameters {
-        group: Identification::group(rig.lab.groups[0].policy.group_id),
+        group: Identification::from_group_id(rig.lab.groups[0].policy.group_id),
         capabilities: Vec::new(),
         sender_ids: Some(1),
         supports_rekey_acks: false,
@@ -90,7 +90,7 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
         let halves = || keys.iter().flat_map(|key| key.as_bytes()[..32].chunks(16));
         let copies = || -> usize {
             halves()
-                .map(|half| processes::copies_in_memory(pid, half).expect("memory"))
+                .map(|half| processes::count_copies_in_memory(pid, half).expect("memory"))
                 .sum()
         };
         let traffic = rig.start_traffic("m-1", "m-2", 200).expect("traffic");

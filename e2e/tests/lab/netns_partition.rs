@@ -7,7 +7,7 @@ use crds::admin::request::RekeyRequest;
 use crds::admin::status::{GroupStatus, ServerRole};
 use e2e::rig::resources::read_example;
 use e2e::rig::{Rig, example_path};
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 use testbed::network::{self, PartitionScope};
 use testbed::node_control;
 use testbed::state::Node;
@@ -33,7 +33,7 @@ fn partitioned_primary_steps_down_and_rejoins_as_secondary() {
     rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
 
     rig.heal(&old).expect("heal");
-    let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
     let node = rig.lab.node(&old).expect("node").clone();
     Rig::wait_for("the old primary to follow", TIMEOUT, || {
         let status = admin.status(&node)?;
@@ -82,7 +82,7 @@ fn key_server_without_quorum_creates_no_keys() {
         network::partition(rig.lab.lab_name(), PartitionScope::Node(other)).expect("cut");
     }
     // A rekey on the isolated key server must fail, even if it still considers itself the primary.
-    let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
     let isolated = rig.lab.node(&primary).expect("node").clone();
     let group = rig.group();
     let result = admin.call(&[&isolated], Duration::from_secs(5), async |client| {
@@ -117,7 +117,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
     let text = read_example("quickstart.yaml").replace("replicas: 3", "replicas: 5");
     let mut rig = Rig::up_from_yaml(&text, "split", Some(2)).expect("lab");
     let (primary, _) = rig.primary().expect("primary");
-    let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
     let servers: Vec<Node> = rig.lab.key_servers().cloned().collect();
     let mut minority: Vec<Node> = servers.clone();
     minority.retain(|node| node.name != primary);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crds::policy::{GroupPolicy, SecurityAssociationPolicy};
 use e2e::rig::Rig;
 use e2e::rig::resources::{read_example, with_members};
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ICMP: u8 = 1;
@@ -38,11 +38,11 @@ fn udp_association(
 }
 
 fn put_policy(rig: &Rig, policy: &GroupPolicy) {
-    let admin = Admin::new(rig.lab.lab_name()).expect("credentials");
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("credentials");
     // Retry, because an election can leave the outcome unknown. Putting the same policy again has
     // no effect.
     Rig::wait_for("the policy to be accepted", TIMEOUT, || {
-        let accepted = admin.group_call(&rig.lab, &policy.name, async |client| {
+        let accepted = admin.call_group_primary(&rig.lab, &policy.name, async |client| {
             client.put_group(policy).await
         })?;
         Ok(Some(accepted))

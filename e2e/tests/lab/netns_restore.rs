@@ -6,7 +6,7 @@ use std::process::Command;
 
 use e2e::rig::{Rig, example_path};
 use tempfile::TempDir;
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 
 use super::support::eviction::{TIMEOUT, assert_cut_off};
 
@@ -63,9 +63,12 @@ fn restart_member(rig: &mut Rig, member: &str) {
 /// Waits until the key servers list `m-3` as evicted. Asserts that it is cut off, and that it is
 /// rejected when it registers again.
 fn assert_still_evicted(rig: &mut Rig) {
-    let (admin, group) = (Admin::new(rig.lab.lab_name()).expect("admin"), rig.group());
+    let (admin, group) = (
+        LabAdminClient::new(rig.lab.lab_name()).expect("admin"),
+        rig.group(),
+    );
     Rig::wait_for("the eviction to be listed", TIMEOUT, || {
-        let listed = admin.group_call(&rig.lab, &group, async |client| {
+        let listed = admin.call_group_primary(&rig.lab, &group, async |client| {
             client.evicted(&group).await
         })?;
         Ok((listed.len() == 1).then_some(()))
@@ -143,10 +146,10 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
     }
     start_key_servers(&mut rig, &KEY_SERVERS);
     let (admin, policy) = (
-        Admin::new(rig.lab.lab_name()).expect("admin"),
+        LabAdminClient::new(rig.lab.lab_name()).expect("admin"),
         &rig.lab.groups[0].policy,
     );
-    let put = admin.group_call(&rig.lab, &policy.name, async |client| {
+    let put = admin.call_group_primary(&rig.lab, &policy.name, async |client| {
         client.put_group(policy).await
     });
     put.expect("accepted");

@@ -8,17 +8,17 @@ use crds::admin::request::RekeyRequest;
 use e2e::compatibility::releases;
 use e2e::rig::{Rig, example_path};
 use serde_json::{Value, json};
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 use testbed::state::Lab;
 
 const MEMBERS: [&str; 2] = ["m-1", "m-2"];
 
 /// Returns the groups of the key server `server` in the format of `groups.json`.
 fn groups_json(rig: &Rig, server: &str) -> anyhow::Result<Value> {
-    let admin = Admin::new(rig.lab.lab_name())?;
+    let admin = LabAdminClient::new(rig.lab.lab_name())?;
     let mut groups = Vec::new();
     for group in admin.status(rig.lab.node(server)?)?.groups {
-        let evicted = admin.group_call(&rig.lab, "branch", async |client| {
+        let evicted = admin.call_group_primary(&rig.lab, "branch", async |client| {
             client.evicted(&group.name).await
         })?;
         groups.push(json!({

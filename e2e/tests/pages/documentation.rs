@@ -357,17 +357,17 @@ fn messages_reference_only_existing_events_and_conditions() {
     use operator_core::{group_member::status as member, key_server::status as group};
     let mut known = BTreeSet::from([
         association::ACCEPTED,
-        conditions::MIGRATED,
-        conditions::PAUSED,
-        conditions::STALLED,
-        group::KEYS_CURRENT,
-        group::KEY_SERVERS_AVAILABLE,
-        group::POLICY_ACCEPTED,
-        group::SIGNING_KEY_READY,
-        group::KEY_SERVER_MISMATCH,
-        member::INJECTION_ALLOWED,
-        member::POLICY_IN_SYNC,
-        member::REGISTERED,
+        conditions::CONDITION_MIGRATED,
+        conditions::CONDITION_PAUSED,
+        conditions::CONDITION_STALLED,
+        group::CONDITION_KEYS_CURRENT,
+        group::CONDITION_KEY_SERVERS_AVAILABLE,
+        group::CONDITION_POLICY_ACCEPTED,
+        group::CONDITION_SIGNING_KEY_READY,
+        group::REASON_KEY_SERVER_MISMATCH,
+        member::CONDITION_INJECTION_ALLOWED,
+        member::CONDITION_POLICY_IN_SYNC,
+        member::CONDITION_REGISTERED,
     ]);
     known.extend(operator::messages::ALL.iter().map(|event| event.code));
     let all = keyserver::messages::ALL

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use kubectl_getvpn::import::cisco_ios;
 use serde_json::{Value, json};
 use testbed::provision::certificates::{LabCa, Subject};
-use testbed::resources::Resources;
+use testbed::resources::ValidatedManifests;
 
 /// Returns `text` in each encoding that editors commonly use, with the encoding's name.
 fn encoding_variants(text: &str) -> [(&'static str, Vec<u8>); 6] {
@@ -60,7 +60,7 @@ struct Sample {
 }
 
 fn load_resources(file: &Path) -> Result<String, String> {
-    let found = Resources::load(&[file.to_owned()]).map_err(|error| error.to_string())?;
+    let found = ValidatedManifests::load(&[file.to_owned()]).map_err(|error| error.to_string())?;
     Ok(format!(
         "{:?} {:?} {:?}",
         found.groups, found.security_associations, found.members
@@ -78,7 +78,8 @@ fn load_router_config(file: &Path) -> Result<String, String> {
 }
 
 fn load_key_server_config(configuration: &Path) -> Result<String, String> {
-    let report = keyserver::process::check(configuration).map_err(|error| error.to_string())?;
+    let report = keyserver::process::check_configuration(configuration)
+        .map_err(|error| error.to_string())?;
     // Skip the line about free disk space, which varies between runs.
     let lines = report.lines().filter(|line| !line.contains(" are free"));
     Ok(lines.collect())
@@ -87,7 +88,7 @@ fn load_key_server_config(configuration: &Path) -> Result<String, String> {
 fn load_member_config(configuration: &Path) -> Result<String, String> {
     let config = gm_sidecar::config::Config::load(configuration);
     let config = config.map_err(|error| error.to_string())?;
-    let groups = gm_sidecar::credentials::group_settings(&config);
+    let groups = gm_sidecar::credentials::load_group_settings(&config);
     groups.map_err(|error| error.to_string())?;
     Ok(format!("{config:?}"))
 }

@@ -27,7 +27,8 @@ pub enum AesKeyLength {
 
 impl AesKeyLength {
     /// Supported key lengths, each paired with its size in bits.
-    pub const BY_BITS: &'static [(u16, Self)] = &[(128, Self::Aes128), (256, Self::Aes256)];
+    pub const BIT_LENGTH_TABLE: &'static [(u16, Self)] =
+        &[(128, Self::Aes128), (256, Self::Aes256)];
 
     /// Returns the key length in bytes.
     pub fn byte_len(self) -> usize {
@@ -52,7 +53,7 @@ impl CbcKey {
         self.0.as_bytes()
     }
 
-    fn unbound_key(&self) -> Result<UnboundCipherKey, Unspecified> {
+    fn to_unbound_cipher_key(&self) -> Result<UnboundCipherKey, Unspecified> {
         let algorithm = match self.0.len() {
             16 => &AES_128,
             _ => &AES_256,
@@ -68,7 +69,7 @@ impl CbcKey {
         bytes.extend_from_slice(plaintext);
         bytes.resize(length, 0);
         let context = EncryptionContext::Iv128(FixedLength::from(*iv));
-        let key = EncryptingKey::cbc(self.unbound_key().ok()?).ok()?;
+        let key = EncryptingKey::cbc(self.to_unbound_cipher_key().ok()?).ok()?;
         key.less_safe_encrypt(&mut bytes, context).ok()?;
         Some(std::mem::take(&mut *bytes))
     }
@@ -81,13 +82,13 @@ impl CbcKey {
         }
         let mut bytes = Zeroizing::new(ciphertext.to_vec());
         let context = DecryptionContext::Iv128(FixedLength::from(*iv));
-        let key = DecryptingKey::cbc(self.unbound_key().ok()?).ok()?;
+        let key = DecryptingKey::cbc(self.to_unbound_cipher_key().ok()?).ok()?;
         key.decrypt(&mut bytes, context).ok()?;
         Some(bytes)
     }
 }
 
 /// Returns the last ciphertext block, which is the IV of the next message in the exchange.
-pub(crate) fn last_block(ciphertext: &[u8]) -> Option<Iv> {
+pub(crate) fn last_ciphertext_block(ciphertext: &[u8]) -> Option<Iv> {
     ciphertext.last_chunk::<BLOCK_LEN>().copied()
 }

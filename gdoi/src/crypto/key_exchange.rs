@@ -17,7 +17,7 @@ pub enum KeyExchangeGroup {
 }
 
 impl KeyExchangeGroup {
-    fn method(self) -> KeyExchangeMethod {
+    fn to_ikev2_method(self) -> KeyExchangeMethod {
         match self {
             Self::Modp2048 => KeyExchangeMethod(14),
             Self::P256 => KeyExchangeMethod::ECP_256,
@@ -54,7 +54,7 @@ impl KeyExchange {
                 }
             }
             KeyExchangeGroup::P256 => {
-                let private = PendingKeyExchange::new(group.method(), entropy)?;
+                let private = PendingKeyExchange::new(group.to_ikev2_method(), entropy)?;
                 Self {
                     public: private.public_value().to_vec(),
                     private: EphemeralKey::Curve(Box::new(private)),
@@ -73,18 +73,18 @@ impl KeyExchange {
     /// # Errors
     /// [`KeyExchangeError::Length`] or [`KeyExchangeError::InvalidPublicValue`] if `peer` is
     /// invalid.
-    pub fn finish(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
+    pub fn compute_shared_secret(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         match &self.private {
             EphemeralKey::Curve(private) => private.finish(peer),
             EphemeralKey::Modp(private) => {
-                let method = KeyExchangeGroup::Modp2048.method();
+                let method = KeyExchangeGroup::Modp2048.to_ikev2_method();
                 let peer = peer.try_into().map_err(|_| KeyExchangeError::Length {
                     method,
                     expected: modp::MODULUS_LEN,
                     found: peer.len(),
                 })?;
                 let invalid = KeyExchangeError::InvalidPublicValue(method);
-                private.agree(peer).ok_or(invalid)
+                private.compute_shared_secret(peer).ok_or(invalid)
             }
         }
     }

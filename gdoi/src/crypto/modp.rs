@@ -24,7 +24,7 @@ const PRIME: Odd<U2048> = Odd::<U2048>::from_be_hex(concat!(
 
 const GENERATOR: U2048 = U2048::from_u8(2);
 
-static MODULUS: LazyLock<FixedMontyParams<{ U2048::LIMBS }>> =
+static MONTGOMERY_PARAMS: LazyLock<FixedMontyParams<{ U2048::LIMBS }>> =
     LazyLock::new(|| FixedMontyParams::new_vartime(PRIME));
 
 /// A 256-bit private exponent. RFC 3526 §8 estimates the MODP group's strength at 110 to 160 bits.
@@ -48,7 +48,7 @@ impl PrivateExponent {
     /// Computes the shared secret. Returns `None` if the peer's public value is outside `2..=p-2`,
     /// which would make the secret predictable. Because p is a safe prime, no value in that range
     /// has a small order.
-    pub(super) fn agree(&self, peer: &[u8; MODULUS_LEN]) -> Option<Secret> {
+    pub(super) fn compute_shared_secret(&self, peer: &[u8; MODULUS_LEN]) -> Option<Secret> {
         let peer = U2048::from_be_slice(peer);
         let max_value = PRIME.as_ref().wrapping_sub(&GENERATOR);
         let valid = peer >= GENERATOR && peer <= max_value;
@@ -58,7 +58,7 @@ impl PrivateExponent {
 
 /// Computes `base` to the power of `exponent` modulo the prime.
 fn mod_pow<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
-    let power = Zeroizing::new(FixedMontyForm::new(base, &MODULUS).pow(exponent));
+    let power = Zeroizing::new(FixedMontyForm::new(base, &MONTGOMERY_PARAMS).pow(exponent));
     let power = Zeroizing::new(power.retrieve());
     let mut bytes = power.to_be_bytes();
     let secret = Secret::from_slice(bytes.as_ref());
@@ -94,8 +94,8 @@ mod tests {
             (prime, U2048::from_u8(4)),
             (U2048::MAX, U2048::from_u8(5)),
         ] {
-            assert!(private.agree(&value(&rejected)).is_none());
-            assert!(private.agree(&value(&allowed)).is_some());
+            assert!(private.compute_shared_secret(&value(&rejected)).is_none());
+            assert!(private.compute_shared_secret(&value(&allowed)).is_some());
         }
     }
 }

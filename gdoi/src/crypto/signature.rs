@@ -53,11 +53,11 @@ impl Default for SignatureFormat {
 impl SignatureFormat {
     /// Returns the PKCS #1 v1.5 padding scheme, including the DigestInfo prefix if the encoding has
     /// one.
-    fn padding(self) -> Pkcs1v15Sign {
+    fn padding_scheme(self) -> Pkcs1v15Sign {
         let prefix: &[u8] = match (self.encoding, self.hash) {
             (DigestEncoding::BareHash, _) => &[],
-            (DigestEncoding::DigestInfo, HashAlgorithm::Sha1) => &SHA1_PREFIX,
-            (DigestEncoding::DigestInfo, HashAlgorithm::Sha256) => &SHA256_PREFIX,
+            (DigestEncoding::DigestInfo, HashAlgorithm::Sha1) => &SHA1_DIGEST_INFO_PREFIX,
+            (DigestEncoding::DigestInfo, HashAlgorithm::Sha256) => &SHA256_DIGEST_INFO_PREFIX,
         };
         Pkcs1v15Sign {
             hash_len: Some(self.hash.output_len()),
@@ -67,10 +67,10 @@ impl SignatureFormat {
 }
 
 /// DER-encoded DigestInfo prefix that precedes the hash (RFC 8017 §9.2, note 1).
-const SHA1_PREFIX: [u8; 15] = [
+const SHA1_DIGEST_INFO_PREFIX: [u8; 15] = [
     0x30, 0x21, 0x30, 0x09, 0x06, 0x05, 0x2b, 0x0e, 0x03, 0x02, 0x1a, 0x05, 0x00, 0x04, 0x14,
 ];
-const SHA256_PREFIX: [u8; 19] = [
+const SHA256_DIGEST_INFO_PREFIX: [u8; 19] = [
     0x30, 0x31, 0x30, 0x0d, 0x06, 0x09, 0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01, 0x05,
     0x00, 0x04, 0x20,
 ];
@@ -115,7 +115,7 @@ impl SigningKey {
     }
 
     /// Returns the signature format of this key.
-    pub fn format(&self) -> SignatureFormat {
+    pub fn signature_format(&self) -> SignatureFormat {
         self.format
     }
 
@@ -143,7 +143,7 @@ impl SigningKey {
         self.key
             .sign_with_rng(
                 &mut RngAdapter(entropy),
-                self.format.padding(),
+                self.format.padding_scheme(),
                 hash.as_ref(),
             )
             .map_err(|_| SignatureError::Signing)
@@ -157,12 +157,16 @@ impl SigningKey {
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, SignatureError> {
         self.key
-            .sign_with_rng(&mut RngAdapter(entropy), unprefixed_padding(), auth_hash)
+            .sign_with_rng(
+                &mut RngAdapter(entropy),
+                padding_without_digest_info(),
+                auth_hash,
+            )
             .map_err(|_| SignatureError::Signing)
     }
 }
 
-fn unprefixed_padding() -> Pkcs1v15Sign {
+fn padding_without_digest_info() -> Pkcs1v15Sign {
     Pkcs1v15Sign {
         hash_len: None,
         prefix: Box::default(),
@@ -225,7 +229,7 @@ impl VerifyingKey {
     /// Returns whether `signature` is a valid signature over HASH_I or HASH_R.
     pub(crate) fn verify_auth_hash(&self, auth_hash: &[u8], signature: &[u8]) -> bool {
         self.0
-            .verify(unprefixed_padding(), auth_hash, signature)
+            .verify(padding_without_digest_info(), auth_hash, signature)
             .is_ok()
     }
 
@@ -235,7 +239,7 @@ impl VerifyingKey {
         [DigestEncoding::DigestInfo, DigestEncoding::BareHash]
             .into_iter()
             .any(|encoding| {
-                let padding = SignatureFormat { hash, encoding }.padding();
+                let padding = SignatureFormat { hash, encoding }.padding_scheme();
                 self.0.verify(padding, digest.as_ref(), signature).is_ok()
             })
     }

@@ -27,7 +27,7 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitiatorError {
     /// The key server did not respond after all retransmissions.
-    #[error("no answer from the key server ({exchange}, message {message}){}{}", timeout_hint(*exchange, *message), format_error_notify(*error_notify))]
+    #[error("no answer from the key server ({exchange}, message {message}){}{}", likely_timeout_causes(*exchange, *message), format_error_notify(*error_notify))]
     NoResponse {
         /// Exchange that timed out.
         exchange: ExchangeType,
@@ -53,7 +53,7 @@ pub enum InitiatorError {
 
 /// Returns a hint that lists the likely causes of a timeout. Key servers drop failed requests
 /// silently, so the hint depends only on which message went unanswered.
-fn timeout_hint(exchange: ExchangeType, message: u8) -> &'static str {
+fn likely_timeout_causes(exchange: ExchangeType, message: u8) -> &'static str {
     match (exchange, message) {
         (ExchangeType::MAIN_MODE, 1) => {
             ": it is unreachable, has no pre-shared key for our address, or accepts none of our algorithms"

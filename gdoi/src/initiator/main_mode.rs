@@ -7,7 +7,7 @@ use super::{EstablishedSa, ExchangeContext, Initiator, InitiatorError, State};
 use crate::crypto::{Iv, KeyExchange};
 use crate::phase1::keys::{Phase1Keys, Role, Transcript};
 use crate::phase1::main_mode::{
-    build_psk_auth, key_exchange_payloads, parse_unencrypted_payloads, verify_psk_auth,
+    build_key_exchange_payloads, build_psk_auth, parse_unencrypted_payloads, verify_psk_auth,
 };
 use crate::phase1::nat::{self, NatDiscovery};
 use crate::phase1::{self, AuthMethod, CertificateAuthError, NONCE_LENGTH, Phase1Sa, Proposal};
@@ -41,14 +41,14 @@ pub(super) struct AuthState {
     iv: Iv,
 }
 
-const EXCHANGE: ExchangeType = ExchangeType::MAIN_MODE;
+const EXCHANGE_TYPE: ExchangeType = ExchangeType::MAIN_MODE;
 
 impl Initiator {
     /// Sends main mode message 1, which carries the proposals.
     pub(super) fn send_proposals(&mut self, cx: &mut ExchangeContext<'_>) {
         if self.config.proposals.is_empty() {
             let error = InitiatorError::Configuration("no phase 1 proposals are configured");
-            return self.fail(cx, error);
+            return self.abort_with_error(cx, error);
         }
         let mut body = Writer::new();
         let offer = phase1::build_offer(
@@ -66,14 +66,14 @@ impl Initiator {
         self.state = State::MainMode(MainModeState::Proposal {
             offer: body.as_bytes().to_vec(),
         });
-        self.send_request(cx, EXCHANGE, 1, message);
+        self.send_request(cx, EXCHANGE_TYPE, 1, message);
     }
 
     fn unencrypted_header(&self) -> Header {
         Header {
             cookies: self.cookies,
             next_payload: PayloadType::NONE,
-            exchange: EXCHANGE,
+            exchange: EXCHANGE_TYPE,
             flags: 0,
             message_id: 0,
         }
@@ -142,7 +142,7 @@ impl Initiator {
         let (proposal, _) =
             phase1::select_proposal(&response, &self.config.proposals, self.config.auth_method())?;
         let nat_traversal =
-            self.config.nat_traversal_port.is_some() && nat::has_vendor_id(&payloads);
+            self.config.nat_traversal_port.is_some() && nat::has_nat_t_vendor_id(&payloads);
         Some((proposal, nat_traversal))
     }
 
@@ -158,7 +158,7 @@ impl Initiator {
         let Ok(key_exchange) = KeyExchange::new(proposal.group, cx.entropy) else {
             let error =
                 InitiatorError::Configuration("failed to generate a Diffie-Hellman private key");
-            return self.fail(cx, error);
+            return self.abort_with_error(cx, error);
         };
         let mut nonce = vec![0; NONCE_LENGTH];
         cx.entropy.fill(&mut nonce);
@@ -169,7 +169,7 @@ impl Initiator {
             remote: self.remote,
         });
         let message =
-            key_exchange_payloads(key_exchange.public_value(), &nonce, discovery.as_ref())
+            build_key_exchange_payloads(key_exchange.public_value(), &nonce, discovery.as_ref())
                 .and_then(|chain| self.unencrypted_header().write_unencrypted(&chain));
         self.state = State::MainMode(MainModeState::KeyExchange(Box::new(KeyExchangeState {
             offer,
@@ -178,7 +178,7 @@ impl Initiator {
             nonce,
             discovery,
         })));
-        self.send_request(cx, EXCHANGE, 3, message);
+        self.send_request(cx, EXCHANGE_TYPE, 3, message);
     }
 
     /// Parses the key server's KE message (main mode message 4). Derives the phase 1 keys and
@@ -193,7 +193,7 @@ impl Initiator {
         let public = payloads.exactly_one(PayloadType::KEY_EXCHANGE).ok()?.body();
         let nonce = phase1::parse_nonce(&payloads).ok()?;
         let key_exchange = &ke_state.key_exchange;
-        let shared = key_exchange.finish(public).ok()?;
+        let shared = key_exchange.compute_shared_secret(public).ok()?;
         let transcript = Transcript {
             cookies: self.cookies,
             offer: ke_state.offer.clone(),
@@ -207,7 +207,7 @@ impl Initiator {
             &shared,
             &transcript,
         )?;
-        let iv = keys.first_iv(&transcript);
+        let iv = keys.derive_main_mode_iv(&transcript);
         let auth_state = AuthState {
             proposal: ke_state.proposal,
             keys,
@@ -235,21 +235,24 @@ impl Initiator {
             self.remote.set_port(NAT_TRAVERSAL_PORT);
         }
         let identity = self.config.identity.clone();
-        let identity =
-            identity.unwrap_or_else(|| Identification::address(self.local.ip().to_canonical()));
+        let identity = identity
+            .unwrap_or_else(|| Identification::from_ip_address(self.local.ip().to_canonical()));
         let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
         let message = match &self.config.certificate {
             None => build_psk_auth(keys, Role::Initiator, transcript, &identity, auth_state.iv),
             Some(credentials) => credentials
                 .build_auth_payloads(keys, Role::Initiator, transcript, cx.entropy)
-                .and_then(|chain| keys.protection.seal(EXCHANGE, 0, auth_state.iv, &chain)),
+                .and_then(|chain| {
+                    keys.protection
+                        .seal(EXCHANGE_TYPE, 0, auth_state.iv, &chain)
+                }),
         };
         let message = message.map(|(message, iv)| {
             auth_state.iv = iv;
             message
         });
         self.state = State::MainMode(MainModeState::Auth(Box::new(auth_state)));
-        self.send_request(cx, EXCHANGE, 5, message);
+        self.send_request(cx, EXCHANGE_TYPE, 5, message);
     }
 
     /// Authenticates the key server from main mode message 6. Returns the server's identity and the
@@ -276,7 +279,7 @@ impl Initiator {
                 .then_some((identity, last_block));
         };
         let decrypted = keys.protection.open(header, iv, message)?;
-        let payloads = decrypted.payloads().ok()?;
+        let payloads = decrypted.parse_payloads().ok()?;
         let unix_time = self.config.unix_time;
         let verified = credentials.verify(keys, Role::Responder, transcript, &payloads, unix_time);
         // Also check that the identity belongs to a key server. A valid certificate is not enough,

@@ -42,7 +42,7 @@ pub(super) enum PullState {
     AwaitingKeys,
 }
 
-const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
+const EXCHANGE_TYPE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 
 impl PullExchange {
     /// Adds the HASH payload to an outgoing GROUPKEY-PULL message and encrypts it. Advances the IV.
@@ -52,7 +52,8 @@ impl PullExchange {
         content: &PayloadChain,
     ) -> Result<Vec<u8>, WriteError> {
         let (id, nonces) = (self.message_id, &self.nonces);
-        let (message, iv) = protection.seal_hashed(EXCHANGE, id, self.iv, nonces, content)?;
+        let (message, iv) =
+            protection.hash_and_seal(EXCHANGE_TYPE, id, self.iv, nonces, content)?;
         self.iv = iv;
         Ok(message)
     }
@@ -153,13 +154,23 @@ impl Initiator {
             policy: GroupPolicy::default(),
         });
         let message = pull.build_policy_request(&sa.phase1.protection, nonce);
-        self.send_request(&mut ExchangeContext { now, entropy }, EXCHANGE, 1, message);
+        self.send_request(
+            &mut ExchangeContext { now, entropy },
+            EXCHANGE_TYPE,
+            1,
+            message,
+        );
         true
     }
 
     /// Accepts the policy from [`Event::Policy`] and requests the keys. `sender_ids` is the number
     /// of Sender-IDs to request. Returns `false` if no policy is pending.
-    pub fn accept(&mut self, now: Instant, sender_ids: u16, entropy: &mut dyn Entropy) -> bool {
+    pub fn accept_policy(
+        &mut self,
+        now: Instant,
+        sender_ids: u16,
+        entropy: &mut dyn Entropy,
+    ) -> bool {
         let State::Established(sa) = &mut self.state else {
             return false;
         };
@@ -172,7 +183,12 @@ impl Initiator {
         };
         pull.state = PullState::AwaitingKeys;
         let message = pull.build_key_request(&phase1.protection, sender_ids);
-        self.send_request(&mut ExchangeContext { now, entropy }, EXCHANGE, 3, message);
+        self.send_request(
+            &mut ExchangeContext { now, entropy },
+            EXCHANGE_TYPE,
+            3,
+            message,
+        );
         true
     }
 
@@ -220,7 +236,7 @@ impl Initiator {
             let keys = pull.read_keys(&payloads);
             let keys = keys.map_err(|error| InitiatorError::InvalidKeys(error.to_string()));
             keys.and_then(|(sequence, keys)| {
-                group_keys::validate(&pull.policy, &keys, DownloadKind::Full)
+                group_keys::validate_key_download(&pull.policy, &keys, DownloadKind::Full)
                     .map_err(|rule| InitiatorError::InvalidKeys(rule.to_owned()))?;
                 Ok(Event::Registered(Box::new(Registration {
                     group: pull.group,
@@ -238,7 +254,7 @@ impl Initiator {
                 self.outstanding = None;
                 self.events.push_back(event);
             }
-            Err(error) => self.fail(cx, error),
+            Err(error) => self.abort_with_error(cx, error),
         }
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct Phase1Sa {
 
 /// Content of an authenticated Informational message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Informational {
+pub(crate) enum InformationalMessage {
     /// The peer deleted the phase 1 SA.
     Deleted,
     /// The peer sent a DPD R-U-THERE request. Contains the response to send.
@@ -65,7 +65,8 @@ impl Phase1Sa {
         }
         (
             message_id,
-            self.protection.first_iv(self.last_block, message_id),
+            self.protection
+                .derive_exchange_iv(self.last_block, message_id),
         )
     }
 
@@ -85,7 +86,9 @@ impl Phase1Sa {
         if self.message_ids.contains(&message_id) || self.is_exhausted() {
             return None;
         }
-        let iv = self.protection.first_iv(self.last_block, message_id);
+        let iv = self
+            .protection
+            .derive_exchange_iv(self.last_block, message_id);
         let decrypted = self.protection.open(header, iv, datagram)?;
         self.protection.verify_hash(message_id, &[], &decrypted)?;
         self.message_ids.insert(message_id);
@@ -99,20 +102,20 @@ impl Phase1Sa {
         header: &Header,
         datagram: &[u8],
         entropy: &mut dyn Entropy,
-    ) -> Option<Informational> {
+    ) -> Option<InformationalMessage> {
         let decrypted = self.open_first_message(header, datagram)?;
-        let payloads = decrypted.payloads().ok()?;
+        let payloads = decrypted.parse_payloads().ok()?;
         for payload in payloads.iter() {
             if payload.payload_type == PayloadType::DELETE
                 && let Ok(Delete::Associations(cookies)) = Delete::parse(payload)
                 && cookies.contains(&self.protection.cookies)
             {
-                return Some(Informational::Deleted);
+                return Some(InformationalMessage::Deleted);
             }
             if payload.payload_type == PayloadType::NOTIFICATION {
                 let request = Notification::parse(payload).ok()?;
                 if request.notify_type != NotifyType::ARE_YOU_THERE {
-                    return Some(Informational::Notify(request.notify_type));
+                    return Some(InformationalMessage::Notify(request.notify_type));
                 }
                 let response = Notification {
                     notify_type: NotifyType::I_AM_HERE,
@@ -121,7 +124,7 @@ impl Phase1Sa {
                 return self
                     .seal_notification(&response, entropy)
                     .ok()
-                    .map(Informational::DpdRequest);
+                    .map(InformationalMessage::DpdRequest);
             }
         }
         None
@@ -136,7 +139,7 @@ impl Phase1Sa {
         let exchange = ExchangeType::INFORMATIONAL;
         let sealed = self
             .protection
-            .seal_hashed(exchange, message_id, iv, &[], content);
+            .hash_and_seal(exchange, message_id, iv, &[], content);
         sealed.map(|(datagram, _)| datagram)
     }
 
@@ -199,10 +202,10 @@ mod tests {
             authentication: Secret::new(vec![6; 32]),
             cipher: CbcKey::new(&[7; 32]).expect("the right length"),
         };
-        Phase1Sa::new(protection, [8; 16], Identification::group(1))
+        Phase1Sa::new(protection, [8; 16], Identification::from_group_id(1))
     }
 
-    fn receive(sa: &mut Phase1Sa, datagram: &[u8]) -> Option<Informational> {
+    fn receive(sa: &mut Phase1Sa, datagram: &[u8]) -> Option<InformationalMessage> {
         let header = Header::parse(datagram).expect("a header");
         sa.handle_informational(&header, datagram, &mut constant_entropy(1))
     }
@@ -221,10 +224,11 @@ mod tests {
             forged[offset] ^= 1;
             assert_eq!(receive(&mut remote, &forged), None, "byte {offset}");
         }
-        let Some(Informational::DpdRequest(response)) = receive(&mut remote, &request) else {
+        let Some(InformationalMessage::DpdRequest(response)) = receive(&mut remote, &request)
+        else {
             panic!("not answered")
         };
-        let ack = Informational::Notify(NotifyType::I_AM_HERE);
+        let ack = InformationalMessage::Notify(NotifyType::I_AM_HERE);
         assert_eq!(receive(&mut local, &response), Some(ack));
         assert_eq!(
             receive(&mut remote, &request),
@@ -239,7 +243,7 @@ mod tests {
         for _ in 0..3 {
             let request =
                 local.build_notify(NotifyType::ARE_YOU_THERE, &[], &mut constant_entropy(1));
-            let Some(Informational::DpdRequest(response)) =
+            let Some(InformationalMessage::DpdRequest(response)) =
                 receive(&mut remote, &request.expect("fits"))
             else {
                 panic!("not answered")

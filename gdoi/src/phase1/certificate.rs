@@ -13,7 +13,7 @@ use crate::crypto::{SignatureError, SignatureFormat, SigningKey, VerifyingKey};
 use crate::wire::{PayloadChain, PayloadType, Payloads, WireError};
 
 /// Certificate encoding "X.509 Certificate - Signature" (RFC 2408 §3.9).
-const X509_SIGNATURE: u8 = 4;
+const CERT_ENCODING_X509_SIGNATURE: u8 = 4;
 
 /// Maximum number of CAs to list in certificate requests. The limit keeps messages short, because
 /// IKEv1 has no built-in fragmentation.
@@ -75,7 +75,7 @@ impl Credentials {
     /// Appends one certificate request per trusted CA, because many peers send a certificate only
     /// on request. If there are too many CAs, appends a single empty request, which matches any CA.
     pub(crate) fn push_cert_requests(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
-        let mut names = self.trust_anchors.subjects();
+        let mut names = self.trust_anchors.ca_subjects();
         if names.len() > MAX_CERT_REQUESTS {
             names = vec![Vec::new()];
         }
@@ -92,7 +92,7 @@ impl Credentials {
         entropy: &mut dyn Entropy,
     ) -> Result<PayloadChain, WriteError> {
         let identity = self.identity.body();
-        let auth_hash = keys.auth_hash(role, transcript, &identity);
+        let auth_hash = keys.compute_auth_hash(role, transcript, &identity);
         let signature = self.key.sign_auth_hash(auth_hash.as_bytes(), entropy);
         let signature =
             signature.map_err(|_| WriteError::invalid("signature", "a usable signing key"))?;
@@ -122,14 +122,14 @@ impl Credentials {
         let identity = payloads.identification()?;
         let signature = payloads.exactly_one(PayloadType::SIGNATURE)?;
         let chain: Vec<&[u8]> = payloads
-            .bodies(PayloadType::CERTIFICATE)
-            .filter_map(|body| body.strip_prefix(&[X509_SIGNATURE]))
+            .bodies_of_type(PayloadType::CERTIFICATE)
+            .filter_map(|body| body.strip_prefix(&[CERT_ENCODING_X509_SIGNATURE]))
             .collect();
         let certificate = self.trust_anchors.verify(&chain, unix_time)?;
         certificate.verify_identity(&identity)?;
         let key = Some(certificate.public_key()).filter(|key| key.is_rsa());
         let key = key.and_then(|key| VerifyingKey::from_spki(key.spki()).ok());
-        let auth_hash = keys.auth_hash(role, transcript, id_payload.body());
+        let auth_hash = keys.compute_auth_hash(role, transcript, id_payload.body());
         if !key
             .ok_or(CertificateAuthError::UnsupportedKey)?
             .verify_auth_hash(auth_hash.as_bytes(), signature.body())
@@ -149,8 +149,8 @@ fn push_x509_payloads(
 ) -> Result<(), WriteError> {
     contents.iter().try_for_each(|content| {
         chain.push(payload_type, |writer| {
-            writer.u8(X509_SIGNATURE);
-            writer.bytes(content);
+            writer.write_u8(CERT_ENCODING_X509_SIGNATURE);
+            writer.write_bytes(content);
             Ok(())
         })
     })

@@ -31,11 +31,15 @@ pub(super) struct DerivedKeys {
     pub(super) encryption: Secret,
 }
 
-pub(super) fn skeyid(hash: HashAlgorithm, pre_shared_key: &[u8], nonces: &[Vec<u8>; 2]) -> Secret {
+pub(super) fn derive_psk_skeyid(
+    hash: HashAlgorithm,
+    pre_shared_key: &[u8],
+    nonces: &[Vec<u8>; 2],
+) -> Secret {
     hash.hmac(pre_shared_key, &[&nonces[0], &nonces[1]])
 }
 
-pub(super) fn derive(
+pub(super) fn derive_keys_from_skeyid(
     hash: HashAlgorithm,
     skeyid: &Secret,
     shared: &Secret,
@@ -58,7 +62,7 @@ pub(super) fn derive(
 
 /// Derives the cipher key by truncating SKEYID_e to `length` bytes. If SKEYID_e is too short, it is
 /// expanded first (RFC 2409 Appendix B).
-pub(super) fn cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize) -> Secret {
+pub(super) fn derive_cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize) -> Secret {
     if encryption.len() >= length {
         return Secret::from_slice(&encryption.as_bytes()[..length]);
     }
@@ -84,11 +88,11 @@ impl Phase1Keys {
     ) -> Option<Self> {
         let hash = proposal.hash;
         let skeyid = match pre_shared_key {
-            Some(key) => skeyid(hash, key.as_bytes(), &transcript.nonces),
+            Some(key) => derive_psk_skeyid(hash, key.as_bytes(), &transcript.nonces),
             None => hash.hmac(&transcript.nonces.concat(), &[shared.as_bytes()]),
         };
-        let derived = derive(hash, &skeyid, shared, transcript.cookies);
-        let key = cipher_key(hash, &derived.encryption, proposal.key_length.byte_len());
+        let derived = derive_keys_from_skeyid(hash, &skeyid, shared, transcript.cookies);
+        let key = derive_cipher_key(hash, &derived.encryption, proposal.key_length.byte_len());
         Some(Self {
             protection: MessageProtection {
                 cookies: transcript.cookies,
@@ -102,7 +106,12 @@ impl Phase1Keys {
 
     /// Computes the authentication hash for `role`: HASH_I for the initiator, or HASH_R for the
     /// responder. `identity` is the body of the corresponding ID payload.
-    pub(crate) fn auth_hash(&self, role: Role, transcript: &Transcript, identity: &[u8]) -> Secret {
+    pub(crate) fn compute_auth_hash(
+        &self,
+        role: Role,
+        transcript: &Transcript,
+        identity: &[u8],
+    ) -> Secret {
         let [member, server] = &transcript.public_values;
         let cookies = transcript.cookies;
         let (sender, receiver) = match role {
@@ -122,7 +131,7 @@ impl Phase1Keys {
     }
 
     /// Derives the IV of the first encrypted main mode message (message 5).
-    pub(crate) fn first_iv(&self, transcript: &Transcript) -> Iv {
+    pub(crate) fn derive_main_mode_iv(&self, transcript: &Transcript) -> Iv {
         let [member, server] = &transcript.public_values;
         derive_iv(self.protection.hash, &[member, server])
     }

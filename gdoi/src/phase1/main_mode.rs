@@ -7,7 +7,8 @@ use super::keys::{Phase1Keys, Role, Transcript};
 use super::nat::NatDiscovery;
 use crate::crypto::Iv;
 use crate::wire::{
-    ExchangeType, HEADER_LENGTH, Header, PayloadChain, PayloadType, Payloads, Trailer, WireError,
+    ExchangeType, HEADER_LENGTH, Header, PayloadChain, PayloadType, Payloads, TrailingBytes,
+    WireError,
 };
 
 /// Parses the payloads of an unencrypted message.
@@ -17,7 +18,9 @@ pub(crate) fn parse_unencrypted_payloads<'a>(
 ) -> Result<Payloads<'a>, WireError> {
     if header.is_encrypted() {
         let field = Field::new("flags", 19);
-        return Err(field.invalid("without encryption", header.flags).into());
+        return Err(field
+            .invalid_value_error("without encryption", header.flags)
+            .into());
     }
     let bytes = message.get(HEADER_LENGTH..).unwrap_or_default();
     let next = header.next_payload;
@@ -25,12 +28,12 @@ pub(crate) fn parse_unencrypted_payloads<'a>(
         next,
         bytes,
         HEADER_LENGTH,
-        Trailer::Forbidden,
+        TrailingBytes::Forbidden,
     )?)
 }
 
 /// Builds the KE, nonce and NAT-D payloads of main mode message 3 or 4.
-pub(crate) fn key_exchange_payloads(
+pub(crate) fn build_key_exchange_payloads(
     public_value: &[u8],
     nonce: &[u8],
     discovery: Option<&NatDiscovery>,
@@ -39,7 +42,7 @@ pub(crate) fn key_exchange_payloads(
     chain.push_bytes(PayloadType::KEY_EXCHANGE, public_value)?;
     chain.push_bytes(PayloadType::NONCE, nonce)?;
     if let Some(discovery) = discovery {
-        discovery.push_payloads(&mut chain)?;
+        discovery.push_nat_d_payloads(&mut chain)?;
     }
     Ok(chain)
 }
@@ -54,7 +57,7 @@ pub(crate) fn build_psk_auth(
     iv: Iv,
 ) -> Result<(Vec<u8>, Iv), WriteError> {
     let identity = identity.body();
-    let auth_hash = keys.auth_hash(role, transcript, &identity);
+    let auth_hash = keys.compute_auth_hash(role, transcript, &identity);
     let mut chain = PayloadChain::new();
     chain.push_bytes(PayloadType::IDENTIFICATION, &identity)?;
     chain.push_bytes(PayloadType::HASH, auth_hash.as_bytes())?;
@@ -76,12 +79,12 @@ pub(crate) fn verify_psk_auth(
     let Some(decrypted) = keys.protection.open(header, iv, message) else {
         return Ok(None);
     };
-    let payloads = decrypted.payloads()?;
+    let payloads = decrypted.parse_payloads()?;
     let identity = payloads.exactly_one(PayloadType::IDENTIFICATION)?;
     let hash = payloads.exactly_one(PayloadType::HASH)?;
     if !keys
-        .auth_hash(role, transcript, identity.body())
-        .matches(hash.body())
+        .compute_auth_hash(role, transcript, identity.body())
+        .constant_time_eq(hash.body())
     {
         return Ok(None);
     }

@@ -12,14 +12,14 @@ use crate::crypto::HashAlgorithm;
 use crate::wire::{Cookies, PayloadChain, PayloadType, Payloads};
 
 /// Vendor ID that announces NAT traversal support in main mode message 1 or 2 (RFC 3947 §3.1).
-pub(super) const VENDOR_ID: [u8; 16] = [
+pub(super) const NAT_T_VENDOR_ID: [u8; 16] = [
     0x4a, 0x13, 0x1c, 0x81, 0x07, 0x03, 0x58, 0x45, 0x5c, 0x57, 0x28, 0xf2, 0x0e, 0x95, 0x45, 0x2f,
 ];
 
 /// Returns whether `payloads` contain the NAT traversal vendor ID.
-pub(crate) fn has_vendor_id(payloads: &Payloads<'_>) -> bool {
-    let mut vendor_ids = payloads.bodies(PayloadType::VENDOR_ID);
-    vendor_ids.any(|id| id == VENDOR_ID)
+pub(crate) fn has_nat_t_vendor_id(payloads: &Payloads<'_>) -> bool {
+    let mut vendor_ids = payloads.bodies_of_type(PayloadType::VENDOR_ID);
+    vendor_ids.any(|id| id == NAT_T_VENDOR_ID)
 }
 
 /// Inputs for computing NAT-D (NAT discovery) payloads. Holds the local and remote addresses as
@@ -33,7 +33,7 @@ pub(crate) struct NatDiscovery {
 
 impl NatDiscovery {
     /// Computes the NAT-D payload body for an endpoint (RFC 3947 §3.2).
-    fn digest(&self, endpoint: SocketAddr) -> Vec<u8> {
+    fn hash_endpoint(&self, endpoint: SocketAddr) -> Vec<u8> {
         let address = match endpoint.ip().to_canonical() {
             IpAddr::V4(address) => address.octets().to_vec(),
             IpAddr::V6(address) => address.octets().to_vec(),
@@ -47,21 +47,23 @@ impl NatDiscovery {
     }
 
     /// Appends the NAT-D payloads of main mode message 3 or 4, with the remote endpoint first.
-    pub(crate) fn push_payloads(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
-        chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.digest(self.remote))?;
-        chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.digest(self.local))
+    pub(crate) fn push_nat_d_payloads(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
+        chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.hash_endpoint(self.remote))?;
+        chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.hash_endpoint(self.local))
     }
 
     /// Checks the peer's NAT-D payloads to detect a NAT. The peer can list several source
     /// addresses. If the payloads are absent, assumes that there is no NAT.
     pub(crate) fn detect(&self, payloads: &Payloads<'_>) -> NatDetection {
-        let mut digests = payloads.bodies(PayloadType::NAT_DISCOVERY).peekable();
+        let mut digests = payloads
+            .bodies_of_type(PayloadType::NAT_DISCOVERY)
+            .peekable();
         let (Some(local_digest), Some(_)) = (digests.next(), digests.peek()) else {
             return NatDetection::default();
         };
-        let peer = self.digest(self.remote);
+        let peer = self.hash_endpoint(self.remote);
         NatDetection {
-            local_behind_nat: local_digest != self.digest(self.local),
+            local_behind_nat: local_digest != self.hash_endpoint(self.local),
             peer_behind_nat: !digests.any(|digest| digest == peer),
         }
     }

@@ -8,23 +8,23 @@ use crate::wire::attribute::{Attributes, EnumAttribute};
 use crate::wire::error::expect_u8;
 use crate::wire::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal, Writer};
 
-const KEY_IKE: u8 = 1;
+const TRANSFORM_ID_KEY_IKE: u8 = 1;
 
-const ENCRYPTION: EnumAttribute<()> =
+const ATTR_ENCRYPTION_ALGORITHM: EnumAttribute<()> =
     EnumAttribute::new(1, "encryption", "7 (AES-CBC)", &[(7, ())]);
-const HASH: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
+const ATTR_HASH_ALGORITHM: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     2,
     "hash",
     "2 (SHA-1) or 4 (SHA-256)",
     &[(2, HashAlgorithm::Sha1), (4, HashAlgorithm::Sha256)],
 );
-const AUTHENTICATION: EnumAttribute<AuthMethod> = EnumAttribute::new(
+const ATTR_AUTH_METHOD: EnumAttribute<AuthMethod> = EnumAttribute::new(
     3,
     "authentication",
     "1 (pre-shared key) or 3 (RSA signatures)",
     &[(1, AuthMethod::PreSharedKey), (3, AuthMethod::Signature)],
 );
-const GROUP: EnumAttribute<KeyExchangeGroup> = EnumAttribute::new(
+const ATTR_DH_GROUP: EnumAttribute<KeyExchangeGroup> = EnumAttribute::new(
     4,
     "group",
     "14 (MODP-2048) or 19 (P-256)",
@@ -33,11 +33,15 @@ const GROUP: EnumAttribute<KeyExchangeGroup> = EnumAttribute::new(
         (19, KeyExchangeGroup::P256),
     ],
 );
-const LIFE_TYPE: u16 = 11;
+const ATTR_LIFE_TYPE: u16 = 11;
 const LIFE_TYPE_SECONDS: u16 = 1;
-const LIFE_DURATION: u16 = 12;
-const KEY_LENGTH: EnumAttribute<AesKeyLength> =
-    EnumAttribute::new(14, "key length", "128 or 256", AesKeyLength::BY_BITS);
+const ATTR_LIFE_DURATION: u16 = 12;
+const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
+    14,
+    "key length",
+    "128 or 256",
+    AesKeyLength::BIT_LENGTH_TABLE,
+);
 
 /// Phase 1 authentication method, which applies to both peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,16 +99,21 @@ impl Proposal {
     /// [`ParseError`] if the transform is malformed or uses an unsupported algorithm.
     fn parse(transform: &[u8]) -> Result<(Self, AuthMethod), ParseError> {
         let mut reader = Reader::new(transform);
-        reader.u8("transform number")?;
-        expect_u8(&mut reader, "transform ID", KEY_IKE, "1 (KEY_IKE)")?;
+        reader.read_u8("transform number")?;
+        expect_u8(
+            &mut reader,
+            "transform ID",
+            TRANSFORM_ID_KEY_IKE,
+            "1 (KEY_IKE)",
+        )?;
         reader.take("transform reserved", 2)?;
         let attributes = Attributes::parse(&mut reader)?;
-        ENCRYPTION.required(&attributes)?;
-        let method = AUTHENTICATION.required(&attributes)?;
+        ATTR_ENCRYPTION_ALGORITHM.decode_required(&attributes)?;
+        let method = ATTR_AUTH_METHOD.decode_required(&attributes)?;
         let proposal = Self {
-            key_length: KEY_LENGTH.required(&attributes)?,
-            hash: HASH.required(&attributes)?,
-            group: GROUP.required(&attributes)?,
+            key_length: ATTR_KEY_LENGTH.decode_required(&attributes)?,
+            hash: ATTR_HASH_ALGORITHM.decode_required(&attributes)?,
+            group: ATTR_DH_GROUP.decode_required(&attributes)?,
         };
         Ok((proposal, method))
     }
@@ -117,16 +126,16 @@ impl Proposal {
         lifetime_seconds: u32,
     ) -> Result<Vec<u8>, WriteError> {
         let mut writer = Writer::new();
-        writer.u8(number);
-        writer.u8(KEY_IKE);
-        writer.u16(0);
-        ENCRYPTION.write(&mut writer, ());
-        KEY_LENGTH.write(&mut writer, self.key_length);
-        HASH.write(&mut writer, self.hash);
-        AUTHENTICATION.write(&mut writer, method);
-        GROUP.write(&mut writer, self.group);
-        writer.short_attribute(LIFE_TYPE, LIFE_TYPE_SECONDS);
-        writer.long_attribute(LIFE_DURATION, &lifetime_seconds.to_be_bytes())?;
+        writer.write_u8(number);
+        writer.write_u8(TRANSFORM_ID_KEY_IKE);
+        writer.write_u16(0);
+        ATTR_ENCRYPTION_ALGORITHM.write(&mut writer, ());
+        ATTR_KEY_LENGTH.write(&mut writer, self.key_length);
+        ATTR_HASH_ALGORITHM.write(&mut writer, self.hash);
+        ATTR_AUTH_METHOD.write(&mut writer, method);
+        ATTR_DH_GROUP.write(&mut writer, self.group);
+        writer.write_short_attribute(ATTR_LIFE_TYPE, LIFE_TYPE_SECONDS);
+        writer.write_long_attribute(ATTR_LIFE_DURATION, &lifetime_seconds.to_be_bytes())?;
         Ok(writer.as_bytes().to_vec())
     }
 }

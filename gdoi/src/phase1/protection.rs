@@ -5,10 +5,10 @@ use gikev2::Secret;
 use gikev2::wire::WriteError;
 use zeroize::Zeroizing;
 
-use crate::crypto::{BLOCK_LEN, CbcKey, HashAlgorithm, Iv, last_block};
+use crate::crypto::{BLOCK_LEN, CbcKey, HashAlgorithm, Iv, last_ciphertext_block};
 use crate::wire::{
     Cookies, ExchangeType, FLAG_ENCRYPTED, HEADER_LENGTH, Header, PayloadChain, PayloadType,
-    Payloads, Trailer, WireError,
+    Payloads, TrailingBytes, WireError,
 };
 
 /// Keys that encrypt and authenticate messages on a phase 1 SA.
@@ -29,12 +29,12 @@ pub(crate) struct DecryptedMessage {
 }
 
 impl DecryptedMessage {
-    pub(crate) fn payloads(&self) -> Result<Payloads<'_>, WireError> {
+    pub(crate) fn parse_payloads(&self) -> Result<Payloads<'_>, WireError> {
         let payloads = Payloads::parse(
             self.first_payload,
             &self.plaintext,
             HEADER_LENGTH,
-            Trailer::Padding,
+            TrailingBytes::Padding,
         );
         Ok(payloads?)
     }
@@ -43,13 +43,13 @@ impl DecryptedMessage {
 impl MessageProtection {
     /// Derives the initial IV of an exchange from its message ID and the last ciphertext block of
     /// main mode.
-    pub(crate) fn first_iv(&self, last_block: Iv, message_id: u32) -> Iv {
+    pub(crate) fn derive_exchange_iv(&self, last_block: Iv, message_id: u32) -> Iv {
         derive_iv(self.hash, &[&last_block, &message_id.to_be_bytes()])
     }
 
     /// Computes the body of a HASH payload: an HMAC over the message ID, the nonces and all
     /// subsequent payloads.
-    fn hash(&self, message_id: u32, nonces: &[u8], payloads: &[u8]) -> Secret {
+    fn compute_message_hash(&self, message_id: u32, nonces: &[u8], payloads: &[u8]) -> Secret {
         let message_id = message_id.to_be_bytes();
         let parts = [&message_id[..], nonces, payloads];
         self.hash.hmac(self.authentication.as_bytes(), &parts)
@@ -75,13 +75,13 @@ impl MessageProtection {
             flags: FLAG_ENCRYPTED,
             message_id,
         };
-        let next_iv = last_block(&encrypted).ok_or(error)?;
+        let next_iv = last_ciphertext_block(&encrypted).ok_or(error)?;
         Ok((header.build_message(&encrypted)?, next_iv))
     }
 
     /// Prepends a HASH payload to `content` and encrypts the result with [`Self::seal`]. The hash
     /// covers the message ID, `nonces` and `content`.
-    pub(crate) fn seal_hashed(
+    pub(crate) fn hash_and_seal(
         &self,
         exchange: ExchangeType,
         message_id: u32,
@@ -89,7 +89,7 @@ impl MessageProtection {
         nonces: &[u8],
         content: &PayloadChain,
     ) -> Result<(Vec<u8>, Iv), WriteError> {
-        let hash = self.hash(message_id, nonces, content.as_bytes());
+        let hash = self.compute_message_hash(message_id, nonces, content.as_bytes());
         let mut chain = PayloadChain::new();
         chain.push_bytes(PayloadType::HASH, hash.as_bytes())?;
         chain.append(content);
@@ -111,7 +111,7 @@ impl MessageProtection {
         Some(DecryptedMessage {
             first_payload: header.next_payload,
             plaintext: self.cipher.decrypt(&iv, encrypted)?,
-            next_iv: last_block(encrypted)?,
+            next_iv: last_ciphertext_block(encrypted)?,
         })
     }
 
@@ -123,10 +123,10 @@ impl MessageProtection {
         nonces: &[u8],
         decrypted: &'a DecryptedMessage,
     ) -> Option<Payloads<'a>> {
-        let payloads = decrypted.payloads().ok()?;
-        let (hash, covered) = payloads.split_hash().ok()?;
-        self.hash(message_id, nonces, covered)
-            .matches(hash)
+        let payloads = decrypted.parse_payloads().ok()?;
+        let (hash, covered) = payloads.split_off_hash_payload().ok()?;
+        self.compute_message_hash(message_id, nonces, covered)
+            .constant_time_eq(hash)
             .then_some(payloads)
     }
 }

@@ -95,25 +95,29 @@ fn key_derivation_matches_test_vectors() {
     ] {
         let mut expect =
             |label: &str, found: &[u8]| values.assert_next(&format!("{name} {label}"), found);
-        let skeyid = keys::skeyid(hash, pre_shared_key.as_bytes(), &transcript.nonces);
-        let derived = keys::derive(hash, &skeyid, &shared, transcript.cookies);
+        let skeyid = keys::derive_psk_skeyid(hash, pre_shared_key.as_bytes(), &transcript.nonces);
+        let derived = keys::derive_keys_from_skeyid(hash, &skeyid, &shared, transcript.cookies);
         expect("SKEYID", skeyid.as_bytes());
         expect("SKEYID_a", derived.authentication.as_bytes());
         expect("SKEYID_e", derived.encryption.as_bytes());
         for (label, length) in [("AES-256", 32), ("AES-128", 16)] {
-            let key = keys::cipher_key(hash, &derived.encryption, length);
+            let key = keys::derive_cipher_key(hash, &derived.encryption, length);
             expect(&format!("key of {label}"), key.as_bytes());
         }
         let proposal = Proposal::new(AesKeyLength::Aes256, hash, KeyExchangeGroup::Modp2048);
         let keys =
             Phase1Keys::new(proposal, Some(&pre_shared_key), &shared, &transcript).expect("keys");
-        let iv = keys.first_iv(&transcript);
+        let iv = keys.derive_main_mode_iv(&transcript);
         expect("IV", &iv);
-        expect("IV of exchange 7", &keys.protection.first_iv(iv, 7));
+        expect(
+            "IV of exchange 7",
+            &keys.protection.derive_exchange_iv(iv, 7),
+        );
         for (label, role) in [("HASH_I", Role::Initiator), ("HASH_R", Role::Responder)] {
             expect(
                 label,
-                keys.auth_hash(role, &transcript, &identity).as_bytes(),
+                keys.compute_auth_hash(role, &transcript, &identity)
+                    .as_bytes(),
             );
         }
     }
@@ -186,7 +190,7 @@ fn replay(values: &mut TestVectors, secrets: &TestVectors, datagrams: &[Vec<u8>]
     let pre_shared_key = Secret::from_slice(secrets.get("pre-shared key"));
     let keys =
         Phase1Keys::new(proposal, Some(&pre_shared_key), &shared, &transcript).expect("keys");
-    let mut last_block = keys.first_iv(&transcript);
+    let mut last_block = keys.derive_main_mode_iv(&transcript);
     values.assert_next("IV of main mode", &last_block);
     for (number, role) in [(5, Role::Initiator), (6, Role::Responder)] {
         values.assert_next(&format!("IV of main mode {number}"), &last_block);
@@ -210,7 +214,7 @@ fn replay_pull(
 ) -> Registration {
     let protection = &keys.protection;
     let message_id = pull[0].0.message_id;
-    let mut iv = protection.first_iv(last_block, message_id);
+    let mut iv = protection.derive_exchange_iv(last_block, message_id);
     let (mut nonces, mut policy, mut registration) = (Vec::new(), None, None);
     for (number, (header, datagram)) in (1..).zip(pull) {
         assert_eq!(header.exchange, ExchangeType::GROUPKEY_PULL);
@@ -233,15 +237,15 @@ fn replay_pull(
             let keys = KeyDownload::parse(&kd).expect("keys");
             let policy = policy.take().expect("message 2");
             assert_eq!(
-                group_keys::validate(&policy, &keys, DownloadKind::Full),
+                group_keys::validate_key_download(&policy, &keys, DownloadKind::Full),
                 Ok(())
             );
             registration = Some(Registration {
-                group: Identification::group(1234),
+                group: Identification::from_group_id(1234),
                 policy,
                 keys,
                 sequence: Some(payloads.sequence_number().expect("a number")),
-                peer: Identification::address(IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1))),
+                peer: Identification::from_ip_address(IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1))),
                 proposal,
                 address: IpAddr::V4(Ipv4Addr::new(10, 99, 0, 11)),
             });
@@ -259,7 +263,7 @@ fn replay_pushes(registration: &Registration, datagrams: &[Vec<u8>]) {
     let mut accepted_count = 0;
     for datagram in datagrams {
         if Header::parse(datagram).is_ok_and(|it| it.exchange == ExchangeType::GROUPKEY_PUSH) {
-            let received = receiver.handle(now, datagram);
+            let received = receiver.handle_message(now, datagram);
             let Ok(PushOutcome::Accepted(accepted)) = received else {
                 panic!("not accepted: {received:?}");
             };

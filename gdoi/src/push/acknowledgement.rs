@@ -13,7 +13,7 @@ use crate::wire::{ExchangeType, Header, PayloadChain, PayloadType, WireError};
 
 /// Key lengths, in bits, to use as KDF input when deriving the acknowledgement MAC key. Sending
 /// uses the first value; verification tries both.
-const ACK_KEY_BITS: [u16; 2] = [512, 256];
+const ACK_KDF_LENGTHS_BITS: [u16; 2] = [512, 256];
 
 /// A received acknowledgement. It is unauthenticated until [`Acknowledgement::verify`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub fn build(kek: &Kek, sequence: u32, identity: &Identification) -> Result<Vec<
     let mut content = PayloadChain::new();
     content.push_bytes(PayloadType::SEQUENCE_NUMBER, &sequence.to_be_bytes())?;
     content.push_bytes(PayloadType::IDENTIFICATION, &identity.body())?;
-    let key = kek.acknowledgement_key(ACK_KEY_BITS[0]);
+    let key = kek.derive_ack_key(ACK_KDF_LENGTHS_BITS[0]);
     let hash = HashAlgorithm::Sha256.hmac(key.as_bytes(), &[content.as_bytes()]);
     let mut chain = PayloadChain::new();
     chain.push_bytes(PayloadType::HASH, hash.as_bytes())?;
@@ -60,10 +60,12 @@ pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
         let (field, found) = (Field::new("exchange type", 18), header.exchange.0);
-        return Err(field.invalid("35 (GROUPKEY-PUSH-ACK)", found).into());
+        return Err(field
+            .invalid_value_error("35 (GROUPKEY-PUSH-ACK)", found)
+            .into());
     }
     let payloads = parse_unencrypted_payloads(&header, message)?;
-    let (hash, hashed_bytes) = payloads.split_hash()?;
+    let (hash, hashed_bytes) = payloads.split_off_hash_payload()?;
     Ok(Acknowledgement {
         spi: header.cookies.spi(),
         sequence: payloads.sequence_number()?,
@@ -78,11 +80,11 @@ impl Acknowledgement {
     #[must_use]
     pub fn verify(&self, kek: &Kek) -> bool {
         self.spi == kek.spi
-            && ACK_KEY_BITS.into_iter().any(|bits| {
-                let key = kek.acknowledgement_key(bits);
+            && ACK_KDF_LENGTHS_BITS.into_iter().any(|bits| {
+                let key = kek.derive_ack_key(bits);
                 HashAlgorithm::Sha256
                     .hmac(key.as_bytes(), &[&self.hashed_bytes])
-                    .matches(&self.hash)
+                    .constant_time_eq(&self.hash)
             })
     }
 }

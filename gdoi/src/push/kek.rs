@@ -29,14 +29,14 @@ impl Kek {
     }
 
     /// Returns whether this KEK has the given IV and key.
-    pub(super) fn matches(&self, iv_and_key: &Secret) -> bool {
+    pub(super) fn has_iv_and_key(&self, iv_and_key: &Secret) -> bool {
         let own = zeroize::Zeroizing::new([&self.iv[..], self.key.as_bytes()].concat());
-        iv_and_key.matches(&own)
+        iv_and_key.constant_time_eq(&own)
     }
 
     /// Derives the MAC key for rekey acknowledgements. `bits` is the key length that is fed into
     /// the KDF. The caller chooses it because RFC 8263 §4 is inconsistent about the value.
-    pub(super) fn acknowledgement_key(&self, bits: u16) -> Secret {
+    pub(super) fn derive_ack_key(&self, bits: u16) -> Secret {
         let parts: [&[u8]; 3] = [ACK_KEY_LABEL, &self.spi.0, &bits.to_be_bytes()];
         HashAlgorithm::Sha256.hmac(self.key.as_bytes(), &parts)
     }

@@ -12,7 +12,7 @@ use crate::crypto::{HashAlgorithm, VerifyingKey};
 use crate::registration::Registration;
 use crate::wire::{Header, KekKeys, KekPolicy, TekSelector};
 
-pub use message::{AcceptedPush, Deletes, PushOutcome};
+pub use message::{AcceptedPush, DeletedSas, PushOutcome};
 
 /// Maximum number of KEKs kept at once. This covers the active KEK, its successor and recently
 /// replaced KEKs.
@@ -62,14 +62,14 @@ impl KekState {
         now: Instant,
         policy: &KekPolicy,
         keys: &KekKeys,
-        inherited: Option<&VerifyingKey>,
+        fallback_key: Option<&VerifyingKey>,
     ) -> Result<Self, &'static str> {
         let kek = Kek::new(keys.spi, &keys.iv_and_key).ok_or("invalid KEK length")?;
-        let signature_key = match (&keys.signature_key, inherited) {
+        let signature_key = match (&keys.signature_key, fallback_key) {
             (Some(der), _) => VerifyingKey::from_spki(der).map_err(
                 |_| "invalid rekey signature key: expected an RSA key of 2048 bits or more",
             )?,
-            (None, Some(inherited)) => inherited.clone(),
+            (None, Some(fallback_key)) => fallback_key.clone(),
             (None, None) => return Err("the public key for verifying rekey signatures is missing"),
         };
         Ok(Self {
@@ -100,7 +100,7 @@ impl Receiver {
     ) -> Result<Option<Self>, PushError> {
         let mut receiver = Self {
             keks: Vec::new(),
-            identity: Identification::address(registration.address),
+            identity: Identification::from_ip_address(registration.address),
             rejected_traffic: Vec::new(),
         };
         receiver.apply_registration(now, registration)?;
@@ -128,7 +128,9 @@ impl Receiver {
         state.last_sequence = registration.sequence.filter(|sequence| *sequence > 0);
         if let Some(index) = self.kek_index(state.kek.spi) {
             let known = self.keks.remove(index);
-            if known.kek.matches(&keys.iv_and_key) && known.last_sequence >= state.last_sequence {
+            if known.kek.has_iv_and_key(&keys.iv_and_key)
+                && known.last_sequence >= state.last_sequence
+            {
                 let expires_at = if known.deleted {
                     known.expires_at
                 } else {
@@ -140,20 +142,20 @@ impl Receiver {
                 };
             }
         }
-        self.identity = Identification::address(registration.address);
-        self.install(state);
+        self.identity = Identification::from_ip_address(registration.address);
+        self.install_kek(state);
         Ok(())
     }
 
     /// Returns the newest KEK's SPI and last sequence number, or `None` if there is no KEK.
-    pub fn progress(&self) -> Option<RekeyPosition> {
+    pub fn rekey_position(&self) -> Option<RekeyPosition> {
         let newest = self.keks.last()?;
         Some(RekeyPosition(newest.kek.spi, newest.last_sequence))
     }
 
     /// Returns whether the KEK in `registration` is already installed. Both the SPI and the key
     /// material must match.
-    pub fn has_kek_of(&self, registration: &Registration) -> bool {
+    pub fn has_same_kek_as(&self, registration: &Registration) -> bool {
         self.find_kek(registration).is_some()
     }
 
@@ -163,7 +165,7 @@ impl Receiver {
     /// To find the cause, check whether [`Self::rekey_position`] changed during the registration.
     /// If it changed, a rekey arrived before the registration response. Otherwise, the key server's
     /// state was rolled back.
-    pub fn is_ahead_of(&self, registration: &Registration) -> bool {
+    pub fn is_newer_than(&self, registration: &Registration) -> bool {
         let newest = self.keks.last().map(|state| state.kek.spi);
         self.find_kek(registration).is_some_and(|state| {
             state.deleted
@@ -175,7 +177,7 @@ impl Receiver {
     fn find_kek(&self, registration: &Registration) -> Option<&KekState> {
         let keys = registration.keys.kek.as_ref()?;
         let state = self.keks.get(self.kek_index(keys.spi)?)?;
-        state.kek.matches(&keys.iv_and_key).then_some(state)
+        state.kek.has_iv_and_key(&keys.iv_and_key).then_some(state)
     }
 
     /// Takes the traffic selectors from the last rejected rekey. Matching traffic must not be sent
@@ -183,7 +185,7 @@ impl Receiver {
     ///
     /// Call this after [`Self::handle_message`] returns [`PushError::Unreadable`] or
     /// [`PushError::Content`].
-    pub fn take_rejected_traffic(&mut self) -> Vec<TekSelector> {
+    pub fn take_rejected_selectors(&mut self) -> Vec<TekSelector> {
         std::mem::take(&mut self.rejected_traffic)
     }
 
@@ -191,7 +193,7 @@ impl Receiver {
         self.keks.iter().position(|state| state.kek.spi == spi)
     }
 
-    fn install(&mut self, state: KekState) {
+    fn install_kek(&mut self, state: KekState) {
         if self.keks.len() >= MAX_KEKS {
             self.keks.remove(0);
         }
@@ -200,7 +202,7 @@ impl Receiver {
 
     /// Returns whether the SPI in `message` matches a known KEK. Used to find the group that a
     /// rekey belongs to. The caller must strip the non-ESP marker first.
-    pub fn matches_message(&self, message: &[u8]) -> bool {
+    pub fn matches_message_spi(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| self.kek_index(header.cookies.spi()).is_some())
     }
 

@@ -88,7 +88,8 @@ fn build_payloads(message: &PushMessage<'_>) -> Result<PayloadChain, BuildError>
         chain.push(PayloadType::DELETE, |writer| delete.write(writer))?;
     }
     if let Some((policy, keys)) = message.update {
-        group_keys::validate(policy, keys, DownloadKind::Incremental).map_err(BuildError::Keys)?;
+        group_keys::validate_key_download(policy, keys, DownloadKind::Incremental)
+            .map_err(BuildError::Keys)?;
         chain.push(PayloadType::SECURITY_ASSOCIATION, |writer| {
             policy.write(writer)
         })?;

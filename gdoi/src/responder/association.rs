@@ -108,7 +108,7 @@ impl ResponseCache {
     }
 
     /// Caches `response` and returns it for sending.
-    pub(super) fn store(&mut self, response: Vec<u8>) -> Vec<u8> {
+    pub(super) fn cache_response(&mut self, response: Vec<u8>) -> Vec<u8> {
         self.response.clone_from(&response);
         response
     }
@@ -120,7 +120,7 @@ impl ResponseCache {
 
     /// Returns the cached response for retransmission. Returns `None` if there is no response yet
     /// or it was retransmitted too recently.
-    pub(super) fn retransmit(&mut self, now: Instant) -> Option<Vec<u8>> {
+    pub(super) fn response_to_retransmit(&mut self, now: Instant) -> Option<Vec<u8>> {
         let retransmitted_at = self.retransmitted_at;
         let too_soon = retransmitted_at.is_some_and(|last| now < last + MIN_RETRANSMIT_INTERVAL);
         if too_soon || self.response.is_empty() {

@@ -64,13 +64,14 @@ impl Responder {
         } else if auth_state.behind_nat {
             // Use the NAT's address as the identity, because the pre-shared key authenticates only
             // that address. Trusting the claimed identity would allow impersonation.
-            Identification::address(address)
+            Identification::from_ip_address(address)
         } else {
             return Err(RejectReason::Identity);
         };
         let local_identity = self.config.identity.clone();
-        let local_identity = local_identity
-            .unwrap_or_else(|| Identification::address(reply_path.local.ip().to_canonical()));
+        let local_identity = local_identity.unwrap_or_else(|| {
+            Identification::from_ip_address(reply_path.local.ip().to_canonical())
+        });
         let response = build_psk_auth(
             keys,
             Role::Responder,
@@ -101,7 +102,7 @@ impl Responder {
         let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
         let decrypted = keys.protection.open(header, auth_state.iv, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
-        let payloads = decrypted.payloads()?;
+        let payloads = decrypted.parse_payloads()?;
         let remaining = auth_state.chain_validations_left.checked_sub(1);
         auth_state.chain_validations_left = remaining.ok_or(RejectReason::ExchangeLimit)?;
         let (identity, certificate) = credentials

@@ -14,7 +14,7 @@ use super::association::{
 use super::{ExchangeContext, RejectReason, ReplyPath, Responder, SaDisposition};
 use crate::crypto::KeyExchange;
 use crate::phase1::keys::{Phase1Keys, Transcript};
-use crate::phase1::main_mode::{key_exchange_payloads, parse_unencrypted_payloads};
+use crate::phase1::main_mode::{build_key_exchange_payloads, parse_unencrypted_payloads};
 use crate::phase1::nat::{self, NatDiscovery};
 use crate::phase1::{self, AuthMethod, NONCE_LENGTH, Phase1Sa};
 use crate::wire::{Cookies, Header, PayloadChain, PayloadType, Phase1Offer};
@@ -38,9 +38,9 @@ impl Responder {
             let retransmitted =
                 association.filter(|it| it.response_cache.is_retransmission(message));
             if let Some(response) =
-                retransmitted.and_then(|it| it.response_cache.retransmit(cx.now))
+                retransmitted.and_then(|it| it.response_cache.response_to_retransmit(cx.now))
             {
-                self.transmit(reply_path, response);
+                self.queue_datagram(reply_path, response);
             }
             return;
         }
@@ -57,8 +57,8 @@ impl Responder {
         message: &[u8],
     ) -> Result<(), RejectReason> {
         let address = reply_path.remote.ip();
-        let (ke_state, response) = self.negotiate(address, header, message)?;
-        self.ensure_capacity(cx, reply_path)?;
+        let (ke_state, response) = self.negotiate_proposal(address, header, message)?;
+        self.ensure_capacity_for_new_sa(cx, reply_path)?;
 
         let cookies = Cookies {
             initiator: header.cookies.initiator,
@@ -75,7 +75,7 @@ impl Responder {
         // echoes part of the request, so it fits in a datagram.
         let response = response.map_err(|_| RejectReason::NoProposalChosen)?;
         let mut request = ResponseCache::new(message);
-        self.transmit(reply_path, request.store(response));
+        self.queue_datagram(reply_path, request.cache_response(response));
         let association = Association {
             cookies,
             source: reply_path.remote,
@@ -89,7 +89,7 @@ impl Responder {
         self.by_initiator.insert(initiator_key, cookies.responder);
         self.half_open
             .insert(cx.now, address, association.table_key());
-        self.apply_disposition(association, SaDisposition::Keep);
+        self.store_or_drop_sa(association, SaDisposition::Keep);
         Ok(())
     }
 
@@ -98,7 +98,7 @@ impl Responder {
     ///
     /// If `address` has a pre-shared key, prefers that key over certificates. The offer alone
     /// cannot decide this, because routers offer all their methods to every peer.
-    fn negotiate(
+    fn negotiate_proposal(
         &self,
         address: IpAddr,
         header: &Header,
@@ -125,7 +125,7 @@ impl Responder {
                         offer: payload.body().to_vec(),
                         proposal,
                         method,
-                        nat_traversal: nat::has_vendor_id(&payloads),
+                        nat_traversal: nat::has_nat_t_vendor_id(&payloads),
                     };
                     return Ok((ke_state, response));
                 }
@@ -134,7 +134,7 @@ impl Responder {
         Err(missing.unwrap_or(RejectReason::NoProposalChosen))
     }
 
-    fn ensure_capacity(
+    fn ensure_capacity_for_new_sa(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         reply_path: ReplyPath,
@@ -185,8 +185,8 @@ impl Responder {
         message: &[u8],
     ) -> Association {
         if association.response_cache.is_retransmission(message) {
-            if let Some(response) = association.response_cache.retransmit(cx.now) {
-                self.transmit(reply_path, response);
+            if let Some(response) = association.response_cache.response_to_retransmit(cx.now) {
+                self.queue_datagram(reply_path, response);
             }
             return association;
         }
@@ -231,7 +231,10 @@ impl Responder {
             Ok(response) => {
                 association.response_cache = ResponseCache::new(message);
                 association.reply_path = reply_path;
-                self.transmit(reply_path, association.response_cache.store(response));
+                self.queue_datagram(
+                    reply_path,
+                    association.response_cache.cache_response(response),
+                );
             }
             Err(reason) => self.report_rejection(reply_path.remote, None, reason),
         }
@@ -267,12 +270,14 @@ impl Responder {
         });
         let invalid = |_| RejectReason::KeyExchange;
         let key_exchange = KeyExchange::new(proposal.group, cx.entropy).map_err(invalid)?;
-        let shared = key_exchange.finish(public).map_err(invalid)?;
+        let shared = key_exchange
+            .compute_shared_secret(public)
+            .map_err(invalid)?;
         let mut nonce = vec![0; NONCE_LENGTH];
         cx.entropy.fill(&mut nonce);
         let local = key_exchange.public_value();
         let response =
-            key_exchange_payloads(local, &nonce, discovery.as_ref()).and_then(|mut chain| {
+            build_key_exchange_payloads(local, &nonce, discovery.as_ref()).and_then(|mut chain| {
                 if let Some(local) = certificate {
                     local.push_cert_requests(&mut chain)?;
                 }
@@ -287,7 +292,7 @@ impl Responder {
         };
         let keys = Phase1Keys::new(proposal, pre_shared_key, &shared, &transcript)
             .ok_or(RejectReason::KeyExchange)?;
-        let iv = keys.first_iv(&transcript);
+        let iv = keys.derive_main_mode_iv(&transcript);
         let auth_state = AuthState {
             proposal,
             method,

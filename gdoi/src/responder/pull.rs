@@ -18,7 +18,7 @@ use crate::wire::{
     PayloadChain, PayloadType,
 };
 
-const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
+const EXCHANGE_TYPE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 
 impl Responder {
     /// Processes GROUPKEY-PULL message 1 or 3, or a retransmission. Returns whether the message was
@@ -32,9 +32,9 @@ impl Responder {
         message: &[u8],
     ) -> bool {
         let result = if established.pulls.contains_key(&header.message_id) {
-            self.handle_acceptance(cx, established, reply_path, header, message)
+            self.handle_key_request(cx, established, reply_path, header, message)
         } else {
-            self.handle_request(established, reply_path, header, message)
+            self.handle_policy_request(established, reply_path, header, message)
         };
         result.unwrap_or_else(|reason| {
             self.report_rejection(reply_path.remote, Some(&established.phase1.peer), reason);
@@ -44,7 +44,7 @@ impl Responder {
 
     /// Processes a policy request (GROUPKEY-PULL message 1), which carries a nonce and the group
     /// ID.
-    fn handle_request(
+    fn handle_policy_request(
         &mut self,
         established: &mut EstablishedSa,
         reply_path: ReplyPath,
@@ -68,7 +68,7 @@ impl Responder {
                 policy: GroupPolicy::default(),
                 response_cache: ResponseCache::new(message),
             });
-        let payloads = decrypted.payloads()?;
+        let payloads = decrypted.parse_payloads()?;
         let allowed = [
             PayloadType::HASH,
             PayloadType::NONCE,
@@ -94,7 +94,7 @@ impl Responder {
 
     /// Processes a key request (GROUPKEY-PULL message 3). This message confirms that the member
     /// accepts the policy.
-    fn handle_acceptance(
+    fn handle_key_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         established: &mut EstablishedSa,
@@ -106,8 +106,8 @@ impl Responder {
             return Ok(false);
         };
         if pull.response_cache.is_retransmission(message) {
-            if let Some(response) = pull.response_cache.retransmit(cx.now) {
-                self.transmit(reply_path, response);
+            if let Some(response) = pull.response_cache.response_to_retransmit(cx.now) {
+                self.queue_datagram(reply_path, response);
             }
             return Ok(false);
         }
@@ -139,13 +139,13 @@ impl Responder {
     ///
     /// # Errors
     /// [`RespondError::Stale`] or [`RespondError::Encoding`].
-    pub fn offer(
+    pub fn send_policy(
         &mut self,
         handle: RegistrationHandle,
         policy: GroupPolicy,
         entropy: &mut dyn Entropy,
     ) -> Result<(), RespondError> {
-        let mut pending = find_pending(
+        let mut pending = find_pending_registration(
             &mut self.associations,
             handle,
             &[PullState::PolicyRequested],
@@ -160,8 +160,9 @@ impl Responder {
         let response = pending.seal(&content)?;
         pending.pull.nonces.extend_from_slice(&nonce);
         pending.pull.policy = policy;
-        let (reply_path, response) = pending.advance(PullState::Offered, response);
-        self.transmit(reply_path, response);
+        let (reply_path, response) =
+            pending.set_state_and_cache_response(PullState::Offered, response);
+        self.queue_datagram(reply_path, response);
         Ok(())
     }
 
@@ -172,23 +173,26 @@ impl Responder {
     ///
     /// # Errors
     /// See [`RespondError`]. After [`RespondError::Keys`], the registration is still pending.
-    pub fn deliver(
+    pub fn send_keys(
         &mut self,
         handle: RegistrationHandle,
         keys: &KeyDownload,
         sequence: u32,
     ) -> Result<(), RespondError> {
-        let mut pending = find_pending(&mut self.associations, handle, &[PullState::Accepted])?;
+        let mut pending =
+            find_pending_registration(&mut self.associations, handle, &[PullState::Accepted])?;
         let policy = &pending.pull.policy;
-        group_keys::validate(policy, keys, DownloadKind::Full).map_err(RespondError::Keys)?;
+        group_keys::validate_key_download(policy, keys, DownloadKind::Full)
+            .map_err(RespondError::Keys)?;
         let mut content = PayloadChain::new();
         if policy.kek.is_some() {
             content.push_bytes(PayloadType::SEQUENCE_NUMBER, &sequence.to_be_bytes())?;
         }
         content.push(PayloadType::KEY_DOWNLOAD, |writer| keys.write(writer))?;
         let response = pending.seal(&content)?;
-        let (reply_path, response) = pending.advance(PullState::Done, response);
-        self.transmit(reply_path, response);
+        let (reply_path, response) =
+            pending.set_state_and_cache_response(PullState::Done, response);
+        self.queue_datagram(reply_path, response);
         Ok(())
     }
 
@@ -206,12 +210,13 @@ impl Responder {
         entropy: &mut dyn Entropy,
     ) -> Result<(), RespondError> {
         let states = [PullState::PolicyRequested, PullState::Accepted];
-        let pending = find_pending(&mut self.associations, handle, &states)?;
+        let pending = find_pending_registration(&mut self.associations, handle, &states)?;
         pending.pull.state = PullState::Done;
         if let Some(notify_type) = notification {
             let response = pending.phase1.build_notify(notify_type, &[], entropy)?;
-            let (reply_path, response) = pending.advance(PullState::Done, response);
-            self.transmit(reply_path, response);
+            let (reply_path, response) =
+                pending.set_state_and_cache_response(PullState::Done, response);
+            self.queue_datagram(reply_path, response);
         }
         Ok(())
     }
@@ -233,7 +238,7 @@ struct PendingPull<'a> {
 }
 
 /// Looks up the registration for `handle`. Fails unless the registration is in one of `states`.
-fn find_pending<'a>(
+fn find_pending_registration<'a>(
     associations: &'a mut BTreeMap<IkeSpi, Association>,
     handle: RegistrationHandle,
     states: &[PullState],
@@ -259,15 +264,23 @@ impl PendingPull<'_> {
     fn seal(&mut self, content: &PayloadChain) -> Result<Vec<u8>, WriteError> {
         let PullExchange { iv, nonces, .. } = &*self.pull;
         let (protection, id) = (&self.phase1.protection, self.message_id);
-        let (message, next_iv) = protection.seal_hashed(EXCHANGE, id, *iv, nonces, content)?;
+        let (message, next_iv) =
+            protection.hash_and_seal(EXCHANGE_TYPE, id, *iv, nonces, content)?;
         self.pull.iv = next_iv;
         Ok(message)
     }
 
     /// Updates the GROUPKEY-PULL state and caches `response` for retransmission. Returns the
     /// addresses to reply to, and the response.
-    fn advance(self, state: PullState, response: Vec<u8>) -> (ReplyPath, Vec<u8>) {
+    fn set_state_and_cache_response(
+        self,
+        state: PullState,
+        response: Vec<u8>,
+    ) -> (ReplyPath, Vec<u8>) {
         self.pull.state = state;
-        (self.reply_path, self.pull.response_cache.store(response))
+        (
+            self.reply_path,
+            self.pull.response_cache.cache_response(response),
+        )
     }
 }

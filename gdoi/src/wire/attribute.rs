@@ -3,7 +3,7 @@
 //! Numbers are accepted in both the short (TV) and the long (TLV) format, because implementations
 //! differ. Values are borrowed rather than copied, because some are keys.
 
-use gikev2::wire::attribute::SHORT_FORM;
+use gikev2::wire::attribute::ATTRIBUTE_FORMAT_BIT;
 use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{Field, ParseError};
@@ -24,20 +24,20 @@ impl Attribute<'_> {
         let digits = self.value.get(zeros..).unwrap_or_default();
         if digits.len() > 4 {
             let field = Field::new(field, self.offset);
-            return Err(field.wrong_length("at most 4 bytes", self.value.len()));
+            return Err(field.length_error("at most 4 bytes", self.value.len()));
         }
         let number = digits.iter();
         Ok(number.fold(0, |number, byte| number << 8 | u32::from(*byte)))
     }
 
     /// Creates an invalid-value error at this attribute's offset.
-    pub(super) fn invalid(
+    pub(super) fn invalid_value_error(
         &self,
         field: &'static str,
         expected: &'static str,
         found: u32,
     ) -> ParseError {
-        Field::new(field, self.offset).invalid(expected, found)
+        Field::new(field, self.offset).invalid_value_error(expected, found)
     }
 }
 
@@ -53,14 +53,14 @@ impl<'a> Attributes<'a> {
         let (start, mut all) = (reader.offset(), Vec::new());
         while !reader.is_empty() {
             let offset = reader.offset();
-            let attribute_type = reader.u16("attribute type")?;
-            let value = if attribute_type & SHORT_FORM == 0 {
-                reader.length_prefixed_value("attribute value")?
+            let attribute_type = reader.read_u16("attribute type")?;
+            let value = if attribute_type & ATTRIBUTE_FORMAT_BIT == 0 {
+                reader.read_length_prefixed_value("attribute value")?
             } else {
                 reader.take("attribute value", 2)?
             };
             all.push(Attribute {
-                attribute_type: attribute_type & !SHORT_FORM,
+                attribute_type: attribute_type & !ATTRIBUTE_FORMAT_BIT,
                 value,
                 offset,
             });
@@ -82,11 +82,11 @@ impl<'a> Attributes<'a> {
     pub(super) fn reject_unknown(
         &self,
         payload: &'static str,
-        known: impl Fn(u16) -> bool,
+        is_known: impl Fn(u16) -> bool,
     ) -> Result<(), WireError> {
         let Some(other) = self
             .iter()
-            .find(|attribute| !known(attribute.attribute_type))
+            .find(|attribute| !is_known(attribute.attribute_type))
         else {
             return Ok(());
         };
@@ -100,8 +100,8 @@ impl<'a> Attributes<'a> {
     }
 
     /// Creates the error for a missing required attribute.
-    pub(super) fn missing(&self, field: &'static str) -> ParseError {
-        Field::new(field, self.offset).missing()
+    pub(super) fn missing_attribute_error(&self, field: &'static str) -> ParseError {
+        Field::new(field, self.offset).missing_error()
     }
 
     /// Returns the integer value of the attribute with the given type, if present.
@@ -140,7 +140,10 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
     }
 
     /// Decodes this attribute from `attributes`, if present.
-    pub(crate) fn find(&self, attributes: &Attributes<'_>) -> Result<Option<T>, ParseError> {
+    pub(crate) fn decode_optional(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> Result<Option<T>, ParseError> {
         let Some(attribute) = attributes.find(self.attribute_type) else {
             return Ok(None);
         };
@@ -148,14 +151,14 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
         let mut values = self.values.iter();
         match values.find(|(value, _)| u32::from(*value) == number) {
             Some((_, variant)) => Ok(Some(*variant)),
-            None => Err(attribute.invalid(self.field, self.expected, number)),
+            None => Err(attribute.invalid_value_error(self.field, self.expected, number)),
         }
     }
 
     /// Decodes this attribute from `attributes`, and fails if it is missing.
-    pub(crate) fn required(&self, attributes: &Attributes<'_>) -> Result<T, ParseError> {
-        let found = self.find(attributes)?;
-        found.ok_or_else(|| attributes.missing(self.field))
+    pub(crate) fn decode_required(&self, attributes: &Attributes<'_>) -> Result<T, ParseError> {
+        let found = self.decode_optional(attributes)?;
+        found.ok_or_else(|| attributes.missing_attribute_error(self.field))
     }
 
     /// Writes this attribute with the wire value for `variant`. Writes nothing if `variant` is
@@ -163,7 +166,7 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
     pub(crate) fn write(&self, writer: &mut Writer, variant: T) {
         let mut values = self.values.iter();
         if let Some((value, _)) = values.find(|(_, other)| *other == variant) {
-            writer.short_attribute(self.attribute_type, *value);
+            writer.write_short_attribute(self.attribute_type, *value);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Delete payloads (RFC 2408 §3.15, RFC 6407 §5.9).
 
 use gikev2::wire::reader::Reader;
-use gikev2::wire::writer::{Writer, length_u16};
+use gikev2::wire::writer::{Writer, length_to_u16};
 use gikev2::wire::{ParseError, RekeySpi, Spi, WriteError};
 
 use super::error::WireError;
@@ -33,16 +33,16 @@ impl Delete {
             count: u16,
             kind: impl Fn([u8; N]) -> T,
         ) -> Result<Vec<T>, ParseError> {
-            let read = |_| reader.array("deleted SPI").map(&kind);
+            let read = |_| reader.read_array("deleted SPI").map(&kind);
             (0..count).map(read).collect()
         }
         let mut reader = payload.reader();
         // Ignore the DOI, because older implementations send the IPsec DOI here.
-        reader.u32("delete DOI")?;
+        reader.read_u32("delete DOI")?;
         let field = reader.field("delete protocol");
-        let protocol = reader.u8(field.name)?;
-        let size = reader.u8("delete SPI size")?;
-        let count = reader.u16("number of SPIs")?;
+        let protocol = reader.read_u8(field.name)?;
+        let size = reader.read_u8("delete SPI size")?;
+        let count = reader.read_u16("number of SPIs")?;
         let found = match (protocol, size) {
             (0, 16) => Self::Keks(read_spis(&mut reader, count, RekeySpi)?),
             (1, 4) => {
@@ -55,7 +55,7 @@ impl Delete {
             }
             _ => {
                 let expected = "0 with SPIs of 16 bytes, or 1 with SPIs of 4 or 16";
-                return Err(field.invalid(expected, protocol).into());
+                return Err(field.invalid_value_error(expected, protocol).into());
             }
         };
         reader.finish("delete")?;
@@ -72,16 +72,16 @@ impl Delete {
             Self::Teks(spis) => (1, 4, spis.len()),
             Self::Associations(cookies) => (1, 16, cookies.len()),
         };
-        writer.u32(DOI_GROUP);
-        writer.u8(protocol);
-        writer.u8(size);
-        writer.u16(length_u16("number of SPIs", count)?);
+        writer.write_u32(DOI_GROUP);
+        writer.write_u8(protocol);
+        writer.write_u8(size);
+        writer.write_u16(length_to_u16("number of SPIs", count)?);
         match self {
-            Self::Keks(spis) => spis.iter().for_each(|spi| writer.bytes(&spi.0)),
-            Self::Teks(spis) => spis.iter().for_each(|spi| writer.u32(spi.0)),
+            Self::Keks(spis) => spis.iter().for_each(|spi| writer.write_bytes(&spi.0)),
+            Self::Teks(spis) => spis.iter().for_each(|spi| writer.write_u32(spi.0)),
             Self::Associations(cookies) => cookies
                 .iter()
-                .for_each(|cookies| writer.bytes(&cookies.spi().0)),
+                .for_each(|cookies| writer.write_bytes(&cookies.spi().0)),
         }
         Ok(())
     }

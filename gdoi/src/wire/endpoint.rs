@@ -22,7 +22,7 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Creates an endpoint with a single address.
-    pub fn single(address: IpAddr, port: u16) -> Self {
+    pub fn from_single_address(address: IpAddr, port: u16) -> Self {
         Self {
             addresses: AddressRange::single(address),
             port,
@@ -32,9 +32,9 @@ impl Endpoint {
     /// Parses the ID type, port, length and identification data.
     pub(super) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
         let location = reader.field(field);
-        let id_type = reader.u8(field)?;
-        let port = reader.u16(field)?;
-        let length = usize::from(reader.u8(field)?);
+        let id_type = reader.read_u8(field)?;
+        let port = reader.read_u16(field)?;
+        let length = usize::from(reader.read_u8(field)?);
         let data = reader.take(field, length)?;
         let addresses = [IPV4_ID_TYPES, IPV6_ID_TYPES].into_iter().find_map(
             |([single, subnet, range], size)| {
@@ -51,7 +51,7 @@ impl Endpoint {
             },
         );
         let expected = "an address (1, 5), a subnet with a contiguous mask (4, 6), or a range (7, 8), with the matching length";
-        let addresses = addresses.ok_or(location.invalid(expected, id_type))?;
+        let addresses = addresses.ok_or(location.invalid_value_error(expected, id_type))?;
         Ok(Self { addresses, port })
     }
 
@@ -69,13 +69,13 @@ impl Endpoint {
             Some(mask) => (subnet, Some(mask)),
             None => (range, Some(end)),
         };
-        writer.u8(id_type);
-        writer.u16(self.port);
-        writer.u8(if second.is_some() { 2 * size } else { size } as u8);
+        writer.write_u8(id_type);
+        writer.write_u16(self.port);
+        writer.write_u8(if second.is_some() { 2 * size } else { size } as u8);
         for address in [Some(start), second].into_iter().flatten() {
             match address {
-                IpAddr::V4(address) => writer.bytes(&address.octets()),
-                IpAddr::V6(address) => writer.bytes(&address.octets()),
+                IpAddr::V4(address) => writer.write_bytes(&address.octets()),
+                IpAddr::V6(address) => writer.write_bytes(&address.octets()),
             }
         }
     }
@@ -106,18 +106,18 @@ fn subnet_range(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
 fn subnet_mask(range: AddressRange) -> Option<IpAddr> {
     /// Returns whether `first` and `host_mask` describe a subnet. The mask must have the form
     /// `0…01…1`, and `first` must have no host bits set.
-    fn is_host_mask(host_mask: u128, first: u128) -> bool {
+    fn is_aligned_subnet(host_mask: u128, first: u128) -> bool {
         host_mask & host_mask.wrapping_add(1) == 0 && first & host_mask == 0
     }
     match range {
         AddressRange::V4(first, last) => {
             let host_mask = first.to_bits() ^ last.to_bits();
-            is_host_mask(host_mask.into(), first.to_bits().into())
+            is_aligned_subnet(host_mask.into(), first.to_bits().into())
                 .then(|| IpAddr::from((!host_mask).to_be_bytes()))
         }
         AddressRange::V6(first, last) => {
             let host_mask = first.to_bits() ^ last.to_bits();
-            is_host_mask(host_mask, first.to_bits())
+            is_aligned_subnet(host_mask, first.to_bits())
                 .then(|| IpAddr::from((!host_mask).to_be_bytes()))
         }
     }

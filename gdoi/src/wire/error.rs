@@ -36,8 +36,8 @@ pub(crate) fn expect_u8(
     expected: &'static str,
 ) -> Result<(), ParseError> {
     let field = reader.field(field);
-    match reader.u8(field.name)? {
+    match reader.read_u8(field.name)? {
         found if found == value => Ok(()),
-        found => Err(field.invalid(expected, found)),
+        found => Err(field.invalid_value_error(expected, found)),
     }
 }

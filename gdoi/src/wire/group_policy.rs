@@ -13,9 +13,9 @@ use super::proposal::DOI_GROUP;
 use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
 
-const ACTIVATION_DELAY: u16 = 1;
-const DEACTIVATION_DELAY: u16 = 2;
-const SENDER_IDS: u16 = 3;
+const ATTR_ACTIVATION_TIME_DELAY: u16 = 1;
+const ATTR_DEACTIVATION_TIME_DELAY: u16 = 2;
+const ATTR_SENDER_ID_REQUEST: u16 = 3;
 
 /// The Group Associated Policy (GAP) payload, which carries group-wide settings or a member's
 /// request for Sender-IDs.
@@ -39,9 +39,15 @@ impl GroupAssociatedPolicy {
         let attributes = Attributes::parse(&mut payload.reader())?;
         attributes.reject_unknown("GAP", |attribute_type| matches!(attribute_type, 1..=3))?;
         for (attribute_type, field) in [
-            (ACTIVATION_DELAY, &mut policy.activation_delay_seconds),
-            (DEACTIVATION_DELAY, &mut policy.deactivation_delay_seconds),
-            (SENDER_IDS, &mut policy.sender_ids),
+            (
+                ATTR_ACTIVATION_TIME_DELAY,
+                &mut policy.activation_delay_seconds,
+            ),
+            (
+                ATTR_DEACTIVATION_TIME_DELAY,
+                &mut policy.deactivation_delay_seconds,
+            ),
+            (ATTR_SENDER_ID_REQUEST, &mut policy.sender_ids),
         ] {
             // Clamp values that do not fit in a 16-bit attribute.
             let value = attributes.find_u32(attribute_type, "GAP attribute")?;
@@ -53,12 +59,15 @@ impl GroupAssociatedPolicy {
     /// Writes the payload's body.
     pub fn write(&self, writer: &mut Writer) {
         for (attribute, value) in [
-            (ACTIVATION_DELAY, self.activation_delay_seconds),
-            (DEACTIVATION_DELAY, self.deactivation_delay_seconds),
-            (SENDER_IDS, self.sender_ids),
+            (ATTR_ACTIVATION_TIME_DELAY, self.activation_delay_seconds),
+            (
+                ATTR_DEACTIVATION_TIME_DELAY,
+                self.deactivation_delay_seconds,
+            ),
+            (ATTR_SENDER_ID_REQUEST, self.sender_ids),
         ] {
             if let Some(value) = value {
-                writer.short_attribute(attribute, value);
+                writer.write_short_attribute(attribute, value);
             }
         }
     }
@@ -84,16 +93,17 @@ impl GroupPolicy {
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
         let field = reader.field("DOI and situation");
-        let doi = reader.u32("DOI")?;
-        let situation = reader.u32("situation")?;
+        let doi = reader.read_u32("DOI")?;
+        let situation = reader.read_u32("situation")?;
         if (doi, situation) != (DOI_GROUP, 0) {
             let found = u64::from(doi) << 32 | u64::from(situation);
-            return Err(field.invalid("2 and 0", found).into());
+            return Err(field.invalid_value_error("2 and 0", found).into());
         }
         let field = reader.field("type of the first inner payload");
-        let first = reader.u16(field.name)?;
-        reader.u16("SA reserved")?;
-        let first = u8::try_from(first).map_err(|_| field.invalid("at most 255", first))?;
+        let first = reader.read_u16(field.name)?;
+        reader.read_u16("SA reserved")?;
+        let first =
+            u8::try_from(first).map_err(|_| field.invalid_value_error("at most 255", first))?;
         let inner = Payloads::parse_nested(PayloadType(first), reader)?;
         inner.check_types(
             &[
@@ -118,7 +128,7 @@ impl GroupPolicy {
         };
         if policy.kek.is_none() && policy.teks.is_empty() {
             return Err(Field::new("SA KEK or SA TEK", field.offset)
-                .missing()
+                .missing_error()
                 .into());
         }
         Ok(policy)
@@ -161,11 +171,11 @@ impl GroupPolicy {
         if self.kek.is_none() && self.teks.is_empty() {
             return Err(WriteError::invalid("SA", "a policy with a KEK or a TEK"));
         }
-        writer.u32(DOI_GROUP);
-        writer.u32(0);
-        writer.u16(u16::from(inner.first_payload_type().0));
-        writer.u16(0);
-        writer.bytes(inner.as_bytes());
+        writer.write_u32(DOI_GROUP);
+        writer.write_u32(0);
+        writer.write_u16(u16::from(inner.first_payload_type().0));
+        writer.write_u16(0);
+        writer.write_bytes(inner.as_bytes());
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ pub const HEADER_LENGTH: usize = 28;
 const MAX_MESSAGE_LEN: usize = 65_535 - 20 - 8 - 4;
 
 /// Version byte: major 1, minor 0.
-pub const VERSION: u8 = 0x10;
+pub const ISAKMP_VERSION: u8 = 0x10;
 
 /// Offset of the version byte.
 pub const VERSION_OFFSET: usize = 17;
@@ -24,7 +24,7 @@ pub const VERSION_OFFSET: usize = 17;
 /// ports but a different major version.
 pub fn is_gdoi_message(message: &[u8]) -> bool {
     let version = message.get(VERSION_OFFSET);
-    version.is_some_and(|version| version >> 4 == VERSION >> 4)
+    version.is_some_and(|version| version >> 4 == ISAKMP_VERSION >> 4)
 }
 
 /// Header flag indicating that the payloads are encrypted.
@@ -81,17 +81,17 @@ impl Header {
     /// bytes.
     pub fn parse(datagram: &[u8]) -> Result<Self, ParseError> {
         let mut reader = Reader::new(datagram);
-        let initiator = IkeSpi(reader.array("initiator cookie")?);
-        let responder = IkeSpi(reader.array("responder cookie")?);
-        let next_payload = PayloadType(reader.u8("next payload")?);
-        let version = reader.u8("version")?;
-        if version >> 4 != VERSION >> 4 {
+        let initiator = IkeSpi(reader.read_array("initiator cookie")?);
+        let responder = IkeSpi(reader.read_array("responder cookie")?);
+        let next_payload = PayloadType(reader.read_u8("next payload")?);
+        let version = reader.read_u8("version")?;
+        if version >> 4 != ISAKMP_VERSION >> 4 {
             let field = Field::new("version", VERSION_OFFSET);
-            return Err(field.invalid("major version 1", version));
+            return Err(field.invalid_value_error("major version 1", version));
         }
-        let exchange = ExchangeType(reader.u8("exchange type")?);
-        let flags = reader.u8("flags")?;
-        let message_id = reader.u32("message ID")?;
+        let exchange = ExchangeType(reader.read_u8("exchange type")?);
+        let flags = reader.read_u8("flags")?;
+        let message_id = reader.read_u32("message ID")?;
         check_length(&mut reader, datagram)?;
         Ok(Self {
             cookies: Cookies {
@@ -119,7 +119,12 @@ impl Header {
         let mut bytes = [0; HEADER_LENGTH];
         bytes[..8].copy_from_slice(&self.cookies.initiator.0);
         bytes[8..16].copy_from_slice(&self.cookies.responder.0);
-        let kind = [self.next_payload.0, VERSION, self.exchange.0, self.flags];
+        let kind = [
+            self.next_payload.0,
+            ISAKMP_VERSION,
+            self.exchange.0,
+            self.flags,
+        ];
         bytes[16..20].copy_from_slice(&kind);
         bytes[20..24].copy_from_slice(&self.message_id.to_be_bytes());
         bytes[24..].copy_from_slice(&(length as u32).to_be_bytes());

@@ -10,24 +10,28 @@ use super::error::{WireError, expect_u8};
 use super::payload::Payload;
 use crate::crypto::{AesKeyLength, HashAlgorithm};
 
-const UDP: u8 = 17;
+const IP_PROTOCOL_UDP: u8 = 17;
 
-const ALGORITHM: EnumAttribute<()> =
+const ATTR_KEK_ALGORITHM: EnumAttribute<()> =
     EnumAttribute::new(2, "KEK algorithm", "3 (AES-CBC)", &[(3, ())]);
-const KEY_LENGTH: EnumAttribute<AesKeyLength> =
-    EnumAttribute::new(3, "KEK key length", "128 or 256", AesKeyLength::BY_BITS);
-const LIFETIME: u16 = 4;
-const SIGNATURE_HASH: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
+const ATTR_KEK_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
+    3,
+    "KEK key length",
+    "128 or 256",
+    AesKeyLength::BIT_LENGTH_TABLE,
+);
+const ATTR_KEK_LIFETIME: u16 = 4;
+const ATTR_SIGNATURE_HASH_ALGORITHM: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     5,
     "hash of rekey signatures",
     "2 (SHA-1) or 3 (SHA-256)",
     &[(2, HashAlgorithm::Sha1), (3, HashAlgorithm::Sha256)],
 );
-const SIGNATURE: EnumAttribute<()> =
+const ATTR_SIGNATURE_ALGORITHM: EnumAttribute<()> =
     EnumAttribute::new(6, "algorithm of rekey signatures", "1 (RSA)", &[(1, ())]);
-const SIGNATURE_KEY_LENGTH: u16 = 7;
+const ATTR_SIGNATURE_KEY_LENGTH: u16 = 7;
 /// The attribute that requests rekey acknowledgements (RFC 8263 §2).
-const ACKNOWLEDGEMENT: EnumAttribute<()> = EnumAttribute::new(
+const ATTR_ACK_REQUESTED: EnumAttribute<()> = EnumAttribute::new(
     9,
     "acknowledgement of rekeys",
     "1 (HMAC-SHA-256 with the KEK)",
@@ -71,10 +75,10 @@ impl KekPolicy {
     /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        expect_u8(&mut reader, "SA KEK protocol", UDP, "17 (UDP)")?;
+        expect_u8(&mut reader, "SA KEK protocol", IP_PROTOCOL_UDP, "17 (UDP)")?;
         let source = Endpoint::parse(&mut reader, "SA KEK source")?;
         let destination = Endpoint::parse(&mut reader, "SA KEK destination")?;
-        let spi = RekeySpi(reader.array("SPI of the KEK")?);
+        let spi = RekeySpi(reader.read_array("SPI of the KEK")?);
         reader.take("SA KEK reserved", 4)?;
         let attributes = Attributes::parse(&mut reader)?;
         // Accept and ignore attribute 1 (KEK management algorithm). It selects a member eviction
@@ -83,20 +87,21 @@ impl KekPolicy {
             "SA KEK",
             |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE_ATTRIBUTE..),
         )?;
-        ALGORITHM.required(&attributes)?;
-        SIGNATURE.required(&attributes)?;
-        let lifetime = attributes.find_u32(LIFETIME, "KEK lifetime")?;
-        let bits = attributes.find_u32(SIGNATURE_KEY_LENGTH, "length of the signing key")?;
+        ATTR_KEK_ALGORITHM.decode_required(&attributes)?;
+        ATTR_SIGNATURE_ALGORITHM.decode_required(&attributes)?;
+        let lifetime = attributes.find_u32(ATTR_KEK_LIFETIME, "KEK lifetime")?;
+        let bits = attributes.find_u32(ATTR_SIGNATURE_KEY_LENGTH, "length of the signing key")?;
         let numbers = attributes.iter().map(|attribute| attribute.attribute_type);
         Ok(Self {
             source,
             destination,
             spi,
-            key_length: KEY_LENGTH.required(&attributes)?,
-            lifetime_seconds: lifetime.ok_or_else(|| attributes.missing("KEK lifetime"))?,
-            signature_hash: SIGNATURE_HASH.required(&attributes)?,
+            key_length: ATTR_KEK_KEY_LENGTH.decode_required(&attributes)?,
+            lifetime_seconds: lifetime
+                .ok_or_else(|| attributes.missing_attribute_error("KEK lifetime"))?,
+            signature_hash: ATTR_SIGNATURE_HASH_ALGORITHM.decode_required(&attributes)?,
             signature_key_bits: bits.and_then(|bits| bits.try_into().ok()),
-            ack_requested: ACKNOWLEDGEMENT.find(&attributes)?.is_some(),
+            ack_requested: ATTR_ACK_REQUESTED.decode_optional(&attributes)?.is_some(),
             ignored_attributes: numbers
                 .filter(|number| *number >= FIRST_PRIVATE_ATTRIBUTE)
                 .collect(),
@@ -108,21 +113,21 @@ impl KekPolicy {
     /// # Errors
     /// Never fails in practice. The `Result` comes from the writer's API.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        writer.u8(UDP);
+        writer.write_u8(IP_PROTOCOL_UDP);
         self.source.write(writer);
         self.destination.write(writer);
-        writer.bytes(&self.spi.0);
-        writer.u32(0);
-        ALGORITHM.write(writer, ());
-        KEY_LENGTH.write(writer, self.key_length);
-        writer.long_attribute(LIFETIME, &self.lifetime_seconds.to_be_bytes())?;
-        SIGNATURE_HASH.write(writer, self.signature_hash);
-        SIGNATURE.write(writer, ());
+        writer.write_bytes(&self.spi.0);
+        writer.write_u32(0);
+        ATTR_KEK_ALGORITHM.write(writer, ());
+        ATTR_KEK_KEY_LENGTH.write(writer, self.key_length);
+        writer.write_long_attribute(ATTR_KEK_LIFETIME, &self.lifetime_seconds.to_be_bytes())?;
+        ATTR_SIGNATURE_HASH_ALGORITHM.write(writer, self.signature_hash);
+        ATTR_SIGNATURE_ALGORITHM.write(writer, ());
         if let Some(bits) = self.signature_key_bits {
-            writer.short_attribute(SIGNATURE_KEY_LENGTH, bits);
+            writer.write_short_attribute(ATTR_SIGNATURE_KEY_LENGTH, bits);
         }
         if self.ack_requested {
-            ACKNOWLEDGEMENT.write(writer, ());
+            ATTR_ACK_REQUESTED.write(writer, ());
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 
 use gikev2::Secret;
 use gikev2::wire::reader::Reader;
-use gikev2::wire::writer::{Writer, length_u8, length_u16};
+use gikev2::wire::writer::{Writer, length_to_u8, length_to_u16};
 use gikev2::wire::{Field, ParseError, RekeySpi, Spi, WriteError};
 
 use super::attribute::Attributes;
@@ -15,11 +15,11 @@ const KD_TYPE_KEK: u8 = 2;
 const KD_TYPE_SID: u8 = 4;
 
 /// Attribute that holds a TEK's encryption key, or a KEK's IV and key.
-const ALGORITHM_KEY: u16 = 1;
-const INTEGRITY_KEY: u16 = 2;
-const SIGNATURE_KEY: u16 = 2;
-const SENDER_ID_BITS: u16 = 1;
-const SENDER_ID: u16 = 2;
+const ATTR_ENCRYPTION_KEY: u16 = 1;
+const ATTR_INTEGRITY_KEY: u16 = 2;
+const ATTR_SIGNATURE_KEY: u16 = 2;
+const ATTR_SENDER_ID_BITS: u16 = 1;
+const ATTR_SENDER_ID_VALUE: u16 = 2;
 
 /// A Key Download payload: the group's keys and one member's Sender-IDs.
 #[derive(Default, PartialEq, Eq)]
@@ -83,8 +83,8 @@ impl KeyDownload {
     /// [`WireError`] if a field is missing, malformed or unknown.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        let count = reader.u16("number of key packets")?;
-        reader.u16("KD reserved")?;
+        let count = reader.read_u16("number of key packets")?;
+        reader.read_u16("KD reserved")?;
         let mut download = Self::default();
         for _ in 0..count {
             download.parse_key_packet(&mut reader)?;
@@ -95,10 +95,10 @@ impl KeyDownload {
 
     fn parse_key_packet(&mut self, reader: &mut Reader<'_>) -> Result<(), ParseError> {
         let field = reader.field("type of a key packet");
-        let packet_type = reader.u8(field.name)?;
-        reader.u8("reserved byte of a key packet")?;
-        let mut packet = reader.length_prefixed("key packet")?;
-        let size = packet.u8("SPI size of a key packet")?;
+        let packet_type = reader.read_u8(field.name)?;
+        reader.read_u8("reserved byte of a key packet")?;
+        let mut packet = reader.read_length_prefixed("key packet")?;
+        let size = packet.read_u8("SPI size of a key packet")?;
         let spi = packet.take("SPI of a key packet", usize::from(size))?;
         let attributes = Attributes::parse(&mut packet)?;
         // Keep the attribute value out of the error, because it may contain key material.
@@ -107,26 +107,26 @@ impl KeyDownload {
             .find(|it| !matches!(it.attribute_type, 1 | 2))
         {
             let number = u32::from(other.attribute_type);
-            return Err(other.invalid("attribute of a key packet", "1 or 2", number));
+            return Err(other.invalid_value_error("attribute of a key packet", "1 or 2", number));
         }
-        let duplicate = |name| Field::new(name, field.offset).duplicate();
+        let duplicate = |name| Field::new(name, field.offset).duplicate_error();
         match (packet_type, spi) {
             (KD_TYPE_TEK, [a, b, c, d]) => {
-                let integrity = attributes.find(INTEGRITY_KEY);
+                let integrity = attributes.find(ATTR_INTEGRITY_KEY);
                 self.teks.push(TekKeys {
                     spi: Spi(u32::from_be_bytes([*a, *b, *c, *d])),
-                    encryption: required_key(&attributes, "encryption key of a TEK")?,
+                    encryption: extract_encryption_key(&attributes, "encryption key of a TEK")?,
                     integrity: integrity.map(|it| Secret::from_slice(it.value)),
                 });
             }
             (KD_TYPE_KEK, _) if self.kek.is_some() => return Err(duplicate("key packet of a KEK")),
             (KD_TYPE_KEK, spi) if spi.len() == 16 => {
-                let signature_key = attributes.find(SIGNATURE_KEY);
+                let signature_key = attributes.find(ATTR_SIGNATURE_KEY);
                 let mut bytes = [0; 16];
                 bytes.copy_from_slice(spi);
                 self.kek = Some(KekKeys {
                     spi: RekeySpi(bytes),
-                    iv_and_key: required_key(&attributes, "key of a KEK")?,
+                    iv_and_key: extract_encryption_key(&attributes, "key of a KEK")?,
                     signature_key: signature_key.map(|it| it.value.to_vec()),
                 });
             }
@@ -136,7 +136,7 @@ impl KeyDownload {
             (KD_TYPE_SID, []) => self.sender_ids = Some(SenderIds::parse(&attributes)?),
             _ => {
                 let expected = "1 (TEK), 2 (KEK) or 4 (Sender-IDs) with an SPI of 4, 16 or 0 bytes";
-                return Err(field.invalid(expected, packet_type));
+                return Err(field.invalid_value_error(expected, packet_type));
             }
         }
         Ok(())
@@ -150,27 +150,32 @@ impl KeyDownload {
         let packets = self.teks.len()
             + usize::from(self.kek.is_some())
             + usize::from(self.sender_ids.is_some());
-        writer.u16(length_u16("number of key packets", packets)?);
-        writer.u16(0);
+        writer.write_u16(length_to_u16("number of key packets", packets)?);
+        writer.write_u16(0);
         if let Some(kek) = &self.kek {
             write_key_packet(writer, KD_TYPE_KEK, &kek.spi.0, |writer| {
-                writer.long_attribute(ALGORITHM_KEY, kek.iv_and_key.as_bytes())?;
+                writer.write_long_attribute(ATTR_ENCRYPTION_KEY, kek.iv_and_key.as_bytes())?;
                 let mut signature_key = kek.signature_key.iter();
-                signature_key.try_for_each(|key| writer.long_attribute(SIGNATURE_KEY, key))
+                signature_key
+                    .try_for_each(|key| writer.write_long_attribute(ATTR_SIGNATURE_KEY, key))
             })?;
         }
         for tek in &self.teks {
             write_key_packet(writer, KD_TYPE_TEK, &tek.spi.0.to_be_bytes(), |writer| {
-                writer.long_attribute(ALGORITHM_KEY, tek.encryption.as_bytes())?;
+                writer.write_long_attribute(ATTR_ENCRYPTION_KEY, tek.encryption.as_bytes())?;
                 let mut integrity = tek.integrity.iter();
-                integrity.try_for_each(|key| writer.long_attribute(INTEGRITY_KEY, key.as_bytes()))
+                integrity.try_for_each(|key| {
+                    writer.write_long_attribute(ATTR_INTEGRITY_KEY, key.as_bytes())
+                })
             })?;
         }
         if let Some(SenderIds { bits, values }) = &self.sender_ids {
             write_key_packet(writer, KD_TYPE_SID, &[], |writer| {
-                writer.short_attribute(SENDER_ID_BITS, u16::from(*bits));
+                writer.write_short_attribute(ATTR_SENDER_ID_BITS, u16::from(*bits));
                 let mut values = values.iter();
-                values.try_for_each(|value| writer.long_attribute(SENDER_ID, &value.to_be_bytes()))
+                values.try_for_each(|value| {
+                    writer.write_long_attribute(ATTR_SENDER_ID_VALUE, &value.to_be_bytes())
+                })
             })?;
         }
         Ok(())
@@ -183,34 +188,44 @@ fn write_key_packet(
     spi: &[u8],
     content: impl FnOnce(&mut Writer) -> Result<(), WriteError>,
 ) -> Result<(), WriteError> {
-    writer.length_prefixed("key packet", [packet_type, 0], |writer| {
-        writer.u8(length_u8("SPI of a key packet", spi.len())?);
-        writer.bytes(spi);
+    writer.write_length_prefixed("key packet", [packet_type, 0], |writer| {
+        writer.write_u8(length_to_u8("SPI of a key packet", spi.len())?);
+        writer.write_bytes(spi);
         content(writer)
     })
 }
 
-fn required_key(attributes: &Attributes<'_>, field: &'static str) -> Result<Secret, ParseError> {
-    let key = attributes.find(ALGORITHM_KEY);
-    let key = key.ok_or_else(|| attributes.missing(field))?;
+fn extract_encryption_key(
+    attributes: &Attributes<'_>,
+    field: &'static str,
+) -> Result<Secret, ParseError> {
+    let key = attributes.find(ATTR_ENCRYPTION_KEY);
+    let key = key.ok_or_else(|| attributes.missing_attribute_error(field))?;
     Ok(Secret::from_slice(key.value))
 }
 
 impl SenderIds {
     fn parse(attributes: &Attributes<'_>) -> Result<Self, ParseError> {
-        const BITS_FIELD: &str = "bits of a Sender-ID";
-        let found = attributes.find(SENDER_ID_BITS);
-        let found = found.ok_or_else(|| attributes.missing(BITS_FIELD))?;
-        let number = found.as_u32(BITS_FIELD)?;
+        const SENDER_ID_BITS_FIELD_NAME: &str = "bits of a Sender-ID";
+        let found = attributes.find(ATTR_SENDER_ID_BITS);
+        let found =
+            found.ok_or_else(|| attributes.missing_attribute_error(SENDER_ID_BITS_FIELD_NAME))?;
+        let number = found.as_u32(SENDER_ID_BITS_FIELD_NAME)?;
         let bits = u8::try_from(number).ok();
         let bits = bits.filter(|bits| (1..=32).contains(bits));
-        let bits = bits.ok_or_else(|| found.invalid(BITS_FIELD, "1 to 32", number))?;
+        let bits = bits.ok_or_else(|| {
+            found.invalid_value_error(SENDER_ID_BITS_FIELD_NAME, "1 to 32", number)
+        })?;
         let values = attributes
             .iter()
-            .filter(|it| it.attribute_type == SENDER_ID);
+            .filter(|it| it.attribute_type == ATTR_SENDER_ID_VALUE);
         let values = values.map(|it| match it.as_u32("Sender-ID")? {
             value if u64::from(value) >> bits == 0 => Ok(value),
-            value => Err(it.invalid("Sender-ID", "a value that fits the Sender-ID width", value)),
+            value => Err(it.invalid_value_error(
+                "Sender-ID",
+                "a value that fits the Sender-ID width",
+                value,
+            )),
         });
         let values = values.collect::<Result<_, _>>()?;
         Ok(Self { bits, values })

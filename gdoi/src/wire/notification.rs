@@ -1,7 +1,7 @@
 //! Notification payloads (RFC 2408 §3.14).
 
 use gikev2::wire::WriteError;
-use gikev2::wire::writer::{Writer, length_u8};
+use gikev2::wire::writer::{Writer, length_to_u8};
 
 use super::error::WireError;
 use super::payload::Payload;
@@ -29,10 +29,10 @@ impl Notification {
     /// [`WireError::Format`] if the payload is truncated.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        let doi = reader.u32("notification DOI")?;
-        let protocol = reader.u8("notification protocol")?;
-        let spi_size = usize::from(reader.u8("notification SPI size")?);
-        let notify_type = NotifyType(reader.u16("notification type")?);
+        let doi = reader.read_u32("notification DOI")?;
+        let protocol = reader.read_u8("notification protocol")?;
+        let spi_size = usize::from(reader.read_u8("notification SPI size")?);
+        let notify_type = NotifyType(reader.read_u16("notification type")?);
         let spi = reader.take("notification SPI", spi_size)?.to_vec();
         Ok(Self {
             doi,
@@ -48,12 +48,12 @@ impl Notification {
     /// # Errors
     /// [`WriteError::TooLong`] if the SPI is too long.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        writer.u32(self.doi);
-        writer.u8(self.protocol);
-        writer.u8(length_u8("notification SPI", self.spi.len())?);
-        writer.u16(self.notify_type.0);
-        writer.bytes(&self.spi);
-        writer.bytes(&self.data);
+        writer.write_u32(self.doi);
+        writer.write_u8(self.protocol);
+        writer.write_u8(length_to_u8("notification SPI", self.spi.len())?);
+        writer.write_u16(self.notify_type.0);
+        writer.write_bytes(&self.spi);
+        writer.write_bytes(&self.data);
         Ok(())
     }
 }

@@ -37,7 +37,7 @@ impl<'a> Payload<'a> {
 
 /// Whether the parser accepts bytes after the last payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trailer {
+pub enum TrailingBytes {
     /// No trailing bytes are allowed.
     Forbidden,
     /// Cipher padding is allowed. It has no length field and starts where the last payload ends.
@@ -60,7 +60,7 @@ impl<'a> Payloads<'a> {
         first: PayloadType,
         bytes: &'a [u8],
         offset: usize,
-        trailer: Trailer,
+        trailer: TrailingBytes,
     ) -> Result<Self, ParseError> {
         let mut reader = Reader::with_offset(bytes, offset);
         let mut payloads = Vec::new();
@@ -68,9 +68,9 @@ impl<'a> Payloads<'a> {
         while payload_type != PayloadType::NONE {
             let start = reader.offset();
             let rest = bytes.get(start - offset..).unwrap_or_default();
-            let next = PayloadType(reader.u8("next payload")?);
-            reader.u8("reserved byte of a payload")?;
-            let body = reader.length_prefixed("payload")?;
+            let next = PayloadType(reader.read_u8("next payload")?);
+            reader.read_u8("reserved byte of a payload")?;
+            let body = reader.read_length_prefixed("payload")?;
             let length = GENERIC_HEADER_LEN.saturating_add(body.remaining());
             payloads.push(Payload {
                 payload_type,
@@ -80,7 +80,7 @@ impl<'a> Payloads<'a> {
             payload_type = next;
         }
         let length = bytes.len() - reader.remaining();
-        if trailer == Trailer::Forbidden {
+        if trailer == TrailingBytes::Forbidden {
             reader.finish("payloads")?;
         }
         Ok(Self {
@@ -96,7 +96,7 @@ impl<'a> Payloads<'a> {
         mut reader: Reader<'a>,
     ) -> Result<Self, ParseError> {
         let offset = reader.offset();
-        Self::parse(first, reader.take_rest(), offset, Trailer::Forbidden)
+        Self::parse(first, reader.take_rest(), offset, TrailingBytes::Forbidden)
     }
 
     /// Iterates over all payloads in order.
@@ -111,7 +111,7 @@ impl<'a> Payloads<'a> {
     }
 
     /// Iterates over payloads of the given type, in order, and yields each body.
-    pub fn bodies(&self, payload_type: PayloadType) -> impl Iterator<Item = &'a [u8]> {
+    pub fn bodies_of_type(&self, payload_type: PayloadType) -> impl Iterator<Item = &'a [u8]> {
         self.of_type(payload_type).map(Payload::body)
     }
 
@@ -129,7 +129,7 @@ impl<'a> Payloads<'a> {
         let mut found = self.of_type(payload_type);
         let first = found.next().copied();
         match found.next() {
-            Some(second) => Err(Field::new(name, second.offset).duplicate().into()),
+            Some(second) => Err(Field::new(name, second.offset).duplicate_error().into()),
             None => Ok(first),
         }
     }
@@ -141,12 +141,12 @@ impl<'a> Payloads<'a> {
     pub fn exactly_one(&self, payload_type: PayloadType) -> Result<Payload<'a>, WireError> {
         let name = payload_type.name().unwrap_or("payload");
         let found = self.at_most_one(payload_type)?;
-        found.ok_or_else(|| self.missing(name))
+        found.ok_or_else(|| self.missing_payload_error(name))
     }
 
-    fn missing(&self, name: &'static str) -> WireError {
+    fn missing_payload_error(&self, name: &'static str) -> WireError {
         let start = self.payloads.first().map_or(0, |first| first.offset);
-        Field::new(name, start).missing().into()
+        Field::new(name, start).missing_error().into()
     }
 
     /// Returns the sequence number from the SEQ payload (RFC 6407 §5.7).
@@ -156,7 +156,7 @@ impl<'a> Payloads<'a> {
     pub fn sequence_number(&self) -> Result<u32, WireError> {
         let payload = self.exactly_one(PayloadType::SEQUENCE_NUMBER)?;
         let mut reader = payload.reader();
-        let sequence = reader.u32("sequence number")?;
+        let sequence = reader.read_u32("sequence number")?;
         reader.finish("SEQ")?;
         Ok(sequence)
     }
@@ -179,13 +179,13 @@ impl<'a> Payloads<'a> {
     ///
     /// # Errors
     /// [`ParseError::Missing`] if the first payload is not a HASH.
-    pub fn split_hash(&self) -> Result<(&'a [u8], &'a [u8]), WireError> {
+    pub fn split_off_hash_payload(&self) -> Result<(&'a [u8], &'a [u8]), WireError> {
         match self.payloads.first() {
             Some(hash) if hash.payload_type == PayloadType::HASH => Ok((
                 hash.body(),
                 self.bytes.get(hash.bytes.len()..).unwrap_or_default(),
             )),
-            _ => Err(self.missing("HASH as the first payload")),
+            _ => Err(self.missing_payload_error("HASH as the first payload")),
         }
     }
 
@@ -202,7 +202,9 @@ impl<'a> Payloads<'a> {
             return Ok(());
         };
         let field = Field::new("payload type", other.offset);
-        Err(field.invalid(expected, other.payload_type.0).into())
+        Err(field
+            .invalid_value_error(expected, other.payload_type.0)
+            .into())
     }
 }
 
@@ -242,7 +244,8 @@ impl PayloadChain {
     ) -> Result<(), WriteError> {
         self.set_next_payload(payload_type);
         self.last_offset = self.writer.as_bytes().len();
-        self.writer.length_prefixed("payload", [0, 0], content)
+        self.writer
+            .write_length_prefixed("payload", [0, 0], content)
     }
 
     /// Appends a payload with an already encoded body.
@@ -251,7 +254,7 @@ impl PayloadChain {
     /// [`WriteError::TooLong`].
     pub fn push_bytes(&mut self, payload_type: PayloadType, body: &[u8]) -> Result<(), WriteError> {
         self.push(payload_type, |writer| {
-            writer.bytes(body);
+            writer.write_bytes(body);
             Ok(())
         })
     }
@@ -267,7 +270,7 @@ impl PayloadChain {
             .as_bytes()
             .len()
             .saturating_add(other.last_offset);
-        self.writer.bytes(other.as_bytes());
+        self.writer.write_bytes(other.as_bytes());
     }
 
     /// Overwrites the last bytes of the chain. Used to fill in the signature, which is computed

@@ -1,7 +1,7 @@
 //! The phase 1 SA payload with its nested proposals and transforms (RFC 2408 §3.4 to §3.6).
 
 use gikev2::wire::WriteError;
-use gikev2::wire::writer::{Writer, length_u8};
+use gikev2::wire::writer::{Writer, length_to_u8};
 
 use super::error::WireError;
 use super::payload::{Payload, PayloadChain, Payloads};
@@ -46,8 +46,8 @@ impl Phase1Offer {
     /// [`WireError::Format`] if the payload is malformed.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        let doi = reader.u32("DOI")?;
-        let situation = reader.u32("situation")?;
+        let doi = reader.read_u32("DOI")?;
+        let situation = reader.read_u32("situation")?;
         let inner = Payloads::parse_nested(PayloadType::PROPOSAL, reader)?;
         inner.check_types(&[PayloadType::PROPOSAL], "2 (Proposal)")?;
         let proposals = inner
@@ -70,9 +70,9 @@ impl Phase1Offer {
         for proposal in &self.proposals {
             chain.push(PayloadType::PROPOSAL, |writer| proposal.write(writer))?;
         }
-        writer.u32(self.doi);
-        writer.u32(self.situation);
-        writer.bytes(chain.as_bytes());
+        writer.write_u32(self.doi);
+        writer.write_u32(self.situation);
+        writer.write_bytes(chain.as_bytes());
         Ok(())
     }
 }
@@ -80,18 +80,18 @@ impl Phase1Offer {
 impl Phase1Proposal {
     fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        let number = reader.u8("proposal number")?;
-        let protocol = reader.u8("proposal protocol")?;
-        let spi_size = usize::from(reader.u8("proposal SPI size")?);
+        let number = reader.read_u8("proposal number")?;
+        let protocol = reader.read_u8("proposal protocol")?;
+        let spi_size = usize::from(reader.read_u8("proposal SPI size")?);
         let count_field = reader.field("number of transforms");
-        let count = usize::from(reader.u8(count_field.name)?);
+        let count = usize::from(reader.read_u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
         let inner = Payloads::parse_nested(PayloadType::TRANSFORM, reader)?;
         inner.check_types(&[PayloadType::TRANSFORM], "3 (Transform)")?;
         let transforms: Vec<_> = inner.iter().map(|it| it.body().to_vec()).collect();
         if transforms.len() != count {
             let expected = "the number of transforms in the proposal";
-            return Err(count_field.wrong_length(expected, count).into());
+            return Err(count_field.length_error(expected, count).into());
         }
         Ok(Self {
             number,
@@ -106,12 +106,12 @@ impl Phase1Proposal {
         for transform in &self.transforms {
             chain.push_bytes(PayloadType::TRANSFORM, transform)?;
         }
-        writer.u8(self.number);
-        writer.u8(self.protocol);
-        writer.u8(length_u8("proposal SPI", self.spi.len())?);
-        writer.u8(length_u8("number of transforms", self.transforms.len())?);
-        writer.bytes(&self.spi);
-        writer.bytes(chain.as_bytes());
+        writer.write_u8(self.number);
+        writer.write_u8(self.protocol);
+        writer.write_u8(length_to_u8("proposal SPI", self.spi.len())?);
+        writer.write_u8(length_to_u8("number of transforms", self.transforms.len())?);
+        writer.write_bytes(&self.spi);
+        writer.write_bytes(chain.as_bytes());
         Ok(())
     }
 }

@@ -9,30 +9,34 @@ use super::error::{WireError, expect_u8};
 use super::payload::Payload;
 use crate::crypto::{AesKeyLength, HashAlgorithm};
 
-const ESP: u8 = 1;
-const AES_CBC: u8 = 12;
-const AES_GCM_16: u8 = 20;
+const PROTOCOL_ID_ESP: u8 = 1;
+const TRANSFORM_ID_AES_CBC: u8 = 12;
+const TRANSFORM_ID_AES_GCM_16: u8 = 20;
 
-const LIFE_TYPE: u16 = 1;
-const LIFE_DURATION: u16 = 2;
+const ATTR_LIFE_TYPE: u16 = 1;
+const ATTR_LIFE_DURATION: u16 = 2;
 const LIFE_TYPE_SECONDS: u32 = 1;
 const LIFE_TYPE_KILOBYTES: u32 = 2;
 
-const ENCAPSULATION: EnumAttribute<Encapsulation> = EnumAttribute::new(
+const ATTR_ENCAPSULATION_MODE: EnumAttribute<Encapsulation> = EnumAttribute::new(
     4,
     "encapsulation mode",
     "1 (tunnel) or 2 (transport)",
     &[(1, Encapsulation::Tunnel), (2, Encapsulation::Transport)],
 );
-const AUTHENTICATION: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
+const ATTR_AUTH_ALGORITHM: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     5,
     "ESP authentication algorithm",
     "2 (HMAC-SHA-1) or 5 (HMAC-SHA-256)",
     &[(2, HashAlgorithm::Sha1), (5, HashAlgorithm::Sha256)],
 );
-const KEY_LENGTH: EnumAttribute<AesKeyLength> =
-    EnumAttribute::new(6, "ESP key length", "128 or 256", AesKeyLength::BY_BITS);
-const ADDRESS_PRESERVATION: EnumAttribute<AddressPreservation> = EnumAttribute::new(
+const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
+    6,
+    "ESP key length",
+    "128 or 256",
+    AesKeyLength::BIT_LENGTH_TABLE,
+);
+const ATTR_ADDRESS_PRESERVATION: EnumAttribute<AddressPreservation> = EnumAttribute::new(
     14,
     "address preservation",
     "1 to 4",
@@ -43,7 +47,7 @@ const ADDRESS_PRESERVATION: EnumAttribute<AddressPreservation> = EnumAttribute::
         (4, AddressPreservation::Both),
     ],
 );
-const DIRECTION: EnumAttribute<Direction> = EnumAttribute::new(
+const ATTR_SA_DIRECTION: EnumAttribute<Direction> = EnumAttribute::new(
     15,
     "SA direction",
     "1 to 3",
@@ -151,26 +155,31 @@ impl TekPolicy {
     /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        expect_u8(&mut reader, "SA TEK protocol-ID", ESP, "1 (ESP)")?;
-        let protocol = reader.u8("protocol of the traffic")?;
+        expect_u8(
+            &mut reader,
+            "SA TEK protocol-ID",
+            PROTOCOL_ID_ESP,
+            "1 (ESP)",
+        )?;
+        let protocol = reader.read_u8("protocol of the traffic")?;
         let source = Endpoint::parse(&mut reader, "source of the traffic")?;
         let destination = Endpoint::parse(&mut reader, "destination of the traffic")?;
         let transform_field = reader.field("ESP transform");
-        let transform = reader.u8(transform_field.name)?;
+        let transform = reader.read_u8(transform_field.name)?;
         let spi_field = reader.field("SPI of the TEK");
-        let spi = Spi(reader.u32(spi_field.name)?);
+        let spi = Spi(reader.read_u32(spi_field.name)?);
         if spi < Spi::MIN_UNRESERVED {
-            return Err(spi_field.invalid("at least 256", spi.0).into());
+            return Err(spi_field.invalid_value_error("at least 256", spi.0).into());
         }
         let attributes = Attributes::parse(&mut reader)?;
         attributes.reject_unknown("SA TEK", |number| matches!(number, 1 | 2 | 4..=6 | 14 | 15))?;
-        let key_length = KEY_LENGTH.required(&attributes)?;
-        let transform = match (transform, AUTHENTICATION.find(&attributes)?) {
-            (AES_GCM_16, None) => EspTransform::AesGcm(key_length),
-            (AES_CBC, Some(hash)) => EspTransform::AesCbc(key_length, hash),
+        let key_length = ATTR_KEY_LENGTH.decode_required(&attributes)?;
+        let transform = match (transform, ATTR_AUTH_ALGORITHM.decode_optional(&attributes)?) {
+            (TRANSFORM_ID_AES_GCM_16, None) => EspTransform::AesGcm(key_length),
+            (TRANSFORM_ID_AES_CBC, Some(hash)) => EspTransform::AesCbc(key_length, hash),
             (other, _) => {
                 let expected = "20 (AES-GCM, 16-byte ICV) without an authentication algorithm, or 12 (AES-CBC) with one";
-                return Err(transform_field.invalid(expected, other).into());
+                return Err(transform_field.invalid_value_error(expected, other).into());
             }
         };
         let (seconds, kilobytes) = parse_lifetimes(&attributes)?;
@@ -180,10 +189,15 @@ impl TekPolicy {
             source,
             destination,
             transform,
-            encapsulation: ENCAPSULATION.required(&attributes)?,
-            address_preservation: ADDRESS_PRESERVATION.find(&attributes)?.unwrap_or_default(),
-            direction: DIRECTION.find(&attributes)?.unwrap_or_default(),
-            lifetime_seconds: seconds.ok_or_else(|| attributes.missing("lifetime in seconds"))?,
+            encapsulation: ATTR_ENCAPSULATION_MODE.decode_required(&attributes)?,
+            address_preservation: ATTR_ADDRESS_PRESERVATION
+                .decode_optional(&attributes)?
+                .unwrap_or_default(),
+            direction: ATTR_SA_DIRECTION
+                .decode_optional(&attributes)?
+                .unwrap_or_default(),
+            lifetime_seconds: seconds
+                .ok_or_else(|| attributes.missing_attribute_error("lifetime in seconds"))?,
             lifetime_kilobytes: kilobytes,
         })
     }
@@ -194,28 +208,30 @@ impl TekPolicy {
     /// Never fails in practice. The `Result` comes from the writer's API.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let (transform, key_length, integrity) = match self.transform {
-            EspTransform::AesGcm(key_length) => (AES_GCM_16, key_length, None),
-            EspTransform::AesCbc(key_length, hash) => (AES_CBC, key_length, Some(hash)),
+            EspTransform::AesGcm(key_length) => (TRANSFORM_ID_AES_GCM_16, key_length, None),
+            EspTransform::AesCbc(key_length, hash) => {
+                (TRANSFORM_ID_AES_CBC, key_length, Some(hash))
+            }
         };
-        writer.u8(ESP);
-        writer.u8(self.protocol);
+        writer.write_u8(PROTOCOL_ID_ESP);
+        writer.write_u8(self.protocol);
         self.source.write(writer);
         self.destination.write(writer);
-        writer.u8(transform);
-        writer.u32(self.spi.0);
-        writer.short_attribute(LIFE_TYPE, LIFE_TYPE_SECONDS as u16);
-        writer.long_attribute(LIFE_DURATION, &self.lifetime_seconds.to_be_bytes())?;
+        writer.write_u8(transform);
+        writer.write_u32(self.spi.0);
+        writer.write_short_attribute(ATTR_LIFE_TYPE, LIFE_TYPE_SECONDS as u16);
+        writer.write_long_attribute(ATTR_LIFE_DURATION, &self.lifetime_seconds.to_be_bytes())?;
         if let Some(kilobytes) = self.lifetime_kilobytes {
-            writer.short_attribute(LIFE_TYPE, LIFE_TYPE_KILOBYTES as u16);
-            writer.long_attribute(LIFE_DURATION, &kilobytes.to_be_bytes())?;
+            writer.write_short_attribute(ATTR_LIFE_TYPE, LIFE_TYPE_KILOBYTES as u16);
+            writer.write_long_attribute(ATTR_LIFE_DURATION, &kilobytes.to_be_bytes())?;
         }
-        ENCAPSULATION.write(writer, self.encapsulation);
+        ATTR_ENCAPSULATION_MODE.write(writer, self.encapsulation);
         if let Some(hash) = integrity {
-            AUTHENTICATION.write(writer, hash);
+            ATTR_AUTH_ALGORITHM.write(writer, hash);
         }
-        KEY_LENGTH.write(writer, key_length);
-        ADDRESS_PRESERVATION.write(writer, self.address_preservation);
-        DIRECTION.write(writer, self.direction);
+        ATTR_KEY_LENGTH.write(writer, key_length);
+        ATTR_ADDRESS_PRESERVATION.write(writer, self.address_preservation);
+        ATTR_SA_DIRECTION.write(writer, self.direction);
         Ok(())
     }
 }
@@ -225,7 +241,9 @@ impl TekPolicy {
 fn parse_lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u32>), ParseError> {
     let (mut seconds, mut kilobytes) = (None, None);
     for (life_type, duration) in attributes.iter().zip(attributes.iter().skip(1)) {
-        if (life_type.attribute_type, duration.attribute_type) != (LIFE_TYPE, LIFE_DURATION) {
+        if (life_type.attribute_type, duration.attribute_type)
+            != (ATTR_LIFE_TYPE, ATTR_LIFE_DURATION)
+        {
             continue;
         }
         let value = Some(duration.as_u32("life duration")?);
@@ -233,7 +251,11 @@ fn parse_lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u
             LIFE_TYPE_SECONDS => seconds = value,
             LIFE_TYPE_KILOBYTES => kilobytes = value,
             other => {
-                return Err(life_type.invalid("life type", "1 (seconds) or 2 (kilobytes)", other));
+                return Err(life_type.invalid_value_error(
+                    "life type",
+                    "1 (seconds) or 2 (kilobytes)",
+                    other,
+                ));
             }
         }
     }

@@ -41,10 +41,10 @@ impl TekSelector {
     pub fn from_payloads(payloads: &Payloads<'_>) -> Vec<Self> {
         let policies = payloads.of_type(PayloadType::SECURITY_ASSOCIATION);
         let selectors: Option<Vec<Vec<Self>>> = policies.map(Self::from_sa_payload).collect();
-        selectors.map_or_else(Self::match_all, |selectors| selectors.concat())
+        selectors.map_or_else(Self::wildcard_selectors, |selectors| selectors.concat())
     }
 
-    fn match_all() -> Vec<Self> {
+    fn wildcard_selectors() -> Vec<Self> {
         let all = |addresses| {
             let anywhere = Endpoint { addresses, port: 0 };
             Self {
@@ -59,8 +59,8 @@ impl TekSelector {
     fn from_sa_payload(payload: &Payload<'_>) -> Option<Vec<Self>> {
         let mut reader = payload.reader();
         reader.take("DOI and situation", 8).ok()?;
-        let first = u8::try_from(reader.u16("first inner payload").ok()?).ok()?;
-        reader.u16("SA reserved").ok()?;
+        let first = u8::try_from(reader.read_u16("first inner payload").ok()?).ok()?;
+        reader.read_u16("SA reserved").ok()?;
         let inner = Payloads::parse_nested(PayloadType(first), reader).ok()?;
         let teks = inner.of_type(PayloadType::TEK_POLICY);
         teks.map(Self::from_tek_payload).collect()
@@ -68,10 +68,10 @@ impl TekSelector {
 
     fn from_tek_payload(payload: &Payload<'_>) -> Option<Self> {
         let mut reader = payload.reader();
-        let protocol_id = reader.u8("SA TEK protocol-ID").ok()?;
+        let protocol_id = reader.read_u8("SA TEK protocol-ID").ok()?;
         IPSEC_PROTOCOL_IDS.contains(&protocol_id).then_some(())?;
         Some(Self {
-            protocol: reader.u8("protocol of the traffic").ok()?,
+            protocol: reader.read_u8("protocol of the traffic").ok()?,
             source: Endpoint::parse(&mut reader, "source").ok()?,
             destination: Endpoint::parse(&mut reader, "destination").ok()?,
         })
@@ -83,7 +83,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::{PayloadChain, Trailer};
+    use crate::wire::{PayloadChain, TrailingBytes};
 
     /// Builds an SA TEK body for UDP from 10.1.0.0/`mask` to 10.2.0.9 port 53, with the unsupported
     /// 3DES transform.
@@ -102,7 +102,7 @@ mod tests {
             chain.first_payload_type(),
             chain.as_bytes(),
             0,
-            Trailer::Forbidden,
+            TrailingBytes::Forbidden,
         );
         TekSelector::from_payloads(&payloads.expect("one payload"))
     }
@@ -126,7 +126,7 @@ mod tests {
                 addresses: network,
                 port: 0,
             },
-            destination: Endpoint::single([10, 2, 0, 9].into(), 53),
+            destination: Endpoint::from_single_address([10, 2, 0, 9].into(), 53),
         };
         assert_eq!(
             selectors_from_teks(&[tek(1, mask), tek(2, mask)]),
@@ -135,7 +135,7 @@ mod tests {
         for unreadable in [tek(3, mask), tek(1, [255, 0, 255, 0]), vec![1]] {
             assert_eq!(
                 selectors_from_teks(&[tek(1, mask), unreadable]),
-                TekSelector::match_all()
+                TekSelector::wildcard_selectors()
             );
         }
     }

@@ -8,7 +8,9 @@ use gdoi::initiator::Registration;
 use gdoi::phase1::Proposal;
 use gdoi::push::receiver::{PushOutcome, Receiver};
 use gdoi::push::{Kek, PushError, acknowledgement, sender};
-use gdoi::wire::{GroupPolicy, KeyDownload, Payload, PayloadChain, PayloadType, Payloads, Trailer};
+use gdoi::wire::{
+    GroupPolicy, KeyDownload, Payload, PayloadChain, PayloadType, Payloads, TrailingBytes,
+};
 use gikev2::Secret;
 use gikev2::wire::{Identification, RekeySpi};
 use test_support::SeededEntropy;
@@ -22,7 +24,7 @@ fn parse_body<T>(payload_type: PayloadType, body: &[u8], parse: impl Fn(&Payload
         chain.first_payload_type(),
         chain.as_bytes(),
         0,
-        Trailer::Forbidden,
+        TrailingBytes::Forbidden,
     );
     let payloads = payloads.expect("one payload");
     parse(payloads.iter().next().expect("one payload"))
@@ -45,11 +47,11 @@ fn registration() -> Registration {
     let kd = PayloadType::KEY_DOWNLOAD;
     let keys = parse_body(kd, &test_vector("KD with the KEK"), KeyDownload::parse).expect("keys");
     Registration {
-        group: Identification::group(1),
+        group: Identification::from_group_id(1),
         policy,
         keys,
         sequence: Some(0),
-        peer: Identification::group(1),
+        peer: Identification::from_group_id(1),
         proposal: Proposal::ALL[0],
         address: [192, 0, 2, 2].into(),
     }
@@ -66,7 +68,7 @@ fn push_and_ack_match_test_vectors_in_both_encodings() {
     for (name, encoding) in PUSH_ENCODINGS {
         let receiver = Receiver::from_registration(now, &registration());
         let mut receiver = receiver.expect("a KEK we can use").expect("a KEK");
-        let received = receiver.handle(now, &test_vector(name));
+        let received = receiver.handle_message(now, &test_vector(name));
         let Ok(PushOutcome::Accepted(accepted)) = received else {
             panic!("{name}: {received:?}");
         };
@@ -75,7 +77,7 @@ fn push_and_ack_match_test_vectors_in_both_encodings() {
         };
         assert!(
             tek.encryption
-                .matches(&test_vector("key and salt of the TEK"))
+                .constant_time_eq(&test_vector("key and salt of the TEK"))
         );
         let ack = accepted
             .acknowledgement
@@ -104,8 +106,8 @@ fn rejects_replay_with_different_signature_encoding() {
     let receiver = Receiver::from_registration(now, &registration());
     let mut receiver = receiver.expect("a KEK we can use").expect("a KEK");
     let [(first, _), (second, _)] = PUSH_ENCODINGS;
-    assert!(receiver.handle(now, &test_vector(first)).is_ok());
-    let replayed = receiver.handle(now, &test_vector(second)).err();
+    assert!(receiver.handle_message(now, &test_vector(first)).is_ok());
+    let replayed = receiver.handle_message(now, &test_vector(second)).err();
     let (sequence, last) = (5, 5);
     assert_eq!(replayed, Some(PushError::Replayed { sequence, last }));
 }
@@ -118,7 +120,7 @@ fn verifies_acks_with_either_key_length_and_rejects_forgeries() {
         assert_eq!((acknowledgement.spi, acknowledgement.sequence), (spi(), 5));
         assert_eq!(
             acknowledgement.identity,
-            Identification::address([192, 0, 2, 2].into())
+            Identification::from_ip_address([192, 0, 2, 2].into())
         );
         assert!(acknowledgement.verify(&kek()), "{name}");
         *datagram.last_mut().expect("bytes") ^= 1;

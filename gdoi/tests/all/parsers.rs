@@ -7,7 +7,7 @@ mod strategies;
 
 use gdoi::wire::{
     Delete, GroupAssociatedPolicy, GroupPolicy, KeyDownload, Notification, Payload, PayloadChain,
-    PayloadType, Payloads, Phase1Offer, Trailer, WireError, Writer,
+    PayloadType, Payloads, Phase1Offer, TrailingBytes, WireError, Writer,
 };
 use gikev2::wire::{Identification, WriteError};
 
@@ -75,7 +75,7 @@ impl AnyPayload {
             Self::Keys(content) => content.write(&mut writer)?,
             Self::Delete(content) => content.write(&mut writer)?,
             Self::Notification(content) => content.write(&mut writer)?,
-            Self::Identification(content) => writer.bytes(&content.body()),
+            Self::Identification(content) => writer.write_bytes(&content.body()),
             Self::GroupWide(content) => content.write(&mut writer),
         }
         Ok(writer.as_bytes().to_vec())
@@ -91,7 +91,7 @@ pub(crate) fn parse(parser: usize, body: &[u8]) -> Result<AnyPayload, WireError>
         chain.first_payload_type(),
         chain.as_bytes(),
         0,
-        Trailer::Forbidden,
+        TrailingBytes::Forbidden,
     )?;
     parse(&payloads.exactly_one(payload_type)?)
 }

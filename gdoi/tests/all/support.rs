@@ -42,7 +42,7 @@ impl PreSharedKeys for SinglePsk {
 }
 
 pub(crate) fn member_config() -> initiator::Config {
-    initiator::Config::new(shared_key(), Identification::group(GROUP))
+    initiator::Config::new(shared_key(), Identification::from_group_id(GROUP))
 }
 
 pub(crate) fn server_config() -> responder::Config {
@@ -216,7 +216,10 @@ impl Pair {
                 if let initiator::Event::Policy(policy) = &event {
                     assert_eq!(**policy, (self.offer)());
                     let (now, sender_ids) = (self.now, self.requested_sender_ids);
-                    assert!(self.member.accept(now, sender_ids, &mut self.entropy));
+                    assert!(
+                        self.member
+                            .accept_policy(now, sender_ids, &mut self.entropy)
+                    );
                 } else {
                     self.member_events.push(event);
                 }
@@ -234,11 +237,11 @@ impl Pair {
     fn handle_server_event(&mut self, event: responder::Event) {
         let result = match event {
             responder::Event::Registration { handle, request } => {
-                let known = request.group == Identification::group(GROUP);
+                let known = request.group == Identification::from_group_id(GROUP);
                 self.requests.push(*request);
                 let entropy = &mut self.entropy;
                 if known {
-                    self.server.offer(handle, (self.offer)(), entropy)
+                    self.server.send_policy(handle, (self.offer)(), entropy)
                 } else {
                     let unknown = gdoi::wire::NotifyType::INVALID_ID_INFORMATION;
                     self.server.reject(handle, Some(unknown), entropy)
@@ -246,7 +249,7 @@ impl Pair {
             }
             responder::Event::Accepted { handle, sender_ids } => {
                 self.accepted.push(sender_ids);
-                self.server.deliver(handle, &(self.keys)(), 4)
+                self.server.send_keys(handle, &(self.keys)(), 4)
             }
             other => {
                 self.server_events.push(other);

@@ -98,16 +98,17 @@ impl KeyServer {
     fn handle_event(&mut self, event: Event) {
         let result = match event {
             Event::Registration { handle, request } => {
-                if request.group == Identification::group(GROUP) {
+                if request.group == Identification::from_group_id(GROUP) {
                     let policy = self.policy.clone();
-                    self.responder.offer(handle, policy, &mut self.entropy)
+                    self.responder
+                        .send_policy(handle, policy, &mut self.entropy)
                 } else {
                     self.responder.reject(handle, None, &mut self.entropy)
                 }
             }
             Event::Accepted { handle, sender_ids } => {
                 self.registered.push(sender_ids);
-                self.responder.deliver(handle, &group::keys(), 0)
+                self.responder.send_keys(handle, &group::keys(), 0)
             }
             Event::Closed { .. } => {
                 self.closed += 1;

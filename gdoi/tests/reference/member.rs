@@ -26,7 +26,7 @@ impl Member {
     pub(crate) fn new(port: HostSockets) -> Self {
         let mut entropy = SeededEntropy::new(2);
         let secret = Secret::from_slice(PRE_SHARED_KEY);
-        let config = Config::new(secret, Identification::group(GROUP));
+        let config = Config::new(secret, Identification::from_group_id(GROUP));
         let (local, remote) = (port.address, SocketAddr::from((SERVER, 848)));
         Self {
             initiator: Initiator::new(config, local, remote, Instant::now(), &mut entropy),
@@ -73,7 +73,7 @@ impl Member {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
-        let ack = match receiver.handle(now, datagram) {
+        let ack = match receiver.handle_message(now, datagram) {
             Ok(PushOutcome::Accepted(accepted)) => {
                 let ack = accepted.acknowledgement.clone();
                 self.rekeys.push(*accepted);
@@ -94,7 +94,7 @@ impl Member {
     fn handle_event(&mut self, now: Instant, event: Event) {
         match event {
             Event::Policy(_) => {
-                assert!(self.initiator.accept(now, 1, &mut self.entropy));
+                assert!(self.initiator.accept_policy(now, 1, &mut self.entropy));
             }
             Event::Registered(registration) => {
                 let receiver = Receiver::from_registration(now, &registration);

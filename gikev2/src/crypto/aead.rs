@@ -4,7 +4,7 @@
 use aws_lc_rs::aead;
 use zeroize::Zeroizing;
 
-pub use crate::wire::encrypted::{INTEGRITY_CHECK_LENGTH, IV_LENGTH};
+pub use crate::wire::encrypted::{ICV_LENGTH, IV_LENGTH};
 use crate::wire::registry::EncryptionId;
 use crate::wire::sa::Transform;
 
@@ -67,7 +67,7 @@ impl AeadAlgorithm {
     }
 
     /// Returns the encryption transform for this cipher.
-    pub fn transform(self) -> Transform {
+    pub fn to_transform(self) -> Transform {
         match self {
             Self::AesGcm128 => Transform::encryption(EncryptionId::AES_GCM_16, Some(128)),
             Self::AesGcm256 => Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
@@ -88,7 +88,7 @@ impl AeadAlgorithm {
         self.key_length() + SALT_LENGTH
     }
 
-    fn algorithm(self) -> &'static aead::Algorithm {
+    fn to_aws_lc_algorithm(self) -> &'static aead::Algorithm {
         match self {
             Self::AesGcm128 => &aead::AES_128_GCM,
             Self::AesGcm256 => &aead::AES_256_GCM,
@@ -118,7 +118,8 @@ impl AeadKey {
             return Err(wrong_length);
         }
         let (key, _) = material.split_at(algorithm.key_length());
-        let key = aead::UnboundKey::new(algorithm.algorithm(), key).map_err(|_| wrong_length)?;
+        let key = aead::UnboundKey::new(algorithm.to_aws_lc_algorithm(), key)
+            .map_err(|_| wrong_length)?;
         Ok(Self {
             key: aead::LessSafeKey::new(key),
             material: Secret::from_slice(material),
@@ -132,7 +133,7 @@ impl AeadKey {
     }
 
     /// Returns the key and salt that were passed to [`AeadKey::new`].
-    pub fn material(&self) -> &Secret {
+    pub fn keying_material(&self) -> &Secret {
         &self.material
     }
 
@@ -148,7 +149,11 @@ impl AeadKey {
         bytes: &mut Vec<u8>,
     ) -> Result<(), AeadError> {
         self.key
-            .seal_in_place_append_tag(self.nonce(iv), aead::Aad::from(associated_data), bytes)
+            .seal_in_place_append_tag(
+                self.build_nonce(iv),
+                aead::Aad::from(associated_data),
+                bytes,
+            )
             .map_err(|_| AeadError::TooLong)
     }
 
@@ -164,13 +169,15 @@ impl AeadKey {
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let mut bytes = Zeroizing::new(sealed.to_vec());
         let aad = aead::Aad::from(associated_data);
-        let opened = self.key.open_in_place(self.nonce(iv), aad, &mut bytes);
+        let opened = self
+            .key
+            .open_in_place(self.build_nonce(iv), aad, &mut bytes);
         let length = opened.map_err(|_| OpenError)?.len();
         bytes.truncate(length);
         Ok(bytes)
     }
 
-    fn nonce(&self, iv: [u8; IV_LENGTH]) -> aead::Nonce {
+    fn build_nonce(&self, iv: [u8; IV_LENGTH]) -> aead::Nonce {
         let mut nonce = [0; SALT_LENGTH + IV_LENGTH];
         let salt = &self.material.as_bytes()[self.algorithm.key_length()..];
         nonce[..SALT_LENGTH].copy_from_slice(salt);

@@ -24,8 +24,8 @@ pub(crate) use local::check_local_certificate;
 use peer::build_peer_certificate;
 use revocation::{RevocationList, check_revocation};
 use validation::{
-    check_ca_usage, check_extensions, check_leaf_usage, check_validity, is_issuer_of, issuer_error,
-    parse, public_key,
+    build_issuer_error, check_ca_usage, check_extensions, check_leaf_usage, check_validity,
+    is_issuer_of, parse, public_key,
 };
 
 /// Maximum number of certificates in a path, including the leaf and excluding the trust anchor.
@@ -35,12 +35,12 @@ const MAX_CHAIN_LEN: usize = 8;
 ///
 /// # Errors
 /// [`CertificateError`] if the certificate cannot be parsed.
-pub fn subject(der: &[u8]) -> Result<String, CertificateError> {
+pub fn parse_subject(der: &[u8]) -> Result<String, CertificateError> {
     parse(der, 0).map(|certificate| validation::subject(&certificate))
 }
 
 /// Returns the subject of a DER certificate as a DER-encoded Name.
-pub(crate) fn subject_der(der: &[u8]) -> Result<Vec<u8>, CertificateError> {
+pub(crate) fn parse_subject_der(der: &[u8]) -> Result<Vec<u8>, CertificateError> {
     parse(der, 0).map(|certificate| certificate.subject().as_raw().to_vec())
 }
 
@@ -96,15 +96,17 @@ impl TrustAnchors {
 
     /// Returns the concatenated SHA-1 hashes of each CA's SubjectPublicKeyInfo, for a CERTREQ
     /// payload (RFC 7296 §3.7).
-    pub fn key_hashes(&self) -> Vec<u8> {
+    pub fn ca_key_hashes(&self) -> Vec<u8> {
         self.key_hashes.clone()
     }
 
     /// Returns each CA's subject as a DER-encoded Name, for IKEv1 certificate requests
     /// (RFC 2408 §3.10).
-    pub fn subjects(&self) -> Vec<Vec<u8>> {
+    pub fn ca_subjects(&self) -> Vec<Vec<u8>> {
         let anchors = self.anchors.iter();
-        anchors.filter_map(|der| subject_der(der).ok()).collect()
+        anchors
+            .filter_map(|der| parse_subject_der(der).ok())
+            .collect()
     }
 
     /// Builds and validates a path from `chain` (leaf first, the rest in any order) to a trust
@@ -138,7 +140,7 @@ impl TrustAnchors {
             if let Some(anchor) = anchors.iter().find(|anchor| is_issuer_of(anchor, current)) {
                 check_validity(anchor, now)?;
                 check_ca_usage(anchor, depth)?;
-                self.check_issuer(anchor, &path)?;
+                self.check_name_constraints_and_revocation(anchor, &path)?;
                 let not_after = not_after.min(anchor.validity().not_after.timestamp());
                 return build_peer_certificate(leaf, not_after);
             }
@@ -147,10 +149,13 @@ impl TrustAnchors {
                 .clone()
                 .find(|candidate| is_issuer_of(candidate, current))
             else {
-                return Err(issuer_error(current, anchors.iter().chain(intermediates)));
+                return Err(build_issuer_error(
+                    current,
+                    anchors.iter().chain(intermediates),
+                ));
             };
             check_ca_usage(issuer, depth)?;
-            self.check_issuer(issuer, &path)?;
+            self.check_name_constraints_and_revocation(issuer, &path)?;
             path.push(issuer);
             current = issuer;
         }
@@ -159,7 +164,7 @@ impl TrustAnchors {
 
     /// Applies a CA's name constraints and CRLs. Every certificate in `path` must satisfy the name
     /// constraints. The last certificate, which `issuer` signed directly, must not be revoked.
-    fn check_issuer(
+    fn check_name_constraints_and_revocation(
         &self,
         issuer: &X509Certificate<'_>,
         path: &[&X509Certificate<'_>],

@@ -15,12 +15,12 @@ use crate::wire::registry::KeyExchangeMethod;
 use super::secret::Secret;
 
 /// Length of an ML-KEM-768 encapsulation key in bytes.
-const ENCAPSULATION_KEY_LENGTH: usize = 1184;
+const ML_KEM_ENCAPSULATION_KEY_LENGTH: usize = 1184;
 /// Length of an ML-KEM-768 ciphertext in bytes.
-const CIPHERTEXT_LENGTH: usize = 1088;
+const ML_KEM_CIPHERTEXT_LENGTH: usize = 1088;
 /// Maximum number of attempts to generate a valid private scalar. Each attempt fails with
 /// probability below 2^-32.
-const SCALAR_ATTEMPTS: usize = 16;
+const MAX_KEYGEN_ATTEMPTS: usize = 16;
 
 /// A key exchange error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -84,7 +84,7 @@ impl Curve {
         entropy: &mut dyn Entropy,
     ) -> Result<PrivateKey, KeyExchangeError> {
         let mut bytes = Zeroizing::new(vec![0; self.private_length]);
-        for _ in 0..SCALAR_ATTEMPTS {
+        for _ in 0..MAX_KEYGEN_ATTEMPTS {
             entropy.fill(&mut bytes);
             if let Ok(key) = PrivateKey::from_private_key(self.algorithm, &bytes) {
                 return Ok(key);
@@ -198,7 +198,7 @@ impl PendingKeyExchange {
         match &self.private {
             EphemeralKey::Curve(curve, key) => curve.agree(key, peer),
             EphemeralKey::MlKem768(key) => {
-                check_length(self.method, CIPHERTEXT_LENGTH, peer)?;
+                check_length(self.method, ML_KEM_CIPHERTEXT_LENGTH, peer)?;
                 let shared = key
                     .decapsulate_slice(peer)
                     .map_err(|_| KeyExchangeError::InvalidPublicValue(self.method))?;
@@ -234,7 +234,7 @@ fn encapsulate(
     entropy: &mut dyn Entropy,
 ) -> Result<(Vec<u8>, Secret), KeyExchangeError> {
     let method = KeyExchangeMethod::ML_KEM_768;
-    check_length(method, ENCAPSULATION_KEY_LENGTH, peer)?;
+    check_length(method, ML_KEM_ENCAPSULATION_KEY_LENGTH, peer)?;
     let invalid = KeyExchangeError::InvalidPublicValue(method);
     let encoded = peer.try_into().map_err(|_| invalid)?;
     let key = ml_kem_768::EncapsulationKey::new(encoded).map_err(|_| invalid)?;

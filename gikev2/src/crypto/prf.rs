@@ -64,13 +64,13 @@ impl Prf {
 
     /// Computes the PRF over the concatenated `parts`.
     pub fn compute(self, key: &[u8], parts: &[&[u8]]) -> Secret {
-        compute_with(&hmac::Key::new(self.algorithm(), key), parts)
+        compute_hmac(&hmac::Key::new(self.algorithm(), key), parts)
     }
 
     /// Returns whether `tag` equals the PRF of the concatenated `parts`, comparing in constant
     /// time.
     pub fn verify(self, key: &[u8], parts: &[&[u8]], tag: &[u8]) -> bool {
-        self.compute(key, parts).matches(tag)
+        self.compute(key, parts).constant_time_eq(tag)
     }
 
     /// Derives `length` bytes with the IKEv2 prf+ function. The slices in `seed` are concatenated.
@@ -91,7 +91,7 @@ impl Prf {
             counter = counter.checked_add(1).ok_or(OutputTooLong { length })?;
             let counter_byte = [counter];
             let parts = [&[previous.as_bytes()][..], seed, &[&counter_byte[..]]].concat();
-            previous = compute_with(&key, &parts);
+            previous = compute_hmac(&key, &parts);
             bytes.extend_from_slice(previous.as_bytes());
         }
         bytes.truncate(length);
@@ -99,7 +99,7 @@ impl Prf {
     }
 }
 
-fn compute_with(key: &hmac::Key, parts: &[&[u8]]) -> Secret {
+fn compute_hmac(key: &hmac::Key, parts: &[&[u8]]) -> Secret {
     let mut context = hmac::Context::with_key(key);
     parts.iter().for_each(|part| context.update(part));
     Secret::from_slice(context.sign().as_ref())

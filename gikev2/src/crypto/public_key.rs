@@ -16,12 +16,12 @@ const MAX_SPKI_LEN: usize = 2048;
 /// Maximum size of an RSA modulus in bits.
 const MAX_RSA_BITS: usize = 8192;
 
-const RSA_ENCRYPTION: &str = "1.2.840.113549.1.1.1";
-const RSASSA_PSS: &str = "1.2.840.113549.1.1.10";
-const EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
-const P256: &str = "1.2.840.10045.3.1.7";
-const P384: &str = "1.3.132.0.34";
-const ED25519_KEY: &str = "1.3.101.112";
+const OID_RSA_ENCRYPTION: &str = "1.2.840.113549.1.1.1";
+const OID_RSASSA_PSS: &str = "1.2.840.113549.1.1.10";
+const OID_EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
+const OID_P256: &str = "1.2.840.10045.3.1.7";
+const OID_P384: &str = "1.3.132.0.34";
+const OID_ED25519: &str = "1.3.101.112";
 
 /// The type of a public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl PublicKey {
 
     /// Returns whether this key can be used with the signature algorithm given as a DER
     /// AlgorithmIdentifier.
-    pub fn supports(&self, algorithm_identifier: &[u8]) -> bool {
+    pub fn supports_algorithm(&self, algorithm_identifier: &[u8]) -> bool {
         SignatureAlgorithm::from_algorithm_identifier(algorithm_identifier)
             .is_some_and(|algorithm| self.verification_algorithm(algorithm).is_some())
     }
@@ -97,7 +97,7 @@ impl PublicKey {
         let algorithm = SignatureAlgorithm::from_algorithm_identifier(algorithm_identifier)
             .and_then(|algorithm| self.verification_algorithm(algorithm))
             .ok_or(SignatureError::Algorithm)?;
-        self.verify_with(algorithm, message, signature)
+        self.verify_with_algorithm(algorithm, message, signature)
     }
 
     /// Returns whether this is an RSA key that is not restricted to RSASSA-PSS.
@@ -131,7 +131,7 @@ impl PublicKey {
     }
 
     /// Verifies `signature` with the given aws-lc-rs algorithm.
-    pub(super) fn verify_with(
+    pub(super) fn verify_with_algorithm(
         &self,
         algorithm: &'static dyn VerificationAlgorithm,
         message: &[u8],
@@ -152,26 +152,26 @@ fn parse_key_type(spki: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, SignatureE
             .map(|oid| oid.to_id_string())
     };
     match spki.algorithm.algorithm.to_id_string().as_str() {
-        RSA_ENCRYPTION => check_modulus(spki).map(|()| KeyType::Rsa),
-        RSASSA_PSS => {
+        OID_RSA_ENCRYPTION => check_rsa_key_size(spki).map(|()| KeyType::Rsa),
+        OID_RSASSA_PSS => {
             // Read the key's only permitted signature algorithm from the PSS parameters. Reject a
             // key without parameters.
             let algorithm = sequence_contents(spki.raw)
                 .and_then(SignatureAlgorithm::from_der_prefix)
                 .ok_or(SignatureError::PublicKey)?;
-            check_modulus(spki).map(|()| KeyType::RsaPss(algorithm))
+            check_rsa_key_size(spki).map(|()| KeyType::RsaPss(algorithm))
         }
-        EC_PUBLIC_KEY => match curve().as_deref() {
-            Some(P256) => Ok(KeyType::P256),
-            Some(P384) => Ok(KeyType::P384),
+        OID_EC_PUBLIC_KEY => match curve().as_deref() {
+            Some(OID_P256) => Ok(KeyType::P256),
+            Some(OID_P384) => Ok(KeyType::P384),
             _ => Err(SignatureError::PublicKey),
         },
-        ED25519_KEY if spki.subject_public_key.data.len() == 32 => Ok(KeyType::Ed25519),
+        OID_ED25519 if spki.subject_public_key.data.len() == 32 => Ok(KeyType::Ed25519),
         _ => Err(SignatureError::PublicKey),
     }
 }
 
-fn check_modulus(spki: &SubjectPublicKeyInfo<'_>) -> Result<(), SignatureError> {
+fn check_rsa_key_size(spki: &SubjectPublicKeyInfo<'_>) -> Result<(), SignatureError> {
     let (rest, key) = RSAPublicKey::from_der(&spki.subject_public_key.data)
         .map_err(|_| SignatureError::PublicKey)?;
     let bits = ParsedKey::RSA(key).key_size();

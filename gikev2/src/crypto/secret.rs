@@ -45,19 +45,19 @@ impl Secret {
     }
 
     /// Returns a copy that is zeroized independently.
-    pub fn duplicate(&self) -> Self {
+    pub fn clone_secret(&self) -> Self {
         Self::from_slice(&self.0)
     }
 
     /// Returns whether the secret equals `bytes`. The running time depends only on the lengths.
-    pub fn matches(&self, bytes: &[u8]) -> bool {
+    pub fn constant_time_eq(&self, bytes: &[u8]) -> bool {
         self.0.as_slice().ct_eq(bytes).into()
     }
 }
 
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
-        self.matches(other.as_bytes())
+        self.constant_time_eq(other.as_bytes())
     }
 }
 

@@ -19,7 +19,7 @@ pub const MIN_RSA_BITS: usize = 2048;
 /// hash, and the salt is as long as the digest.
 ///
 /// `hash` is the last byte of the SHA-2 OID. All SHA-2 OIDs share the other bytes.
-const fn rsa_pss_identifier(hash: u8, salt: u8) -> [u8; 67] {
+const fn rsa_pss_algorithm_identifier(hash: u8, salt: u8) -> [u8; 67] {
     [
         0x30, 0x41, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a, 0x30, 0x34,
         0xa0, 0x0f, 0x30, 0x0d, 0x06, 0x09, 0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, hash,
@@ -30,14 +30,14 @@ const fn rsa_pss_identifier(hash: u8, salt: u8) -> [u8; 67] {
 }
 
 /// Returns the DER AlgorithmIdentifier of ECDSA with a SHA-2 hash (RFC 7427 A.3).
-const fn ecdsa_identifier(hash: u8) -> [u8; 12] {
+const fn ecdsa_algorithm_identifier(hash: u8) -> [u8; 12] {
     [
         0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, hash,
     ]
 }
 
 /// DER AlgorithmIdentifier of Ed25519 (RFC 8420 §2).
-const ED25519_IDENTIFIER: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
+const ED25519_ALGORITHM_IDENTIFIER: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
 /// A signature algorithm and its hash function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,13 +75,13 @@ impl SignatureAlgorithm {
     /// Returns the DER AlgorithmIdentifier used in AUTH payloads and GCAUTH transforms.
     pub fn algorithm_identifier(self) -> &'static [u8] {
         match self {
-            Self::EcdsaSha256 => &const { ecdsa_identifier(2) },
-            Self::EcdsaSha384 => &const { ecdsa_identifier(3) },
-            Self::EcdsaSha512 => &const { ecdsa_identifier(4) },
-            Self::Ed25519 => ED25519_IDENTIFIER,
-            Self::RsaPssSha256 => &const { rsa_pss_identifier(1, 32) },
-            Self::RsaPssSha384 => &const { rsa_pss_identifier(2, 48) },
-            Self::RsaPssSha512 => &const { rsa_pss_identifier(3, 64) },
+            Self::EcdsaSha256 => &const { ecdsa_algorithm_identifier(2) },
+            Self::EcdsaSha384 => &const { ecdsa_algorithm_identifier(3) },
+            Self::EcdsaSha512 => &const { ecdsa_algorithm_identifier(4) },
+            Self::Ed25519 => ED25519_ALGORITHM_IDENTIFIER,
+            Self::RsaPssSha256 => &const { rsa_pss_algorithm_identifier(1, 32) },
+            Self::RsaPssSha384 => &const { rsa_pss_algorithm_identifier(2, 48) },
+            Self::RsaPssSha512 => &const { rsa_pss_algorithm_identifier(3, 64) },
         }
     }
 

@@ -24,11 +24,11 @@ use super::key_schedule::{KeySchedule, Role};
 use super::payloads::Payloads;
 
 /// The pad string for pre-shared key authentication (RFC 7296 §2.15).
-const KEY_PAD: &[u8] = b"Key Pad for IKEv2";
+const PSK_AUTH_KEY_PAD: &[u8] = b"Key Pad for IKEv2";
 
 /// Hash algorithms accepted in the peer's signatures (RFC 7427 §4). `IDENTITY` means no prehashing
 /// and is used by Ed25519 (RFC 8420).
-pub(crate) const VERIFIABLE_HASHES: [HashAlgorithmId; 4] = [
+pub(crate) const SUPPORTED_SIGNATURE_HASHES: [HashAlgorithmId; 4] = [
     HashAlgorithmId::SHA2_256,
     HashAlgorithmId::SHA2_384,
     HashAlgorithmId::SHA2_512,
@@ -70,7 +70,7 @@ impl CertificateCredentials {
     /// [`CertificateError`] if the certificate cannot be parsed.
     pub fn distinguished_name(&self) -> Result<Identification, CertificateError> {
         let leaf = self.chain.first().ok_or(CertificateError::Missing)?;
-        certificate::subject_der(leaf).map(|name| Identification::distinguished_name(&name))
+        certificate::parse_subject_der(leaf).map(|name| Identification::distinguished_name(&name))
     }
 
     /// Verifies the local certificate chain against the local trust anchors. `unix_time` is in
@@ -88,7 +88,7 @@ impl CertificateCredentials {
     pub(crate) fn certificate_request(&self) -> CertificateRequest {
         CertificateRequest {
             encoding: CertificateEncoding::X509_SIGNATURE,
-            ca_hashes: self.trust_anchors.key_hashes(),
+            ca_hashes: self.trust_anchors.ca_key_hashes(),
         }
     }
 }
@@ -165,13 +165,18 @@ impl AuthContext<'_> {
             .prf()
             .compute(self.schedule.auth_key(sender), &[identity]);
         bytes.extend_from_slice(mac.as_bytes());
-        bytes.extend_from_slice(&self.schedule.intermediate_authentication(self.message_id));
+        bytes.extend_from_slice(&self.schedule.intermediate_auth_data(self.message_id));
         bytes
     }
 
-    pub(crate) fn compute_mic(&self, sender: Role, identity: &[u8], key: &Secret) -> Secret {
+    pub(crate) fn compute_psk_auth_data(
+        &self,
+        sender: Role,
+        identity: &[u8],
+        key: &Secret,
+    ) -> Secret {
         let prf = self.schedule.prf();
-        let padded = prf.compute(key.as_bytes(), &[KEY_PAD]);
+        let padded = prf.compute(key.as_bytes(), &[PSK_AUTH_KEY_PAD]);
         prf.compute(padded.as_bytes(), &[&self.signed_bytes(sender, identity)])
     }
 
@@ -183,7 +188,7 @@ impl AuthContext<'_> {
         key: &Secret,
     ) -> Authentication {
         Authentication::SharedKey(
-            self.compute_mic(sender, &identity.body(), key)
+            self.compute_psk_auth_data(sender, &identity.body(), key)
                 .as_bytes()
                 .to_vec(),
         )
@@ -197,8 +202,9 @@ impl AuthContext<'_> {
         key: &Secret,
         mic: &[u8],
     ) -> Result<(), AuthenticationError> {
-        let expected = self.compute_mic(sender, &identity.body_with_reserved(reserved), key);
-        if !expected.matches(mic) {
+        let expected =
+            self.compute_psk_auth_data(sender, &identity.body_with_reserved_bytes(reserved), key);
+        if !expected.constant_time_eq(mic) {
             return Err(AuthenticationError::SharedKey);
         }
         Ok(())
@@ -211,10 +217,10 @@ impl AuthContext<'_> {
         sender: Role,
         identity: &Identification,
         credentials: &CertificateCredentials,
-        hashes: &[HashAlgorithmId],
+        peer_hashes: &[HashAlgorithmId],
     ) -> Result<(Vec<Payload>, Authentication), AuthenticationError> {
         let algorithm = credentials.signer.algorithm();
-        if !hashes.contains(&algorithm.hash()) {
+        if !peer_hashes.contains(&algorithm.hash()) {
             return Err(AuthenticationError::CannotSign);
         }
         let bytes = self.signed_bytes(sender, &identity.body());
@@ -252,7 +258,7 @@ impl AuthContext<'_> {
             .collect();
         let certificate = anchors.verify(&chain, unix_time)?;
         certificate.verify_identity(identity)?;
-        let bytes = self.signed_bytes(sender, &identity.body_with_reserved(message.reserved));
+        let bytes = self.signed_bytes(sender, &identity.body_with_reserved_bytes(message.reserved));
         certificate
             .public_key()
             .verify(algorithm_identifier, &bytes, signature)

@@ -76,7 +76,8 @@ impl CookieGenerator {
             .flatten()
             .filter(|generation| cookie.first() == Some(&generation.version))
             .any(|generation| {
-                Secret::new(compute_cookie(generation, nonce, remote, initiator)).matches(cookie)
+                Secret::new(compute_cookie(generation, nonce, remote, initiator))
+                    .constant_time_eq(cookie)
             })
     }
 }

@@ -11,13 +11,13 @@ pub const NAT_TRAVERSAL_PORT: u16 = 4500;
 pub use crate::wire::header::NON_ESP_MARKER;
 
 /// Returns whether IKE messages need the non-ESP marker, which is the case if either port is 4500.
-fn carries_marker(local: SocketAddr, remote: SocketAddr) -> bool {
+fn needs_non_esp_marker(local: SocketAddr, remote: SocketAddr) -> bool {
     local.port() == NAT_TRAVERSAL_PORT || remote.port() == NAT_TRAVERSAL_PORT
 }
 
 /// Prepends the non-ESP marker to `message` if either port is 4500.
 pub fn add_non_esp_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> Vec<u8> {
-    if !carries_marker(local, remote) {
+    if !needs_non_esp_marker(local, remote) {
         return message;
     }
     let mut datagram = Vec::with_capacity(message.len().saturating_add(NON_ESP_MARKER.len()));
@@ -33,7 +33,7 @@ pub fn strip_non_esp_marker(
     remote: SocketAddr,
     datagram: &[u8],
 ) -> Option<&[u8]> {
-    if !carries_marker(local, remote) {
+    if !needs_non_esp_marker(local, remote) {
         return Some(datagram);
     }
     let stripped = datagram.strip_prefix(&NON_ESP_MARKER);
@@ -76,7 +76,7 @@ impl ReplyPath {
 
     /// Builds the reply datagram for `message`. Adds the non-ESP marker if the peer's request had
     /// one.
-    pub fn reply(self, message: Vec<u8>) -> Transmit {
+    pub fn build_reply(self, message: Vec<u8>) -> Transmit {
         let Self { local, remote, .. } = self;
         let payload = if self.has_marker {
             add_non_esp_marker(local, remote, message)

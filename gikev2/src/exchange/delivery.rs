@@ -4,7 +4,7 @@
 use crate::Secret;
 use crate::exchange::proposal::IkeProposal;
 use crate::keys::tree::WorkingKeyPath;
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::{
     Delete, GroupSecurityAssociation, Identification, Notify, NotifyType, RekeySpi, Spi,
 };
@@ -31,7 +31,7 @@ pub struct Registration {
     /// The identifier to include in rekey acknowledgements, if the key server requests them.
     pub registration_id: Option<u64>,
     /// The setting for decoding IANA private-use values in this group's rekey messages.
-    pub private: PrivateUse,
+    pub private: PrivateUseMode,
     /// The key that authenticates rekey acknowledgements.
     pub acknowledgement_key: Secret,
     /// The key server's authenticated identity.
@@ -66,7 +66,7 @@ pub struct InbandRekey {
     /// Keying material of each new data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
     /// The SAs to delete.
-    pub deletes: Deletes,
+    pub deletes: SaDeletions,
     /// SPIs of the Rekey SAs to delete.
     pub deleted_rekey_sas: Vec<RekeySpi>,
     /// The message's Notify payloads.
@@ -86,7 +86,7 @@ impl std::fmt::Debug for InbandRekey {
 
 /// SAs named in Delete payloads (RFC 9838 §2.4.3).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Deletes {
+pub struct SaDeletions {
     /// Data SAs to delete after the deactivation delay.
     pub data: Vec<Spi>,
     /// Whether all data SAs are to be deleted.
@@ -98,8 +98,8 @@ pub struct Deletes {
 
 /// Merges Delete payloads into one set of deletions. Returns the SPIs of deleted Rekey SAs
 /// separately. Ignores deletion of the IKE SA.
-pub(crate) fn collect_deletes(payloads: &[Delete]) -> (Deletes, Vec<RekeySpi>) {
-    let mut deletes = Deletes::default();
+pub(crate) fn collect_deletes(payloads: &[Delete]) -> (SaDeletions, Vec<RekeySpi>) {
+    let mut deletes = SaDeletions::default();
     let mut rekey_sas = Vec::new();
     for delete in payloads {
         match delete {

@@ -4,13 +4,11 @@
 use zeroize::Zeroizing;
 
 use crate::crypto::aead::{AeadKey, OpenError};
-use crate::wire::encrypted::{
-    ENCRYPTED_OVERHEAD, EncryptedPayload, INTEGRITY_CHECK_LENGTH, IV_LENGTH,
-};
+use crate::wire::encrypted::{ENCRYPTED_PAYLOAD_OVERHEAD, EncryptedPayload, ICV_LENGTH, IV_LENGTH};
 use crate::wire::fragment::{EncryptedFragment, FRAGMENT_NUMBERS_LENGTH, FragmentNumber};
 use crate::wire::header::HEADER_LENGTH;
 use crate::wire::payload::{PAYLOAD_HEADER_LENGTH, PayloadChain};
-use crate::wire::writer::length_u16;
+use crate::wire::writer::length_to_u16;
 use crate::wire::{Header, PayloadType, WriteError};
 
 impl EncryptedPayload<'_> {
@@ -66,7 +64,7 @@ pub fn seal(
     iv: [u8; IV_LENGTH],
     chain: &PayloadChain,
 ) -> Result<Vec<u8>, WriteError> {
-    let length = chain.bytes.len().saturating_add(ENCRYPTED_OVERHEAD);
+    let length = chain.bytes.len().saturating_add(ENCRYPTED_PAYLOAD_OVERHEAD);
     let mut message = encode_headers(header, PayloadType::ENCRYPTED, [chain.first.0, 0], length)?;
     seal_padded(&mut message, key, iv, &chain.bytes)?;
     Ok(message)
@@ -85,7 +83,7 @@ pub fn seal_fragment(
     iv: [u8; IV_LENGTH],
     first_inner: PayloadType,
     position: FragmentNumber,
-    part: &[u8],
+    chunk: &[u8],
 ) -> Result<Vec<u8>, WriteError> {
     if position.number == 0 || position.number > position.total {
         return Err(WriteError::Invalid {
@@ -98,14 +96,14 @@ pub fn seal_fragment(
     } else {
         PayloadType::NONE
     };
-    let length = part
+    let length = chunk
         .len()
-        .saturating_add(ENCRYPTED_OVERHEAD + FRAGMENT_NUMBERS_LENGTH);
+        .saturating_add(ENCRYPTED_PAYLOAD_OVERHEAD + FRAGMENT_NUMBERS_LENGTH);
     let head = [first_inner.0, 0];
     let mut message = encode_headers(header, PayloadType::ENCRYPTED_FRAGMENT, head, length)?;
     message.extend_from_slice(&position.number.to_be_bytes());
     message.extend_from_slice(&position.total.to_be_bytes());
-    seal_padded(&mut message, key, iv, part)?;
+    seal_padded(&mut message, key, iv, chunk)?;
     Ok(message)
 }
 
@@ -128,7 +126,7 @@ fn encode_headers(
         ..*header
     };
     let header = header.to_bytes(length.saturating_add(HEADER_LENGTH))?;
-    let length = length_u16(field, length)?.to_be_bytes();
+    let length = length_to_u16(field, length)?.to_be_bytes();
     Ok([&header[..], &head, &length].concat())
 }
 
@@ -141,7 +139,7 @@ pub(crate) fn seal_padded(
     plaintext: &[u8],
 ) -> Result<(), WriteError> {
     let mut padded = Zeroizing::new(Vec::with_capacity(
-        plaintext.len().saturating_add(1 + INTEGRITY_CHECK_LENGTH),
+        plaintext.len().saturating_add(1 + ICV_LENGTH),
     ));
     padded.extend_from_slice(plaintext);
     padded.push(0);
@@ -164,7 +162,7 @@ pub(crate) fn seal_padded(
 ///
 /// # Errors
 /// [`WriteError::TooLong`] if the chain does not fit in one SK payload.
-pub fn authenticated_bytes(
+pub fn encode_authenticated_bytes(
     header: &Header,
     flags: u8,
     chain: &PayloadChain,

@@ -34,7 +34,7 @@ pub(crate) fn unwrap_data_keys(
 ) -> Result<Vec<(Spi, Secret)>, KeyPolicyMismatch> {
     let mut seen = BTreeSet::new();
     let mut keys = Vec::new();
-    for bag in download.data() {
+    for bag in download.data_sa_key_bags() {
         let policy = gsa
             .data()
             .find(|policy| policy.spi == bag.spi && policy.protocol == bag.protocol)

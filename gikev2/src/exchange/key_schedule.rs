@@ -11,16 +11,16 @@ use std::time::Instant;
 use crate::Secret;
 use crate::crypto::aead::{AeadAlgorithm, AeadKey, IV_LENGTH};
 use crate::crypto::prf::Prf;
-use crate::exchange::encrypted::authenticated_bytes;
-use crate::keys::ike_sa::{DerivationError, IkeSaKeys, KeySeed};
+use crate::exchange::encrypted::encode_authenticated_bytes;
+use crate::keys::ike_sa::{DerivationError, IkeSaKeys, KeyDerivationSeed};
 use crate::wire::payload::PayloadChain;
 use crate::wire::private::{ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH};
 use crate::wire::{Header, IkeSpi, Message, WriteError};
 
 pub(crate) use super::Role;
 use super::proposal::Suite;
-use super::protect::{self, OpenOutcome};
-use super::reassembly::Reassembly;
+use super::protect::{self, DecryptOutcome};
+use super::reassembly::ReassemblyBuffer;
 
 /// The SPIs and nonces exchanged in IKE_SA_INIT. They are fixed for the lifetime of the IKE SA.
 pub(crate) struct SaInitParams {
@@ -33,8 +33,8 @@ pub(crate) struct SaInitParams {
 }
 
 impl SaInitParams {
-    fn seed(&self) -> KeySeed<'_> {
-        KeySeed {
+    fn key_seed(&self) -> KeyDerivationSeed<'_> {
+        KeyDerivationSeed {
             initiator_spi: &self.initiator_spi.0,
             responder_spi: &self.responder_spi.0,
             initiator_nonce: &self.initiator_nonce,
@@ -67,7 +67,7 @@ impl KeySchedule {
         let prf = Prf::from_id(suite.prf).ok_or(DerivationError)?;
         let aead =
             AeadAlgorithm::from_id(suite.encryption, suite.key_bits).ok_or(DerivationError)?;
-        let keys = IkeSaKeys::derive_initial(prf, aead, &init_params.seed(), shared)?;
+        let keys = IkeSaKeys::derive_initial(prf, aead, &init_params.key_seed(), shared)?;
         Ok(Self {
             role,
             suite,
@@ -81,7 +81,9 @@ impl KeySchedule {
 
     /// Rederives all keys with the shared secret of an additional key exchange.
     pub(crate) fn update_keys(&mut self, shared: &Secret) -> Result<(), DerivationError> {
-        self.keys = self.keys.derive_next(&self.init_params.seed(), shared)?;
+        self.keys = self
+            .keys
+            .derive_updated_keys(&self.init_params.key_seed(), shared)?;
         Ok(())
     }
 
@@ -104,7 +106,7 @@ impl KeySchedule {
         chain: &PayloadChain,
         fragment_size: Option<usize>,
     ) -> Result<Vec<Vec<u8>>, WriteError> {
-        let (key, iv) = self.sealing_key_and_ivs();
+        let (key, iv) = self.outbound_key_and_iv_generator();
         protect::seal(header, key, iv, chain, fragment_size)
     }
 
@@ -120,7 +122,7 @@ impl KeySchedule {
         chain: &PayloadChain,
         datagrams: &[Vec<u8>],
     ) -> Vec<Vec<u8>> {
-        let (key, iv) = self.sealing_key_and_ivs();
+        let (key, iv) = self.outbound_key_and_iv_generator();
         protect::seal_small_fragments(header, key, iv, chain)
             .ok()
             .filter(|small| small.len() > datagrams.len())
@@ -128,7 +130,7 @@ impl KeySchedule {
     }
 
     /// Returns the outbound encryption key and a closure that generates unique IVs.
-    fn sealing_key_and_ivs(&mut self) -> (&AeadKey, impl FnMut(u16) -> [u8; IV_LENGTH]) {
+    fn outbound_key_and_iv_generator(&mut self) -> (&AeadKey, impl FnMut(u16) -> [u8; IV_LENGTH]) {
         let key = match self.role {
             Role::Initiator => &self.keys.initiator_encryption,
             Role::Responder => &self.keys.responder_encryption,
@@ -147,8 +149,8 @@ impl KeySchedule {
         &self,
         now: Instant,
         message: &Message<'_>,
-        reassembly: &mut Reassembly,
-    ) -> OpenOutcome {
+        reassembly: &mut ReassemblyBuffer,
+    ) -> DecryptOutcome {
         protect::open(now, message, self.peer_key(), reassembly)
     }
 
@@ -188,7 +190,7 @@ impl KeySchedule {
         flags: u8,
         chain: &PayloadChain,
     ) -> Result<(), WriteError> {
-        let bytes = authenticated_bytes(header, flags, chain)?;
+        let bytes = encode_authenticated_bytes(header, flags, chain)?;
         let key = self.auth_key(sender);
         let previous = self.int_auth[sender as usize].as_ref();
         let previous = previous.map_or(&[][..], Secret::as_bytes);
@@ -200,7 +202,7 @@ impl KeySchedule {
     /// (RFC 9242 §3.3). The result is empty if no such exchange took place.
     ///
     /// `message_id` identifies the first GSA_AUTH or IKE_AUTH request.
-    pub(crate) fn intermediate_authentication(&self, message_id: u32) -> Vec<u8> {
+    pub(crate) fn intermediate_auth_data(&self, message_id: u32) -> Vec<u8> {
         let [Some(initiator), Some(responder)] = &self.int_auth else {
             return Vec::new();
         };
@@ -209,13 +211,13 @@ impl KeySchedule {
     }
 
     /// Derives GSK_w, the default key wrap key (RFC 9838 §3.1.1).
-    pub(crate) fn key_wrap_key(&self) -> Result<Secret, DerivationError> {
-        self.keys.key_wrap_key()
+    pub(crate) fn derive_key_wrap_key(&self) -> Result<Secret, DerivationError> {
+        self.keys.derive_key_wrap_key()
     }
 
     /// Derives the key that authenticates the member's rekey acknowledgements. Each registration
     /// has its own key.
-    pub(crate) fn acknowledgement_key(&self) -> Result<Secret, DerivationError> {
+    pub(crate) fn derive_acknowledgement_key(&self) -> Result<Secret, DerivationError> {
         self.keys
             .derive_from_sk_d(ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH)
     }

@@ -46,11 +46,11 @@ impl ReceiveWindow {
 
 /// The Message ID counter for outgoing requests.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SendCounter {
+pub(crate) struct MessageIdCounter {
     next: u32,
 }
 
-impl SendCounter {
+impl MessageIdCounter {
     /// Returns the next Message ID without allocating it.
     pub(crate) fn peek(&self) -> u32 {
         self.next
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn message_ids_do_not_wrap() {
-        let mut counter = SendCounter { next: u32::MAX - 1 };
+        let mut counter = MessageIdCounter { next: u32::MAX - 1 };
         assert_eq!(counter.allocate(), Some(u32::MAX - 1));
         assert_eq!(counter.allocate(), None);
         let mut window = ReceiveWindow::starting_at(u32::MAX);

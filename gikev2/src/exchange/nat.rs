@@ -9,7 +9,11 @@ use crate::crypto::digest::sha1;
 use crate::wire::{Header, IkeSpi, Notify, NotifyType, Payload};
 
 /// Computes the hash for a NAT_DETECTION notification.
-fn digest(initiator: IkeSpi, responder: IkeSpi, address: SocketAddr) -> [u8; 20] {
+fn compute_nat_detection_hash(
+    initiator: IkeSpi,
+    responder: IkeSpi,
+    address: SocketAddr,
+) -> [u8; 20] {
     let port = address.port().to_be_bytes();
     match address.ip().to_canonical() {
         IpAddr::V4(address) => sha1(&[&initiator.0, &responder.0, &address.octets(), &port]),
@@ -19,14 +23,14 @@ fn digest(initiator: IkeSpi, responder: IkeSpi, address: SocketAddr) -> [u8; 20]
 
 /// Builds the two NAT_DETECTION notifications for an IKE_SA_INIT message sent from `local` to
 /// `remote`.
-pub(crate) fn notifications(
+pub(crate) fn build_notifications(
     initiator: IkeSpi,
     responder: IkeSpi,
     local: SocketAddr,
     remote: SocketAddr,
 ) -> [Payload; 2] {
     let notify = |notify_type, address| {
-        let digest = digest(initiator, responder, address);
+        let digest = compute_nat_detection_hash(initiator, responder, address);
         Payload::Notify(Notify::new(notify_type, &digest))
     };
     [
@@ -60,7 +64,8 @@ pub(crate) fn detect(
     notifies: &[Notify],
 ) -> NatDetection {
     let matches = |notify_type, address| {
-        let expected = digest(header.initiator_spi, header.responder_spi, address);
+        let expected =
+            compute_nat_detection_hash(header.initiator_spi, header.responder_spi, address);
         let mut seen = notifies
             .iter()
             .filter(|notify| notify.notify_type == notify_type)
@@ -84,7 +89,10 @@ mod tests {
     fn hash_matches_test_vector() {
         let address = SocketAddr::from(([192, 0, 2, 21], 500));
         let expected = hex::decode("5341d416222960f3d8bc1a5da6589eddd861136f").expect("hex");
-        assert_eq!(digest(INITIATOR, IkeSpi::ZERO, address).to_vec(), expected);
+        assert_eq!(
+            compute_nat_detection_hash(INITIATOR, IkeSpi::ZERO, address).to_vec(),
+            expected
+        );
     }
 
     #[test]
@@ -92,7 +100,7 @@ mod tests {
         let member = SocketAddr::from(([192, 0, 2, 21], 848));
         let translated = SocketAddr::from(([203, 0, 113, 1], 40_000));
         let server = SocketAddr::from(([198, 51, 100, 1], 848));
-        let notifies: Vec<Notify> = notifications(INITIATOR, IkeSpi::ZERO, member, server)
+        let notifies: Vec<Notify> = build_notifications(INITIATOR, IkeSpi::ZERO, member, server)
             .into_iter()
             .filter_map(|payload| match payload {
                 Payload::Notify(notify) => Some(notify),

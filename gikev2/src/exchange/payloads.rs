@@ -1,7 +1,7 @@
 //! Groups a message's payloads by type. Payloads may arrive in any order, but duplicates of
 //! single-instance payloads are rejected.
 
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::{
     Authentication, Certificate, Delete, Field, GroupSecurityAssociation, HashAlgorithmId,
     Identification, KeyDownload, KeyExchange, Nonce, Notify, NotifyType, ParseError, Payload,
@@ -38,9 +38,9 @@ pub(crate) struct Payloads {
 impl Payloads {
     /// Parses `chain` and groups its payloads by type. `private` controls the decoding of IANA
     /// private-use values.
-    pub(crate) fn parse(chain: &PayloadChain, private: PrivateUse) -> Result<Self, ParseError> {
+    pub(crate) fn parse(chain: &PayloadChain, private: PrivateUseMode) -> Result<Self, ParseError> {
         chain
-            .parse_with_private_use(private)
+            .parse_with_private_use_mode(private)
             .and_then(Self::group_by_type)
     }
 
@@ -81,7 +81,9 @@ impl Payloads {
                 }
                 Payload::Certificate(value) => {
                     if grouped.certificates.len() == MAX_CERTIFICATES {
-                        return Err(Field::new("certificates", 0).too_many(MAX_CERTIFICATES));
+                        return Err(
+                            Field::new("certificates", 0).too_many_items_error(MAX_CERTIFICATES)
+                        );
                     }
                     grouped.certificates.push(value);
                 }
@@ -103,7 +105,7 @@ impl Payloads {
     }
 
     /// Returns the first notification of the given type.
-    pub(crate) fn notify(&self, notify_type: NotifyType) -> Option<&Notify> {
+    pub(crate) fn find_notify(&self, notify_type: NotifyType) -> Option<&Notify> {
         self.notifies
             .iter()
             .find(|notify| notify.notify_type == notify_type)
@@ -111,11 +113,11 @@ impl Payloads {
 
     /// Returns whether a notification of the given type is present.
     pub(crate) fn has_notify(&self, notify_type: NotifyType) -> bool {
-        self.notify(notify_type).is_some()
+        self.find_notify(notify_type).is_some()
     }
 
     /// Returns the first error notification.
-    pub(crate) fn error(&self) -> Option<&Notify> {
+    pub(crate) fn find_error_notify(&self) -> Option<&Notify> {
         self.notifies
             .iter()
             .find(|notify| notify.notify_type.is_error())
@@ -123,7 +125,7 @@ impl Payloads {
 
     /// Returns the signature hash algorithms that the peer supports (RFC 7427 §4).
     pub(crate) fn signature_hashes(&self) -> Vec<HashAlgorithmId> {
-        let notify = self.notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
+        let notify = self.find_notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
         notify.and_then(Notify::hash_algorithms).unwrap_or_default()
     }
 

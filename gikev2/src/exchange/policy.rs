@@ -13,12 +13,12 @@ use crate::wire::{
 pub(crate) type KeyPolicyMismatch = &'static str;
 
 /// The key wrap algorithm of every IKE SA and Rekey SA.
-const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
+const KEY_WRAP_ALGORITHM: KeyWrapId = KeyWrapId::KW_5649_256;
 
 /// The type of exchange that carries a GSA payload. Each type allows different GSA attributes
 /// (RFC 9838 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GsaExchange {
+pub(crate) enum GsaExchangeKind {
     /// A GSA_AUTH or GSA_REGISTRATION exchange.
     Registration,
     /// GSA_REKEY.
@@ -31,7 +31,7 @@ pub(crate) enum GsaExchange {
 pub(crate) fn validate_gsa(
     gsa: &GroupSecurityAssociation,
     notifies: &[Notify],
-    exchange: GsaExchange,
+    exchange: GsaExchangeKind,
 ) -> Result<(), KeyPolicyMismatch> {
     if gsa.policies.is_empty() {
         return Err("the GSA payload contains no SA");
@@ -59,7 +59,7 @@ pub(crate) fn validate_gsa(
         .as_ref()
         .and_then(|policy| policy.sender_id_bits);
     match bits {
-        Some(_) if exchange != GsaExchange::Registration => {
+        Some(_) if exchange != GsaExchangeKind::Registration => {
             Err("GWP_SENDER_ID_BITS is only allowed in a registration")
         }
         Some(bits) if !(1..=32).contains(&bits) => {
@@ -71,36 +71,36 @@ pub(crate) fn validate_gsa(
 
 fn validate_rekey_sa_policy(
     policy: &RekeySaPolicy,
-    exchange: GsaExchange,
+    exchange: GsaExchangeKind,
 ) -> Result<(), KeyPolicyMismatch> {
     if policy.spi.initiator_half().is_zero() || policy.spi.responder_half().is_zero() {
         return Err("invalid Rekey SA SPI: the initiator or responder half is zero");
     }
     if !is_valid_lifetime(
         policy.lifetime_seconds,
-        exchange != GsaExchange::InbandRekey,
+        exchange != GsaExchangeKind::InbandRekey,
     ) {
         return Err("the Rekey SA has no lifetime");
     }
-    if exchange == GsaExchange::InbandRekey
+    if exchange == GsaExchangeKind::InbandRekey
         && (policy.initial_message_id.is_some() || !policy.next_spis.is_empty())
     {
         return Err("multicast rekey attributes are not allowed in GSA_INBAND_REKEY");
     }
     let method = TransformType::GROUP_CONTROLLER_AUTHENTICATION;
-    if policy.transform(method).is_some() != (exchange == GsaExchange::Registration) {
+    if policy.transform(method).is_some() != (exchange == GsaExchangeKind::Registration) {
         return Err("the GCAUTH transform is missing from a registration or present in a rekey");
     }
     check_transform_types(
         &policy.transforms,
         &[TransformType::ENCRYPTION, TransformType::KEY_WRAP, method],
     )?;
-    check_key_wrap_strength(KEY_WRAP, rekey_cipher(policy)?)
+    check_key_wrap_strength(KEY_WRAP_ALGORITHM, rekey_cipher(policy)?)
 }
 
 fn validate_data_sa_policy(
     policy: &DataSaPolicy,
-    exchange: GsaExchange,
+    exchange: GsaExchangeKind,
     with_rekey_sa: bool,
 ) -> Result<(), KeyPolicyMismatch> {
     if policy.spi < Spi::MIN_UNRESERVED {
@@ -109,14 +109,14 @@ fn validate_data_sa_policy(
     let multicast_rekey = match exchange {
         // Assume multicast rekey only if there is a Rekey SA. Otherwise rekeys arrive over the IKE
         // SA.
-        GsaExchange::Registration => with_rekey_sa,
-        GsaExchange::Rekey => true,
-        GsaExchange::InbandRekey => false,
+        GsaExchangeKind::Registration => with_rekey_sa,
+        GsaExchangeKind::Rekey => true,
+        GsaExchangeKind::InbandRekey => false,
     };
     if !is_valid_lifetime(policy.lifetime_seconds, multicast_rekey) {
         return Err("a data SA has no lifetime");
     }
-    if exchange == GsaExchange::InbandRekey && !policy.next_spis.is_empty() {
+    if exchange == GsaExchangeKind::InbandRekey && !policy.next_spis.is_empty() {
         return Err("multicast rekey attributes are not allowed in GSA_INBAND_REKEY");
     }
     if policy.source.addresses.is_ipv4() != policy.destination.addresses.is_ipv4() {
@@ -126,7 +126,7 @@ fn validate_data_sa_policy(
         &policy.transforms,
         &[TransformType::ENCRYPTION, TransformType::SEQUENCE_NUMBERS],
     )?;
-    check_key_wrap_strength(KEY_WRAP, data_cipher(policy)?)
+    check_key_wrap_strength(KEY_WRAP_ALGORITHM, data_cipher(policy)?)
 }
 
 /// Returns whether the GSA_KEY_LIFETIME attribute is valid. The attribute is required for multicast
@@ -183,7 +183,7 @@ pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyP
     let key_wrap = policy
         .transform(TransformType::KEY_WRAP)
         .map(|transform| KeyWrapId(transform.id));
-    if key_wrap != Some(KEY_WRAP) {
+    if key_wrap != Some(KEY_WRAP_ALGORITHM) {
         return Err("the Rekey SA's key wrap algorithm is not KW_5649_256");
     }
     Ok(cipher)
@@ -218,7 +218,7 @@ mod tests {
     fn rejects_key_wrap_key_shorter_than_cipher_key() {
         use AeadAlgorithm::{AesGcm128, AesGcm256, ChaCha20Poly1305};
         for cipher in [AesGcm128, AesGcm256, ChaCha20Poly1305] {
-            assert_eq!(check_key_wrap_strength(KEY_WRAP, cipher), Ok(()));
+            assert_eq!(check_key_wrap_strength(KEY_WRAP_ALGORITHM, cipher), Ok(()));
         }
         const WRAP_KEY_TOO_SHORT: Result<(), KeyPolicyMismatch> =
             Err("the wrapping key is shorter than the cipher key that it protects");

@@ -14,7 +14,7 @@ use crate::wire::{
     TransformType,
 };
 
-pub use suites::{IkeProposal, KeyExchangeChoice, UnknownProposal};
+pub use suites::{IkeProposal, KeyExchangeChoice, ParseProposalError};
 
 /// IKE SA encryption algorithms and their Key Length attributes, in order of preference.
 /// Registrations use the first entry.
@@ -49,7 +49,7 @@ pub(crate) struct Suite {
 
 impl Suite {
     /// Returns the equivalent `IkeProposal`, or `None` if registrations cannot use this suite.
-    pub(crate) fn proposal(&self) -> Option<IkeProposal> {
+    pub(crate) fn ike_proposal(&self) -> Option<IkeProposal> {
         let key_exchange = KeyExchangeChoice::PREFERENCE_ORDER.into_iter().find(|it| {
             (it.method(), it.additional_method()) == (self.method, self.additional_method)
         })?;
@@ -65,7 +65,10 @@ impl Suite {
 /// If `childless` is set, also offers the same key exchanges without key wrap. Standard IKEv2 peers
 /// need these extra proposals, because they reject unknown transform types.
 pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
-    let mut offered: Vec<Vec<Transform>> = proposals.iter().map(registration_transforms).collect();
+    let mut offered: Vec<Vec<Transform>> = proposals
+        .iter()
+        .map(build_registration_transforms)
+        .collect();
     if childless {
         let (hybrid, plain): (Vec<_>, Vec<_>) = proposals
             .iter()
@@ -76,7 +79,7 @@ pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Pro
             groups
                 .iter()
                 .filter(|it| !it.is_empty())
-                .map(|it| standard_ikev2_transforms(it)),
+                .map(|it| build_standard_ikev2_transforms(it)),
         );
     }
     offered
@@ -87,7 +90,7 @@ pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Pro
 }
 
 /// Returns the transforms of a registration proposal, exactly one of each type.
-fn registration_transforms(proposal: &IkeProposal) -> Vec<Transform> {
+fn build_registration_transforms(proposal: &IkeProposal) -> Vec<Transform> {
     let [(encryption, key_bits), ..] = SUPPORTED_CIPHERS;
     let additional = proposal.key_exchange.additional_method();
     let mut transforms = vec![
@@ -102,7 +105,7 @@ fn registration_transforms(proposal: &IkeProposal) -> Vec<Transform> {
 
 /// Builds the transforms to offer to a standard IKEv2 peer. Includes the given key exchanges and
 /// all supported ciphers and PRFs.
-fn standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
+fn build_standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
     let ciphers = SUPPORTED_CIPHERS.map(|(id, key_bits)| Transform::encryption(id, key_bits));
     let mut transforms: Vec<Transform> = ciphers
         .into_iter()
@@ -213,7 +216,7 @@ fn select_transforms(
         None => None,
         Some(method) => {
             let slots = transform_types.iter().copied();
-            let slots = slots.filter(|slot| slot.additional_key_exchange().is_some());
+            let slots = slots.filter(|slot| slot.additional_key_exchange_number().is_some());
             let slot = slots
                 .filter(|slot| pick(*slot, method.0).is_some())
                 .min_by_key(|slot| pick(*slot, 0).is_some())?;
@@ -231,7 +234,7 @@ fn select_transforms(
             // Select no integrity algorithm, because the cipher is AEAD. Also select NONE for any
             // further additional key exchange, because only one is supported.
             TransformType::INTEGRITY => chosen.push(pick(transform_type, 0)?.clone()),
-            other if other.additional_key_exchange().is_some() => {
+            other if other.additional_key_exchange_number().is_some() => {
                 let selected = additional.filter(|(slot, _)| *slot == other);
                 chosen.push(pick(other, selected.map_or(0, |(_, id)| id))?.clone());
             }

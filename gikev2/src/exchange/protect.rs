@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use crate::crypto::aead::{AeadKey, IV_LENGTH};
 use crate::exchange::encrypted;
-use crate::wire::encrypted::ENCRYPTED_OVERHEAD;
+use crate::wire::encrypted::ENCRYPTED_PAYLOAD_OVERHEAD;
 use crate::wire::fragment::{FRAGMENT_MESSAGE_OVERHEAD, FragmentNumber};
 use crate::wire::header::HEADER_LENGTH;
 use crate::wire::payload::PayloadChain;
 use crate::wire::writer::check_limit;
 use crate::wire::{Header, Message, ProtectedPayload, WriteError};
 
-use super::reassembly::{DecryptedFragment, MAX_FRAGMENTS, Reassembly};
+use super::reassembly::{DecryptedFragment, MAX_FRAGMENTS, ReassemblyBuffer};
 
 /// Default IKE fragment size in bytes. Rekeys always use this size.
 ///
@@ -43,7 +43,7 @@ pub(crate) fn seal(
     let message_len = chain
         .bytes
         .len()
-        .saturating_add(HEADER_LENGTH + ENCRYPTED_OVERHEAD);
+        .saturating_add(HEADER_LENGTH + ENCRYPTED_PAYLOAD_OVERHEAD);
     let Some(size) = fragment_size.filter(|size| message_len > *size) else {
         return Ok(vec![encrypted::seal(header, key, iv(0), chain)?]);
     };
@@ -92,7 +92,7 @@ fn seal_fragments(
 }
 
 /// The result of decrypting a message or fragment.
-pub(crate) enum OpenOutcome {
+pub(crate) enum DecryptOutcome {
     /// The decrypted payload chain, and the flags byte (critical and reserved bits) of the SK or
     /// SKF header.
     Complete(PayloadChain, u8),
@@ -108,28 +108,28 @@ pub(crate) fn open(
     now: Instant,
     message: &Message<'_>,
     key: &AeadKey,
-    reassembly: &mut Reassembly,
-) -> OpenOutcome {
+    reassembly: &mut ReassemblyBuffer,
+) -> DecryptOutcome {
     match &message.protected {
-        None => OpenOutcome::Rejected,
+        None => DecryptOutcome::Rejected,
         Some(ProtectedPayload::Unfragmented(payload)) => match payload.open(key) {
             Ok(chain) => {
                 reassembly.clear();
-                OpenOutcome::Complete(chain, payload.flags)
+                DecryptOutcome::Complete(chain, payload.flags)
             }
-            Err(_) => OpenOutcome::Rejected,
+            Err(_) => DecryptOutcome::Rejected,
         },
         Some(ProtectedPayload::Fragment(payload)) => {
             let message_id = message.header.message_id;
-            if !reassembly.accepts(message_id, payload.position) {
-                return OpenOutcome::Rejected;
+            if !reassembly.accepts_fragment(message_id, payload.position) {
+                return DecryptOutcome::Rejected;
             }
             let Ok(part) = DecryptedFragment::open(message_id, payload, key) else {
-                return OpenOutcome::Rejected;
+                return DecryptOutcome::Rejected;
             };
             match reassembly.store(now, part) {
-                Some((chain, flags)) => OpenOutcome::Complete(chain, flags),
-                None => OpenOutcome::Incomplete,
+                Some((chain, flags)) => DecryptOutcome::Complete(chain, flags),
+                None => DecryptOutcome::Incomplete,
             }
         }
     }
@@ -139,7 +139,7 @@ pub(crate) fn open(
 /// large as the sender's path MTU allows.
 ///
 /// Returns `None` unless `datagram` is the first of several fragments.
-pub(crate) fn requested_fragment_size(message: &Message<'_>, datagram: &[u8]) -> Option<usize> {
+pub(crate) fn response_fragment_size(message: &Message<'_>, datagram: &[u8]) -> Option<usize> {
     match &message.protected {
         Some(ProtectedPayload::Fragment(payload))
             if payload.position.number == 1 && payload.position.total > 1 =>

@@ -67,14 +67,14 @@ struct FragmentSet {
 
 /// A reassembly buffer for one message at a time.
 #[derive(Default)]
-pub(crate) struct Reassembly {
+pub(crate) struct ReassemblyBuffer {
     set: Option<FragmentSet>,
 }
 
-impl Reassembly {
+impl ReassemblyBuffer {
     /// Returns whether a fragment should be decrypted. Rejects duplicates and out-of-range fragment
     /// numbers. Also rejects a fragment if the message's Total Fragments value has decreased.
-    pub(crate) fn accepts(&self, message_id: u32, position: FragmentNumber) -> bool {
+    pub(crate) fn accepts_fragment(&self, message_id: u32, position: FragmentNumber) -> bool {
         if position.number == 0
             || position.number > position.total
             || position.total > MAX_FRAGMENTS
@@ -100,7 +100,7 @@ impl Reassembly {
         now: Instant,
         fragment: DecryptedFragment,
     ) -> Option<(PayloadChain, u8)> {
-        if !self.accepts(fragment.message_id, fragment.position) {
+        if !self.accepts_fragment(fragment.message_id, fragment.position) {
             return None;
         }
         self.insert_or_replace(now, fragment);
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn reassembles_out_of_order_using_first_fragment_header() {
         let now = Instant::now();
-        let mut reassembly = Reassembly::default();
+        let mut reassembly = ReassemblyBuffer::default();
         assert!(reassembly.store(now, fragment(2, 3, b"de")).is_none());
         assert!(reassembly.store(now, fragment(3, 3, b"f")).is_none());
         let (chain, flags) = reassembly
@@ -216,21 +216,21 @@ mod tests {
     #[test]
     fn rejects_duplicate_and_out_of_range_fragments() {
         let now = Instant::now();
-        let mut reassembly = Reassembly::default();
-        assert!(!reassembly.accepts(7, fragment_number(0, 3)));
-        assert!(!reassembly.accepts(7, fragment_number(4, 3)));
-        assert!(!reassembly.accepts(7, fragment_number(1, MAX_FRAGMENTS + 1)));
+        let mut reassembly = ReassemblyBuffer::default();
+        assert!(!reassembly.accepts_fragment(7, fragment_number(0, 3)));
+        assert!(!reassembly.accepts_fragment(7, fragment_number(4, 3)));
+        assert!(!reassembly.accepts_fragment(7, fragment_number(1, MAX_FRAGMENTS + 1)));
         assert!(reassembly.store(now, fragment(1, 3, b"a")).is_none());
-        assert!(!reassembly.accepts(7, fragment_number(1, 3)));
+        assert!(!reassembly.accepts_fragment(7, fragment_number(1, 3)));
     }
 
     #[test]
     fn a_larger_total_restarts_and_a_smaller_one_is_ignored() {
         let now = Instant::now();
-        let mut reassembly = Reassembly::default();
+        let mut reassembly = ReassemblyBuffer::default();
         reassembly.store(now, fragment(1, 2, b"old"));
         assert!(reassembly.store(now, fragment(2, 3, b"b")).is_none());
-        assert!(!reassembly.accepts(7, fragment_number(1, 2)));
+        assert!(!reassembly.accepts_fragment(7, fragment_number(1, 2)));
         reassembly.store(now, fragment(3, 3, b"c"));
         let (chain, _) = reassembly
             .store(now, fragment(1, 3, b"a"))
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn replaces_fragment_of_complete_message() {
         let now = Instant::now();
-        let mut reassembly = Reassembly::default();
+        let mut reassembly = ReassemblyBuffer::default();
         for bytes in [&b"forged"[..], b"c"] {
             reassembly.insert_or_replace(now, fragment(2, 2, bytes));
             reassembly.insert_or_replace(now, fragment(1, 2, b"ab"));
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn enforces_size_limit_and_timeout() {
         let now = Instant::now();
-        let mut reassembly = Reassembly::default();
+        let mut reassembly = ReassemblyBuffer::default();
         for number in 1..MAX_FRAGMENTS {
             reassembly.store(now, fragment(number, MAX_FRAGMENTS, &[0; 4096]));
             assert!(reassembly.buffered_bytes() <= MAX_REASSEMBLED_LEN);

@@ -54,7 +54,7 @@ impl RetransmissionPolicy {
 }
 
 /// The retransmission count at which a request starts to be sent in small fragments as well.
-const FIRST_REFRAGMENTED_ATTEMPT: u32 = 2;
+const SMALL_FRAGMENTS_RETRY_THRESHOLD: u32 = 2;
 
 /// Retransmission state of a request that is awaiting its response.
 pub struct OutstandingRequest {
@@ -119,7 +119,8 @@ impl OutstandingRequest {
     /// Any small fragments come first, so that the peer also responds in small fragments. The
     /// original datagrams follow. A peer that has already updated its keys recognizes only those.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
-        let small_fragments: &[Vec<u8>] = if self.retransmissions < FIRST_REFRAGMENTED_ATTEMPT {
+        let small_fragments: &[Vec<u8>] = if self.retransmissions < SMALL_FRAGMENTS_RETRY_THRESHOLD
+        {
             &[]
         } else {
             &self.small_fragments

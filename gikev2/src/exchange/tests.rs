@@ -111,8 +111,8 @@ fn sealed_request_matches_test_vector() {
         Payload::IdentificationInitiator(Identification::fqdn("gm1.example.org")),
         Payload::IdentificationResponder(Identification::fqdn("gcks.example.org")),
         Payload::Authentication(Authentication::SharedKey(decode_hex(AUTH_INITIATOR))),
-        Payload::GroupIdentification(Identification::key_id(b"group-1")),
-        Payload::Notify(Notify::group_sender(1)),
+        Payload::GroupIdentification(Identification::from_key_id(b"group-1")),
+        Payload::Notify(Notify::new_sender_id_request(1)),
     ])
     .expect("a chain");
     let header = Header {
@@ -131,8 +131,10 @@ fn sealed_request_matches_test_vector() {
 
 #[test]
 fn default_key_wrap_key_matches_test_vector() {
-    let key = schedule(Role::Responder).key_wrap_key().expect("derivable");
-    assert!(key.matches(&decode_hex(
+    let key = schedule(Role::Responder)
+        .derive_key_wrap_key()
+        .expect("derivable");
+    assert!(key.constant_time_eq(&decode_hex(
         "e7f24f3d5f40cdf0fd58326e692238dbd2ef94a023dbaa8bed776b0cb7e51fbb"
     )));
 }
@@ -146,7 +148,7 @@ fn int_auth_matches_test_vector() {
     const SECOND: &str = "6d309638ae52b093b6309e4c5a412eb3ae79352207d2dbe6c24ee8f5234952dc\
         aa3a94567f8d49a91706ee26ff6c166c9cfbf765527aa5c6f8265100fd0d987400000003";
     let mut schedule = schedule(Role::Responder);
-    assert!(schedule.intermediate_authentication(1).is_empty());
+    assert!(schedule.intermediate_auth_data(1).is_empty());
     let mut add_message = |sender: Role, message_id: u32, payloads: &[Payload]| {
         let header = Header {
             initiator_spi: IkeSpi([1, 2, 3, 4, 5, 6, 7, 8]),
@@ -160,7 +162,7 @@ fn int_auth_matches_test_vector() {
         schedule
             .update_int_auth(sender, &header, 0, &chain)
             .expect("short");
-        schedule.intermediate_authentication(message_id + 1)
+        schedule.intermediate_auth_data(message_id + 1)
     };
     let ke = |data: &[u8]| {
         [Payload::KeyExchange(KeyExchange {

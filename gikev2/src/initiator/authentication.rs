@@ -8,7 +8,7 @@ use crate::wire::{
     Authentication, ExchangeType, Identification, Notify, NotifyType, Payload, SecurityAssociation,
 };
 
-use super::registration::unwrap_registration;
+use super::registration::parse_registration_response;
 use super::state::{AuthenticatedSa, KeyedSa, PendingRequest, State};
 use super::{
     Config, Event, ExchangeContext, IkeSaPurpose, Initiator, InitiatorError,
@@ -17,7 +17,7 @@ use super::{
 
 impl Initiator {
     /// Sends the GSA_AUTH or childless IKE_AUTH request.
-    pub(super) fn send_authentication(
+    pub(super) fn send_auth_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         mut sa: Box<KeyedSa>,
@@ -56,7 +56,11 @@ impl Initiator {
                     return Err(InitiatorError::NoProposalChosen);
                 }
                 let is_getvpn = sa.peer.is_getvpn;
-                payloads.extend(registration_payloads(&self.config, parameters, is_getvpn));
+                payloads.extend(build_registration_payloads(
+                    &self.config,
+                    parameters,
+                    is_getvpn,
+                ));
                 ExchangeType::GSA_AUTH
             }
             IkeSaPurpose::ChildlessAuthentication => {
@@ -82,19 +86,19 @@ impl Initiator {
         response: Payloads,
     ) {
         if response.authentication.is_none()
-            && let Some(notify) = response.error()
+            && let Some(notify) = response.find_error_notify()
         {
             return self.fail(match notify.notify_type {
                 NotifyType::AUTHENTICATION_FAILED => InitiatorError::RejectedByPeer,
                 other => InitiatorError::ErrorNotify(other),
             });
         }
-        let identity = match self.authenticate(&sa, message_id, &response) {
+        let identity = match self.authenticate_key_server(&sa, message_id, &response) {
             Ok(identity) => identity,
             Err(error) => {
                 // Send AUTHENTICATION_FAILED to the key server once, without waiting for a response
                 // (RFC 7296 §2.21.2).
-                let payloads = [Payload::notification(NotifyType::AUTHENTICATION_FAILED)];
+                let payloads = [Payload::from_notify_type(NotifyType::AUTHENTICATION_FAILED)];
                 let _ = self.send_request(cx, &mut sa, ExchangeType::INFORMATIONAL, &payloads);
                 return self.fail(InitiatorError::Authentication(error));
             }
@@ -114,20 +118,22 @@ impl Initiator {
             }
             IkeSaPurpose::Registration(parameters) => {
                 let parameters = parameters.clone();
-                self.finish_registration(cx, authenticated_sa, &parameters, response);
+                self.handle_registration_response(cx, authenticated_sa, &parameters, response);
             }
         }
     }
 
     /// Processes an authenticated registration response and emits the resulting event.
-    pub(super) fn finish_registration(
+    pub(super) fn handle_registration_response(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         mut authenticated_sa: Box<AuthenticatedSa>,
         parameters: &RegistrationParameters,
         response: Payloads,
     ) {
-        let rejection = response.error().map(|notify| notify.notify_type);
+        let rejection = response
+            .find_error_notify()
+            .map(|notify| notify.notify_type);
         if let Some(notify_type) = rejection {
             let Some(rejection) = RegistrationRejection::from_notify_type(notify_type) else {
                 return self.fail(InitiatorError::ErrorNotify(notify_type));
@@ -136,7 +142,7 @@ impl Initiator {
             return self.events.push_back(Event::Rejected(rejection));
         }
         let received_policy = response.policy.clone();
-        match unwrap_registration(&authenticated_sa, parameters, response) {
+        match parse_registration_response(&authenticated_sa, parameters, response) {
             Ok(registration) => {
                 authenticated_sa.registered = true;
                 self.state = State::Established(authenticated_sa, PendingRequest::Idle);
@@ -155,7 +161,7 @@ impl Initiator {
     }
 
     /// Checks that the key server's identity is allowed, then verifies its AUTH payload.
-    fn authenticate(
+    fn authenticate_key_server(
         &self,
         sa: &KeyedSa,
         message_id: u32,
@@ -202,7 +208,7 @@ impl Initiator {
 
 /// Builds the payloads of a registration request: group ID (IDg), supported transforms (SAg) and
 /// notifications.
-pub(super) fn registration_payloads(
+pub(super) fn build_registration_payloads(
     config: &Config,
     parameters: &RegistrationParameters,
     is_getvpn: bool,
@@ -219,15 +225,15 @@ pub(super) fn registration_payloads(
         }));
     }
     if let Some(sender_ids) = parameters.sender_ids {
-        payloads.push(Payload::Notify(Notify::group_sender(sender_ids)));
+        payloads.push(Payload::Notify(Notify::new_sender_id_request(sender_ids)));
     }
     if parameters.supports_rekey_acks && is_getvpn {
-        payloads.push(Payload::notification(
+        payloads.push(Payload::from_notify_type(
             NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT,
         ));
     }
     if !parameters.used_traffic_keys.is_empty() && is_getvpn {
-        payloads.push(Payload::Notify(Notify::traffic_keys_used(
+        payloads.push(Payload::Notify(Notify::new_key_usage_report(
             &parameters.used_traffic_keys,
         )));
     }

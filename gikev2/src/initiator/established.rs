@@ -8,13 +8,13 @@ use crate::crypto::digest::sha256;
 use crate::exchange::key_schedule::Role;
 use crate::exchange::message_id::WindowPosition;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::protect::{self, OpenOutcome};
+use crate::exchange::protect::{self, DecryptOutcome};
 use crate::wire::payload::PayloadChain;
 use crate::wire::{
     Delete, ExchangeType, Identification, Message, Notify, NotifyType, Payload, ProtectedPayload,
 };
 
-use super::authentication::registration_payloads;
+use super::authentication::build_registration_payloads;
 use super::inband;
 use super::state::{KeyedSa, PendingRequest, State};
 use super::{Event, ExchangeContext, Initiator, InitiatorError, RegistrationParameters};
@@ -38,7 +38,7 @@ impl Initiator {
         let Some(sa) = sa.filter(|sa| sa.schedule.suite().key_wrap) else {
             return false;
         };
-        let payloads = registration_payloads(&self.config, &parameters, sa.peer.is_getvpn);
+        let payloads = build_registration_payloads(&self.config, &parameters, sa.peer.is_getvpn);
         let pending = PendingRequest::Register(Box::new(parameters));
         self.try_send_request(ExchangeContext { now, entropy }, pending, &payloads)
     }
@@ -59,7 +59,7 @@ impl Initiator {
         };
         let payloads = [
             Payload::GroupIdentification(group.clone()),
-            Payload::notification(reason),
+            Payload::from_notify_type(reason),
         ];
         self.try_send_request(
             ExchangeContext { now, entropy },
@@ -70,7 +70,7 @@ impl Initiator {
 
     /// Sends a liveness check. [`Event::Failed`] is emitted if the key server does not respond.
     /// Returns `false` if the request cannot be sent now.
-    pub fn probe(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
+    pub fn send_liveness_check(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         self.try_send_request(ExchangeContext { now, entropy }, PendingRequest::Probe, &[])
     }
 
@@ -129,13 +129,13 @@ impl Initiator {
         if matches!(message.protected, Some(ProtectedPayload::Fragment(_))) && !peer.fragmentation {
             return;
         }
-        let OpenOutcome::Complete(chain, flags) =
+        let DecryptOutcome::Complete(chain, flags) =
             schedule.open(cx.now, message, &mut self.reassembly)
         else {
             return;
         };
         self.outstanding = None;
-        let response = match Payloads::parse(&chain, peer.private_use()) {
+        let response = match Payloads::parse(&chain, peer.private_use_mode()) {
             Ok(response) => Payloads {
                 reserved: chain
                     .id_reserved_bytes(crate::wire::PayloadType::IDENTIFICATION_RESPONDER),
@@ -163,7 +163,7 @@ impl Initiator {
                 self.handle_auth_response(cx, sa, header.message_id, response);
             }
             State::Established(authenticated_sa, PendingRequest::Register(parameters)) => {
-                self.finish_registration(cx, authenticated_sa, &parameters, response);
+                self.handle_registration_response(cx, authenticated_sa, &parameters, response);
             }
             State::Established(mut authenticated_sa, PendingRequest::Leave) => {
                 authenticated_sa.registered = false;
@@ -195,7 +195,7 @@ impl Initiator {
                     && protect::is_unfragmented_or_first_fragment(message)
                 {
                     let datagrams = cached.datagrams.clone();
-                    self.transmit(datagrams);
+                    self.queue_datagrams(datagrams);
                 }
                 return;
             }
@@ -219,16 +219,18 @@ impl Initiator {
             return;
         }
         let opened = schedule.open(cx.now, message, &mut self.request_reassembly);
-        if matches!(opened, OpenOutcome::Complete(..) | OpenOutcome::Incomplete)
-            && protect::is_unfragmented_or_first_fragment(message)
+        if matches!(
+            opened,
+            DecryptOutcome::Complete(..) | DecryptOutcome::Incomplete
+        ) && protect::is_unfragmented_or_first_fragment(message)
         {
             self.last_request_hash = sha256(&[bytes]);
         }
-        let OpenOutcome::Complete(chain, _) = opened else {
+        let DecryptOutcome::Complete(chain, _) = opened else {
             return;
         };
         self.window.advance();
-        let request = match Payloads::parse(&chain, peer.private_use()) {
+        let request = match Payloads::parse(&chain, peer.private_use_mode()) {
             Ok(request) if header.exchange == ExchangeType::GSA_INBAND_REKEY => {
                 let received_policy = request.policy.clone();
                 let event = match inband::parse_rekey(schedule, header.message_id, request) {
@@ -249,7 +251,7 @@ impl Initiator {
         let response: Vec<Payload> = match request {
             Err(error) => vec![Payload::Notify(Notify::from_parse_error(error))],
             Ok(_) if header.exchange == ExchangeType::CREATE_CHILD_SA => {
-                vec![Payload::notification(NotifyType::NO_ADDITIONAL_SAS)]
+                vec![Payload::from_notify_type(NotifyType::NO_ADDITIONAL_SAS)]
             }
             Ok(_) => Vec::new(),
         };
@@ -260,7 +262,7 @@ impl Initiator {
     }
 
     fn send_response(&mut self, exchange: ExchangeType, message_id: u32, payloads: &[Payload]) {
-        let header = self.header(exchange, true, message_id);
+        let header = self.build_header(exchange, true, message_id);
         let State::Established(authenticated_sa, _) = &mut self.state else {
             return;
         };
@@ -278,6 +280,6 @@ impl Initiator {
             message_id,
             datagrams: datagrams.clone(),
         });
-        self.transmit(datagrams);
+        self.queue_datagrams(datagrams);
     }
 }

@@ -5,7 +5,7 @@ use crate::exchange::delivery::{InbandRekey, collect_deletes};
 use crate::exchange::key_download;
 use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, GsaExchange, KeyPolicyMismatch};
+use crate::exchange::policy::{self, GsaExchangeKind, KeyPolicyMismatch};
 
 use super::registration::unwrap_rekey_sa_key;
 
@@ -34,12 +34,12 @@ pub(super) fn parse_rekey(
         (None, None) => return Err("the rekey has neither a GSA nor a Delete payload"),
         _ => return Err("the rekey is missing its GSA payload or its KD payload"),
     };
-    policy::validate_gsa(&gsa, &rekey.notifies, GsaExchange::InbandRekey)?;
-    if keys.member().is_some() {
+    policy::validate_gsa(&gsa, &rekey.notifies, GsaExchangeKind::InbandRekey)?;
+    if keys.member_key_bag().is_some() {
         return Err("WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not allowed in GSA_INBAND_REKEY");
     }
     let default_key = schedule
-        .key_wrap_key()
+        .derive_key_wrap_key()
         .map_err(|_| "failed to derive the key wrap key")?;
     rekey.data = key_download::unwrap_data_keys(&gsa, &keys, &default_key)?;
     rekey.rekey = unwrap_rekey_sa_key(&gsa, &keys, &default_key)?.0;

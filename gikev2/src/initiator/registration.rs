@@ -4,7 +4,7 @@
 use crate::Secret;
 use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, GsaExchange, KeyPolicyMismatch};
+use crate::exchange::policy::{self, GsaExchangeKind, KeyPolicyMismatch};
 use crate::keys::tree::WorkingKeyPath;
 use crate::wire::{GroupSecurityAssociation, KeyDownload, NotifyType, RekeySpi};
 
@@ -15,32 +15,32 @@ use super::{InitiatorError, Registration, RegistrationParameters};
 const MAX_SENDER_IDS: usize = 64;
 
 /// Validates an authenticated registration response and unwraps its keys.
-pub(super) fn unwrap_registration(
+pub(super) fn parse_registration_response(
     authenticated_sa: &AuthenticatedSa,
     parameters: &RegistrationParameters,
     response: Payloads,
 ) -> Result<Registration, InitiatorError> {
     let KeyedSa { schedule, peer, .. } = &authenticated_sa.keyed_sa;
     let registration_id = response
-        .notify(NotifyType::GETVPN_REGISTRATION_ID)
+        .find_notify(NotifyType::GETVPN_REGISTRATION_ID)
         .filter(|_| peer.is_getvpn)
-        .and_then(|notify| notify.data_u64());
+        .and_then(|notify| notify.data_as_u64());
     let gsa = response
         .policy
         .ok_or(InitiatorError::InvalidPayloads("no GSA"))?;
     let download = response
         .key_download
         .ok_or(InitiatorError::InvalidPayloads("no KD"))?;
-    policy::validate_gsa(&gsa, &response.notifies, GsaExchange::Registration)
+    policy::validate_gsa(&gsa, &response.notifies, GsaExchangeKind::Registration)
         .map_err(InitiatorError::InvalidPolicyOrKeys)?;
     let derivation_error =
         |_| InitiatorError::InvalidPolicyOrKeys("failed to derive keys from SK_d");
-    let default_key = schedule.key_wrap_key().map_err(derivation_error)?;
+    let default_key = schedule.derive_key_wrap_key().map_err(derivation_error)?;
     let data = key_download::unwrap_data_keys(&gsa, &download, &default_key)
         .map_err(InitiatorError::InvalidPolicyOrKeys)?;
     let (rekey, working_key_path) = unwrap_rekey_sa_key(&gsa, &download, &default_key)
         .map_err(InitiatorError::InvalidPolicyOrKeys)?;
-    let (auth_key, sender_ids) = match download.member() {
+    let (auth_key, sender_ids) = match download.member_key_bag() {
         Some(bag) => (bag.auth_key.clone(), bag.sender_ids.clone()),
         None => (None, Vec::new()),
     };
@@ -54,12 +54,14 @@ pub(super) fn unwrap_registration(
         auth_key,
         sender_ids,
         registration_id,
-        private: peer.private_use(),
-        acknowledgement_key: schedule.acknowledgement_key().map_err(derivation_error)?,
+        private: peer.private_use_mode(),
+        acknowledgement_key: schedule
+            .derive_acknowledgement_key()
+            .map_err(derivation_error)?,
         peer: authenticated_sa.identity.clone(),
         proposal: schedule
             .suite()
-            .proposal()
+            .ike_proposal()
             .ok_or(InitiatorError::InvalidPayloads(
                 "the IKE SA's algorithms are not supported for registration",
             ))?,
@@ -73,7 +75,7 @@ pub(super) fn unwrap_rekey_sa_key(
     download: &KeyDownload,
     default_key: &Secret,
 ) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), KeyPolicyMismatch> {
-    let (policy, bag) = match (gsa.rekey(), download.rekey()) {
+    let (policy, bag) = match (gsa.rekey(), download.rekey_sa_key_bag()) {
         (None, None) => return Ok((None, WorkingKeyPath::default())),
         (Some(policy), Some(bag)) if policy.spi == bag.spi => (policy, bag),
         _ => {

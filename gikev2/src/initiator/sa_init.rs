@@ -20,7 +20,7 @@ use super::state::{KeyedSa, PeerCapabilities, SaInitState, State};
 use super::{Config, ExchangeContext, IkeSaPurpose, Initiator, InitiatorError, NatTraversal};
 
 /// Maximum number of IKE_SA_INIT retries for a cookie or a different key exchange method.
-const MAX_RETRIES: u8 = 6;
+const MAX_SA_INIT_RETRIES: u8 = 6;
 
 impl Initiator {
     /// Sends the first IKE_SA_INIT request.
@@ -68,33 +68,33 @@ impl Initiator {
             data: sa_init.key_exchange.public_value().to_vec(),
         }));
         payloads.push(Payload::Nonce(Nonce(sa_init.nonce.clone())));
-        payloads.extend(nat::notifications(
+        payloads.extend(nat::build_notifications(
             self.initiator_spi,
             IkeSpi::ZERO,
             self.local,
             self.remote,
         ));
         if self.config.fragmentation {
-            payloads.push(Payload::notification(
+            payloads.push(Payload::from_notify_type(
                 NotifyType::IKEV2_FRAGMENTATION_SUPPORTED,
             ));
         }
-        payloads.push(Payload::notification(
+        payloads.push(Payload::from_notify_type(
             NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
         ));
         payloads.push(Payload::Notify(Notify::signature_hash_algorithms(
-            &authentication::VERIFIABLE_HASHES,
+            &authentication::SUPPORTED_SIGNATURE_HASHES,
         )));
         if self.config.private_extensions {
-            payloads.push(Payload::VendorId(VendorId::getvpn()));
+            payloads.push(Payload::VendorId(VendorId::new_getvpn()));
         }
-        let header = self.header(ExchangeType::IKE_SA_INIT, false, 0);
+        let header = self.build_header(ExchangeType::IKE_SA_INIT, false, 0);
         let request = write_unencrypted(&header, &payloads).map_err(|_| {
             InitiatorError::Configuration("failed to encode the IKE_SA_INIT request")
         })?;
         sa_init.request = request.clone();
         self.state = State::SaInit(Box::new(sa_init));
-        self.send(cx, header.exchange, 0, vec![request], Vec::new());
+        self.send_with_retransmission(cx, header.exchange, 0, vec![request], Vec::new());
         Ok(())
     }
 
@@ -118,7 +118,7 @@ impl Initiator {
         let keep_waiting = |initiator: &mut Self, sa_init| initiator.state = State::SaInit(sa_init);
 
         if let Some(notify) = response
-            .notify(NotifyType::COOKIE)
+            .find_notify(NotifyType::COOKIE)
             .filter(|_| response.security_association.is_none())
         {
             if !(1..=64).contains(&notify.data.len())
@@ -127,12 +127,12 @@ impl Initiator {
                 return keep_waiting(self, sa_init);
             }
             let cookie = notify.data.clone();
-            return self.retry(cx, sa_init, |sa_init, _| {
+            return self.retry_sa_init(cx, sa_init, |sa_init, _| {
                 sa_init.cookie = Some(cookie);
                 Ok(())
             });
         }
-        if let Some(notify) = response.notify(NotifyType::INVALID_KE_PAYLOAD) {
+        if let Some(notify) = response.find_notify(NotifyType::INVALID_KE_PAYLOAD) {
             let requested = notify.data.as_slice().try_into();
             let requested = requested.map(|data| KeyExchangeMethod(u16::from_be_bytes(data)));
             let offered = |method: &KeyExchangeMethod| {
@@ -143,12 +143,12 @@ impl Initiator {
             let Some(method) = requested.ok().filter(offered) else {
                 return keep_waiting(self, sa_init);
             };
-            return self.retry(cx, sa_init, |sa_init, cx| {
+            return self.retry_sa_init(cx, sa_init, |sa_init, cx| {
                 sa_init.key_exchange = begin_key_exchange(method, cx)?;
                 Ok(())
             });
         }
-        if let Some(notify) = response.error() {
+        if let Some(notify) = response.find_error_notify() {
             let mut sa_init = sa_init;
             sa_init.unauthenticated_error = Some(match notify.notify_type {
                 NotifyType::NO_PROPOSAL_CHOSEN => InitiatorError::NoProposalChosen,
@@ -172,8 +172,8 @@ impl Initiator {
             self.remote.set_port(NAT_TRAVERSAL_PORT);
         }
         let next = match sa.schedule.suite().additional_method {
-            Some(method) => self.send_intermediate(cx, sa, method),
-            None => self.send_authentication(cx, sa),
+            Some(method) => self.send_intermediate_request(cx, sa, method),
+            None => self.send_auth_request(cx, sa),
         };
         if let Err(error) = next {
             self.fail(error);
@@ -182,25 +182,25 @@ impl Initiator {
 
     /// Sends a new IKE_SA_INIT request. The `update` closure first sets the new cookie or key
     /// exchange method.
-    fn retry(
+    fn retry_sa_init(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         mut sa_init: Box<SaInitState>,
-        change: impl FnOnce(&mut SaInitState, &mut ExchangeContext<'_>) -> Result<(), InitiatorError>,
+        update: impl FnOnce(&mut SaInitState, &mut ExchangeContext<'_>) -> Result<(), InitiatorError>,
     ) {
         sa_init.retries += 1;
-        if sa_init.retries > MAX_RETRIES {
+        if sa_init.retries > MAX_SA_INIT_RETRIES {
             return self.fail(InitiatorError::TooManyRetries);
         }
         sa_init.unauthenticated_error = None;
-        let sent = change(&mut sa_init, cx).and_then(|()| self.send_sa_init(cx, *sa_init));
+        let sent = update(&mut sa_init, cx).and_then(|()| self.send_sa_init(cx, *sa_init));
         if let Err(error) = sent {
             self.fail(error);
         }
     }
 
     /// Starts the additional key exchange.
-    fn send_intermediate(
+    fn send_intermediate_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         mut sa: Box<KeyedSa>,
@@ -223,7 +223,7 @@ impl Initiator {
         key_exchange: &PendingKeyExchange,
         response: &Payloads,
     ) -> Result<(), InitiatorError> {
-        if let Some(notify) = response.error() {
+        if let Some(notify) = response.find_error_notify() {
             return Err(InitiatorError::ErrorNotify(notify.notify_type));
         }
         let missing = InitiatorError::InvalidPayloads(
@@ -239,7 +239,7 @@ impl Initiator {
         let updated = sa.schedule.update_keys(&shared);
         updated
             .map_err(|_| InitiatorError::InvalidPolicyOrKeys("failed to derive the IKE SA keys"))?;
-        self.send_authentication(cx, sa)
+        self.send_auth_request(cx, sa)
     }
 }
 

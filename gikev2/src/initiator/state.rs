@@ -3,7 +3,7 @@
 use crate::crypto::key_exchange::PendingKeyExchange;
 use crate::exchange::authentication::Transcript;
 use crate::exchange::key_schedule::KeySchedule;
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::{HashAlgorithmId, Proposal};
 
 use super::{InitiatorError, RegistrationParameters};
@@ -81,8 +81,8 @@ pub(super) struct PeerCapabilities {
 
 impl PeerCapabilities {
     /// Returns the mode for decoding IANA private-use values from this key server.
-    pub(super) fn private_use(&self) -> PrivateUse {
-        PrivateUse::for_peer(self.is_getvpn)
+    pub(super) fn private_use_mode(&self) -> PrivateUseMode {
+        PrivateUseMode::for_peer(self.is_getvpn)
     }
 }
 

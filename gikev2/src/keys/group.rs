@@ -52,12 +52,12 @@ impl RekeySaKeys {
     }
 
     /// Returns the encryption key GSK_e, including its salt.
-    pub fn encryption(&self) -> &AeadKey {
+    pub fn encryption_key(&self) -> &AeadKey {
         &self.encryption
     }
 
     /// Returns GSK_w, the default key wrap key for messages on this SA.
-    pub fn key_wrap(&self) -> &Secret {
+    pub fn key_wrap_key(&self) -> &Secret {
         &self.key_wrap
     }
 }

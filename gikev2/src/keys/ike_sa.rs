@@ -18,7 +18,7 @@ pub struct DerivationError;
 
 /// The SPIs and nonces used in key derivation. Nonces exclude the payload header.
 #[derive(Debug, Clone, Copy)]
-pub struct KeySeed<'a> {
+pub struct KeyDerivationSeed<'a> {
     /// The initiator's 8-byte SPI (SPIi).
     pub initiator_spi: &'a [u8],
     /// The responder's 8-byte SPI (SPIr).
@@ -52,12 +52,12 @@ impl IkeSaKeys {
     pub fn derive_initial(
         prf: Prf,
         aead: AeadAlgorithm,
-        seed: &KeySeed<'_>,
+        seed: &KeyDerivationSeed<'_>,
         shared: &Secret,
     ) -> Result<Self, DerivationError> {
         let nonces = Secret::new([seed.initiator_nonce, seed.responder_nonce].concat());
         let skeyseed = prf.compute(nonces.as_bytes(), &[shared.as_bytes()]);
-        Self::expand(prf, aead, seed, &skeyseed)
+        Self::expand_skeyseed(prf, aead, seed, &skeyseed)
     }
 
     /// Derives the keys that follow an additional key exchange:
@@ -65,9 +65,9 @@ impl IkeSaKeys {
     ///
     /// # Errors
     /// [`DerivationError`].
-    pub fn derive_next(
+    pub fn derive_updated_keys(
         &self,
-        seed: &KeySeed<'_>,
+        seed: &KeyDerivationSeed<'_>,
         shared: &Secret,
     ) -> Result<Self, DerivationError> {
         let parts = [
@@ -76,14 +76,14 @@ impl IkeSaKeys {
             seed.responder_nonce,
         ];
         let skeyseed = self.prf.compute(self.sk_d.as_bytes(), &parts);
-        Self::expand(self.prf, self.aead, seed, &skeyseed)
+        Self::expand_skeyseed(self.prf, self.aead, seed, &skeyseed)
     }
 
     /// Derives GSK_w as `prf+(SK_d, "Key Wrap for G-IKEv2")`.
     ///
     /// # Errors
     /// [`DerivationError`].
-    pub fn key_wrap_key(&self) -> Result<Secret, DerivationError> {
+    pub fn derive_key_wrap_key(&self) -> Result<Secret, DerivationError> {
         self.derive_from_sk_d(KEY_WRAP_LABEL, KEY_WRAP_KEY_LENGTH)
     }
 
@@ -101,15 +101,15 @@ impl IkeSaKeys {
     /// SK_ei and SK_er include their salts. Only available in debug builds.
     #[cfg(debug_assertions)]
     pub(crate) fn export_keys(&self) -> [Secret; 3] {
-        let initiator = self.initiator_encryption.material();
-        let responder = self.responder_encryption.material();
-        [&self.sk_d, initiator, responder].map(Secret::duplicate)
+        let initiator = self.initiator_encryption.keying_material();
+        let responder = self.responder_encryption.keying_material();
+        [&self.sk_d, initiator, responder].map(Secret::clone_secret)
     }
 
-    fn expand(
+    fn expand_skeyseed(
         prf: Prf,
         aead: AeadAlgorithm,
-        seed: &KeySeed<'_>,
+        seed: &KeyDerivationSeed<'_>,
         skeyseed: &Secret,
     ) -> Result<Self, DerivationError> {
         let (prf_key_len, aead_key_len) = (prf.length(), aead.keying_material_length());

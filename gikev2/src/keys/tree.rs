@@ -69,7 +69,7 @@ impl WorkingKeyPath {
     /// [`KeyPathError`].
     pub fn unwrap_sa_key(
         &self,
-        default: &Secret,
+        default_key: &Secret,
         sa_keys: &[WrappedKey],
         wrap_keys: &[WrappedKey],
     ) -> Result<UnwrappedSaKey, KeyPathError> {
@@ -78,7 +78,7 @@ impl WorkingKeyPath {
         }
         let mut outcome = KeyPathError::NoPath;
         for sa_key in sa_keys {
-            match self.unwrap_chain(sa_key, wrap_keys, default) {
+            match self.unwrap_chain(sa_key, wrap_keys, default_key) {
                 Ok(found) => return Ok(found),
                 Err(KeyPathError::NoPath) => {}
                 Err(error) => outcome = error,
@@ -94,7 +94,7 @@ impl WorkingKeyPath {
         &self,
         sa_key: &WrappedKey,
         wrap_keys: &[WrappedKey],
-        default: &Secret,
+        default_key: &Secret,
     ) -> Result<UnwrappedSaKey, KeyPathError> {
         let mut chain = vec![sa_key];
         let mut visited = BTreeSet::new();
@@ -106,14 +106,14 @@ impl WorkingKeyPath {
         // holds. The final result is the Rekey SA key.
         let mut key = known
             .and_then(|index| self.keys.get(index))
-            .map_or(default, |known| &known.key)
-            .duplicate();
+            .map_or(default_key, |known| &known.key)
+            .clone_secret();
         let mut new_keys = Vec::with_capacity(chain.len());
         for wrapped in chain.iter().rev() {
             key = wrap::unwrap(&key, &wrapped.encrypted).map_err(|_| KeyPathError::Unwrap)?;
             new_keys.push(PathKey {
                 key_id: wrapped.key_id,
-                key: key.duplicate(),
+                key: key.clone_secret(),
             });
         }
         new_keys.pop();
@@ -132,7 +132,7 @@ impl WorkingKeyPath {
             .unwrap_or_default();
         new_keys.extend(kept.iter().map(|kept| PathKey {
             key_id: kept.key_id,
-            key: kept.key.duplicate(),
+            key: kept.key.clone_secret(),
         }));
         Ok(UnwrappedSaKey {
             key,
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn a_registration_stores_the_path_from_root_to_leaf() {
         let found = register_member_a();
-        assert!(found.key.matches(&[0xa1; 68]));
+        assert!(found.key.constant_time_eq(&[0xa1; 68]));
         let path = found.path.expect("new keys");
         assert_eq!(path.key_ids().collect::<Vec<_>>(), [1, 3, 7]);
     }
@@ -217,7 +217,7 @@ mod tests {
         let found = path
             .unwrap_sa_key(&key(50), &[wrap_key(0, 0, &key(50), &[0xa2; 68])], &[])
             .unwrap_or_else(|error| panic!("wrapped with GSK_w: {error}"));
-        assert!(found.key.matches(&[0xa2; 68]));
+        assert!(found.key.constant_time_eq(&[0xa2; 68]));
         assert!(found.path.is_none());
     }
 
@@ -245,7 +245,7 @@ mod tests {
         let found = path
             .unwrap_sa_key(&key(99), &sa_keys, &wrap_keys)
             .unwrap_or_else(|error| panic!("member E should not be excluded: {error}"));
-        assert!(found.key.matches(&[0xa3; 68]));
+        assert!(found.key.constant_time_eq(&[0xa3; 68]));
         let path = found.path.expect("new keys");
         assert_eq!(path.key_ids().collect::<Vec<_>>(), [15, 16, 11]);
     }

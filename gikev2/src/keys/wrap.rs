@@ -27,7 +27,7 @@ pub fn wrap(key_wrap_key: &Secret, key: &[u8]) -> Result<Vec<u8>, WrapError> {
         return Err(WrapError);
     }
     let mut output = [0; MAX_WRAPPED_KEY_LEN + 8];
-    let wrapped = cipher(key_wrap_key)?.wrap_with_padding(key, &mut output);
+    let wrapped = create_cipher(key_wrap_key)?.wrap_with_padding(key, &mut output);
     Ok(wrapped.map_err(|_| WrapError)?.to_vec())
 }
 
@@ -42,11 +42,11 @@ pub fn unwrap(key_wrap_key: &Secret, wrapped: &[u8]) -> Result<Secret, WrapError
         return Err(WrapError);
     }
     let mut output = Zeroizing::new([0; MAX_WRAPPED_KEY_LEN + 8]);
-    let key = cipher(key_wrap_key)?.unwrap_with_padding(wrapped, output.as_mut_slice());
+    let key = create_cipher(key_wrap_key)?.unwrap_with_padding(wrapped, output.as_mut_slice());
     Ok(Secret::from_slice(key.map_err(|_| WrapError)?))
 }
 
-fn cipher(key_wrap_key: &Secret) -> Result<AesKek, WrapError> {
+fn create_cipher(key_wrap_key: &Secret) -> Result<AesKek, WrapError> {
     let algorithm = match key_wrap_key.len() {
         16 => &AES_128,
         32 => &AES_256,
@@ -75,7 +75,7 @@ mod tests {
             "9739c06d3ed51eae71a067570bb051268a4694a0728e0c63ab7225659d2922127cc2b6c1a5d4ed014660d0bb627d81d1",
         );
         assert_eq!(wrap(&kwk, &key), Ok(wrapped.clone()));
-        assert!(unwrap(&kwk, &wrapped).is_ok_and(|found| found.matches(&key)));
+        assert!(unwrap(&kwk, &wrapped).is_ok_and(|found| found.constant_time_eq(&key)));
     }
 
     #[test]

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use crate::Secret;
 use crate::crypto::public_key::PublicKey;
-use crate::exchange::delivery::{Deletes, InbandRekey, Registration, collect_deletes};
+use crate::exchange::delivery::{InbandRekey, Registration, SaDeletions, collect_deletes};
 use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, GsaExchange, KeyPolicyMismatch};
+use crate::exchange::policy::{self, GsaExchangeKind, KeyPolicyMismatch};
 use crate::keys::tree::WorkingKeyPath;
 use crate::wire::payload::PayloadChain;
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::{
     GroupControllerAuthenticationId, GroupSecurityAssociation, KeyDownload, Notify, RekeySaPolicy,
     RekeySpi, Spi, TransformType,
@@ -32,7 +32,7 @@ pub(super) struct RekeyContent {
     pub(super) new_path: Option<WorkingKeyPath>,
     pub(super) auth_key: Option<PublicKey>,
     pub(super) next_auth_key: Option<PublicKey>,
-    pub(super) deletes: Deletes,
+    pub(super) deletes: SaDeletions,
     pub(super) deleted_rekey_sas: Vec<RekeySpi>,
     pub(super) notifies: Vec<Notify>,
 }
@@ -66,7 +66,7 @@ pub(super) fn rekey_sa_from_registration(
     let auth_key = parse_auth_key(auth_key, algorithm)
         .ok_or("AUTH_KEY does not match the signature algorithm")?;
     let keys = key_download::split_rekey_sa_keys(policy, material)?;
-    let expires = expiry(now, policy).ok_or("no lifetime")?;
+    let expires = expiry_time(now, policy).ok_or("no lifetime")?;
     let first_message_id = policy.initial_message_id.unwrap_or(0);
     let next_auth_key = parse_next_auth_key(&registration.gsa, algorithm)?;
     let algorithm = algorithm.to_vec();
@@ -100,7 +100,7 @@ fn parse_next_auth_key(
 ///
 /// Copies the signature key and algorithm from the current Rekey SA, because an in-band rekey
 /// cannot carry them (RFC 9838 §5).
-pub(super) fn rekey_sa_from_inband(
+pub(super) fn rekey_sa_from_inband_rekey(
     now: Instant,
     current: Option<&RekeySa>,
     rekey: &InbandRekey,
@@ -118,7 +118,7 @@ pub(super) fn rekey_sa_from_inband(
     let keys = key_download::split_rekey_sa_keys(policy, material)?;
     let algorithm = current.algorithm_identifier.clone();
     let auth_key = current.auth_key.clone();
-    let expires = expiry(now, policy).unwrap_or(now + MAX_REKEY_SA_LIFETIME);
+    let expires = expiry_time(now, policy).unwrap_or(now + MAX_REKEY_SA_LIFETIME);
     let mut sa = RekeySa::new(policy.spi, keys, algorithm, auth_key, 0, expires);
     sa.next_auth_key.clone_from(&current.next_auth_key);
     Ok(Some(sa))
@@ -128,10 +128,10 @@ pub(super) fn rekey_sa_from_inband(
 fn parse_auth_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey> {
     PublicKey::from_spki(auth_key)
         .ok()
-        .filter(|key| key.supports(algorithm_identifier))
+        .filter(|key| key.supports_algorithm(algorithm_identifier))
 }
 
-fn expiry(now: Instant, policy: &RekeySaPolicy) -> Option<Instant> {
+fn expiry_time(now: Instant, policy: &RekeySaPolicy) -> Option<Instant> {
     let seconds = policy.lifetime_seconds.filter(|seconds| *seconds > 0)?;
     Some(now + Duration::from_secs(seconds.into()).min(MAX_REKEY_SA_LIFETIME))
 }
@@ -142,7 +142,7 @@ pub(super) fn parse(
     sa: &RekeySa,
     path: &WorkingKeyPath,
     chain: &PayloadChain,
-    private: PrivateUse,
+    private: PrivateUseMode,
 ) -> Result<RekeyContent, RekeyError> {
     let payloads = Payloads::parse(chain, private).map_err(RekeyError::Unreadable)?;
     let (deletes, deleted_rekey_sas) = collect_deletes(&payloads.deletes);
@@ -167,10 +167,13 @@ pub(super) fn parse(
         }
     };
     validate_rekey(sa, &gsa, &content.notifies, &keys).map_err(RekeyError::Content)?;
-    let default_key = sa.keys.key_wrap();
+    let default_key = sa.keys.key_wrap_key();
     content.data =
         key_download::unwrap_data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
-    if let Some(auth_key) = keys.member().and_then(|bag| bag.auth_key.as_deref()) {
+    if let Some(auth_key) = keys
+        .member_key_bag()
+        .and_then(|bag| bag.auth_key.as_deref())
+    {
         let key = parse_auth_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
             "the new AUTH_KEY does not match the signature algorithm",
         ))?;
@@ -178,7 +181,7 @@ pub(super) fn parse(
     }
     content.next_auth_key =
         parse_next_auth_key(&gsa, &sa.algorithm_identifier).map_err(RekeyError::Content)?;
-    if let (Some(policy), Some(bag)) = (gsa.rekey(), keys.rekey()) {
+    if let (Some(policy), Some(bag)) = (gsa.rekey(), keys.rekey_sa_key_bag()) {
         let unwrapped = path
             .unwrap_sa_key(default_key, &bag.sa_keys, keys.wrap_keys())
             .map_err(|_| RekeyError::Excluded(policy.spi))?;
@@ -188,8 +191,8 @@ pub(super) fn parse(
             .auth_key
             .clone()
             .unwrap_or_else(|| sa.auth_key.clone());
-        let expires =
-            expiry(now, policy).ok_or(RekeyError::Content("the new Rekey SA has no lifetime"))?;
+        let expires = expiry_time(now, policy)
+            .ok_or(RekeyError::Content("the new Rekey SA has no lifetime"))?;
         let first_message_id = policy.initial_message_id.unwrap_or(0);
         let algorithm = sa.algorithm_identifier.clone();
         content.new_rekey_sa = Some(RekeySa::new(
@@ -213,11 +216,14 @@ fn validate_rekey(
     notifies: &[Notify],
     keys: &KeyDownload,
 ) -> Result<(), KeyPolicyMismatch> {
-    policy::validate_gsa(gsa, notifies, GsaExchange::Rekey)?;
-    if keys.member().is_some_and(|bag| !bag.sender_ids.is_empty()) {
+    policy::validate_gsa(gsa, notifies, GsaExchangeKind::Rekey)?;
+    if keys
+        .member_key_bag()
+        .is_some_and(|bag| !bag.sender_ids.is_empty())
+    {
         return Err("unexpected GM_SENDER_ID attribute in a rekey");
     }
-    match (gsa.rekey(), keys.rekey()) {
+    match (gsa.rekey(), keys.rekey_sa_key_bag()) {
         (None, None) => {}
         // Accept a policy without a key if it describes the active Rekey SA (RFC 9838 §2.4.1).
         (Some(policy), None) if policy.spi == sa.spi => {}

@@ -21,7 +21,7 @@ use crate::keys::wrap::{self, WrapError};
 use crate::wire::WrappedKey;
 use crate::{Entropy, Secret};
 
-pub use position::{DEGREE, DEPTH, MAX_LEAVES, TreePosition};
+pub use position::{MAX_LEAVES, TREE_DEGREE, TREE_DEPTH, TreePosition};
 
 /// Length of a tree key in bytes, equal to the KW_5649_256 key size.
 pub const KEY_LENGTH: usize = 32;
@@ -220,7 +220,7 @@ impl KeyTree {
         let missing = TreePosition::leaf(leaf)
             .path_to_root()
             .filter(|position| !self.nodes.contains_key(position));
-        self.plan(Vec::new(), missing, entropy)
+        self.build_change(Vec::new(), missing, entropy)
     }
 
     /// Computes the tree change that excludes the members at `leaves`. The change removes those
@@ -253,14 +253,14 @@ impl KeyTree {
             }
         }
         ancestors.retain(|position| !removed.contains(position));
-        self.plan(
+        self.build_change(
             removed.into_iter().collect(),
             ancestors.into_iter(),
             entropy,
         )
     }
 
-    fn plan(
+    fn build_change(
         &self,
         removed: Vec<TreePosition>,
         created: impl Iterator<Item = TreePosition>,
@@ -306,7 +306,7 @@ impl KeyTree {
             self.nodes.remove(position);
         }
         for node in &change.created {
-            let key = node.key.duplicate();
+            let key = node.key.clone_secret();
             self.nodes.insert(node.position, TreeNode { key, ..*node });
         }
         self.next_key_id = change.next_key_id;
@@ -318,7 +318,7 @@ impl KeyTree {
     /// # Errors
     ///
     /// [`KeyTreeError::LeafFree`] if the leaf is unoccupied.
-    pub fn registration_keys(
+    pub fn build_registration_keys(
         &self,
         leaf: u32,
         rekey_sa_key: &Secret,
@@ -339,7 +339,7 @@ impl KeyTree {
             sa_key: wrap_with_node_key(0, rekey_sa_key, child)?,
             wrap_keys,
             leaf_key_id: leaf_node.key_id,
-            leaf_key: leaf_node.key.duplicate(),
+            leaf_key: leaf_node.key.clone_secret(),
         })
     }
 
@@ -350,7 +350,7 @@ impl KeyTree {
     /// # Errors
     ///
     /// [`KeyTreeError::Malformed`] if `change` is not the most recently applied change.
-    pub fn exclusion_keys(
+    pub fn build_exclusion_keys(
         &self,
         change: &TreeChange,
         new_rekey_sa_key: &Secret,
@@ -361,7 +361,7 @@ impl KeyTree {
                 .nodes
                 .get(&created.position)
                 .ok_or(KeyTreeError::Malformed)?;
-            if node.key_id != created.key_id || created.position.level == DEPTH {
+            if node.key_id != created.key_id || created.position.level == TREE_DEPTH {
                 return Err(KeyTreeError::Malformed);
             }
             for child in created.position.children() {
@@ -371,7 +371,7 @@ impl KeyTree {
             }
         }
         let mut sa_keys = Vec::new();
-        for index in 0..DEGREE {
+        for index in 0..TREE_DEGREE {
             if let Some(node) = self.nodes.get(&TreePosition { level: 1, index }) {
                 sa_keys.push(wrap_with_node_key(0, new_rekey_sa_key, node)?);
             }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::crypto::aead::AeadKey;
-use crate::exchange::reassembly::{DecryptedFragment, Reassembly};
+use crate::exchange::reassembly::{DecryptedFragment, ReassemblyBuffer};
 use crate::wire::fragment::EncryptedFragment;
 use crate::wire::payload::PayloadChain;
 
@@ -38,7 +38,7 @@ struct FragmentSet {
     message_id: u32,
     /// The message's Total Fragments value.
     total: u16,
-    reassembly: Reassembly,
+    reassembly: ReassemblyBuffer,
     /// SHA-256 hashes of the received datagrams, by fragment number.
     digests: BTreeMap<u16, [u8; 32]>,
 }
@@ -74,7 +74,7 @@ impl RekeyReassembly {
         let duplicate = existing
             .and_then(|index| self.sets.get(index))
             .is_some_and(|set| set.is_duplicate(position.number, &digest));
-        if duplicate || !Reassembly::default().accepts(message_id, position) {
+        if duplicate || !ReassemblyBuffer::default().accepts_fragment(message_id, position) {
             return Err(RekeyError::Fragment);
         }
         // Verify the ICV first, so that an invalid fragment is not stored and evicts nothing.
@@ -85,7 +85,7 @@ impl RekeyReassembly {
             None => FragmentSet {
                 message_id,
                 total: position.total,
-                reassembly: Reassembly::default(),
+                reassembly: ReassemblyBuffer::default(),
                 digests: BTreeMap::new(),
             },
         };
@@ -112,7 +112,7 @@ impl RekeyReassembly {
     }
 
     /// Discards messages up to and including `message_id`, which can no longer be accepted.
-    pub(super) fn discard_through(&mut self, message_id: u32) {
+    pub(super) fn discard_up_to(&mut self, message_id: u32) {
         self.sets.retain(|set| set.message_id > message_id);
     }
 
@@ -132,7 +132,7 @@ impl RekeyReassembly {
 
     /// Returns the number of buffered messages and their total size in bytes.
     #[cfg(test)]
-    pub(super) fn size(&self) -> (usize, usize) {
+    pub(super) fn buffer_usage(&self) -> (usize, usize) {
         let bytes = self.sets.iter().map(|set| set.reassembly.buffered_bytes());
         (self.sets.len(), bytes.sum())
     }

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::Secret;
-use crate::exchange::delivery::{Deletes, InbandRekey, Registration};
+use crate::exchange::delivery::{InbandRekey, Registration, SaDeletions};
 use crate::keys::tree::WorkingKeyPath;
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::{GroupSecurityAssociation, Header, RekeySpi};
 
 use super::error::RekeyError;
@@ -39,7 +39,7 @@ pub struct Receiver {
     /// The most recently announced Deactivation Time Delay (DTD).
     deactivation_delay: Duration,
     /// The mode for decoding IANA private-use values from the key server.
-    private: PrivateUse,
+    private: PrivateUseMode,
     rejected_policy: Option<GroupSecurityAssociation>,
 }
 
@@ -106,7 +106,7 @@ impl Receiver {
     ///   must register again, because the stale response would replace new keys with deleted ones.
     /// * The key servers were rolled back, for example to a backup. In this case the position did
     ///   not change. The caller must start over with [`Self::from_registration`].
-    pub fn is_ahead_of(&self, registration: &Registration) -> bool {
+    pub fn is_newer_than(&self, registration: &Registration) -> bool {
         let Some(policy) = registration.gsa.rekey() else {
             return false;
         };
@@ -147,12 +147,12 @@ impl Receiver {
     /// # Errors
     ///
     /// [`RekeyError::Setup`]. The receiver is left unchanged.
-    pub fn handle_inband(
+    pub fn handle_inband_rekey(
         &mut self,
         now: Instant,
         rekey: &InbandRekey,
     ) -> Result<Option<RekeySpi>, RekeyError> {
-        let new = content::rekey_sa_from_inband(now, self.sas.last(), rekey)
+        let new = content::rekey_sa_from_inband_rekey(now, self.sas.last(), rekey)
             .map_err(RekeyError::Setup)?;
         if let Some(gsa) = &rekey.gsa {
             self.record_next_spis_and_delay(gsa);
@@ -161,7 +161,7 @@ impl Receiver {
         if let Some(new) = new {
             self.install(now, new);
         }
-        self.retire(now, &rekey.deletes, &rekey.deleted_rekey_sas);
+        self.retire_deleted_sas(now, &rekey.deletes, &rekey.deleted_rekey_sas);
         Ok(spi)
     }
 
@@ -179,7 +179,9 @@ impl Receiver {
         self.record_next_spis_and_delay(&registration.gsa);
         self.working_key_path = std::mem::take(&mut registration.working_key_path);
         let key = &registration.acknowledgement_key;
-        self.acknowledgement = registration.registration_id.map(|id| (id, key.duplicate()));
+        self.acknowledgement = registration
+            .registration_id
+            .map(|id| (id, key.clone_secret()));
         self.install(now, sa);
     }
 
@@ -213,13 +215,18 @@ impl Receiver {
             Some(seconds) => Duration::from_secs(seconds.into()),
             // Use zero if a third-party key server omits the deactivation delay
             // (RFC 9838 §4.4.3.1.1).
-            None if self.private == PrivateUse::ThirdParty => Duration::ZERO,
+            None if self.private == PrivateUseMode::ThirdParty => Duration::ZERO,
             None => self.deactivation_delay,
         };
     }
 
     /// Retires the deleted Rekey SAs so that they accept no new messages.
-    fn retire(&mut self, now: Instant, deletes: &Deletes, deleted_spis: &[RekeySpi]) {
+    fn retire_deleted_sas(
+        &mut self,
+        now: Instant,
+        deletes: &SaDeletions,
+        deleted_spis: &[RekeySpi],
+    ) {
         for sa in &mut self.sas {
             if deletes.excluded || deleted_spis.contains(&sa.spi) {
                 sa.retires_at = Some(now);
@@ -229,7 +236,7 @@ impl Receiver {
 
     /// Returns whether an IKE message belongs to this group. The message's SPI must match an
     /// installed or announced Rekey SA. `message` excludes the non-ESP marker.
-    pub fn matches_message(&self, message: &[u8]) -> bool {
+    pub fn matches_message_spi(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| {
             let spi = header.rekey_spi();
             self.sas.iter().any(|sa| sa.spi == spi) || self.announced_spis.contains(&spi)
@@ -259,14 +266,19 @@ impl Receiver {
     pub fn build_registration_check(&self, nonce: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         let sa = self.active_sa()?;
-        time::build_check(sa.spi, sa.next_message_id?, *registration_id, nonce, key).ok()
+        time::build_registration_check(sa.spi, sa.next_message_id?, *registration_id, nonce, key)
+            .ok()
     }
 
     /// Parses the key server's response to a registration status query. The response must echo
     /// `nonce`. `message` excludes the non-ESP marker.
-    pub fn parse_check_response(&self, nonce: u64, message: &[u8]) -> Option<time::CheckResponse> {
+    pub fn parse_registration_check_response(
+        &self,
+        nonce: u64,
+        message: &[u8],
+    ) -> Option<time::RegistrationCheckResponse> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::parse_check_response(message, *registration_id, nonce, key)
+        time::parse_registration_check_response(message, *registration_id, nonce, key)
     }
 
     /// Parses a time response and returns the group clock (pseudotime) in milliseconds. The

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::crypto::digest::sha256;
 use crate::crypto::public_key::PublicKey;
-use crate::exchange::encrypted::authenticated_bytes;
+use crate::exchange::encrypted::encode_authenticated_bytes;
 use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
 use crate::wire::payload::PayloadChain;
@@ -97,7 +97,7 @@ impl RekeySa {
 
     /// Marks the last authenticated rekey as applied and acknowledged. Retransmissions of that
     /// rekey are then acknowledged too.
-    pub(super) fn acknowledge_last(&mut self, now: Instant) {
+    pub(super) fn mark_last_rekey_acknowledged(&mut self, now: Instant) {
         if let Some(last) = &mut self.last_message {
             last.acknowledged_at = Some(now);
         }
@@ -105,7 +105,7 @@ impl RekeySa {
 
     /// Rolls back the anti-replay state, so that a retransmission of the last rekey is treated as
     /// new. `message_id` identifies that rekey.
-    pub(super) fn roll_back(&mut self, message_id: u32) {
+    pub(super) fn roll_back_replay_state(&mut self, message_id: u32) {
         self.next_message_id = Some(message_id);
         self.last_message = None;
     }
@@ -158,7 +158,7 @@ impl RekeySa {
             self.auth_key = key;
         }
         self.next_message_id = message_id.checked_add(1);
-        self.reassembly.discard_through(message_id);
+        self.reassembly.discard_up_to(message_id);
         self.last_message = Some(LastMessage {
             message_id,
             digests,
@@ -178,7 +178,7 @@ impl RekeySa {
         message: &Message<'_>,
         digest: [u8; 32],
     ) -> Result<Option<DecryptedRekey>, RekeyError> {
-        let key = self.keys.encryption();
+        let key = self.keys.encryption_key();
         match &message.protected {
             None => Err(RekeyError::Header),
             Some(ProtectedPayload::Unfragmented(payload)) => {
@@ -222,7 +222,7 @@ impl RekeySa {
         let field = zeroed.bytes.get_mut(range).ok_or_else(unsigned)?;
         let signature = field.to_vec();
         field.fill(0);
-        let bytes = authenticated_bytes(header, flags, &zeroed)
+        let bytes = encode_authenticated_bytes(header, flags, &zeroed)
             .map_err(|_| RekeyError::Signature("the message is too long to be signed"))?;
         let signed_by = |key: &PublicKey| key.verify(identifier, &bytes, &signature).is_ok();
         if signed_by(&self.auth_key) {
@@ -296,7 +296,7 @@ mod tests {
         let part = vec![0; length];
         seal_fragment(
             &header,
-            sa.keys.encryption(),
+            sa.keys.encryption_key(),
             iv,
             PayloadType::DELETE,
             position,
@@ -314,7 +314,7 @@ mod tests {
                 let bytes = fragment(&sa, message_id, number, 128, 1000);
                 let message = Message::parse(&bytes).expect("parses");
                 let _ = sa.authenticate(now, &message, &bytes);
-                let (sets, bytes) = sa.reassembly.size();
+                let (sets, bytes) = sa.reassembly.buffer_usage();
                 assert!(
                     sets <= MAX_FRAGMENT_SETS && bytes <= MAX_FRAGMENT_SETS * MAX_REASSEMBLED_LEN
                 );
@@ -322,7 +322,7 @@ mod tests {
         }
         assert!(sa.reassembly_deadline().is_some());
         sa.handle_timeout(now + Duration::from_secs(60));
-        assert_eq!(sa.reassembly.size(), (0, 0));
+        assert_eq!(sa.reassembly.buffer_usage(), (0, 0));
         assert_eq!(sa.reassembly_deadline(), None);
     }
 
@@ -337,6 +337,6 @@ mod tests {
             sa.authenticate(now, &message, &bytes).err(),
             Some(RekeyError::Integrity)
         );
-        assert_eq!(sa.reassembly.size(), (0, 0));
+        assert_eq!(sa.reassembly.buffer_usage(), (0, 0));
     }
 }

@@ -13,7 +13,7 @@ use super::RESET_MESSAGE_ID;
 use crate::Secret;
 use crate::crypto::digest::sha256;
 use crate::crypto::signature::Signer;
-use crate::exchange::encrypted::authenticated_bytes;
+use crate::exchange::encrypted::encode_authenticated_bytes;
 use crate::exchange::key_download;
 use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
@@ -51,7 +51,7 @@ pub struct KeyUpdate<'a> {
     /// current Rekey SA's key-wrapping key (GSK_w).
     pub data: Vec<(Spi, &'a Secret)>,
     /// The key of a new Rekey SA.
-    pub rekey: Option<(RekeySpi, NewRekeyKey<'a>)>,
+    pub rekey: Option<(RekeySpi, NewRekeySaKey<'a>)>,
     /// New LKH keys, already encrypted.
     pub wrap_keys: Vec<WrappedKey>,
     /// A new public key (DER SubjectPublicKeyInfo) for verifying subsequent rekeys, if the signing
@@ -60,7 +60,7 @@ pub struct KeyUpdate<'a> {
 }
 
 /// The key of a new Rekey SA. It is either plaintext or already encrypted with LKH keys.
-pub enum NewRekeyKey<'a> {
+pub enum NewRekeySaKey<'a> {
     /// Plaintext keying material for all current members. The message builder encrypts it with the
     /// current Rekey SA's key-wrapping key (GSK_w).
     Plain(&'a Secret),
@@ -112,7 +112,7 @@ pub fn build(
         message_id => u64::from(message_id) << 32,
     };
     let iv = |fragment: u16| (first_iv ^ u64::from(fragment)).to_be_bytes();
-    let datagrams = protect::seal(&header, keys.encryption(), iv, &chain, fragment_size)?;
+    let datagrams = protect::seal(&header, keys.encryption_key(), iv, &chain, fragment_size)?;
     let max_len = datagrams.iter().map(Vec::len).max().unwrap_or(0);
     check_limit("datagram without fragments", MAX_DATAGRAM_LEN, max_len)?;
     Ok(datagrams)
@@ -148,14 +148,14 @@ fn build_payloads(
 }
 
 fn build_kd_payload(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownload, WrapError> {
-    let default_key = keys.key_wrap();
+    let default_key = keys.key_wrap_key();
     let rekey = match &update.rekey {
         None => None,
-        Some((spi, NewRekeyKey::Plain(key))) => Some((
+        Some((spi, NewRekeySaKey::Plain(key))) => Some((
             *spi,
             vec![key_download::wrap_with_default_key(default_key, 0, key)?],
         )),
-        Some((spi, NewRekeyKey::Wrapped(keys))) => Some((*spi, keys.clone())),
+        Some((spi, NewRekeySaKey::Wrapped(keys))) => Some((*spi, keys.clone())),
     };
     let member = MemberKeyBag {
         wrap_keys: update.wrap_keys.clone(),
@@ -173,7 +173,7 @@ fn sign(header: &Header, chain: &mut PayloadChain, signer: &dyn Signer) -> Resul
         .ok()
         .flatten()
         .ok_or(BuildError::Sign)?;
-    let bytes = authenticated_bytes(header, 0, chain)?;
+    let bytes = encode_authenticated_bytes(header, 0, chain)?;
     let signature = signer.sign(&bytes).map_err(|_| BuildError::Sign)?;
     let field = chain
         .bytes

@@ -33,7 +33,7 @@ use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
 use super::mac_message::{self, MacMessage, MacMessageError, MessageKind};
 
 /// Combined length in bytes of the registration ID, nonce and pseudotime.
-const CONTENT_LENGTH: usize = 24;
+const NOTIFY_CONTENT_LENGTH: usize = 24;
 
 const QUERY_KIND: MessageKind = MessageKind {
     exchange: ExchangeType::GETVPN_PSEUDOTIME,
@@ -53,7 +53,7 @@ fn null_mac_key() -> Secret {
 
 /// The key server's answer when a member asks whether it is still registered and up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CheckResponse {
+pub enum RegistrationCheckResponse {
     /// The key server knows the registration, and the member has every rekey.
     Registered,
     /// The member should register again. This response is not authenticated.
@@ -70,7 +70,7 @@ pub struct TimeQuery {
     /// provided.
     pub estimate_ms: u64,
     nonce: u64,
-    message: MacMessage<CONTENT_LENGTH>,
+    message: MacMessage<NOTIFY_CONTENT_LENGTH>,
 }
 
 /// Builds a query for the group clock (pseudotime). The result excludes the non-ESP marker.
@@ -91,7 +91,7 @@ pub(super) fn build_query(
 /// Builds a query that asks whether the member is still registered and up to date. `spi` and
 /// `next_message_id` identify the next rekey that the member expects. The result excludes the
 /// non-ESP marker.
-pub(super) fn build_check(
+pub(super) fn build_registration_check(
     spi: RekeySpi,
     next_message_id: u32,
     registration_id: u64,
@@ -105,16 +105,16 @@ pub(super) fn build_check(
 
 /// Parses the response to a registration status query. The response must echo `nonce`. Returns
 /// `None` for any other message.
-pub(super) fn parse_check_response(
+pub(super) fn parse_registration_check_response(
     message: &[u8],
     registration_id: u64,
     nonce: u64,
     key: &Secret,
-) -> Option<CheckResponse> {
+) -> Option<RegistrationCheckResponse> {
     match parse_response(message, registration_id, nonce, key) {
-        Some(_) => Some(CheckResponse::Registered),
+        Some(_) => Some(RegistrationCheckResponse::Registered),
         None => parse_response(message, registration_id, nonce, &null_mac_key())
-            .map(|_| CheckResponse::RegisterAgain),
+            .map(|_| RegistrationCheckResponse::RegisterAgain),
     }
 }
 
@@ -153,7 +153,7 @@ impl TimeQuery {
     /// # Errors
     ///
     /// See [`Self::build_response`].
-    pub fn build_register_again(&self) -> Result<Vec<u8>, WriteError> {
+    pub fn build_reregister_response(&self) -> Result<Vec<u8>, WriteError> {
         self.build_response(0, &null_mac_key())
     }
 
@@ -187,7 +187,7 @@ fn encode_content(registration_id: u64, nonce: u64, pseudotime_ms: u64) -> Vec<u
     numbers.map(u64::to_be_bytes).concat()
 }
 
-fn decode_content(content: &[u8; CONTENT_LENGTH]) -> [u64; 3] {
+fn decode_content(content: &[u8; NOTIFY_CONTENT_LENGTH]) -> [u64; 3] {
     let mut numbers = [0; 3];
     for (number, bytes) in numbers.iter_mut().zip(content.as_chunks::<8>().0) {
         *number = u64::from_be_bytes(*bytes);
@@ -229,15 +229,19 @@ mod tests {
     #[test]
     fn an_unauthenticated_response_can_only_request_a_registration() {
         let key = Secret::new(vec![1; 32]);
-        let request = build_check(SPI, 0, 77, 5, &key).expect("a message");
+        let request = build_registration_check(SPI, 0, 77, 5, &key).expect("a message");
         let query = parse(&request).expect("a valid query");
         assert_eq!(query.rekey_position(), Some((SPI, 0)));
         let known = query.build_response(9, &key).expect("a message");
-        let unknown = query.build_register_again().expect("a message");
+        let unknown = query.build_reregister_response().expect("a message");
         assert_eq!(unknown.len(), request.len(), "no amplification");
-        let read = |message: &[u8], nonce| parse_check_response(message, 77, nonce, &key);
-        assert_eq!(read(&known, 5), Some(CheckResponse::Registered));
-        assert_eq!(read(&unknown, 5), Some(CheckResponse::RegisterAgain));
+        let read =
+            |message: &[u8], nonce| parse_registration_check_response(message, 77, nonce, &key);
+        assert_eq!(read(&known, 5), Some(RegistrationCheckResponse::Registered));
+        assert_eq!(
+            read(&unknown, 5),
+            Some(RegistrationCheckResponse::RegisterAgain)
+        );
         assert_eq!(read(&unknown, 6), None, "the response must echo the nonce");
         assert_eq!(
             parse_response(&unknown, 77, 5, &key),

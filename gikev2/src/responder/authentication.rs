@@ -35,7 +35,7 @@ impl Responder {
         let local_auth = match self.authenticate(sa, header, &identity, &request) {
             Ok(local_auth) => local_auth,
             Err(error) => {
-                let rejection = Payload::notification(NotifyType::AUTHENTICATION_FAILED);
+                let rejection = Payload::from_notify_type(NotifyType::AUTHENTICATION_FAILED);
                 let disposition = self.send_response(sa, reply_path, header, &[rejection]);
                 let reason = RejectReason::Authentication(error);
                 self.report_rejection(reply_path.remote, Some(identity), reason);
@@ -58,7 +58,7 @@ impl Responder {
         if request.security_association.is_some() || request.has_traffic_selectors {
             // The peer also requested a Child SA, which is not supported. Reject the Child SA but
             // keep the IKE SA (RFC 7296 §1.2).
-            response.push(Payload::notification(NotifyType::NO_PROPOSAL_CHOSEN));
+            response.push(Payload::from_notify_type(NotifyType::NO_PROPOSAL_CHOSEN));
         }
         let ike_sa = IkeSaHandle(sa.serial);
         self.events.push_back(Event::Authenticated {

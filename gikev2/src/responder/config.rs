@@ -131,7 +131,7 @@ pub struct Limits {
 
 impl Limits {
     /// Returns `capacity * threshold_percent / 100`.
-    pub(super) fn apply_threshold(&self, capacity: usize) -> usize {
+    pub(super) fn effective_capacity(&self, capacity: usize) -> usize {
         capacity.saturating_mul(usize::from(self.threshold_percent)) / 100
     }
 }

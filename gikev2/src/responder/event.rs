@@ -12,7 +12,7 @@ use crate::wire::{
 
 /// Maximum number of data SAs that a member can report as nearly exhausted. The limit exceeds the
 /// number of SAs in any group.
-pub(super) const MAX_USED_TRAFFIC_KEYS: usize = 64;
+pub(super) const MAX_NEARLY_EXHAUSTED_SAS: usize = 64;
 
 /// A handle to a pending registration request. It becomes stale once the response is sent or the
 /// IKE SA closes.
@@ -151,11 +151,11 @@ impl std::fmt::Debug for RegistrationRequest {
 }
 
 /// The policy and keys sent to an accepted member.
-pub struct Grant {
+pub struct RegistrationResponse {
     /// The Rekey SA, data SA and group-wide policies.
     pub gsa: GroupSecurityAssociation,
     /// Keys for every SA in `gsa`.
-    pub keys: GrantKeys,
+    pub keys: RegistrationResponseKeys,
     /// The registration ID that the member includes in rekey acknowledgements. Only sent to members
     /// that support acknowledgements.
     pub registration_id: u64,
@@ -164,9 +164,9 @@ pub struct Grant {
 /// The keys in a [`RegistrationResponse`]. The responder encrypts any plaintext keys with the IKE
 /// SA's key-wrapping key (GSK_w).
 #[derive(Default)]
-pub struct GrantKeys {
+pub struct RegistrationResponseKeys {
     /// The Rekey SA's key, when `gsa` has a Rekey SA policy.
-    pub rekey: Option<RekeyKeyGrant>,
+    pub rekey: Option<RekeySaSpiAndKey>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
     /// Plaintext LKH keys and their Key IDs. The responder encrypts them with the IKE SA's
@@ -181,16 +181,16 @@ pub struct GrantKeys {
 }
 
 /// The Rekey SA's SPI and key, as sent in a [`RegistrationResponse`].
-pub struct RekeyKeyGrant {
+pub struct RekeySaSpiAndKey {
     /// The SPI of the Rekey SA.
     pub spi: RekeySpi,
     /// The Rekey SA's keying material.
-    pub key: RekeyKey,
+    pub key: RekeySaKeyMaterial,
 }
 
 /// The Rekey SA key to send to a registering member. It is either plaintext or already encrypted
 /// with an LKH key.
-pub enum RekeyKey {
+pub enum RekeySaKeyMaterial {
     /// The Rekey SA's keying material (GSK_e ‖ GSK_w) in plaintext. The responder encrypts it with
     /// the IKE SA's key-wrapping key.
     Plain(Secret),

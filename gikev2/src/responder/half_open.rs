@@ -66,7 +66,7 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// spoofed requests from evicting an SA.
     pub(super) fn requires_cookie(&self, source: IpAddr, limits: &Limits) -> bool {
         let limit = limits
-            .apply_threshold(limits.max_half_open)
+            .effective_capacity(limits.max_half_open)
             .min(limits.max_registrations / 2);
         self.total >= limits.cookie_threshold.min(limit)
             || self.count_for_source(source) >= limits.cookie_threshold_per_source
@@ -74,8 +74,12 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
 
     /// Finds a source address with more than `limit` half-open SAs and returns its oldest SA. Skips
     /// `requester`.
-    pub(super) fn oldest_of_source_over_limit(&self, limit: usize, source: IpAddr) -> Option<Name> {
-        let prefix = source_prefix(source);
+    pub(super) fn find_sa_over_source_limit(
+        &self,
+        limit: usize,
+        requester: IpAddr,
+    ) -> Option<Name> {
+        let prefix = source_prefix(requester);
         let (_, sas) = self
             .by_source
             .iter()
@@ -88,10 +92,10 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// The choice is the oldest SA of the busiest source address. That address must have at least
     /// `2 * (n + 1)` SAs, where `n` is the requester's count. This keeps similarly loaded sources
     /// from evicting each other.
-    fn eviction_candidate(&self, source: IpAddr) -> Option<(Name, Instant)> {
+    fn eviction_candidate(&self, requester: IpAddr) -> Option<(Name, Instant)> {
         let (prefix, min_count) = (
-            source_prefix(source),
-            2 * (self.count_for_source(source) + 1),
+            source_prefix(requester),
+            2 * (self.count_for_source(requester) + 1),
         );
         let others = self.by_source.iter().filter(|(other, _)| **other != prefix);
         let (_, busiest) = others.max_by_key(|(_, sas)| sas.len())?;
@@ -101,7 +105,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
 
     /// Returns the SA chosen by [`Self::eviction_candidate`], but only if it is older than the
     /// eviction grace period.
-    pub(super) fn stalled_eviction_candidate(&self, now: Instant, source: IpAddr) -> Option<Name> {
+    pub(super) fn eviction_candidate_after_grace_period(
+        &self,
+        now: Instant,
+        source: IpAddr,
+    ) -> Option<Name> {
         self.eviction_candidate(source)
             .filter(|(_, created_at)| now >= *created_at + EVICTION_GRACE_PERIOD)
             .map(|(oldest, _)| oldest)
@@ -227,9 +235,15 @@ mod tests {
             HalfOpenCapacity::Full
         );
         let third = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 3));
-        assert_eq!(half_open.stalled_eviction_candidate(now, third), None);
+        assert_eq!(
+            half_open.eviction_candidate_after_grace_period(now, third),
+            None
+        );
         let later = now + EVICTION_GRACE_PERIOD;
-        assert_eq!(half_open.stalled_eviction_candidate(later, third), Some(3));
+        assert_eq!(
+            half_open.eviction_candidate_after_grace_period(later, third),
+            Some(3)
+        );
     }
 
     #[test]

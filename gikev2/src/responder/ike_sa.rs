@@ -8,9 +8,9 @@ use crate::crypto::digest::sha256;
 use crate::exchange::authentication::Transcript;
 use crate::exchange::datagram::ReplyPath;
 use crate::exchange::key_schedule::{KeySchedule, Role};
-use crate::exchange::message_id::{ReceiveWindow, SendCounter};
+use crate::exchange::message_id::{MessageIdCounter, ReceiveWindow};
 use crate::exchange::protect::{self, MIN_FRAGMENT_SIZE};
-use crate::exchange::reassembly::Reassembly;
+use crate::exchange::reassembly::ReassemblyBuffer;
 use crate::exchange::retransmit::PendingExchange;
 use crate::wire::payload::PayloadChain;
 use crate::wire::{
@@ -49,7 +49,12 @@ pub(super) struct PendingRegistration {
 
 impl State {
     /// Returns whether a request of type `exchange` is allowed in this state.
-    pub(super) fn allows(&self, exchange: ExchangeType, key_wrap: bool, childless: bool) -> bool {
+    pub(super) fn allows_exchange(
+        &self,
+        exchange: ExchangeType,
+        key_wrap: bool,
+        childless: bool,
+    ) -> bool {
         match self {
             Self::KeyExchange(_) => exchange == ExchangeType::IKE_INTERMEDIATE,
             Self::Authentication => match exchange {
@@ -94,7 +99,7 @@ pub(super) struct PeerInfo {
 
 impl PeerInfo {
     /// Builds the GSA payload for this peer, omitting private attributes for third-party peers.
-    pub(super) fn gsa_payload(&self, gsa: GroupSecurityAssociation) -> Payload {
+    pub(super) fn build_gsa_payload(&self, gsa: GroupSecurityAssociation) -> Payload {
         Payload::GroupSecurityAssociation(if self.is_getvpn {
             gsa
         } else {
@@ -153,8 +158,8 @@ pub(super) struct IkeSa {
     pub(super) identity: Option<Identification>,
     pub(super) certificate: Option<PeerCertificate>,
     pub(super) window: ReceiveWindow,
-    pub(super) reassembly: Reassembly,
-    pub(super) request_ids: SendCounter,
+    pub(super) reassembly: ReassemblyBuffer,
+    pub(super) request_ids: MessageIdCounter,
     /// The key server's in-flight request, if any.
     pub(super) pending_exchange: Option<PendingExchange>,
     /// Whether to delete the IKE SA once the in-flight request completes.
@@ -202,8 +207,8 @@ impl IkeSa {
             identity: None,
             certificate: None,
             window: ReceiveWindow::starting_at(1),
-            reassembly: Reassembly::default(),
-            request_ids: SendCounter::default(),
+            reassembly: ReassemblyBuffer::default(),
+            request_ids: MessageIdCounter::default(),
             pending_exchange: None,
             close_after_response: false,
             deadline: now + config.limits.half_open_lifetime,
@@ -223,7 +228,7 @@ impl IkeSa {
     }
 
     /// Keeps the SA open until at least `deadline`, even if later exchanges reset the idle timeout.
-    pub(super) fn keep_until(&mut self, deadline: Instant) {
+    pub(super) fn keep_open_until(&mut self, deadline: Instant) {
         self.keep_open_until = self.keep_open_until.max(Some(deadline));
         self.deadline = self.deadline.max(deadline);
     }
@@ -239,7 +244,7 @@ impl IkeSa {
     /// Reduces the fragment size for responses if an authenticated request used smaller fragments.
     /// The peer may have detected a low path MTU.
     fn update_fragment_size(&mut self, message: &Message<'_>, datagram: &[u8]) {
-        if let Some(size) = protect::requested_fragment_size(message, datagram) {
+        if let Some(size) = protect::response_fragment_size(message, datagram) {
             self.fragment_size = self.fragment_size.min(size);
         }
     }
@@ -291,7 +296,7 @@ impl IkeSa {
             .map(|cached_response| cached_response.retransmit(now, self.fragment_size))
     }
 
-    fn header(&self, exchange: ExchangeType, response: bool, message_id: u32) -> Header {
+    fn build_header(&self, exchange: ExchangeType, response: bool, message_id: u32) -> Header {
         Header {
             initiator_spi: self.initiator_spi,
             responder_spi: self.responder_spi,
@@ -311,7 +316,7 @@ impl IkeSa {
     ) -> Result<Vec<Vec<u8>>, WriteError> {
         let (exchange, message_id) = (request.exchange, request.message_id);
         let chain = PayloadChain::write(payloads)?;
-        let header = self.header(exchange, true, message_id);
+        let header = self.build_header(exchange, true, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
             self.schedule
                 .update_int_auth(Role::Responder, &header, 0, &chain)?;
@@ -344,7 +349,7 @@ impl IkeSa {
     ) -> Option<(u32, Vec<Vec<u8>>)> {
         let message_id = self.request_ids.allocate()?;
         let chain = PayloadChain::write(payloads).ok()?;
-        let header = self.header(exchange, false, message_id);
+        let header = self.build_header(exchange, false, message_id);
         let fragment_size = self.peer.fragmentation.then_some(self.fragment_size);
         let datagrams = self.schedule.seal(&header, &chain, fragment_size).ok()?;
         Some((message_id, datagrams))

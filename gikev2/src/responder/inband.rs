@@ -6,7 +6,7 @@ use std::time::Instant;
 use crate::Entropy;
 use crate::Secret;
 use crate::exchange::key_download;
-use crate::exchange::policy::{self, GsaExchange};
+use crate::exchange::policy::{self, GsaExchangeKind};
 use crate::keys::wrap::WrapError;
 use crate::wire::{
     Delete, ExchangeType, GroupSecurityAssociation, MemberKeyBag, Payload, RekeySpi, Spi,
@@ -35,7 +35,7 @@ pub enum InbandRekey {
 
 /// An error sending an in-band rekey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InbandError {
+pub enum InbandRekeyError {
     /// The IKE SA no longer exists, does not belong to a group member, or is busy with another
     /// exchange.
     #[error("cannot send an inband rekey: the IKE SA is closed, busy or has no key wrap algorithm")]
@@ -58,63 +58,70 @@ impl Responder {
     /// # Errors
     ///
     /// [`InbandRekeyError`], in which case nothing was sent.
-    pub fn rekey_inband(
+    pub fn send_inband_rekey(
         &mut self,
         now: Instant,
         ike_sa: IkeSaHandle,
         rekey: &InbandRekey,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), InbandError> {
-        let mut sa = self.sas.remove(&ike_sa.0).ok_or(InbandError::Unavailable)?;
-        let outcome = self.send_inband(&mut ExchangeContext { now, entropy }, &mut sa, rekey);
-        self.apply_disposition(sa, SaDisposition::Keep);
+    ) -> Result<(), InbandRekeyError> {
+        let mut sa = self
+            .sas
+            .remove(&ike_sa.0)
+            .ok_or(InbandRekeyError::Unavailable)?;
+        let outcome =
+            self.send_inband_rekey_on_sa(&mut ExchangeContext { now, entropy }, &mut sa, rekey);
+        self.reinsert_or_destroy_sa(sa, SaDisposition::Keep);
         outcome
     }
 
-    fn send_inband(
+    fn send_inband_rekey_on_sa(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
         rekey: &InbandRekey,
-    ) -> Result<(), InbandError> {
+    ) -> Result<(), InbandRekeyError> {
         let can_rekey = matches!(sa.state, State::Established) && sa.schedule.suite().key_wrap;
         if !can_rekey || sa.pending_exchange.is_some() {
-            return Err(InbandError::Unavailable);
+            return Err(InbandRekeyError::Unavailable);
         }
         let payloads = build_payloads(sa, rekey)?;
         self.send_request(cx, sa, ExchangeType::GSA_INBAND_REKEY, &payloads)
-            .ok_or(InbandError::Encoding)
+            .ok_or(InbandRekeyError::Encoding)
     }
 }
 
 /// Builds the payloads of an in-band rekey: either GSA and KD, or Delete. Validates the content as
 /// a member would.
-fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError> {
+fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandRekeyError> {
     let (gsa, rekey, data) = match rekey {
         InbandRekey::Deletes(deletes) if deletes.is_empty() => {
-            return Err(InbandError::Content("the list of SAs to delete is empty"));
+            return Err(InbandRekeyError::Content(
+                "the list of SAs to delete is empty",
+            ));
         }
         InbandRekey::Deletes(deletes) => {
             return Ok(deletes.iter().cloned().map(Payload::Delete).collect());
         }
         InbandRekey::Keys { gsa, rekey, data } => (gsa, rekey, data),
     };
-    policy::validate_gsa(gsa, &[], GsaExchange::InbandRekey).map_err(InbandError::Content)?;
+    policy::validate_gsa(gsa, &[], GsaExchangeKind::InbandRekey)
+        .map_err(InbandRekeyError::Content)?;
     let default_key = sa
         .schedule
-        .key_wrap_key()
-        .map_err(|_| InbandError::Encoding)?;
-    let encoding = |_: WrapError| InbandError::Encoding;
+        .derive_key_wrap_key()
+        .map_err(|_| InbandRekeyError::Encoding)?;
+    let encoding = |_: WrapError| InbandRekeyError::Encoding;
     let rekey = match (gsa.rekey(), rekey) {
         (None, None) => None,
         (Some(policy), Some((spi, key))) if policy.spi == *spi => {
-            key_download::split_rekey_sa_keys(policy, key).map_err(InbandError::Content)?;
+            key_download::split_rekey_sa_keys(policy, key).map_err(InbandRekeyError::Content)?;
             let sa_key =
                 key_download::wrap_with_default_key(&default_key, 0, key).map_err(encoding)?;
             Some((*spi, vec![sa_key]))
         }
         _ => {
-            return Err(InbandError::Content(
+            return Err(InbandRekeyError::Content(
                 "the Rekey SA's policy or key is missing, or their SPIs differ",
             ));
         }
@@ -122,7 +129,7 @@ fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, Inban
     let data = data.iter().map(|(spi, key)| (*spi, key));
     let keys = key_download::build_key_download(&default_key, rekey, data, MemberKeyBag::default())
         .map_err(encoding)?;
-    key_download::unwrap_data_keys(gsa, &keys, &default_key).map_err(InbandError::Content)?;
-    let policy = sa.peer.gsa_payload(gsa.clone());
+    key_download::unwrap_data_keys(gsa, &keys, &default_key).map_err(InbandRekeyError::Content)?;
+    let policy = sa.peer.build_gsa_payload(gsa.clone());
     Ok(vec![policy, Payload::KeyDownload(keys)])
 }

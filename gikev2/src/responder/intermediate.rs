@@ -10,7 +10,7 @@ use super::{ExchangeContext, RejectReason, ReplyPath, Responder, SaDisposition};
 impl Responder {
     /// Responds to the additional key exchange. The response uses the old keys, and all later
     /// messages use the updated keys.
-    pub(super) fn handle_intermediate(
+    pub(super) fn handle_intermediate_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::exchange::key_schedule::Role;
 use crate::exchange::message_id::WindowPosition;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::protect::OpenOutcome;
-use crate::exchange::reassembly::Reassembly;
+use crate::exchange::protect::DecryptOutcome;
+use crate::exchange::reassembly::ReassemblyBuffer;
 use crate::exchange::retransmit::{OutstandingRequest, PendingExchange, RetransmitAction};
 use crate::wire::payload::PayloadChain;
 use crate::wire::{
@@ -33,7 +33,7 @@ const MAX_UNAUTHENTICATED_BYTES: usize = 32 * 1024;
 
 impl Responder {
     /// Handles an encrypted message for `sa`.
-    pub(super) fn handle_protected(
+    pub(super) fn handle_encrypted_message(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
@@ -57,7 +57,7 @@ impl Responder {
             WindowPosition::Retransmitted => {
                 let response =
                     sa.retransmit_response(cx.now, reply_path.remote, &message, datagram);
-                self.transmit(reply_path, response);
+                self.queue_datagrams(reply_path, response);
                 return SaDisposition::Keep;
             }
             WindowPosition::Next => {}
@@ -65,17 +65,17 @@ impl Responder {
         let key_wrap = sa.schedule.suite().key_wrap;
         if !sa
             .state
-            .allows(header.exchange, key_wrap, self.config.childless)
+            .allows_exchange(header.exchange, key_wrap, self.config.childless)
         {
             return SaDisposition::Keep;
         }
         let (chain, flags) = match sa.schedule.open(cx.now, &message, &mut sa.reassembly) {
-            OpenOutcome::Rejected => return SaDisposition::Keep,
-            OpenOutcome::Incomplete => {
+            DecryptOutcome::Rejected => return SaDisposition::Keep,
+            DecryptOutcome::Incomplete => {
                 sa.record_request(&message, datagram);
                 return self.enforce_reassembly_limit(sa);
             }
-            OpenOutcome::Complete(chain, flags) => (chain, flags),
+            DecryptOutcome::Complete(chain, flags) => (chain, flags),
         };
         sa.record_request(&message, datagram);
         sa.window.advance();
@@ -91,7 +91,7 @@ impl Responder {
             return SaDisposition::Keep;
         }
         let field = Field::new("fragmented message", 0);
-        let error = field.wrong_length("at most 32768 before authentication", buffered);
+        let error = field.length_error("at most 32768 before authentication", buffered);
         self.report_sa_rejection(sa, RejectReason::Malformed(error));
         SaDisposition::Remove
     }
@@ -111,7 +111,7 @@ impl Responder {
                     .id_reserved_bytes(crate::wire::PayloadType::IDENTIFICATION_INITIATOR),
                 ..request
             },
-            Err(error) => return self.handle_malformed(cx, sa, reply_path, header, error),
+            Err(error) => return self.handle_malformed_request(cx, sa, reply_path, header, error),
         };
         match header.exchange {
             ExchangeType::IKE_INTERMEDIATE => {
@@ -121,7 +121,7 @@ impl Responder {
                 if updated.is_err() {
                     return SaDisposition::Remove;
                 }
-                self.handle_intermediate(cx, sa, reply_path, header, &request)
+                self.handle_intermediate_request(cx, sa, reply_path, header, &request)
             }
             ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {
                 self.handle_authentication(cx, sa, reply_path, header, request)
@@ -136,7 +136,7 @@ impl Responder {
                 // Reject CREATE_CHILD_SA. Child SAs are not supported, and the IKE SA is too
                 // short-lived to need rekeying.
                 sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
-                let rejection = Payload::notification(NotifyType::NO_ADDITIONAL_SAS);
+                let rejection = Payload::from_notify_type(NotifyType::NO_ADDITIONAL_SAS);
                 self.send_response(sa, reply_path, header, &[rejection])
             }
         }
@@ -145,7 +145,7 @@ impl Responder {
     /// Sends an error response to an authenticated but malformed request, and closes the IKE SA
     /// (RFC 7296 §2.5, §2.21.3). As an exception, an established SA stays open after an unknown
     /// critical payload.
-    fn handle_malformed(
+    fn handle_malformed_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
@@ -173,7 +173,7 @@ impl Responder {
         header: &Header,
         reason: RejectReason,
     ) -> SaDisposition {
-        let rejection = Payload::notification(NotifyType::INVALID_SYNTAX);
+        let rejection = Payload::from_notify_type(NotifyType::INVALID_SYNTAX);
         let disposition = self.send_response(sa, reply_path, header, &[rejection]);
         self.report_sa_rejection(sa, reason);
         self.mark_closed(cx, sa);
@@ -191,7 +191,7 @@ impl Responder {
         let Ok(datagrams) = sa.seal_response(request, payloads) else {
             return SaDisposition::Remove;
         };
-        self.transmit(reply_path, datagrams);
+        self.queue_datagrams(reply_path, datagrams);
         SaDisposition::Keep
     }
 
@@ -244,7 +244,7 @@ impl Responder {
         payloads: &[Payload],
     ) -> Option<()> {
         let (message_id, datagrams) = sa.seal_request(exchange, payloads)?;
-        self.transmit(sa.reply_path, datagrams.clone());
+        self.queue_datagrams(sa.reply_path, datagrams.clone());
         sa.pending_exchange = Some(PendingExchange {
             exchange,
             message_id,
@@ -271,8 +271,8 @@ impl Responder {
         }
         let opened = sa
             .schedule
-            .open(cx.now, message, &mut Reassembly::default());
-        if !matches!(opened, OpenOutcome::Complete(..)) {
+            .open(cx.now, message, &mut ReassemblyBuffer::default());
+        if !matches!(opened, DecryptOutcome::Complete(..)) {
             return SaDisposition::Keep;
         }
         if header.exchange != ExchangeType::GSA_INBAND_REKEY {
@@ -305,7 +305,7 @@ impl Responder {
                 RetransmitAction::GiveUp => return SaDisposition::Remove,
                 RetransmitAction::Resend => {
                     let datagrams = outstanding.datagrams();
-                    self.transmit(sa.reply_path, datagrams);
+                    self.queue_datagrams(sa.reply_path, datagrams);
                 }
             }
         }

@@ -10,12 +10,12 @@ use crate::wire::idg::is_valid_group_id;
 use crate::wire::{Header, KeyDownload, MemberKeyBag, Notify, NotifyType, Payload};
 use crate::{Entropy, Secret};
 
-use super::event::MAX_USED_TRAFFIC_KEYS;
+use super::event::MAX_NEARLY_EXHAUSTED_SAS;
 use super::ike_sa::{IkeSa, PendingRegistration, State};
 use super::{
-    Event, ExchangeContext, Grant, GrantKeys, IkeSaHandle, RegistrationHandle,
-    RegistrationRejection, RegistrationRequest, RejectReason, RekeyKey, ReplyPath, RespondError,
-    Responder, SaDisposition,
+    Event, ExchangeContext, IkeSaHandle, RegistrationHandle, RegistrationRejection,
+    RegistrationRequest, RegistrationResponse, RegistrationResponseKeys, RejectReason,
+    RekeySaKeyMaterial, ReplyPath, RespondError, Responder, SaDisposition,
 };
 
 impl Responder {
@@ -31,12 +31,13 @@ impl Responder {
         &mut self,
         now: Instant,
         handle: RegistrationHandle,
-        grant: Grant,
+        registration: RegistrationResponse,
         entropy: &mut dyn Entropy,
     ) -> Result<(), RespondError> {
         let mut sa = self.take_pending_sa(handle)?;
-        let response = seal_grant_response(&mut sa, grant).ok_or(RespondError::Encoding);
-        let outcome = response.map(|datagrams| self.transmit(sa.reply_path, datagrams));
+        let response =
+            seal_registration_response(&mut sa, registration).ok_or(RespondError::Encoding);
+        let outcome = response.map(|datagrams| self.queue_datagrams(sa.reply_path, datagrams));
         let mut cx = ExchangeContext { now, entropy };
         let disposition = match outcome {
             Ok(()) => {
@@ -50,7 +51,7 @@ impl Responder {
                 RegistrationRejection::RegistrationFailed,
             ),
         };
-        self.apply_disposition(sa, disposition);
+        self.reinsert_or_destroy_sa(sa, disposition);
         outcome
     }
 
@@ -69,7 +70,7 @@ impl Responder {
         let mut sa = self.take_pending_sa(handle)?;
         let disposition =
             self.reject_registration(&mut ExchangeContext { now, entropy }, &mut sa, rejection);
-        self.apply_disposition(sa, disposition);
+        self.reinsert_or_destroy_sa(sa, disposition);
         Ok(())
     }
 
@@ -96,7 +97,7 @@ impl Responder {
             return SaDisposition::Keep;
         };
         let mut payloads = pending.auth_payloads;
-        payloads.push(Payload::notification(rejection.notify_type()));
+        payloads.push(Payload::from_notify_type(rejection.notify_type()));
         sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
         let reply_path = sa.reply_path;
         self.report_sa_rejection(sa, RejectReason::Registration(rejection));
@@ -167,17 +168,17 @@ impl Responder {
             return self.reject_registration(cx, sa, RegistrationRejection::InvalidGroupId);
         }
         let sender_ids = request
-            .notify(NotifyType::GROUP_SENDER)
-            .map(|notify| notify.data_u32().unwrap_or(1).max(1));
+            .find_notify(NotifyType::GROUP_SENDER)
+            .map(|notify| notify.data_as_u32().unwrap_or(1).max(1));
         let mut used_traffic_keys = request
-            .notify(NotifyType::GETVPN_TRAFFIC_KEYS_USED)
+            .find_notify(NotifyType::GETVPN_TRAFFIC_KEYS_USED)
             .filter(|_| sa.peer.is_getvpn)
-            .and_then(Notify::data_spis)
+            .and_then(Notify::data_as_spis)
             .unwrap_or_default();
-        used_traffic_keys.truncate(MAX_USED_TRAFFIC_KEYS);
+        used_traffic_keys.truncate(MAX_NEARLY_EXHAUSTED_SAS);
         let (Ok(acknowledgement_key), Some(proposal)) = (
-            sa.schedule.acknowledgement_key(),
-            sa.schedule.suite().proposal(),
+            sa.schedule.derive_acknowledgement_key(),
+            sa.schedule.suite().ike_proposal(),
         ) else {
             return SaDisposition::Remove;
         };
@@ -212,16 +213,20 @@ impl Responder {
 
 /// Encrypts a registration response with the member's policy and keys. Returns `None` if encoding
 /// fails.
-fn seal_grant_response(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
+fn seal_registration_response(
+    sa: &mut IkeSa,
+    response: RegistrationResponse,
+) -> Option<Vec<Vec<u8>>> {
     let State::AwaitingDecision(pending) = &sa.state else {
         return None;
     };
-    let download = encode_keys(&sa.schedule.key_wrap_key().ok()?, grant.keys).ok()?;
+    let download =
+        build_kd_payload(&sa.schedule.derive_key_wrap_key().ok()?, response.keys).ok()?;
     let mut payloads = pending.auth_payloads.clone();
-    payloads.push(sa.peer.gsa_payload(grant.gsa));
+    payloads.push(sa.peer.build_gsa_payload(response.gsa));
     payloads.push(Payload::KeyDownload(download));
     if pending.supports_rekey_acks {
-        let data = grant.registration_id.to_be_bytes();
+        let data = response.registration_id.to_be_bytes();
         let notify = Notify::new(NotifyType::GETVPN_REGISTRATION_ID, &data);
         payloads.push(Payload::Notify(notify));
     }
@@ -231,14 +236,17 @@ fn seal_grant_response(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
 
 /// Builds the Key Download (KD) payload of a registration response. Encrypts plaintext keys with
 /// the IKE SA's key-wrapping key (GSK_w).
-fn encode_keys(default_key: &Secret, keys: GrantKeys) -> Result<KeyDownload, WrapError> {
+fn build_kd_payload(
+    default_key: &Secret,
+    keys: RegistrationResponseKeys,
+) -> Result<KeyDownload, WrapError> {
     let mut rekey = None;
-    if let Some(grant) = keys.rekey {
-        let sa_key = match grant.key {
-            RekeyKey::Plain(key) => wrap_with_default_key(default_key, 0, &key)?,
-            RekeyKey::Wrapped(key) => key,
+    if let Some(rekey_sa) = keys.rekey {
+        let sa_key = match rekey_sa.key {
+            RekeySaKeyMaterial::Plain(key) => wrap_with_default_key(default_key, 0, &key)?,
+            RekeySaKeyMaterial::Wrapped(key) => key,
         };
-        rekey = Some((grant.spi, vec![sa_key]));
+        rekey = Some((rekey_sa.spi, vec![sa_key]));
     }
     let mut member = MemberKeyBag {
         wrap_keys: keys.wrap_keys,

@@ -50,9 +50,9 @@ impl Responder {
             && let Some(sa) = self.sas.get_mut(serial)
             && let Some(response) = sa.retransmit_sa_init_response(cx.now, message)
         {
-            return self.transmit(reply_path, response);
+            return self.queue_datagrams(reply_path, response);
         }
-        if let Err(rejection) = self.open_ike_sa(cx, reply_path, header, message) {
+        if let Err(rejection) = self.create_ike_sa(cx, reply_path, header, message) {
             if let Some(notify) = rejection.notify {
                 self.send_unencrypted_notify(reply_path, header, notify);
             }
@@ -62,7 +62,7 @@ impl Responder {
         }
     }
 
-    fn open_ike_sa(
+    fn create_ike_sa(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         reply_path: ReplyPath,
@@ -71,18 +71,18 @@ impl Responder {
     ) -> Result<(), SaInitRejection> {
         if datagram.len() > MAX_SA_INIT_LEN {
             let field = Field::new("IKE_SA_INIT request", 0);
-            let error = field.wrong_length("at most 4096", datagram.len());
-            return Err(SaInitRejection::malformed(error));
+            let error = field.length_error("at most 4096", datagram.len());
+            return Err(SaInitRejection::from_parse_error(error));
         }
-        let message = Message::parse(datagram).map_err(SaInitRejection::malformed)?;
-        let request =
-            Payloads::group_by_type(message.unencrypted).map_err(SaInitRejection::malformed)?;
+        let message = Message::parse(datagram).map_err(SaInitRejection::from_parse_error)?;
+        let request = Payloads::group_by_type(message.unencrypted)
+            .map_err(SaInitRejection::from_parse_error)?;
         let (Some(offer), Some(peer_ke), Some(nonce)) = (
             &request.security_association,
             &request.key_exchange,
             &request.nonce,
         ) else {
-            return Err(SaInitRejection::invalid_syntax(
+            return Err(SaInitRejection::new_invalid_syntax(
                 RejectReason::InvalidPayloads("IKE_SA_INIT without SA, KE or nonce"),
             ));
         };
@@ -95,16 +95,16 @@ impl Responder {
             intermediate: request.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED),
         };
         let (suite, selected) = proposal::select_proposal(&offer.proposals, criteria)
-            .ok_or_else(SaInitRejection::no_proposal)?;
+            .ok_or_else(SaInitRejection::new_no_proposal_chosen)?;
         if peer_ke.method != suite.method {
             let selected_method = suite.method.0.to_be_bytes();
-            return Err(SaInitRejection::retry(
+            return Err(SaInitRejection::new_retry_request(
                 NotifyType::INVALID_KE_PAYLOAD,
                 &selected_method,
             ));
         }
         let (public_value, shared) = key_exchange::respond(suite.method, &peer_ke.data, cx.entropy)
-            .map_err(|_| SaInitRejection::invalid_syntax(RejectReason::KeyExchange))?;
+            .map_err(|_| SaInitRejection::new_invalid_syntax(RejectReason::KeyExchange))?;
 
         let mut local_nonce = vec![0; NONCE_LENGTH];
         cx.entropy.fill(&mut local_nonce);
@@ -116,7 +116,7 @@ impl Responder {
             responder_nonce: local_nonce.clone(),
         };
         let schedule = KeySchedule::new(Role::Responder, suite, init_params, &shared)
-            .map_err(|_| SaInitRejection::no_proposal())?;
+            .map_err(|_| SaInitRejection::new_no_proposal_chosen())?;
 
         let detection = nat::detect(
             header,
@@ -143,23 +143,25 @@ impl Responder {
         ];
         if request.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
             let (spi, local, remote) = (header.initiator_spi, reply_path.local, reply_path.remote);
-            payloads.extend(nat::notifications(spi, responder_spi, local, remote));
+            payloads.extend(nat::build_notifications(spi, responder_spi, local, remote));
         }
         if peer.fragmentation {
-            payloads.push(Payload::notification(
+            payloads.push(Payload::from_notify_type(
                 NotifyType::IKEV2_FRAGMENTATION_SUPPORTED,
             ));
         }
         if suite.additional_method.is_some() {
-            payloads.push(Payload::notification(
+            payloads.push(Payload::from_notify_type(
                 NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
             ));
         }
         if self.config.childless {
-            payloads.push(Payload::notification(NotifyType::CHILDLESS_IKEV2_SUPPORTED));
+            payloads.push(Payload::from_notify_type(
+                NotifyType::CHILDLESS_IKEV2_SUPPORTED,
+            ));
         }
         payloads.push(Payload::Notify(Notify::signature_hash_algorithms(
-            &authentication::VERIFIABLE_HASHES,
+            &authentication::SUPPORTED_SIGNATURE_HASHES,
         )));
         if let Some(credentials) = &self.config.certificate {
             payloads.push(Payload::CertificateRequest(
@@ -167,7 +169,7 @@ impl Responder {
             ));
         }
         if peer.is_getvpn {
-            payloads.push(Payload::VendorId(VendorId::getvpn()));
+            payloads.push(Payload::VendorId(VendorId::new_getvpn()));
         }
         let response_header = Header {
             responder_spi,
@@ -175,7 +177,7 @@ impl Responder {
             ..*header
         };
         let response = write_unencrypted(&response_header, &payloads)
-            .map_err(|_| SaInitRejection::no_proposal())?;
+            .map_err(|_| SaInitRejection::new_no_proposal_chosen())?;
 
         if let Some(oldest) = evicted {
             self.remove_sa(oldest);
@@ -194,7 +196,7 @@ impl Responder {
         self.by_sa_init
             .insert((reply_path.remote, header.initiator_spi), serial);
         self.insert_sa(sa);
-        self.transmit(reply_path, vec![response]);
+        self.queue_datagrams(reply_path, vec![response]);
         Ok(())
     }
 
@@ -219,7 +221,10 @@ impl Responder {
             return Ok(());
         }
         let cookie = self.cookies.generate(nonce, remote, spi);
-        Err(SaInitRejection::retry(NotifyType::COOKIE, &cookie))
+        Err(SaInitRejection::new_retry_request(
+            NotifyType::COOKIE,
+            &cookie,
+        ))
     }
 
     /// Checks whether there is room for another IKE SA. Returns the SA that must be evicted first,
@@ -237,11 +242,11 @@ impl Responder {
         remote: SocketAddr,
     ) -> Result<Option<u64>, SaInitRejection> {
         let limits = &self.config.limits;
-        if self.sas.len() >= limits.apply_threshold(limits.max_ike_sas) {
-            return Err(SaInitRejection::silent(RejectReason::IkeSaLimit));
+        if self.sas.len() >= limits.effective_capacity(limits.max_ike_sas) {
+            return Err(SaInitRejection::new_silent_drop(RejectReason::IkeSaLimit));
         }
         let (max_half_open, per_source) = (
-            limits.apply_threshold(limits.max_half_open),
+            limits.effective_capacity(limits.max_half_open),
             limits.max_half_open_per_source,
         );
         match self
@@ -250,16 +255,19 @@ impl Responder {
         {
             HalfOpenCapacity::Free if self.in_progress.len() >= limits.max_registrations => {
                 let half = (limits.max_registrations / 2).max(1);
-                let oldest = self
-                    .half_open
-                    .oldest_of_source_over_limit(half, remote.ip());
-                let idle = || self.half_open.stalled_eviction_candidate(now, remote.ip());
-                let full = || SaInitRejection::silent(RejectReason::RegistrationLimit);
+                let oldest = self.half_open.find_sa_over_source_limit(half, remote.ip());
+                let idle = || {
+                    self.half_open
+                        .eviction_candidate_after_grace_period(now, remote.ip())
+                };
+                let full = || SaInitRejection::new_silent_drop(RejectReason::RegistrationLimit);
                 oldest.or_else(idle).map(Some).ok_or_else(full)
             }
             HalfOpenCapacity::Free => Ok(None),
             HalfOpenCapacity::Evict(oldest) => Ok(Some(oldest)),
-            HalfOpenCapacity::Full => Err(SaInitRejection::silent(RejectReason::HalfOpenLimit)),
+            HalfOpenCapacity::Full => Err(SaInitRejection::new_silent_drop(
+                RejectReason::HalfOpenLimit,
+            )),
         }
     }
 
@@ -286,7 +294,7 @@ impl Responder {
             ..*request
         };
         if let Ok(response) = write_unencrypted(&header, &[Payload::Notify(notify)]) {
-            self.transmit(reply_path, vec![response]);
+            self.queue_datagrams(reply_path, vec![response]);
         }
     }
 }
@@ -301,12 +309,12 @@ struct SaInitRejection {
 impl SaInitRejection {
     fn new(notify_type: NotifyType, reason: RejectReason) -> Self {
         Self {
-            notify: Some(Notify::empty(notify_type)),
+            notify: Some(Notify::without_data(notify_type)),
             reason: Some(reason),
         }
     }
 
-    fn no_proposal() -> Self {
+    fn new_no_proposal_chosen() -> Self {
         Self::new(
             NotifyType::NO_PROPOSAL_CHOSEN,
             RejectReason::NoProposalChosen,
@@ -315,25 +323,25 @@ impl SaInitRejection {
 
     /// Creates a rejection that asks the peer to retry IKE_SA_INIT. This kind of rejection emits no
     /// event.
-    fn retry(notify_type: NotifyType, data: &[u8]) -> Self {
+    fn new_retry_request(notify_type: NotifyType, data: &[u8]) -> Self {
         Self {
             notify: Some(Notify::new(notify_type, data)),
             reason: None,
         }
     }
 
-    fn invalid_syntax(reason: RejectReason) -> Self {
+    fn new_invalid_syntax(reason: RejectReason) -> Self {
         Self::new(NotifyType::INVALID_SYNTAX, reason)
     }
 
-    fn silent(reason: RejectReason) -> Self {
+    fn new_silent_drop(reason: RejectReason) -> Self {
         Self {
             notify: None,
             reason: Some(reason),
         }
     }
 
-    fn malformed(error: ParseError) -> Self {
+    fn from_parse_error(error: ParseError) -> Self {
         Self {
             notify: Some(Notify::from_parse_error(error)),
             reason: Some(RejectReason::Malformed(error)),

@@ -70,7 +70,9 @@ impl AccessList {
         let mut entries = Vec::new();
         while !reader.is_empty() {
             if entries.len() == MAX_ENTRIES {
-                return Err(reader.field("access list entries").too_many(MAX_ENTRIES));
+                return Err(reader
+                    .field("access list entries")
+                    .too_many_items_error(MAX_ENTRIES));
             }
             entries.push(AccessEntry::parse(reader)?);
         }
@@ -92,20 +94,20 @@ impl AccessList {
 impl AccessEntry {
     fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let action_field = reader.field("access list action");
-        let action = reader.u8(action_field.name)?;
+        let action = reader.read_u8(action_field.name)?;
         let family = reader.field("access list family");
-        let ipv4 = match reader.u8(family.name)? {
+        let ipv4 = match reader.read_u8(family.name)? {
             4 => true,
             6 => false,
-            other => return Err(family.invalid("4 or 6", other)),
+            other => return Err(family.invalid_value_error("4 or 6", other)),
         };
-        let protocol = reader.u8("access list protocol")?;
+        let protocol = reader.read_u8("access list protocol")?;
         let association = reader.field("access list association");
-        let action = match (action, reader.u16(association.name)?) {
+        let action = match (action, reader.read_u16(association.name)?) {
             (0, 0) => AccessAction::Deny,
-            (0, other) => return Err(association.invalid("0 with deny", other)),
+            (0, other) => return Err(association.invalid_value_error("0 with deny", other)),
             (1, association) => AccessAction::Permit { association },
-            (other, _) => return Err(action_field.invalid("0 or 1", other)),
+            (other, _) => return Err(action_field.invalid_value_error("0 or 1", other)),
         };
         Ok(Self {
             action,
@@ -128,10 +130,10 @@ impl AccessEntry {
             AccessAction::Deny => (0, 0),
             AccessAction::Permit { association } => (1, association),
         };
-        writer.u8(action);
-        writer.u8(if self.source.is_ipv4() { 4 } else { 6 });
-        writer.u8(self.protocol);
-        writer.u16(association);
+        writer.write_u8(action);
+        writer.write_u8(if self.source.is_ipv4() { 4 } else { 6 });
+        writer.write_u8(self.protocol);
+        writer.write_u16(association);
         self.source.write(writer);
         self.destination.write(writer);
         self.source_ports.write(writer);

@@ -3,7 +3,7 @@
 
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
-pub use super::writer::SHORT_FORM;
+pub use super::writer::ATTRIBUTE_FORMAT_BIT;
 use super::writer::Writer;
 
 /// An IKE attribute in type-value (TV) or type-length-value (TLV) format. The caller checks that
@@ -41,14 +41,16 @@ impl Attribute {
     /// # Errors
     /// [`ParseError::Truncated`] if it extends past the enclosing structure.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let attribute_type = reader.u16("attribute type")?;
-        if attribute_type & SHORT_FORM != 0 {
+        let attribute_type = reader.read_u16("attribute type")?;
+        if attribute_type & ATTRIBUTE_FORMAT_BIT != 0 {
             return Ok(Self::Short {
-                attribute_type: attribute_type & !SHORT_FORM,
-                value: reader.u16("attribute value")?,
+                attribute_type: attribute_type & !ATTRIBUTE_FORMAT_BIT,
+                value: reader.read_u16("attribute value")?,
             });
         }
-        let value = reader.length_prefixed_value("attribute value")?.to_vec();
+        let value = reader
+            .read_length_prefixed_value("attribute value")?
+            .to_vec();
         Ok(Self::Long {
             attribute_type,
             value,
@@ -60,7 +62,7 @@ impl Attribute {
     /// # Errors
     /// [`WriteError`] if the value is too long or the type does not fit in 15 bits.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        if self.attribute_type() & SHORT_FORM != 0 {
+        if self.attribute_type() & ATTRIBUTE_FORMAT_BIT != 0 {
             return Err(WriteError::invalid("attribute type", "below 32768"));
         }
         match self {
@@ -68,13 +70,13 @@ impl Attribute {
                 attribute_type,
                 value,
             } => {
-                writer.short_attribute(*attribute_type, *value);
+                writer.write_short_attribute(*attribute_type, *value);
                 Ok(())
             }
             Self::Long {
                 attribute_type,
                 value,
-            } => writer.long_attribute(*attribute_type, value),
+            } => writer.write_long_attribute(*attribute_type, value),
         }
     }
 
@@ -90,8 +92,11 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`ParseError::Truncated`] if the value extends past the enclosing structure.
-    pub fn length_prefixed_value(&mut self, field: &'static str) -> Result<&'a [u8], ParseError> {
-        let length = usize::from(self.u16(field)?);
+    pub fn read_length_prefixed_value(
+        &mut self,
+        field: &'static str,
+    ) -> Result<&'a [u8], ParseError> {
+        let length = usize::from(self.read_u16(field)?);
         self.take(field, length)
     }
 }

@@ -3,7 +3,7 @@
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::AuthenticationMethod;
-use super::writer::{Writer, length_u8};
+use super::writer::{Writer, length_to_u8};
 
 /// An AUTH payload, which authenticates a peer or the origin of a GSA_REKEY.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,12 +37,12 @@ impl Authentication {
     }
 
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let method = AuthenticationMethod(reader.u8("authentication method")?);
+        let method = AuthenticationMethod(reader.read_u8("authentication method")?);
         reader.take("authentication reserved", 3)?;
         match method {
             AuthenticationMethod::SHARED_KEY => Ok(Self::SharedKey(reader.take_rest().to_vec())),
             AuthenticationMethod::DIGITAL_SIGNATURE => {
-                let length = usize::from(reader.u8("ASN.1 length")?);
+                let length = usize::from(reader.read_u8("ASN.1 length")?);
                 let algorithm_identifier = reader.take("algorithm identifier", length)?.to_vec();
                 Ok(Self::Signature {
                     algorithm_identifier,
@@ -57,18 +57,18 @@ impl Authentication {
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        writer.u8(self.method().0);
-        writer.bytes(&[0; 3]);
+        writer.write_u8(self.method().0);
+        writer.write_bytes(&[0; 3]);
         match self {
-            Self::SharedKey(data) | Self::Other { data, .. } => writer.bytes(data),
+            Self::SharedKey(data) | Self::Other { data, .. } => writer.write_bytes(data),
             Self::Signature {
                 algorithm_identifier,
                 signature,
             } => {
-                let length = length_u8("algorithm identifier", algorithm_identifier.len())?;
-                writer.u8(length);
-                writer.bytes(algorithm_identifier);
-                writer.bytes(signature);
+                let length = length_to_u8("algorithm identifier", algorithm_identifier.len())?;
+                writer.write_u8(length);
+                writer.write_bytes(algorithm_identifier);
+                writer.write_bytes(signature);
             }
         }
         Ok(())

@@ -35,27 +35,27 @@ impl Certificate {
 
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         Ok(Self {
-            encoding: CertificateEncoding(reader.u8("certificate encoding")?),
+            encoding: CertificateEncoding(reader.read_u8("certificate encoding")?),
             data: reader.take_rest().to_vec(),
         })
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) {
-        writer.u8(self.encoding.0);
-        writer.bytes(&self.data);
+        writer.write_u8(self.encoding.0);
+        writer.write_bytes(&self.data);
     }
 }
 
 impl CertificateRequest {
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         Ok(Self {
-            encoding: CertificateEncoding(reader.u8("certificate request encoding")?),
+            encoding: CertificateEncoding(reader.read_u8("certificate request encoding")?),
             ca_hashes: reader.take_rest().to_vec(),
         })
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) {
-        writer.u8(self.encoding.0);
-        writer.bytes(&self.ca_hashes);
+        writer.write_u8(self.encoding.0);
+        writer.write_bytes(&self.ca_hashes);
     }
 }

@@ -4,7 +4,7 @@ use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::ProtocolId;
 use super::spi::{RekeySpi, Spi};
-use super::writer::{Writer, length_u16};
+use super::writer::{Writer, length_to_u16};
 
 /// Maximum number of SPIs in a Delete payload.
 const MAX_SPIS: usize = 1024;
@@ -39,42 +39,42 @@ impl Delete {
     }
 
     /// Creates a Delete payload that removes the receiving members from the group.
-    pub fn exclusion() -> Self {
+    pub fn exclude_from_group() -> Self {
         Self::Rekey(vec![RekeySpi::ZERO])
     }
 
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let protocol_field = reader.field("delete protocol");
-        let protocol = ProtocolId(reader.u8(protocol_field.name)?);
+        let protocol = ProtocolId(reader.read_u8(protocol_field.name)?);
         let size_field = reader.field("delete SPI size");
-        let spi_size = reader.u8(size_field.name)?;
+        let spi_size = reader.read_u8(size_field.name)?;
         let count_field = reader.field("number of SPIs");
-        let count = usize::from(reader.u16(count_field.name)?);
+        let count = usize::from(reader.read_u16(count_field.name)?);
         let (size, at_least_one) = match protocol {
             ProtocolId::NONE | ProtocolId::IKE => (0, false),
             ProtocolId::ESP | ProtocolId::AH => (4, true),
             ProtocolId::GIKE_UPDATE => (16, true),
-            other => return Err(protocol_field.invalid("0, 1, 2, 3 or 6", other.0)),
+            other => return Err(protocol_field.invalid_value_error("0, 1, 2, 3 or 6", other.0)),
         };
         if spi_size != size {
-            return Err(size_field.invalid("the SPI size of its protocol", spi_size));
+            return Err(size_field.invalid_value_error("the SPI size of its protocol", spi_size));
         }
         if (count > 0) != at_least_one {
             let expected = "none for an IKE SA, at least one otherwise";
-            return Err(count_field.wrong_length(expected, count));
+            return Err(count_field.length_error(expected, count));
         }
         if count > MAX_SPIS {
-            return Err(reader.field("deleted SPIs").too_many(MAX_SPIS));
+            return Err(reader.field("deleted SPIs").too_many_items_error(MAX_SPIS));
         }
         match protocol {
             ProtocolId::IKE => Ok(Self::IkeSa),
             ProtocolId::NONE => Ok(Self::Everything),
             ProtocolId::GIKE_UPDATE => (0..count)
-                .map(|_| reader.array("deleted SPI").map(RekeySpi))
+                .map(|_| reader.read_array("deleted SPI").map(RekeySpi))
                 .collect::<Result<_, _>>()
                 .map(Self::Rekey),
             protocol => (0..count)
-                .map(|_| reader.u32("deleted SPI").map(Spi))
+                .map(|_| reader.read_u32("deleted SPI").map(Spi))
                 .collect::<Result<_, _>>()
                 .map(|spis| Self::Data { protocol, spis }),
         }
@@ -90,13 +90,13 @@ impl Delete {
         if size != 0 && count == 0 {
             return Err(WriteError::invalid("deleted SPIs", "at least one"));
         }
-        writer.u8(protocol.0);
-        writer.u8(size);
-        writer.u16(length_u16("number of SPIs", count)?);
+        writer.write_u8(protocol.0);
+        writer.write_u8(size);
+        writer.write_u16(length_to_u16("number of SPIs", count)?);
         match self {
             Self::IkeSa | Self::Everything => {}
-            Self::Data { spis, .. } => spis.iter().for_each(|spi| writer.u32(spi.0)),
-            Self::Rekey(spis) => spis.iter().for_each(|spi| writer.bytes(&spi.0)),
+            Self::Data { spis, .. } => spis.iter().for_each(|spi| writer.write_u32(spi.0)),
+            Self::Rekey(spis) => spis.iter().for_each(|spi| writer.write_bytes(&spi.0)),
         }
         Ok(())
     }

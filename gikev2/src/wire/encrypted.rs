@@ -7,11 +7,10 @@ use super::registry::PayloadType;
 /// Length of the explicit IV in bytes.
 pub const IV_LENGTH: usize = 8;
 /// Length of the integrity check value in bytes.
-pub const INTEGRITY_CHECK_LENGTH: usize = 16;
+pub const ICV_LENGTH: usize = 16;
 
 /// Overhead of an SK payload in bytes: header, IV, Pad Length and ICV.
-pub const ENCRYPTED_OVERHEAD: usize =
-    PAYLOAD_HEADER_LENGTH + IV_LENGTH + 1 + INTEGRITY_CHECK_LENGTH;
+pub const ENCRYPTED_PAYLOAD_OVERHEAD: usize = PAYLOAD_HEADER_LENGTH + IV_LENGTH + 1 + ICV_LENGTH;
 
 /// A received SK payload that has not been decrypted yet.
 #[derive(Debug, Clone, Copy)]
@@ -29,9 +28,9 @@ pub struct EncryptedPayload<'a> {
 
 /// Rejects a body that is too short for the IV, Pad Length and ICV.
 pub(crate) fn check_body_length(body: &[u8], offset: usize) -> Result<(), ParseError> {
-    if body.len() > IV_LENGTH + INTEGRITY_CHECK_LENGTH {
+    if body.len() > IV_LENGTH + ICV_LENGTH {
         return Ok(());
     }
     let field = Field::new("encrypted payload", offset);
-    Err(field.wrong_length("at least IV, Pad Length and ICV", body.len()))
+    Err(field.length_error("at least IV, Pad Length and ICV", body.len()))
 }

@@ -96,7 +96,7 @@ impl Field {
     }
 
     /// Returns a [`ParseError::Value`] for this field.
-    pub fn invalid(self, expected: &'static str, found: impl Into<u64>) -> ParseError {
+    pub fn invalid_value_error(self, expected: &'static str, found: impl Into<u64>) -> ParseError {
         ParseError::Value {
             field: self.name,
             offset: self.offset,
@@ -106,7 +106,7 @@ impl Field {
     }
 
     /// Returns a [`ParseError::Length`] for this field.
-    pub fn wrong_length(self, expected: &'static str, found: usize) -> ParseError {
+    pub fn length_error(self, expected: &'static str, found: usize) -> ParseError {
         ParseError::Length {
             field: self.name,
             offset: self.offset,
@@ -116,7 +116,7 @@ impl Field {
     }
 
     /// Returns a [`ParseError::TooMany`] for this field.
-    pub fn too_many(self, limit: usize) -> ParseError {
+    pub fn too_many_items_error(self, limit: usize) -> ParseError {
         ParseError::TooMany {
             field: self.name,
             offset: self.offset,
@@ -125,13 +125,13 @@ impl Field {
     }
 
     /// Returns a [`ParseError::Duplicate`] for this field.
-    pub fn duplicate(self) -> ParseError {
+    pub fn duplicate_error(self) -> ParseError {
         let (field, offset) = (self.name, self.offset);
         ParseError::Duplicate { field, offset }
     }
 
     /// Returns a [`ParseError::Missing`] for this field.
-    pub fn missing(self) -> ParseError {
+    pub fn missing_error(self) -> ParseError {
         let (field, offset) = (self.name, self.offset);
         ParseError::Missing { field, offset }
     }
@@ -139,7 +139,7 @@ impl Field {
     /// Stores `value` in `slot`, or returns a duplicate error if the slot is already set.
     pub(crate) fn set_once<T>(self, slot: &mut Option<T>, value: T) -> Result<(), ParseError> {
         if slot.is_some() {
-            return Err(self.duplicate());
+            return Err(self.duplicate_error());
         }
         *slot = Some(value);
         Ok(())

@@ -1,6 +1,6 @@
 //! The Encrypted and Authenticated Fragment payload SKF (RFC 7383 §2.5).
 
-use super::encrypted::ENCRYPTED_OVERHEAD;
+use super::encrypted::ENCRYPTED_PAYLOAD_OVERHEAD;
 use super::error::ParseError;
 use super::header::HEADER_LENGTH;
 use super::reader::Reader;
@@ -12,7 +12,7 @@ pub(crate) const FRAGMENT_NUMBERS_LENGTH: usize = 4;
 /// Overhead of a fragment message in bytes: IKE header, SKF header, fragment numbers, IV, Pad
 /// Length and ICV.
 pub const FRAGMENT_MESSAGE_OVERHEAD: usize =
-    HEADER_LENGTH + ENCRYPTED_OVERHEAD + FRAGMENT_NUMBERS_LENGTH;
+    HEADER_LENGTH + ENCRYPTED_PAYLOAD_OVERHEAD + FRAGMENT_NUMBERS_LENGTH;
 
 /// The position of a fragment within its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,10 +42,10 @@ pub struct EncryptedFragment<'a> {
 /// Reads Fragment Number and Total Fragments.
 pub(crate) fn parse_fragment_number(reader: &mut Reader<'_>) -> Result<FragmentNumber, ParseError> {
     let field = reader.field("fragment number");
-    let number = reader.u16(field.name)?;
-    let total = reader.u16("total fragments")?;
+    let number = reader.read_u16(field.name)?;
+    let total = reader.read_u16("total fragments")?;
     if number == 0 || number > total {
-        return Err(field.invalid("1 to total fragments", number));
+        return Err(field.invalid_value_error("1 to total fragments", number));
     }
     Ok(FragmentNumber { number, total })
 }

@@ -8,7 +8,7 @@ pub mod rekey;
 
 use super::attribute::Attribute;
 use super::error::{Field, ParseError, WriteError};
-use super::private::{FIRST_PRIVATE_ATTRIBUTE, PrivateUse};
+use super::private::{FIRST_PRIVATE_ATTRIBUTE, PrivateUseMode};
 use super::reader::Reader;
 use super::registry::{ProtocolId, TransformType};
 use super::sa::Transform;
@@ -108,27 +108,30 @@ impl GroupSecurityAssociation {
 
     /// Parses the payload body. Only the structure is checked, so the caller must validate the
     /// policy.
-    pub(crate) fn parse(reader: &mut Reader<'_>, private: PrivateUse) -> Result<Self, ParseError> {
+    pub(crate) fn parse(
+        reader: &mut Reader<'_>,
+        private: PrivateUseMode,
+    ) -> Result<Self, ParseError> {
         let mut gsa = Self::default();
         while !reader.is_empty() {
             let offset = reader.offset();
-            let protocol = ProtocolId(reader.u8("GSA policy protocol")?);
-            let spi_size = reader.u8("GSA policy SPI size")?;
-            let mut body = reader.length_prefixed("GSA policy")?;
+            let protocol = ProtocolId(reader.read_u8("GSA policy protocol")?);
+            let spi_size = reader.read_u8("GSA policy SPI size")?;
+            let mut body = reader.read_length_prefixed("GSA policy")?;
             if protocol == ProtocolId::NONE {
                 if gsa.group_wide.is_some() {
-                    return Err(Field::new("GW policy", offset).duplicate());
+                    return Err(Field::new("GW policy", offset).duplicate_error());
                 }
                 gsa.group_wide = Some(GroupWidePolicy::parse(&mut body, private)?);
                 continue;
             }
             if gsa.policies.len() == MAX_POLICIES {
-                return Err(Field::new("GSA policies", offset).too_many(MAX_POLICIES));
+                return Err(Field::new("GSA policies", offset).too_many_items_error(MAX_POLICIES));
             }
             check_spi_size(protocol, spi_size, offset)?;
             let policy = if protocol == ProtocolId::GIKE_UPDATE {
                 if gsa.rekey().is_some() {
-                    return Err(Field::new("GIKE_UPDATE policy", offset).duplicate());
+                    return Err(Field::new("GIKE_UPDATE policy", offset).duplicate_error());
                 }
                 SaPolicy::Rekey(RekeySaPolicy::parse(&mut body)?)
             } else {
@@ -145,19 +148,20 @@ impl GroupSecurityAssociation {
             match policy {
                 SaPolicy::Rekey(policy) => {
                     let head = [ProtocolId::GIKE_UPDATE.0, 16];
-                    writer.length_prefixed("GIKE_UPDATE policy", head, |writer| {
+                    writer.write_length_prefixed("GIKE_UPDATE policy", head, |writer| {
                         policy.write(writer)
                     })?;
                 }
                 SaPolicy::Data(policy) => {
                     let head = [policy.protocol.0, 4];
-                    writer
-                        .length_prefixed("data SA policy", head, |writer| policy.write(writer))?;
+                    writer.write_length_prefixed("data SA policy", head, |writer| {
+                        policy.write(writer)
+                    })?;
                 }
             }
         }
         if let Some(policy) = &self.group_wide {
-            writer.length_prefixed("GW policy", [0, 0], |writer| policy.write(writer))?;
+            writer.write_length_prefixed("GW policy", [0, 0], |writer| policy.write(writer))?;
         }
         Ok(())
     }
@@ -178,12 +182,12 @@ pub(crate) fn check_spi_size(
         ProtocolId::ESP | ProtocolId::AH => 4,
         other => {
             let field = Field::new("protocol of a policy or key bag", offset);
-            return Err(field.invalid("0, 2, 3 or 6", other.0));
+            return Err(field.invalid_value_error("0, 2, 3 or 6", other.0));
         }
     };
     if spi_size == expected {
         return Ok(());
     }
     let field = Field::new("SPI size of a policy or key bag", offset.saturating_add(1));
-    Err(field.invalid("16 for GIKE_UPDATE and 4 for ESP and AH", spi_size))
+    Err(field.invalid_value_error("16 for GIKE_UPDATE and 4 for ESP and AH", spi_size))
 }

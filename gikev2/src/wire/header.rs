@@ -13,7 +13,7 @@ pub const HEADER_LENGTH: usize = 28;
 pub const NON_ESP_MARKER: [u8; 4] = [0; 4];
 
 /// Version byte: major 2, minor 0.
-pub const VERSION: u8 = 0x20;
+pub const IKE_VERSION: u8 = 0x20;
 
 /// The flags byte of the IKE header. Unknown bits are preserved, because a GSA_REKEY signature
 /// covers the whole byte (RFC 9838 §2.4.1.1).
@@ -75,16 +75,16 @@ impl Header {
     /// field does not match the datagram, [`ParseError::Truncated`] for fewer than 28 bytes.
     pub fn parse(datagram: &[u8]) -> Result<Self, ParseError> {
         let mut reader = Reader::new(datagram);
-        let initiator_spi = IkeSpi(reader.array("initiator SPI")?);
-        let responder_spi = IkeSpi(reader.array("responder SPI")?);
-        let next_payload = PayloadType(reader.u8("next payload")?);
-        let version = reader.u8("version")?;
-        if version >> 4 != VERSION >> 4 {
-            return Err(Field::new("version", 17).invalid("major version 2", version));
+        let initiator_spi = IkeSpi(reader.read_array("initiator SPI")?);
+        let responder_spi = IkeSpi(reader.read_array("responder SPI")?);
+        let next_payload = PayloadType(reader.read_u8("next payload")?);
+        let version = reader.read_u8("version")?;
+        if version >> 4 != IKE_VERSION >> 4 {
+            return Err(Field::new("version", 17).invalid_value_error("major version 2", version));
         }
-        let exchange = ExchangeType(reader.u8("exchange type")?);
-        let flags = Flags(reader.u8("flags")?);
-        let message_id = reader.u32("message ID")?;
+        let exchange = ExchangeType(reader.read_u8("exchange type")?);
+        let flags = Flags(reader.read_u8("flags")?);
+        let message_id = reader.read_u32("message ID")?;
         check_length(&mut reader, datagram)?;
         Ok(Self {
             initiator_spi,
@@ -105,7 +105,12 @@ impl Header {
         let mut bytes = [0; HEADER_LENGTH];
         bytes[..8].copy_from_slice(&self.initiator_spi.0);
         bytes[8..16].copy_from_slice(&self.responder_spi.0);
-        let kind = [self.next_payload.0, VERSION, self.exchange.0, self.flags.0];
+        let kind = [
+            self.next_payload.0,
+            IKE_VERSION,
+            self.exchange.0,
+            self.flags.0,
+        ];
         bytes[16..20].copy_from_slice(&kind);
         bytes[20..24].copy_from_slice(&self.message_id.to_be_bytes());
         bytes[24..].copy_from_slice(&(length as u32).to_be_bytes());
@@ -120,9 +125,9 @@ impl Header {
 #[inline]
 pub fn check_length(reader: &mut Reader<'_>, datagram: &[u8]) -> Result<(), ParseError> {
     let field = reader.field("length of the message");
-    let length = usize::try_from(reader.u32("length")?).unwrap_or(usize::MAX);
+    let length = usize::try_from(reader.read_u32("length")?).unwrap_or(usize::MAX);
     if length != datagram.len() {
-        return Err(field.wrong_length("the length of the datagram", length));
+        return Err(field.length_error("the length of the datagram", length));
     }
     Ok(())
 }

@@ -33,18 +33,18 @@ impl Identification {
     }
 
     /// Creates an ID_KEY_ID identity from opaque bytes.
-    pub fn key_id(data: &[u8]) -> Self {
+    pub fn from_key_id(data: &[u8]) -> Self {
         Self::new(IdType::KEY_ID, data)
     }
 
     /// Creates a group identity: an ID_KEY_ID that holds `group_id` in network byte order
     /// (RFC 9838 §4.2).
-    pub fn group(group_id: u32) -> Self {
+    pub fn from_group_id(group_id: u32) -> Self {
         Self::new(IdType::KEY_ID, &group_id.to_be_bytes())
     }
 
     /// Creates an IPv4 or IPv6 address identity.
-    pub fn address(address: IpAddr) -> Self {
+    pub fn from_ip_address(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(address) => Self::new(IdType::IPV4_ADDRESS, &address.octets()),
             IpAddr::V6(address) => Self::new(IdType::IPV6_ADDRESS, &address.octets()),
@@ -81,12 +81,12 @@ impl Identification {
     /// Encodes the ID payload body: the ID type, three zero bytes and the identity data. The AUTH
     /// payload covers these bytes (RFC 7296 §2.15).
     pub fn body(&self) -> Vec<u8> {
-        self.body_with_reserved([0; 3])
+        self.body_with_reserved_bytes([0; 3])
     }
 
     /// Returns the payload body with the given reserved bytes, to reproduce exactly what a peer
     /// sent.
-    pub(crate) fn body_with_reserved(&self, reserved: [u8; 3]) -> Vec<u8> {
+    pub(crate) fn body_with_reserved_bytes(&self, reserved: [u8; 3]) -> Vec<u8> {
         [&[self.id_type.0][..], &reserved, &self.data].concat()
     }
 
@@ -95,12 +95,12 @@ impl Identification {
     /// # Errors
     /// [`ParseError`] if the body is truncated or its length is invalid for the ID type.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let id_type = IdType(reader.u8("identification type")?);
+        let id_type = IdType(reader.read_u8("identification type")?);
         reader.take("identification reserved", 3)?;
         let field = reader.field("identification");
         let data = reader.take_rest();
         if data.len() > MAX_IDENTIFICATION_LEN {
-            return Err(field.wrong_length("at most 1024", data.len()));
+            return Err(field.length_error("at most 1024", data.len()));
         }
         let length_fits = match id_type {
             IdType::IPV4_ADDRESS => data.len() == 4,
@@ -109,14 +109,14 @@ impl Identification {
             _ => true,
         };
         if !length_fits {
-            return Err(field.wrong_length("valid for the ID type", data.len()));
+            return Err(field.length_error("valid for the ID type", data.len()));
         }
         Ok(Self::new(id_type, data))
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         check_limit("identification", MAX_IDENTIFICATION_LEN, self.data.len())?;
-        writer.bytes(&self.body());
+        writer.write_bytes(&self.body());
         Ok(())
     }
 }

@@ -91,13 +91,13 @@ pub struct WrappedKey {
 
 impl WrappedKey {
     fn parse(mut reader: Reader<'_>) -> Result<Self, ParseError> {
-        let key_id = reader.u32("Key ID")?;
-        let kwk_id = reader.u32("KWK ID")?;
+        let key_id = reader.read_u32("Key ID")?;
+        let kwk_id = reader.read_u32("KWK ID")?;
         let field = reader.field("encrypted key");
         let encrypted = reader.take_rest();
         if !WRAPPED_KEY_LEN_RANGE.contains(&encrypted.len()) || !encrypted.len().is_multiple_of(8) {
             let expected = "a multiple of 8 from 16 to 264";
-            return Err(field.wrong_length(expected, encrypted.len()));
+            return Err(field.length_error(expected, encrypted.len()));
         }
         Ok(Self {
             key_id,
@@ -109,13 +109,13 @@ impl WrappedKey {
     fn write(&self, writer: &mut Writer, attribute_type: u16) -> Result<(), WriteError> {
         let (key_id, kwk_id) = (self.key_id.to_be_bytes(), self.kwk_id.to_be_bytes());
         let value = [&key_id[..], &kwk_id, &self.encrypted].concat();
-        writer.long_attribute(attribute_type, &value)
+        writer.write_long_attribute(attribute_type, &value)
     }
 }
 
 impl KeyDownload {
     /// Returns the Rekey SA's key bag, if any.
-    pub fn rekey(&self) -> Option<&RekeyKeyBag> {
+    pub fn rekey_sa_key_bag(&self) -> Option<&RekeyKeyBag> {
         self.bags.iter().find_map(|bag| match bag {
             KeyBag::Rekey(bag) => Some(bag),
             KeyBag::Data(_) | KeyBag::Member(_) => None,
@@ -123,7 +123,7 @@ impl KeyDownload {
     }
 
     /// Returns the key bags of the data SAs.
-    pub fn data(&self) -> impl Iterator<Item = &DataKeyBag> {
+    pub fn data_sa_key_bags(&self) -> impl Iterator<Item = &DataKeyBag> {
         self.bags.iter().filter_map(|bag| match bag {
             KeyBag::Data(bag) => Some(bag),
             KeyBag::Rekey(_) | KeyBag::Member(_) => None,
@@ -131,7 +131,7 @@ impl KeyDownload {
     }
 
     /// Returns the Member Key Bag, if any.
-    pub fn member(&self) -> Option<&MemberKeyBag> {
+    pub fn member_key_bag(&self) -> Option<&MemberKeyBag> {
         self.bags.iter().find_map(|bag| match bag {
             KeyBag::Member(bag) => Some(bag),
             KeyBag::Rekey(_) | KeyBag::Data(_) => None,
@@ -140,7 +140,7 @@ impl KeyDownload {
 
     /// Returns the WRAP_KEYs of the Member Key Bag, or an empty slice if the bag is absent.
     pub(crate) fn wrap_keys(&self) -> &[WrappedKey] {
-        self.member().map_or(&[], |bag| &bag.wrap_keys)
+        self.member_key_bag().map_or(&[], |bag| &bag.wrap_keys)
     }
 
     /// Parses the payload body. Only the structure is checked, so the caller must validate the
@@ -150,22 +150,22 @@ impl KeyDownload {
         while !reader.is_empty() {
             let offset = reader.offset();
             if download.bags.len() == MAX_KEY_BAGS {
-                return Err(Field::new("key bags", offset).too_many(MAX_KEY_BAGS));
+                return Err(Field::new("key bags", offset).too_many_items_error(MAX_KEY_BAGS));
             }
-            let protocol = ProtocolId(reader.u8("key bag protocol")?);
-            let spi_size = reader.u8("key bag SPI size")?;
-            let mut body = reader.length_prefixed("key bag")?;
+            let protocol = ProtocolId(reader.read_u8("key bag protocol")?);
+            let spi_size = reader.read_u8("key bag SPI size")?;
+            let mut body = reader.read_length_prefixed("key bag")?;
             let bag = if protocol == ProtocolId::NONE {
-                if download.member().is_some() {
-                    return Err(Field::new("Member Key Bag", offset).duplicate());
+                if download.member_key_bag().is_some() {
+                    return Err(Field::new("Member Key Bag", offset).duplicate_error());
                 }
                 KeyBag::Member(MemberKeyBag::parse(&mut body)?)
             } else {
                 check_spi_size(protocol, spi_size, offset)?;
                 parse_group_bag(protocol, &mut body, offset)?
             };
-            if matches!(bag, KeyBag::Rekey(_)) && download.rekey().is_some() {
-                return Err(Field::new("Group Key Bag of the Rekey SA", offset).duplicate());
+            if matches!(bag, KeyBag::Rekey(_)) && download.rekey_sa_key_bag().is_some() {
+                return Err(Field::new("Group Key Bag of the Rekey SA", offset).duplicate_error());
             }
             download.bags.push(bag);
         }
@@ -177,20 +177,26 @@ impl KeyDownload {
             match bag {
                 KeyBag::Rekey(bag) => {
                     let head = [ProtocolId::GIKE_UPDATE.0, 16];
-                    writer.length_prefixed("Group Key Bag", head, |writer| {
-                        writer.bytes(&bag.spi.0);
+                    writer.write_length_prefixed("Group Key Bag", head, |writer| {
+                        writer.write_bytes(&bag.spi.0);
                         write_group_bag(writer, &bag.sa_keys, &bag.unknown)
                     })?;
                 }
                 KeyBag::Data(bag) => {
-                    writer.length_prefixed("Group Key Bag", [bag.protocol.0, 4], |writer| {
-                        writer.u32(bag.spi.0);
-                        let keys = std::slice::from_ref(&bag.sa_key);
-                        write_group_bag(writer, keys, &bag.unknown)
-                    })?;
+                    writer.write_length_prefixed(
+                        "Group Key Bag",
+                        [bag.protocol.0, 4],
+                        |writer| {
+                            writer.write_u32(bag.spi.0);
+                            let keys = std::slice::from_ref(&bag.sa_key);
+                            write_group_bag(writer, keys, &bag.unknown)
+                        },
+                    )?;
                 }
                 KeyBag::Member(bag) => {
-                    writer.length_prefixed("Member Key Bag", [0, 0], |writer| bag.write(writer))?;
+                    writer.write_length_prefixed("Member Key Bag", [0, 0], |writer| {
+                        bag.write(writer)
+                    })?;
                 }
             }
         }
@@ -204,9 +210,9 @@ fn parse_group_bag(
     reader: &mut Reader<'_>,
     offset: usize,
 ) -> Result<KeyBag, ParseError> {
-    let missing = Field::new("SA_KEY", offset).missing();
+    let missing = Field::new("SA_KEY", offset).missing_error();
     if protocol == ProtocolId::GIKE_UPDATE {
-        let spi = RekeySpi(reader.array("key bag SPI")?);
+        let spi = RekeySpi(reader.read_array("key bag SPI")?);
         let (sa_keys, unknown) = parse_sa_keys(reader)?;
         if sa_keys.is_empty() {
             return Err(missing);
@@ -217,11 +223,11 @@ fn parse_group_bag(
             unknown,
         }));
     }
-    let spi = Spi(reader.u32("key bag SPI")?);
+    let spi = Spi(reader.read_u32("key bag SPI")?);
     let (mut sa_keys, unknown) = parse_sa_keys(reader)?;
     let sa_key = sa_keys.pop().ok_or(missing)?;
     if !sa_keys.is_empty() {
-        return Err(Field::new("SA_KEY of a data SA", offset).duplicate());
+        return Err(Field::new("SA_KEY of a data SA", offset).duplicate_error());
     }
     Ok(KeyBag::Data(DataKeyBag {
         protocol,
@@ -242,7 +248,7 @@ fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attrib
                 let key = WrappedKey::parse(attribute.long_value("SA_KEY")?)?;
                 if key.key_id != 0 {
                     let field = attribute.field("Key ID of an SA_KEY");
-                    return Err(field.invalid("0", key.key_id));
+                    return Err(field.invalid_value_error("0", key.key_id));
                 }
                 sa_keys.push(key);
             }
@@ -277,7 +283,7 @@ impl MemberKeyBag {
                     let key = WrappedKey::parse(attribute.long_value("WRAP_KEY")?)?;
                     if key.key_id == 0 {
                         let field = attribute.field("Key ID of a WRAP_KEY");
-                        return Err(field.invalid("not 0", key.key_id));
+                        return Err(field.invalid_value_error("not 0", key.key_id));
                     }
                     bag.wrap_keys.push(key);
                 }
@@ -285,7 +291,7 @@ impl MemberKeyBag {
                     let mut value = attribute.long_value("AUTH_KEY")?;
                     if value.remaining() > MAX_AUTH_KEY_LEN {
                         let field = value.field("AUTH_KEY");
-                        return Err(field.wrong_length("at most 2048", value.remaining()));
+                        return Err(field.length_error("at most 2048", value.remaining()));
                     }
                     let key = value.take_rest().to_vec();
                     let field = attribute.field("AUTH_KEY");
@@ -305,11 +311,11 @@ impl MemberKeyBag {
             key.write(writer, MemberKeyBagAttributeType::WRAP_KEY.0)?;
         }
         if let Some(key) = &self.auth_key {
-            writer.long_attribute(MemberKeyBagAttributeType::AUTH_KEY.0, key)?;
+            writer.write_long_attribute(MemberKeyBagAttributeType::AUTH_KEY.0, key)?;
         }
         for sender_id in &self.sender_ids {
             let value = sender_id.to_be_bytes();
-            writer.long_attribute(MemberKeyBagAttributeType::GM_SENDER_ID.0, &value)?;
+            writer.write_long_attribute(MemberKeyBagAttributeType::GM_SENDER_ID.0, &value)?;
         }
         Attribute::write_all(&self.unknown, writer)
     }
@@ -320,7 +326,7 @@ fn parse_sender_id(attribute: &RawAttribute<'_>) -> Result<u32, ParseError> {
     let mut value = attribute.long_value("GM_SENDER_ID")?;
     if !(1..=4).contains(&value.remaining()) {
         let field = value.field("GM_SENDER_ID");
-        return Err(field.wrong_length("1 to 4", value.remaining()));
+        return Err(field.length_error("1 to 4", value.remaining()));
     }
     Ok(value
         .take_rest()

@@ -16,19 +16,19 @@ pub struct KeyExchange {
 
 impl KeyExchange {
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let method = KeyExchangeMethod(reader.u16("key exchange method")?);
-        reader.u16("key exchange reserved")?;
+        let method = KeyExchangeMethod(reader.read_u16("key exchange method")?);
+        reader.read_u16("key exchange reserved")?;
         let field = reader.field("key exchange data");
         let data = reader.take_rest().to_vec();
         if data.is_empty() {
-            return Err(field.wrong_length("at least 1", 0));
+            return Err(field.length_error("at least 1", 0));
         }
         Ok(Self { method, data })
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) {
-        writer.u16(self.method.0);
-        writer.u16(0);
-        writer.bytes(&self.data);
+        writer.write_u16(self.method.0);
+        writer.write_u16(0);
+        writer.write_bytes(&self.data);
     }
 }

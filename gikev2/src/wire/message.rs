@@ -6,7 +6,7 @@ use super::error::{ParseError, WriteError};
 use super::fragment::{EncryptedFragment, parse_fragment_number};
 use super::header::{HEADER_LENGTH, Header};
 use super::payload::{Payload, PayloadChain, for_each_payload};
-use super::private::PrivateUse;
+use super::private::PrivateUseMode;
 use super::reader::Reader;
 use super::registry::PayloadType;
 
@@ -48,7 +48,7 @@ impl<'a> Message<'a> {
                 _ => {
                     // Pass an arbitrary `PrivateUseMode`, because unencrypted payloads have no
                     // private attributes.
-                    unencrypted.extend(Payload::parse(raw, PrivateUse::Getvpn)?);
+                    unencrypted.extend(Payload::parse(raw, PrivateUseMode::Getvpn)?);
                     return Ok(());
                 }
             };

@@ -16,7 +16,7 @@ impl Nonce {
         let field = reader.field("nonce");
         let data = reader.take_rest();
         if !(16..=256).contains(&data.len()) {
-            return Err(field.wrong_length("16 to 256", data.len()));
+            return Err(field.length_error("16 to 256", data.len()));
         }
         Ok(Self(data.to_vec()))
     }
@@ -25,7 +25,7 @@ impl Nonce {
         if !(16..=256).contains(&self.0.len()) {
             return Err(WriteError::invalid("nonce", "16 to 256 bytes"));
         }
-        writer.bytes(&self.0);
+        writer.write_bytes(&self.0);
         Ok(())
     }
 }

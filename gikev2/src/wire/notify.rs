@@ -4,7 +4,7 @@ use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::{HashAlgorithmId, NotifyType, PayloadType, ProtocolId};
 use super::spi::Spi;
-use super::writer::{Writer, length_u8};
+use super::writer::{Writer, length_to_u8};
 
 /// A Notify payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Notify {
     }
 
     /// Creates a notification about the IKE SA with no data.
-    pub fn empty(notify_type: NotifyType) -> Self {
+    pub fn without_data(notify_type: NotifyType) -> Self {
         Self::new(notify_type, &[])
     }
 
@@ -46,7 +46,7 @@ impl Notify {
             ParseError::UnsupportedCriticalPayload { payload_type } => {
                 Self::unsupported_critical_payload(payload_type)
             }
-            _ => Self::empty(NotifyType::INVALID_SYNTAX),
+            _ => Self::without_data(NotifyType::INVALID_SYNTAX),
         }
     }
 
@@ -70,39 +70,39 @@ impl Notify {
 
     /// Creates a GROUP_SENDER notification that requests the given number of Sender-IDs
     /// (RFC 9838 §4.7.4).
-    pub fn group_sender(sender_ids: u32) -> Self {
+    pub fn new_sender_id_request(sender_ids: u32) -> Self {
         Self::new(NotifyType::GROUP_SENDER, &sender_ids.to_be_bytes())
     }
 
     /// Creates the private GETVPN_TRAFFIC_KEYS_USED notification. It lists the data SAs that the
     /// member has used almost up to the policy's limit.
-    pub fn traffic_keys_used(spis: &[Spi]) -> Self {
+    pub fn new_key_usage_report(spis: &[Spi]) -> Self {
         let data: Vec<u8> = spis.iter().flat_map(|spi| spi.0.to_be_bytes()).collect();
         Self::new(NotifyType::GETVPN_TRAFFIC_KEYS_USED, &data)
     }
 
     /// Parses the notification data as a list of 4-byte SPIs. Returns `None` if the length is not a
     /// multiple of four.
-    pub fn data_spis(&self) -> Option<Vec<Spi>> {
+    pub fn data_as_spis(&self) -> Option<Vec<Spi>> {
         let (spis, rest) = self.data.as_chunks::<4>();
         let spis = spis.iter().copied().map(u32::from_be_bytes);
         rest.is_empty().then(|| spis.map(Spi).collect())
     }
 
     /// Returns the data as a big-endian `u32`, if it is exactly four bytes long.
-    pub fn data_u32(&self) -> Option<u32> {
+    pub fn data_as_u32(&self) -> Option<u32> {
         Some(u32::from_be_bytes(self.data.as_slice().try_into().ok()?))
     }
 
     /// Returns the data as a big-endian `u64`, if it is exactly eight bytes long.
-    pub fn data_u64(&self) -> Option<u64> {
+    pub fn data_as_u64(&self) -> Option<u64> {
         Some(u64::from_be_bytes(self.data.as_slice().try_into().ok()?))
     }
 
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let protocol = ProtocolId(reader.u8("notify protocol")?);
-        let spi_size = usize::from(reader.u8("notify SPI size")?);
-        let notify_type = NotifyType(reader.u16("notify message type")?);
+        let protocol = ProtocolId(reader.read_u8("notify protocol")?);
+        let spi_size = usize::from(reader.read_u8("notify SPI size")?);
+        let notify_type = NotifyType(reader.read_u16("notify message type")?);
         let spi = reader.take("notify SPI", spi_size)?.to_vec();
         Ok(Self {
             protocol,
@@ -113,11 +113,11 @@ impl Notify {
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        writer.u8(self.protocol.0);
-        writer.u8(length_u8("notify SPI", self.spi.len())?);
-        writer.u16(self.notify_type.0);
-        writer.bytes(&self.spi);
-        writer.bytes(&self.data);
+        writer.write_u8(self.protocol.0);
+        writer.write_u8(length_to_u8("notify SPI", self.spi.len())?);
+        writer.write_u16(self.notify_type.0);
+        writer.write_bytes(&self.spi);
+        writer.write_bytes(&self.data);
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use super::kd::KeyDownload;
 use super::ke::KeyExchange;
 use super::nonce::Nonce;
 use super::notify::Notify;
-use super::private::PrivateUse;
+use super::private::PrivateUseMode;
 use super::reader::Reader;
 use super::registry::{NotifyType, PayloadType};
 use super::sa::SecurityAssociation;
@@ -102,7 +102,7 @@ impl PayloadChain {
         let mut writer = Writer::new();
         for (index, payload) in payloads.iter().enumerate() {
             let next = first_payload_type(payloads.get(index + 1..).unwrap_or_default());
-            writer.length_prefixed("payload", [next.0, 0], |writer| payload.write(writer))?;
+            writer.write_length_prefixed("payload", [next.0, 0], |writer| payload.write(writer))?;
         }
         Ok(Self {
             first: first_payload_type(payloads),
@@ -115,14 +115,17 @@ impl PayloadChain {
     /// # Errors
     /// [`ParseError`], for example for an unknown critical payload.
     pub fn parse(&self) -> Result<Vec<Payload>, ParseError> {
-        self.parse_with_private_use(PrivateUse::Getvpn)
+        self.parse_with_private_use_mode(PrivateUseMode::Getvpn)
     }
 
     /// Parses the payloads. `private` controls the decoding of IANA private-use values.
     ///
     /// # Errors
     /// [`ParseError`], as for [`Self::parse`].
-    pub fn parse_with_private_use(&self, private: PrivateUse) -> Result<Vec<Payload>, ParseError> {
+    pub fn parse_with_private_use_mode(
+        &self,
+        private: PrivateUseMode,
+    ) -> Result<Vec<Payload>, ParseError> {
         let mut payloads = Vec::new();
         for_each_payload(self.first, Reader::new(&self.bytes), |raw| {
             payloads.extend(Payload::parse(raw, private)?);
@@ -162,7 +165,7 @@ impl PayloadChain {
                 return Ok(());
             }
             if seen {
-                return Err(raw.body.field("AUTH payload").duplicate());
+                return Err(raw.body.field("AUTH payload").duplicate_error());
             }
             seen = true;
             let mut body = raw.body;
@@ -196,12 +199,12 @@ pub(crate) fn for_each_payload<'a>(
     let mut count = 0;
     while payload_type != PayloadType::NONE {
         if count == MAX_PAYLOADS {
-            return Err(reader.field("payloads").too_many(MAX_PAYLOADS));
+            return Err(reader.field("payloads").too_many_items_error(MAX_PAYLOADS));
         }
         count += 1;
-        let next = PayloadType(reader.u8("next payload")?);
-        let flags = reader.u8("payload flags")?;
-        let body = reader.length_prefixed("payload")?;
+        let next = PayloadType(reader.read_u8("next payload")?);
+        let flags = reader.read_u8("payload flags")?;
+        let body = reader.read_length_prefixed("payload")?;
         visit(RawPayload {
             payload_type,
             next,
@@ -218,8 +221,8 @@ pub(crate) fn for_each_payload<'a>(
 
 impl Payload {
     /// Creates a Notify payload about the IKE SA with no data.
-    pub(crate) fn notification(notify_type: NotifyType) -> Self {
-        Self::Notify(Notify::empty(notify_type))
+    pub(crate) fn from_notify_type(notify_type: NotifyType) -> Self {
+        Self::Notify(Notify::without_data(notify_type))
     }
 
     /// Returns the payload type.
@@ -247,7 +250,7 @@ impl Payload {
     /// Parses a payload body. Returns `None` for an unknown, non-critical payload.
     pub(crate) fn parse(
         mut raw: RawPayload<'_>,
-        private: PrivateUse,
+        private: PrivateUseMode,
     ) -> Result<Option<Self>, ParseError> {
         let body = &mut raw.body;
         let payload = match raw.payload_type {
@@ -285,7 +288,7 @@ impl Payload {
             PayloadType::KEY_DOWNLOAD => Self::KeyDownload(KeyDownload::parse(body)?),
             PayloadType::ENCRYPTED | PayloadType::ENCRYPTED_FRAGMENT => {
                 let (field, found) = (body.field("payload type"), raw.payload_type.0);
-                return Err(field.invalid(
+                return Err(field.invalid_value_error(
                     "a type other than SK or SKF inside an encrypted payload",
                     found,
                 ));

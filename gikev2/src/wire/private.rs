@@ -27,7 +27,7 @@ pub const FIRST_PRIVATE_ATTRIBUTE: u16 = 16384;
 /// The mode for decoding IANA private-use values. They are getvpn extensions only if the peer sent
 /// [`VENDOR_ID`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PrivateUse {
+pub enum PrivateUseMode {
     /// Decode IANA private-use values as getvpn extensions.
     Getvpn,
     /// Do not decode IANA private-use values. They belong to another vendor and have an unknown
@@ -35,7 +35,7 @@ pub enum PrivateUse {
     ThirdParty,
 }
 
-impl PrivateUse {
+impl PrivateUseMode {
     /// Returns `Getvpn` if the peer sent [`VENDOR_ID`], and `ThirdParty` otherwise.
     pub fn for_peer(sent_vendor_id: bool) -> Self {
         if sent_vendor_id {
@@ -46,7 +46,7 @@ impl PrivateUse {
     }
 
     /// Returns whether `attribute_type` is a third-party private attribute, which must be skipped.
-    pub(crate) fn should_skip(self, attribute_type: u16) -> bool {
+    pub(crate) fn should_skip_attribute(self, attribute_type: u16) -> bool {
         self == Self::ThirdParty && attribute_type >= FIRST_PRIVATE_ATTRIBUTE
     }
 }

@@ -87,7 +87,10 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`ParseError::Truncated`] when fewer remain.
-    pub fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], ParseError> {
+    pub fn read_array<const N: usize>(
+        &mut self,
+        field: &'static str,
+    ) -> Result<[u8; N], ParseError> {
         let mut bytes = [0; N];
         bytes.copy_from_slice(self.take(field, N)?);
         Ok(bytes)
@@ -97,24 +100,24 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`ParseError::Truncated`] when none remains.
-    pub fn u8(&mut self, field: &'static str) -> Result<u8, ParseError> {
-        self.array(field).map(u8::from_be_bytes)
+    pub fn read_u8(&mut self, field: &'static str) -> Result<u8, ParseError> {
+        self.read_array(field).map(u8::from_be_bytes)
     }
 
     /// Reads a big-endian `u16`.
     ///
     /// # Errors
     /// [`ParseError::Truncated`] if fewer than two bytes remain.
-    pub fn u16(&mut self, field: &'static str) -> Result<u16, ParseError> {
-        self.array(field).map(u16::from_be_bytes)
+    pub fn read_u16(&mut self, field: &'static str) -> Result<u16, ParseError> {
+        self.read_array(field).map(u16::from_be_bytes)
     }
 
     /// Reads a big-endian `u32`.
     ///
     /// # Errors
     /// [`ParseError::Truncated`] if fewer than four bytes remain.
-    pub fn u32(&mut self, field: &'static str) -> Result<u32, ParseError> {
-        self.array(field).map(u32::from_be_bytes)
+    pub fn read_u32(&mut self, field: &'static str) -> Result<u32, ParseError> {
+        self.read_array(field).map(u32::from_be_bytes)
     }
 
     /// Reads a structure's 2-byte length field and returns a reader over the structure's body. The
@@ -124,11 +127,11 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`ParseError::Length`] if the length is less than 4, [`ParseError::Truncated`] if the body
     /// extends past the enclosing structure.
-    pub fn length_prefixed(&mut self, field: &'static str) -> Result<Reader<'a>, ParseError> {
+    pub fn read_length_prefixed(&mut self, field: &'static str) -> Result<Reader<'a>, ParseError> {
         let start = self.field(field);
-        let found = usize::from(self.u16(field)?);
+        let found = usize::from(self.read_u16(field)?);
         let Some(length) = found.checked_sub(4) else {
-            return Err(start.wrong_length("at least the structure's own header", found));
+            return Err(start.length_error("at least the structure's own header", found));
         };
         self.sub_reader(field, length)
     }
@@ -142,6 +145,6 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
         let field = self.field(field);
-        Err(field.wrong_length("no bytes after the last field", self.rest.len()))
+        Err(field.length_error("no bytes after the last field", self.rest.len()))
     }
 }

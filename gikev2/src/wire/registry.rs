@@ -362,7 +362,7 @@ impl KeyWrapId {
 impl TransformType {
     /// Returns 1 to 7 for the transform types ADDKE1 to ADDKE7 (Additional Key Exchange, RFC 9370).
     /// Returns `None` for other types.
-    pub fn additional_key_exchange(self) -> Option<u8> {
+    pub fn additional_key_exchange_number(self) -> Option<u8> {
         match self.0 {
             6..=12 => self.0.checked_sub(5),
             _ => None,

@@ -7,7 +7,7 @@ use super::registry::{
     EncryptionId, GroupControllerAuthenticationId, IntegrityId, KeyExchangeMethod, KeyWrapId,
     PrfId, ProtocolId, SequenceNumbersId, TransformAttributeType, TransformType,
 };
-use super::writer::{Writer, length_u8};
+use super::writer::{Writer, length_to_u8};
 
 /// Maximum number of proposals in an SA payload.
 pub const MAX_PROPOSALS: usize = 32;
@@ -188,14 +188,14 @@ impl Transform {
     }
 
     fn parse_body(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let transform_type = TransformType(reader.u8("transform type")?);
-        reader.u8("transform reserved")?;
-        let id = reader.u16("transform ID")?;
+        let transform_type = TransformType(reader.read_u8("transform type")?);
+        reader.read_u8("transform reserved")?;
+        let id = reader.read_u16("transform ID")?;
         let mut attributes = Vec::new();
         while !reader.is_empty() {
             if attributes.len() == MAX_TRANSFORM_ATTRIBUTES {
                 let field = reader.field("transform attributes");
-                return Err(field.too_many(MAX_TRANSFORM_ATTRIBUTES));
+                return Err(field.too_many_items_error(MAX_TRANSFORM_ATTRIBUTES));
             }
             attributes.push(Attribute::parse(reader)?);
         }
@@ -208,10 +208,10 @@ impl Transform {
 
     fn write(&self, writer: &mut Writer, last: bool) -> Result<(), WriteError> {
         let more = if last { 0 } else { MORE_TRANSFORMS };
-        writer.length_prefixed("transform", [more, 0], |writer| {
-            writer.u8(self.transform_type.0);
-            writer.u8(0);
-            writer.u16(self.id);
+        writer.write_length_prefixed("transform", [more, 0], |writer| {
+            writer.write_u8(self.transform_type.0);
+            writer.write_u8(0);
+            writer.write_u16(self.id);
             Attribute::write_all(&self.attributes, writer)
         })
     }
@@ -223,15 +223,17 @@ pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>
     let mut transforms = Vec::new();
     loop {
         if transforms.len() == MAX_TRANSFORMS {
-            return Err(reader.field("transforms").too_many(MAX_TRANSFORMS));
+            return Err(reader
+                .field("transforms")
+                .too_many_items_error(MAX_TRANSFORMS));
         }
         let field = reader.field("transform last substructure");
-        let last = reader.u8(field.name)?;
+        let last = reader.read_u8(field.name)?;
         if last != 0 && last != MORE_TRANSFORMS {
-            return Err(field.invalid("0 or 3", last));
+            return Err(field.invalid_value_error("0 or 3", last));
         }
-        reader.u8("transform reserved")?;
-        let mut body = reader.length_prefixed("transform")?;
+        reader.read_u8("transform reserved")?;
+        let mut body = reader.read_length_prefixed("transform")?;
         transforms.push(Transform::parse_body(&mut body)?);
         if last == 0 {
             return Ok(transforms);
@@ -258,15 +260,17 @@ impl SecurityAssociation {
         let mut proposals = Vec::new();
         loop {
             if proposals.len() == MAX_PROPOSALS {
-                return Err(reader.field("proposals").too_many(MAX_PROPOSALS));
+                return Err(reader
+                    .field("proposals")
+                    .too_many_items_error(MAX_PROPOSALS));
             }
             let field = reader.field("proposal last substructure");
-            let last = reader.u8(field.name)?;
+            let last = reader.read_u8(field.name)?;
             if last != 0 && last != MORE_PROPOSALS {
-                return Err(field.invalid("0 or 2", last));
+                return Err(field.invalid_value_error("0 or 2", last));
             }
-            reader.u8("proposal reserved")?;
-            let body = reader.length_prefixed("proposal")?;
+            reader.read_u8("proposal reserved")?;
+            let body = reader.read_length_prefixed("proposal")?;
             proposals.push(Proposal::parse_body(body)?);
             if last == 0 {
                 return Ok(Self { proposals });
@@ -287,11 +291,11 @@ impl SecurityAssociation {
 
 impl Proposal {
     fn parse_body(mut reader: Reader<'_>) -> Result<Self, ParseError> {
-        let number = reader.u8("proposal number")?;
-        let protocol = ProtocolId(reader.u8("proposal protocol")?);
-        let spi_size = usize::from(reader.u8("proposal SPI size")?);
+        let number = reader.read_u8("proposal number")?;
+        let protocol = ProtocolId(reader.read_u8("proposal protocol")?);
+        let spi_size = usize::from(reader.read_u8("proposal SPI size")?);
         let count_field = reader.field("number of transforms");
-        let count = usize::from(reader.u8(count_field.name)?);
+        let count = usize::from(reader.read_u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
         let transforms = if count == 0 && reader.is_empty() {
             Vec::new()
@@ -300,7 +304,7 @@ impl Proposal {
         };
         if transforms.len() != count {
             let expected = "the number of transforms present";
-            return Err(count_field.wrong_length(expected, count));
+            return Err(count_field.length_error(expected, count));
         }
         reader.finish("proposal")?;
         Ok(Self {
@@ -313,11 +317,11 @@ impl Proposal {
 
     fn write(&self, writer: &mut Writer, last: bool) -> Result<(), WriteError> {
         let more = if last { 0 } else { MORE_PROPOSALS };
-        let spi_size = length_u8("proposal SPI", self.spi.len())?;
-        let count = length_u8("number of transforms", self.transforms.len())?;
-        writer.length_prefixed("proposal", [more, 0], |writer| {
-            writer.bytes(&[self.number, self.protocol.0, spi_size, count]);
-            writer.bytes(&self.spi);
+        let spi_size = length_to_u8("proposal SPI", self.spi.len())?;
+        let count = length_to_u8("number of transforms", self.transforms.len())?;
+        writer.write_length_prefixed("proposal", [more, 0], |writer| {
+            writer.write_bytes(&[self.number, self.protocol.0, spi_size, count]);
+            writer.write_bytes(&self.spi);
             if self.transforms.is_empty() {
                 return Ok(());
             }

@@ -141,29 +141,29 @@ impl AddressRange {
         let location = reader.field(field);
         let (start, end) = if ipv4 {
             (
-                IpAddr::from(reader.array::<4>(field)?),
-                IpAddr::from(reader.array::<4>(field)?),
+                IpAddr::from(reader.read_array::<4>(field)?),
+                IpAddr::from(reader.read_array::<4>(field)?),
             )
         } else {
             (
-                IpAddr::from(reader.array::<16>(field)?),
-                IpAddr::from(reader.array::<16>(field)?),
+                IpAddr::from(reader.read_array::<16>(field)?),
+                IpAddr::from(reader.read_array::<16>(field)?),
             )
         };
         Self::new(start, end)
-            .ok_or_else(|| location.invalid("an address range with start <= end", 0_u8))
+            .ok_or_else(|| location.invalid_value_error("an address range with start <= end", 0_u8))
     }
 
     /// Encodes the start and end addresses.
     pub(crate) fn write(&self, writer: &mut Writer) {
         match self {
             Self::V4(start, end) => {
-                writer.bytes(&start.octets());
-                writer.bytes(&end.octets());
+                writer.write_bytes(&start.octets());
+                writer.write_bytes(&end.octets());
             }
             Self::V6(start, end) => {
-                writer.bytes(&start.octets());
-                writer.bytes(&end.octets());
+                writer.write_bytes(&start.octets());
+                writer.write_bytes(&end.octets());
             }
         }
     }
@@ -208,20 +208,20 @@ impl PortRange {
     pub(crate) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
         let location = reader.field(field);
         let range = Self {
-            start: reader.u16(field)?,
-            end: reader.u16(field)?,
+            start: reader.read_u16(field)?,
+            end: reader.read_u16(field)?,
         };
         if range.start > range.end && range != Self::OPAQUE {
             let expected = "a port range with start <= end";
-            return Err(location.invalid(expected, range.start));
+            return Err(location.invalid_value_error(expected, range.start));
         }
         Ok(range)
     }
 
     /// Encodes the start and end ports.
     pub(crate) fn write(&self, writer: &mut Writer) {
-        writer.u16(self.start);
-        writer.u16(self.end);
+        writer.write_u16(self.start);
+        writer.write_u16(self.end);
     }
 }
 
@@ -254,16 +254,16 @@ impl TrafficSelector {
     /// start exceeds its end.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let type_field = reader.field("traffic selector type");
-        let (ipv4, length) = match TrafficSelectorType(reader.u8(type_field.name)?) {
+        let (ipv4, length) = match TrafficSelectorType(reader.read_u8(type_field.name)?) {
             TrafficSelectorType::IPV4_ADDRESS_RANGE => (true, 16),
             TrafficSelectorType::IPV6_ADDRESS_RANGE => (false, 40),
-            other => return Err(type_field.invalid("7 or 8", other.0)),
+            other => return Err(type_field.invalid_value_error("7 or 8", other.0)),
         };
-        let protocol = reader.u8("traffic selector protocol")?;
+        let protocol = reader.read_u8("traffic selector protocol")?;
         let field = reader.field("traffic selector");
-        let found = usize::from(reader.u16("traffic selector length")?);
+        let found = usize::from(reader.read_u16("traffic selector length")?);
         if found != length {
-            return Err(field.wrong_length("16 for IPv4 and 40 for IPv6", found));
+            return Err(field.length_error("16 for IPv4 and 40 for IPv6", found));
         }
         let ports = PortRange::parse(reader, "traffic selector ports")?;
         let addresses = AddressRange::parse(reader, ipv4, "traffic selector addresses")?;
@@ -281,9 +281,9 @@ impl TrafficSelector {
         } else {
             (TrafficSelectorType::IPV6_ADDRESS_RANGE, 40)
         };
-        writer.u8(selector_type.0);
-        writer.u8(self.protocol);
-        writer.u16(length);
+        writer.write_u8(selector_type.0);
+        writer.write_u8(self.protocol);
+        writer.write_u16(length);
         self.ports.write(writer);
         self.addresses.write(writer);
     }
@@ -294,10 +294,12 @@ const MAX_SELECTORS: usize = 64;
 
 /// Parses the body of a TSi or TSr payload (RFC 7296 §3.13).
 pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelector>, ParseError> {
-    let count = usize::from(reader.u8("number of traffic selectors")?);
+    let count = usize::from(reader.read_u8("number of traffic selectors")?);
     reader.take("traffic selectors reserved", 3)?;
     if count > MAX_SELECTORS {
-        return Err(reader.field("traffic selectors").too_many(MAX_SELECTORS));
+        return Err(reader
+            .field("traffic selectors")
+            .too_many_items_error(MAX_SELECTORS));
     }
     (0..count).map(|_| TrafficSelector::parse(reader)).collect()
 }
@@ -307,9 +309,9 @@ pub(crate) fn write_payload(
     writer: &mut Writer,
     selectors: &[TrafficSelector],
 ) -> Result<(), WriteError> {
-    let count = super::writer::length_u8("number of traffic selectors", selectors.len())?;
-    writer.u8(count);
-    writer.bytes(&[0; 3]);
+    let count = super::writer::length_to_u8("number of traffic selectors", selectors.len())?;
+    writer.write_u8(count);
+    writer.write_bytes(&[0; 3]);
     for selector in selectors {
         selector.write(writer);
     }

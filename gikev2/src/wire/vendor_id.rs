@@ -10,7 +10,7 @@ pub struct VendorId(pub Vec<u8>);
 
 impl VendorId {
     /// Returns the getvpn Vendor ID, [`private::VENDOR_ID`].
-    pub fn getvpn() -> Self {
+    pub fn new_getvpn() -> Self {
         Self(private::VENDOR_ID.to_vec())
     }
 
@@ -24,6 +24,6 @@ impl VendorId {
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) {
-        writer.bytes(&self.0);
+        writer.write_bytes(&self.0);
     }
 }

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 use super::error::WriteError;
 
 /// The Attribute Format (AF) bit of the type field, set for the short TV form.
-pub const SHORT_FORM: u16 = 0x8000;
+pub const ATTRIBUTE_FORMAT_BIT: u16 = 0x8000;
 
 /// An output buffer whose memory is zeroized on reallocation and on drop.
 #[derive(Default)]
@@ -23,7 +23,7 @@ impl Writer {
 
     /// Appends raw bytes.
     #[inline]
-    pub fn bytes(&mut self, bytes: &[u8]) {
+    pub fn write_bytes(&mut self, bytes: &[u8]) {
         if bytes.len() > self.buffer.capacity() - self.buffer.len() {
             self.grow(bytes.len());
         }
@@ -42,34 +42,38 @@ impl Writer {
     }
 
     /// Appends one byte.
-    pub fn u8(&mut self, value: u8) {
-        self.bytes(&[value]);
+    pub fn write_u8(&mut self, value: u8) {
+        self.write_bytes(&[value]);
     }
 
     /// Appends a big-endian `u16`.
-    pub fn u16(&mut self, value: u16) {
-        self.bytes(&value.to_be_bytes());
+    pub fn write_u16(&mut self, value: u16) {
+        self.write_bytes(&value.to_be_bytes());
     }
 
     /// Appends a big-endian `u32`.
-    pub fn u32(&mut self, value: u32) {
-        self.bytes(&value.to_be_bytes());
+    pub fn write_u32(&mut self, value: u32) {
+        self.write_bytes(&value.to_be_bytes());
     }
 
     /// Appends a short (TV) attribute (RFC 7296 §3.3.5), known as a basic attribute in IKEv1.
-    pub fn short_attribute(&mut self, attribute_type: u16, value: u16) {
-        self.u16(attribute_type | SHORT_FORM);
-        self.u16(value);
+    pub fn write_short_attribute(&mut self, attribute_type: u16, value: u16) {
+        self.write_u16(attribute_type | ATTRIBUTE_FORMAT_BIT);
+        self.write_u16(value);
     }
 
     /// Appends a long (TLV) attribute, known as a variable attribute in IKEv1.
     ///
     /// # Errors
     /// [`WriteError::TooLong`] if the value is too long for the length field.
-    pub fn long_attribute(&mut self, attribute_type: u16, value: &[u8]) -> Result<(), WriteError> {
-        self.u16(attribute_type);
-        self.u16(length_u16("attribute value", value.len())?);
-        self.bytes(value);
+    pub fn write_long_attribute(
+        &mut self,
+        attribute_type: u16,
+        value: &[u8],
+    ) -> Result<(), WriteError> {
+        self.write_u16(attribute_type);
+        self.write_u16(length_to_u16("attribute value", value.len())?);
+        self.write_bytes(value);
         Ok(())
     }
 
@@ -79,17 +83,17 @@ impl Writer {
     ///
     /// # Errors
     /// [`WriteError::TooLong`] if the length does not fit, or any error from `write_body`.
-    pub fn length_prefixed(
+    pub fn write_length_prefixed(
         &mut self,
         field: &'static str,
         head: [u8; 2],
-        content: impl FnOnce(&mut Self) -> Result<(), WriteError>,
+        write_body: impl FnOnce(&mut Self) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
         let start = self.buffer.len();
-        self.bytes(&head);
-        self.u16(0);
-        content(self)?;
-        let length = length_u16(field, self.buffer.len() - start)?;
+        self.write_bytes(&head);
+        self.write_u16(0);
+        write_body(self)?;
+        let length = length_to_u16(field, self.buffer.len() - start)?;
         self.overwrite(start + 2, &length.to_be_bytes());
         Ok(())
     }
@@ -134,7 +138,7 @@ pub fn check_limit(field: &'static str, limit: usize, found: usize) -> Result<()
 ///
 /// # Errors
 /// [`WriteError::TooLong`] on overflow.
-pub fn length_u16(field: &'static str, found: usize) -> Result<u16, WriteError> {
+pub fn length_to_u16(field: &'static str, found: usize) -> Result<u16, WriteError> {
     check_limit(field, u16::MAX.into(), found).map(|()| found as u16)
 }
 
@@ -142,6 +146,6 @@ pub fn length_u16(field: &'static str, found: usize) -> Result<u16, WriteError> 
 ///
 /// # Errors
 /// [`WriteError::TooLong`] on overflow.
-pub fn length_u8(field: &'static str, found: usize) -> Result<u8, WriteError> {
+pub fn length_to_u8(field: &'static str, found: usize) -> Result<u8, WriteError> {
     check_limit(field, u8::MAX.into(), found).map(|()| found as u8)
 }

@@ -72,7 +72,7 @@ fn prf_plus_chains_at_most_255_blocks() {
     let third = prf.compute(b"key", &[second.as_bytes(), b"seed", &[3]]);
     let mut expected = [first.as_bytes(), second.as_bytes(), third.as_bytes()].concat();
     expected.truncate(80);
-    assert!(expanded.matches(&expected));
+    assert!(expanded.constant_time_eq(&expected));
     assert_eq!(
         prf.prf_plus(b"key", &[], 255 * 32).map(|key| key.len()),
         Ok(255 * 32)
@@ -97,7 +97,7 @@ fn check_key_exchange_vector(
         let (value, secret) =
             respond(method, &peer, &mut entropy_from_hex(private)).expect("an answer");
         assert_eq!(value, public);
-        assert!(secret.matches(&shared));
+        assert!(secret.constant_time_eq(&shared));
     }
 }
 
@@ -229,7 +229,7 @@ fn ml_kem_agrees_with_an_independent_implementation() {
     let theirs = EncapsulationKey::new(&ML_KEM_768, pending.public_value()).expect("a key");
     let (ciphertext, secret) = theirs.encapsulate().expect("encapsulated");
     let ours = pending.finish(ciphertext.as_ref()).expect("decapsulated");
-    assert!(ours.matches(secret.as_ref()));
+    assert!(ours.constant_time_eq(secret.as_ref()));
 
     let theirs = DecapsulationKey::generate(&ML_KEM_768).expect("a key");
     let public = theirs.encapsulation_key().expect("a key");
@@ -240,7 +240,7 @@ fn ml_kem_agrees_with_an_independent_implementation() {
     let secret = theirs
         .decapsulate(Ciphertext::from(ciphertext.as_slice()))
         .expect("decapsulated");
-    assert!(ours.matches(secret.as_ref()));
+    assert!(ours.constant_time_eq(secret.as_ref()));
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn ml_kem_rejects_bad_keys_and_implicitly_rejects_bad_ciphertexts() {
         respond(method, pending.public_value(), &mut entropy).expect("encapsulated");
     ciphertext[17] ^= 1;
     let other = pending.finish(&ciphertext).expect("implicit rejection");
-    assert!(!other.matches(secret.as_bytes()));
+    assert!(!other.constant_time_eq(secret.as_bytes()));
     for length in [0, 1087, 1089] {
         assert!(pending.finish(&vec![0; length]).is_err());
     }
@@ -330,7 +330,7 @@ fn accepts_only_supported_ciphers_and_key_lengths() {
         AeadAlgorithm::ChaCha20Poly1305,
     ] {
         assert_eq!(
-            AeadAlgorithm::from_transform(&algorithm.transform()),
+            AeadAlgorithm::from_transform(&algorithm.to_transform()),
             Some(algorithm)
         );
         for length in [
@@ -341,7 +341,7 @@ fn accepts_only_supported_ciphers_and_key_lengths() {
             assert!(AeadKey::new(algorithm, &vec![0; length]).is_err());
         }
     }
-    let mut unknown_attribute = AeadAlgorithm::AesGcm256.transform();
+    let mut unknown_attribute = AeadAlgorithm::AesGcm256.to_transform();
     unknown_attribute.attributes.push(Attribute::Short {
         attribute_type: 99,
         value: 1,

@@ -271,7 +271,7 @@ fn identities_are_matched_by_kind() {
     let leaf = issue(&names, &root);
     let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
     let peer = anchors.verify(&[&leaf], NOW).expect("a valid chain");
-    let address = |text: &str| Identification::address(text.parse().expect("an address"));
+    let address = |text: &str| Identification::from_ip_address(text.parse().expect("an address"));
     for covered in [
         Identification::fqdn("M-1.member.getvpn"),
         Identification::email("m-1@getvpn.example"),
@@ -286,7 +286,7 @@ fn identities_are_matched_by_kind() {
         Identification::fqdn("m-1@getvpn.example"),
         Identification::fqdn("m-1"),
         Identification::email("m-1.member.getvpn"),
-        Identification::key_id(b"m-1.member.getvpn"),
+        Identification::from_key_id(b"m-1.member.getvpn"),
         Identification::distinguished_name(b"m-1"),
         address("192.0.2.8"),
     ] {

@@ -113,7 +113,7 @@ proptest! {
         prop_assert_eq!(&wrapped, &reference_wrap(key, &plain));
         prop_assert!(wrapped.len() <= MAX_WRAPPED_KEY_LEN);
         let again = unwrap(&secret, &wrapped);
-        prop_assert!(again.is_ok_and(|again| again.matches(&plain)));
+        prop_assert!(again.is_ok_and(|again| again.constant_time_eq(&plain)));
         let other = Secret::new(vec![0x5a; key.len()]);
         prop_assert!(unwrap(&other, &wrapped).is_err());
     }
@@ -131,7 +131,7 @@ fn rejects_wrong_initial_value_length_or_padding() {
     let secret = Secret::from_slice(&key);
     let plain = [0x11; 20];
     let valid = wrap_with_initial_value(&key, initial_value(20), &zero_pad(&plain));
-    assert!(unwrap(&secret, &valid).is_ok_and(|found| found.matches(&plain)));
+    assert!(unwrap(&secret, &valid).is_ok_and(|found| found.constant_time_eq(&plain)));
 
     let mut other_constant = initial_value(20);
     other_constant[0] ^= 1;

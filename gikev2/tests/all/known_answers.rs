@@ -12,7 +12,7 @@ use gikev2::crypto::prf::Prf;
 use gikev2::crypto::signature::{PrivateKey, Signer};
 use gikev2::exchange::encrypted;
 use gikev2::keys::group::RekeySaKeys;
-use gikev2::keys::ike_sa::{IkeSaKeys, KeySeed};
+use gikev2::keys::ike_sa::{IkeSaKeys, KeyDerivationSeed};
 use gikev2::rekey::sender::{self, KeyUpdate, RekeyMessage};
 use gikev2::wire::message::write_unencrypted;
 use gikev2::wire::*;
@@ -90,7 +90,7 @@ fn shared_secret() -> (PendingKeyExchange, PendingKeyExchange, Secret) {
 fn ike_sa_keys() -> IkeSaKeys {
     let (_, _, shared) = shared_secret();
     let (ni, nr) = (sequential_bytes(0xa0, 32), sequential_bytes(0xc0, 32));
-    let seed = KeySeed {
+    let seed = KeyDerivationSeed {
         initiator_spi: &decode_hex("0102030405060708"),
         responder_spi: &decode_hex("1112131415161718"),
         initiator_nonce: &ni,
@@ -111,7 +111,7 @@ fn x25519_matches_known_answer() {
         hex::encode(responder.public_value()),
         "0faa684ed28867b97f4a6a2dee5df8ce974e76b7018e3f22a1c4cf2678570f20"
     );
-    assert!(shared.matches(&decode_hex(
+    assert!(shared.constant_time_eq(&decode_hex(
         "9e004098efc091d4ec2663b4e9f5cfd4d7064571690b4bea97ab146ab9f35056"
     )));
 }
@@ -121,11 +121,11 @@ fn ike_sa_keys_match_known_answer() {
     let keys = ike_sa_keys();
     let expect = |secret: &Secret, value: &str| assert_eq!(hex::encode(secret.as_bytes()), value);
     expect(
-        keys.initiator_encryption.material(),
+        keys.initiator_encryption.keying_material(),
         "bddc878cd6dd59e24c22756f13dfd54096eb8cd466d2c387918c3b6d802d347bb5563fa2",
     );
     expect(
-        keys.responder_encryption.material(),
+        keys.responder_encryption.keying_material(),
         "6fe02527d052d7ccf00f9ed4f2caabdc143825444d892cf4c74ea30b6ee485ec945bee5e",
     );
     expect(
@@ -137,7 +137,7 @@ fn ike_sa_keys_match_known_answer() {
         "c36097f298e923932057405d508eee8170afdc57e0861b0ef23dc7a26bfa9d18",
     );
     expect(
-        &keys.key_wrap_key().expect("derivable"),
+        &keys.derive_key_wrap_key().expect("derivable"),
         "e7f24f3d5f40cdf0fd58326e692238dbd2ef94a023dbaa8bed776b0cb7e51fbb",
     );
 }
@@ -151,10 +151,10 @@ fn psk_auth_matches_known_answer() {
     };
     let initiator = mac("gm1.example.org", &keys.initiator_auth);
     let responder = mac("gcks.example.org", &keys.responder_auth);
-    assert!(initiator.matches(&decode_hex(
+    assert!(initiator.constant_time_eq(&decode_hex(
         "170c29d704ae0dce81b6ffce3fd73dcea7b5a2acd29c0b41abd3bef0617cada3"
     )));
-    assert!(responder.matches(&decode_hex(
+    assert!(responder.constant_time_eq(&decode_hex(
         "f300c44e6cd95c18c86dee4c98985bd18f929c8cae9413b25ab7d255454e4136"
     )));
     let padded = prf.compute(b"correct horse battery staple", &[b"Key Pad for IKEv2"]);
@@ -166,7 +166,7 @@ fn psk_auth_matches_known_answer() {
             initiator.as_bytes(),
         ],
     );
-    assert!(auth.matches(&decode_hex(
+    assert!(auth.constant_time_eq(&decode_hex(
         "90e65311827c013735b470aefd63db07b6442968b4d6b1eb3560af03ed15f64d"
     )));
 }

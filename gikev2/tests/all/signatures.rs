@@ -84,7 +84,10 @@ fn rejects_algorithm_for_wrong_key_type() {
         let key = public_key(&signer);
         for algorithm in SignatureAlgorithm::ALL {
             let identifier = algorithm.algorithm_identifier();
-            assert_eq!(key.supports(identifier), supported.contains(&algorithm));
+            assert_eq!(
+                key.supports_algorithm(identifier),
+                supported.contains(&algorithm)
+            );
             if !supported.contains(&algorithm) {
                 let result = key.verify(identifier, MESSAGE, &[0; 64]);
                 assert_eq!(result, Err(SignatureError::Algorithm));
@@ -195,7 +198,7 @@ fn enforces_pss_parameters_of_restricted_key() {
     .map(SignatureAlgorithm::algorithm_identifier);
     let signature = ours.sign(MESSAGE).expect("signed");
     assert_eq!(bound.verify(sha256, MESSAGE, &signature), Ok(()));
-    assert!(bound.supports(sha256) && !bound.supports(sha384));
+    assert!(bound.supports_algorithm(sha256) && !bound.supports_algorithm(sha384));
 
     spki.algorithm.parameters = None;
     let without = PublicKey::from_spki(&spki.to_der().expect("encodable"));

@@ -14,7 +14,8 @@ use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
 use gikev2::responder::{
-    self, Grant, RegistrationHandle, RegistrationRejection, RegistrationRequest, Responder,
+    self, RegistrationHandle, RegistrationRejection, RegistrationRequest, RegistrationResponse,
+    Responder,
 };
 use gikev2::wire::{IdType, Identification};
 use gikev2::{Secret, Transmit};
@@ -82,7 +83,7 @@ pub(crate) fn shared_key() -> Secret {
 
 pub(crate) fn registration_parameters() -> RegistrationParameters {
     RegistrationParameters {
-        group: Identification::group(GROUP),
+        group: Identification::from_group_id(GROUP),
         capabilities: Vec::new(),
         sender_ids: Some(1),
         supports_rekey_acks: true,
@@ -120,14 +121,14 @@ pub(crate) fn server_address() -> SocketAddr {
 
 /// The test key server's decision on a registration request.
 pub(crate) enum Decision {
-    Accept(Box<Grant>),
+    Accept(Box<RegistrationResponse>),
     Reject(RegistrationRejection),
     /// Leaves the request pending, so that the test can respond later.
     Wait,
 }
 
 impl Decision {
-    pub(crate) fn accept(grant: Grant) -> Self {
+    pub(crate) fn accept(grant: RegistrationResponse) -> Self {
         Self::Accept(Box::new(grant))
     }
 }

@@ -14,7 +14,7 @@ use crate::ip::virtio;
 const READ_BUFFER_LEN: usize = virtio::HEADER_LEN + 65_536;
 /// Size in bytes from which a packet counts as bulk traffic. Bulk packets are queued, because
 /// encrypting them would delay other flows.
-const MIN_BULK_LEN: usize = 16_384;
+const MIN_BULK_PACKET_LEN: usize = 16_384;
 /// Maximum number of queued packets. Further packets stay in the TUN device.
 const MAX_QUEUED_PACKETS: usize = 64;
 
@@ -39,7 +39,7 @@ impl Backlog {
     }
 
     /// Returns the buffer to read the next packet into, or `None` if the queue is full.
-    pub fn read_buffer(&mut self) -> Option<&mut [u8]> {
+    pub fn next_read_buffer(&mut self) -> Option<&mut [u8]> {
         if self.count >= MAX_QUEUED_PACKETS {
             return None;
         }
@@ -55,7 +55,7 @@ impl Backlog {
     /// A small packet skips the queue if its flow has no queued packets. It is then returned for
     /// immediate sending.
     pub fn enqueue(&mut self, length: usize) -> Option<&mut [u8]> {
-        let is_bulk = length >= MIN_BULK_LEN;
+        let is_bulk = length >= MIN_BULK_PACKET_LEN;
         let packet = self.free.last()?.get(..length)?;
         if !is_bulk && self.flows.is_empty() {
             return self.free.last_mut()?.get_mut(..length);
@@ -83,7 +83,7 @@ impl Backlog {
         let (packet, length) = first.packets.pop_front()?;
         self.count -= 1;
         if !first.packets.is_empty() {
-            if length >= MIN_BULK_LEN {
+            if length >= MIN_BULK_PACKET_LEN {
                 self.flows.push_back(first);
             } else {
                 self.flows.push_front(first);
@@ -122,7 +122,7 @@ mod tests {
     /// Enqueues a UDP packet from `port` whose last byte is `mark`. Returns whether the packet
     /// bypassed the queue.
     fn enqueue_packet(backlog: &mut Backlog, port: u8, length: usize, mark: u8) -> bool {
-        let buffer = backlog.read_buffer().expect("queue is not full");
+        let buffer = backlog.next_read_buffer().expect("queue is not full");
         let packet = &mut buffer[virtio::HEADER_LEN..length];
         packet[..28].fill(0);
         packet[0] = 0x45;
@@ -172,12 +172,12 @@ mod tests {
     fn queue_is_bounded_and_shrinks() {
         let mut backlog = Backlog::default();
         for _ in 0..MAX_QUEUED_PACKETS {
-            enqueue_packet(&mut backlog, 1, MIN_BULK_LEN, 1);
+            enqueue_packet(&mut backlog, 1, MIN_BULK_PACKET_LEN, 1);
         }
-        assert!(backlog.read_buffer().is_none());
+        assert!(backlog.next_read_buffer().is_none());
         assert_eq!(drain(&mut backlog).len(), MAX_QUEUED_PACKETS);
         assert!(backlog.has_spare_buffers());
         backlog.shrink();
-        assert!(!backlog.has_spare_buffers() && backlog.read_buffer().is_some());
+        assert!(!backlog.has_spare_buffers() && backlog.next_read_buffer().is_some());
     }
 }

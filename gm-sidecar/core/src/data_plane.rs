@@ -137,7 +137,7 @@ impl AntiReplay {
     }
 
     /// Counter-based protection: a replay window per sender, without a time window.
-    pub const COUNTER: Self = Self {
+    pub const COUNTER_BASED: Self = Self {
         time_window: None,
         sender_window: true,
     };

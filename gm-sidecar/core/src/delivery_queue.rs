@@ -16,13 +16,13 @@ use crate::ip::protocol;
 /// Maximum number of bytes returned by one receive call: the largest datagram or GRO batch.
 pub const MAX_RECEIVE_LEN: usize = 65_536;
 /// Number of packets at which a receive buffer counts as full.
-pub const MAX_PACKETS: usize = 256;
+pub const MAX_PACKETS_PER_BUFFER: usize = 256;
 /// Minimum packet size in bytes for a TCP segment to count as bulk traffic.
-const MIN_BULK_LEN: usize = 1000;
+const MIN_BULK_PACKET_LEN: usize = 1000;
 /// Maximum number of queued receive buffers (6 MB in total). Further datagrams stay in the socket.
 const MAX_QUEUED_BUFFERS: usize = 48;
 /// Number of flow hash buckets. Flows that collide are queued together.
-const FLOW_BUCKETS: usize = 1024;
+const FLOW_HASH_BUCKET_COUNT: usize = 1024;
 
 /// A buffer for consecutive received datagrams, which are decrypted in place. It has room for two
 /// full GRO batches. These are written to the TUN device as one coalesced packet.
@@ -39,13 +39,13 @@ impl ReceiveBuffer {
         Self {
             buffer: vec![0; 2 * MAX_RECEIVE_LEN].into_boxed_slice(),
             used: 0,
-            inner: Vec::with_capacity(2 * MAX_PACKETS),
+            inner: Vec::with_capacity(2 * MAX_PACKETS_PER_BUFFER),
         }
     }
 
     /// Returns whether the buffer is too full for another maximum-size read from the socket.
     pub fn is_full(&self) -> bool {
-        self.used > MAX_RECEIVE_LEN || self.inner.len() >= MAX_PACKETS
+        self.used > MAX_RECEIVE_LEN || self.inner.len() >= MAX_PACKETS_PER_BUFFER
     }
 
     fn deliver(&mut self, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
@@ -82,7 +82,7 @@ impl Default for DeliveryQueue {
             queued: 0,
             overrun: false,
             delivered: 0,
-            drained_after: vec![0; FLOW_BUCKETS].into_boxed_slice(),
+            drained_after: vec![0; FLOW_HASH_BUCKET_COUNT].into_boxed_slice(),
             bypassing: Vec::new(),
             free: Vec::new(),
         }
@@ -97,16 +97,16 @@ impl DeliveryQueue {
 
     /// Returns the buffer for the next socket read. If the queue has overflowed, returns `None`
     /// until the queue is empty.
-    pub fn receive_buffer(&mut self) -> Option<&mut ReceiveBuffer> {
+    pub fn next_receive_buffer(&mut self) -> Option<&mut ReceiveBuffer> {
         self.overrun |= self.full.len() >= MAX_QUEUED_BUFFERS;
         (!self.overrun || self.is_empty()).then_some(&mut self.current)
     }
 
     /// Processes the new packets in [`Self::next_receive_buffer`]. Queues bulk packets and delivers
     /// the others immediately. `socket_has_more` is true if more datagrams may be waiting.
-    pub fn enqueue(&mut self, more: bool, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
-        if self.is_empty() && (!more || self.overrun) {
-            self.overrun &= more;
+    pub fn enqueue(&mut self, socket_has_more: bool, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
+        if self.is_empty() && (!socket_has_more || self.overrun) {
+            self.overrun &= socket_has_more;
             return self.current.deliver(deliver);
         }
         let drained_after = self.delivered + self.full.len() as u64 + 1;
@@ -118,9 +118,9 @@ impl DeliveryQueue {
             if header.protocol != protocol::TCP {
                 return true;
             }
-            let flow =
-                &mut self.drained_after[Flow::from_header(&header).hash() as usize % FLOW_BUCKETS];
-            let must_queue = range.len() >= MIN_BULK_LEN || *flow > self.delivered;
+            let flow = &mut self.drained_after
+                [Flow::from_header(&header).hash() as usize % FLOW_HASH_BUCKET_COUNT];
+            let must_queue = range.len() >= MIN_BULK_PACKET_LEN || *flow > self.delivered;
             if must_queue {
                 *flow = drained_after;
             }
@@ -183,7 +183,7 @@ mod tests {
         mark: u16,
         more: bool,
     ) -> Vec<u16> {
-        let batch = queue.receive_buffer().expect("queue is not full");
+        let batch = queue.next_receive_buffer().expect("queue is not full");
         let range = batch.used..batch.used + usize::from(length);
         let packet = &mut batch.buffer[range.clone()];
         packet[..40].fill(0);
@@ -247,7 +247,7 @@ mod tests {
         for _ in 0..2 * MAX_QUEUED_BUFFERS {
             enqueue_packet(&mut queue, 1, 60_000, 0, true);
         }
-        assert!(queue.receive_buffer().is_none());
+        assert!(queue.next_receive_buffer().is_none());
         assert_eq!(drain(&mut queue).len(), 2 * MAX_QUEUED_BUFFERS);
         assert_eq!(
             enqueue_packet(&mut queue, 1, 60_000, 1, true),

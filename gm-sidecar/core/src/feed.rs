@@ -10,7 +10,7 @@ mod replica;
 mod service_dnat;
 mod traffic_report;
 
-pub use relay::{Output, Relay};
-pub use replica::{Changes, HELLO_PORT, LEARNED_TIMEOUT, Replica};
-pub use service_dnat::{Change, Target, Translations};
-pub use traffic_report::{Probes, add_flows};
+pub use relay::{Relay, RelayOutput};
+pub use replica::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, ReplicaChanges};
+pub use service_dnat::{DnatChange, DnatTable, ServiceFrontend};
+pub use traffic_report::{ProbeTracker, report_unencrypted_flows};

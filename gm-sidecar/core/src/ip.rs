@@ -64,5 +64,5 @@ pub mod protocol {
     pub const SCTP: u8 = 132;
     /// The protocol number reserved for experiments (RFC 3692). As an ESP Next Header value, it
     /// marks the anti-replay timestamp (IP-D3P) header.
-    pub const EXPERIMENT: u8 = 253;
+    pub const EXPERIMENTAL: u8 = 253;
 }

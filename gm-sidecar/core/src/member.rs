@@ -24,10 +24,10 @@ pub mod settings;
 mod traffic_keys;
 pub mod traffic_plan;
 
-pub use crds::member_report::{GroupReport, KeyPhase, OffenderReport, TrafficKeyReport};
+pub use crds::member_report::{DropSourceReport, GroupReport, KeyPhase, TrafficKeyReport};
 pub use event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
-pub use group_member::{GroupMember, Reconfigured};
+pub use group_member::{GroupMember, ReconfigureOutcome};
 pub use membership::Membership;
-pub use settings::{GdoiIdentities, GroupSettings, Protocol, Timing};
-pub use traffic_keys::SealedTotals;
+pub use settings::{GdoiIdentities, GroupSettings, Protocol, RetryTiming};
+pub use traffic_keys::SaUsage;
 pub use traffic_plan::TrafficPlan;

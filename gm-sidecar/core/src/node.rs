@@ -13,4 +13,4 @@ pub use takeover::Takeover;
 
 /// Timeout for a new pod's member to receive its keys. When the node agent is replaced, all
 /// restarted members share one such timeout.
-pub const KEYS_TIMEOUT: Duration = Duration::from_secs(60);
+pub const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -22,13 +22,15 @@ mod route;
 mod send_stats;
 
 pub use burst::MAX_SEGMENTS;
-pub use counter::{CounterRegistry, Exhausted, SenderCounter, Totals, TrafficCounters};
+pub use counter::{
+    CounterRegistry, IvCounterExhausted, SenderCounter, TrafficCounters, TrafficTotals,
+};
 pub use inbound::{Inbound, RejectedPacket};
-pub use installed::{InstallError, InstalledPlane, InstalledSa};
-pub use outbound::{Outbound, Outcome};
+pub use installed::{InstallError, InstalledDataPlane, InstalledSa};
+pub use outbound::{Outbound, OutboundOutcome};
 pub use outer_header::OuterHeader;
-pub use path_mtu::PathMtu;
-pub use path_report::PathMtuReport;
-pub use replay::{ReplayTable, SenderWindow, WindowOwner};
-pub use replay_windows::{Queues, ReplayWindows, WindowUsage};
+pub use path_mtu::PathMtuCache;
+pub use path_report::IcmpPacketTooBig;
+pub use replay::{ReplaySaId, ReplayTable, SenderWindow};
+pub use replay_windows::{QueueCount, ReplayWindows, WindowUsage};
 pub use route::{PacketSink, Route, SendOutcome};

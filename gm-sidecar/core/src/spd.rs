@@ -195,7 +195,13 @@ impl AccessList {
 
     /// Returns whether any address-based protect rule of `group` matches these addresses, ignoring
     /// protocol and ports.
-    pub fn covers(&self, family: Family, source: u128, destination: u128, group: u16) -> bool {
+    pub fn protects_addresses(
+        &self,
+        family: Family,
+        source: u128,
+        destination: u128,
+        group: u16,
+    ) -> bool {
         self.rules(family).iter().any(|rule| {
             rule.group == Some(group)
                 && rule.action != Action::Clear
@@ -243,11 +249,11 @@ pub struct FlowCache<T> {
 
 impl<T: Copy> FlowCache<T> {
     /// Number of cache slots. A power of two.
-    const ENTRIES: usize = 1024;
+    const SLOT_COUNT: usize = 1024;
 
     pub fn new() -> Self {
         Self {
-            entries: (0..Self::ENTRIES).map(|_| None).collect(),
+            entries: (0..Self::SLOT_COUNT).map(|_| None).collect(),
             generation: 0,
         }
     }
@@ -265,7 +271,7 @@ impl<T: Copy> FlowCache<T> {
             self.entries.fill_with(|| None);
             self.generation = generation;
         }
-        let at = (flow.hash() >> 32) as usize % Self::ENTRIES;
+        let at = (flow.hash() >> 32) as usize % Self::SLOT_COUNT;
         match self.entries.get_mut(at) {
             Some(Some((known, value))) if known == flow => *value,
             Some(entry) => entry.insert((*flow, search())).1,

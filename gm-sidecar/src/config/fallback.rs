@@ -12,7 +12,7 @@ use crds::member_config::{
     check_name, default_tun_device,
 };
 
-use super::selectors;
+use super::build_selectors;
 use crate::firewall::Firewall;
 
 /// Firewall rules for a member whose configuration is invalid.
@@ -37,9 +37,9 @@ impl FallbackRules {
 
     fn parse(text: &str) -> Option<Self> {
         let fields = parse_fields(text);
-        let name: String = field(&fields, "name")?;
+        let name: String = deserialize_field(&fields, "name")?;
         check_name("name", &name, 63).ok()?;
-        let closed = field(&fields, "failureMode") != Some(FailureMode::FailOpen);
+        let closed = deserialize_field(&fields, "failureMode") != Some(FailureMode::FailOpen);
         let parse_flows = |flows: &Value| -> Vec<FlowEntry> {
             let flows = flows.as_array().into_iter().flatten();
             let flows = flows.filter_map(|flow| serde_json::from_value(flow.clone()).ok());
@@ -48,26 +48,30 @@ impl FallbackRules {
                 .collect()
         };
         let mut plaintext = Vec::new();
-        if field(&fields, "localBypass") != Some(LocalBypass::Exclude) {
-            let groups: Vec<GroupConfig> = field(&fields, "groups").unwrap_or_default();
-            plaintext.extend(groups.iter().flat_map(|group| selectors(&group.bypass)));
+        if deserialize_field(&fields, "localBypass") != Some(LocalBypass::Exclude) {
+            let groups: Vec<GroupConfig> = deserialize_field(&fields, "groups").unwrap_or_default();
+            plaintext.extend(
+                groups
+                    .iter()
+                    .flat_map(|group| build_selectors(&group.bypass)),
+            );
         }
         let allowed = fields
             .get("allowClear")
             .map(parse_flows)
             .unwrap_or_default();
-        plaintext.extend(selectors(&allowed));
+        plaintext.extend(build_selectors(&allowed));
         let firewall = Firewall {
             member: name,
-            interfaces: field(&fields, "interfaces").unwrap_or_default(),
-            device: field(&fields, "tunDevice")
+            interfaces: deserialize_field(&fields, "interfaces").unwrap_or_default(),
+            device: deserialize_field(&fields, "tunDevice")
                 .filter(|device: &String| check_interface("tunDevice", device).is_ok())
                 .unwrap_or_else(default_tun_device),
-            mark: field(&fields, "network")
+            mark: deserialize_field(&fields, "network")
                 .unwrap_or_else(NetworkConfig::default)
                 .mark,
             ike_ports: vec![
-                field(&fields, "ike")
+                deserialize_field(&fields, "ike")
                     .unwrap_or_else(IkeConfig::default)
                     .port,
             ],
@@ -98,7 +102,7 @@ fn parse_fields(text: &str) -> Map<String, Value> {
     parts.iter().filter_map(read).flatten().collect()
 }
 
-fn field<T: DeserializeOwned>(fields: &Map<String, Value>, name: &str) -> Option<T> {
+fn deserialize_field<T: DeserializeOwned>(fields: &Map<String, Value>, name: &str) -> Option<T> {
     serde_json::from_value(fields.get(name)?.clone()).ok()
 }
 

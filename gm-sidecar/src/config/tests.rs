@@ -84,7 +84,7 @@ fn accepts_gdoi_and_rejects_options_it_does_not_support() {
 fn parses_proposals_or_uses_defaults() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
     assert_eq!(
-        proposals(&config.groups[0]),
+        parse_ike_proposals(&config.groups[0]),
         Ok(IkeProposal::DEFAULT.to_vec())
     );
     let parse_with = |list: &str| {
@@ -96,7 +96,7 @@ fn parses_proposals_or_uses_defaults() {
     };
     let config = parse_with("[AES256GCM-SHA384-X25519]").expect("valid");
     assert_eq!(
-        proposals(&config.groups[0]),
+        parse_ike_proposals(&config.groups[0]),
         Ok(vec![IkeProposal::DEFAULT[1]])
     );
     let wrong = parse_with("[AES256GCM-MD5-X25519]")

@@ -1,27 +1,27 @@
 //! The access list section of the status report. Each entry shows whether it is local or comes from
 //! a group.
 
-pub use crds::member_report::AccessEntryReport;
-use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
+pub use crds::member_report::AclEntryReport;
+use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
 
 /// Returns the report of the active access list.
-pub fn access_list(plan: &TrafficPlan) -> Vec<AccessEntryReport> {
-    let entry = |(index, entry): (usize, &PlanEntry)| AccessEntryReport {
+pub fn build_access_list_report(plan: &TrafficPlan) -> Vec<AclEntryReport> {
+    let entry = |(index, entry): (usize, &PlanEntry)| AclEntryReport {
         number: index.saturating_add(1),
         origin: match entry.origin {
             Origin::Local => "local".to_owned(),
             Origin::Group(number) => format!("group {number}"),
         },
-        action: action(entry.treatment).to_owned(),
+        action: action_label(entry.treatment).to_owned(),
         flow: entry.selector.to_string(),
     };
     plan.entries.iter().enumerate().map(entry).collect()
 }
 
-fn action(treatment: Treatment) -> &'static str {
+fn action_label(treatment: FlowAction) -> &'static str {
     match treatment {
-        Treatment::Plaintext => "clear",
-        Treatment::Protect { outbound, inbound } => match (outbound, inbound) {
+        FlowAction::Plaintext => "clear",
+        FlowAction::Protect { outbound, inbound } => match (outbound, inbound) {
             (true, true) => "encrypt",
             (true, false) => "encrypt, accept clear",
             (false, _) => "send clear, accept both",
@@ -47,22 +47,30 @@ mod tests {
             treatment,
             selector,
         };
-        let mut ospf = Selector::between(any, any);
+        let mut ospf = Selector::from_address_ranges(any, any);
         ospf.protocol = Some(89);
-        let both = Treatment::Protect {
+        let both = FlowAction::Protect {
             outbound: true,
             inbound: true,
         };
         let plan = TrafficPlan {
             entries: vec![
-                entry(Origin::Local, Treatment::Plaintext, ospf),
-                entry(Origin::Group(7), both, Selector::between(ten, ten)),
-                entry(Origin::Group(8), both, Selector::between(any, any)),
+                entry(Origin::Local, FlowAction::Plaintext, ospf),
+                entry(
+                    Origin::Group(7),
+                    both,
+                    Selector::from_address_ranges(ten, ten),
+                ),
+                entry(
+                    Origin::Group(8),
+                    both,
+                    Selector::from_address_ranges(any, any),
+                ),
             ],
             ..TrafficPlan::default()
         };
         let report = Report {
-            access_list: access_list(&plan),
+            access_list: build_access_list_report(&plan),
             ..Report::default()
         };
         let text = render(&report);
@@ -78,7 +86,7 @@ mod tests {
         assert_eq!(lines[2][..4], ["3", "group", "8", "encrypt"], "{text}");
         assert_eq!(
             report.access_list[1].flow,
-            Selector::between(ten, ten).to_string()
+            Selector::from_address_ranges(ten, ten).to_string()
         );
         assert!(text.contains(&report.access_list[1].flow), "{text}");
     }

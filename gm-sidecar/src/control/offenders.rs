@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use gm_core::drop_sources::{Offender, recent_offenders};
-use gm_core::member::OffenderReport;
+use gm_core::member::DropSourceReport;
 
 /// Builds one group's report of dropped packets by source, most recent first. Pass the drop records
 /// from both the data path and the firewall in `all`.
-pub fn for_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderReport> {
-    let report = |last: &Offender| OffenderReport {
+pub fn build_group_report(group_id: u32, all: &[Offender], now: Instant) -> Vec<DropSourceReport> {
+    let report = |last: &Offender| DropSourceReport {
         source: last.source.to_string(),
         source_name: None,
         sender_id: last.sender_id.map(|sender_id| sender_id.0),
@@ -54,7 +54,7 @@ mod tests {
         let now = seen + Duration::from_secs(30);
         let report = Report {
             groups: vec![GroupReport {
-                last_offenders: for_group(7, &[late, other_group, plaintext], now),
+                last_offenders: build_group_report(7, &[late, other_group, plaintext], now),
                 ..GroupReport::default()
             }],
             ..Report::default()

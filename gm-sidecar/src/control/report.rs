@@ -1,15 +1,15 @@
 //! The member's status report, for both text and JSON output. It contains no key material.
 
 pub use crds::member_report::{
-    DeviceReport, FirewallReport, GroupReport, PacketReport, ReplayWindowReport, Report,
+    DeviceReport, FirewallReport, GroupReport, PacketTotals, ReplayWindowReport, Report,
     TrafficKeyReport,
 };
 use gm_core::sad::WindowUsage;
 
-use crate::datapath::{SaStatistics, Totals};
+use crate::datapath::{SaStatistics, TrafficTotals};
 
-pub(crate) fn packet_report(totals: &Totals) -> PacketReport {
-    PacketReport {
+pub(crate) fn packet_report(totals: &TrafficTotals) -> PacketTotals {
+    PacketTotals {
         sent: totals.sent_packets,
         sent_octets: totals.sent_bytes,
         received: totals.received_packets,
@@ -17,7 +17,7 @@ pub(crate) fn packet_report(totals: &Totals) -> PacketReport {
     }
 }
 
-pub(crate) fn replay_windows(usage: WindowUsage) -> ReplayWindowReport {
+pub(crate) fn replay_window_report(usage: WindowUsage) -> ReplayWindowReport {
     ReplayWindowReport {
         kept: usage.kept as u64,
         evicted: usage.evicted,

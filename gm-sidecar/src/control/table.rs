@@ -1,12 +1,12 @@
 //! Renders a member's status as human-readable text.
 
 use crds::member_config::KeyProtocol;
-use gm_core::member::{GroupReport, OffenderReport, TrafficKeyReport};
+use gm_core::member::{DropSourceReport, GroupReport, TrafficKeyReport};
 
-use super::report::{DeviceReport, PacketReport, ReplayWindowReport, Report};
+use super::report::{DeviceReport, PacketTotals, ReplayWindowReport, Report};
 
 /// Names of common IP protocols, by IANA protocol number.
-const PROTOCOLS: [(&str, &str); 8] = [
+const IP_PROTOCOL_NAMES: [(&str, &str); 8] = [
     ("1", "ICMP"),
     ("2", "IGMP"),
     ("6", "TCP"),
@@ -33,7 +33,7 @@ pub fn render(report: &Report) -> String {
         (true, false) => "open: protected flows only encrypted",
     };
     let DeviceReport { name, mtu } = &report.device;
-    let PacketReport { sent, received, .. } = report.packets;
+    let PacketTotals { sent, received, .. } = report.packets;
     let ReplayWindowReport { kept, evicted } = report.replay_windows;
     let mut lines = vec![
         format!("member {}: {ready}", report.name),
@@ -67,7 +67,7 @@ pub fn render(report: &Report) -> String {
         let flow = format_flow(&entry.flow);
         lines.push(format!("  {number:<5}{origin:<12}{action:<25}{flow}"));
     }
-    lines.extend(report.groups.iter().flat_map(group_lines));
+    lines.extend(report.groups.iter().flat_map(format_group_section));
     lines.join("\n") + "\n"
 }
 
@@ -78,7 +78,7 @@ fn format_flow(raw: &str) -> String {
     let mut rest = raw.split(' ').peekable();
     while let Some(word) = rest.next() {
         let next = rest.peek().copied().unwrap_or_default();
-        let name = PROTOCOLS.iter().find(|(number, _)| *number == next);
+        let name = IP_PROTOCOL_NAMES.iter().find(|(number, _)| *number == next);
         match (word, name, next.split_once('-')) {
             ("protocol", Some((_, name)), _) => {
                 words.push((*name).to_owned());
@@ -94,7 +94,7 @@ fn format_flow(raw: &str) -> String {
     words.join(" ")
 }
 
-fn group_lines(group: &GroupReport) -> Vec<String> {
+fn format_group_section(group: &GroupReport) -> Vec<String> {
     let server = match (&group.key_server, &group.key_server_identity) {
         (Some(address), Some(identity)) => format!("{address} ({identity})"),
         _ => "none".to_owned(),
@@ -132,18 +132,18 @@ fn group_lines(group: &GroupReport) -> Vec<String> {
             "SPI", "ASSOC", "IP", "ALGORITHM", "PHASE", "STARTS", "ENDS", "SENT", "RECEIVED"
         ));
     }
-    lines.extend(group.traffic_keys.iter().map(key_line));
+    lines.extend(group.traffic_keys.iter().map(format_key_row));
     if !group.last_offenders.is_empty() {
         lines.push(format!(
             "  {:<40}{:<11}{:<10}{:>9}{:>11}",
             "DROPPED FROM", "SENDER-ID", "REASON", "PACKETS", "LAST SEEN"
         ));
     }
-    lines.extend(group.last_offenders.iter().map(offender_line));
+    lines.extend(group.last_offenders.iter().map(format_drop_source_row));
     lines
 }
 
-fn offender_line(offender: &OffenderReport) -> String {
+fn format_drop_source_row(offender: &DropSourceReport) -> String {
     let sender_id = or_dash(offender.sender_id);
     format!(
         "  {:<40}{sender_id:<11}{:<10}{:>9}{:>10}s",
@@ -151,7 +151,7 @@ fn offender_line(offender: &OffenderReport) -> String {
     )
 }
 
-fn key_line(key: &TrafficKeyReport) -> String {
+fn format_key_row(key: &TrafficKeyReport) -> String {
     format!(
         "  {:<12}{:<6}{:<4}{:<18}{:<10}{:>7.0}s{:>8.0}s{:>11}{:>11}",
         key.spi,

@@ -33,16 +33,19 @@ impl Backend {
     ///
     /// The backends take turns over several rounds. Only each backend's best time counts, because
     /// background load can only make a round slower.
-    pub(super) fn fastest() -> Self {
+    pub(super) fn select_fastest() -> Self {
         let Ok(material) = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x5a; 36]) else {
             return Self::Ring;
         };
-        let (ring, aws_lc) = (Self::Ring.key(&material), Self::AwsLc.key(&material));
+        let (ring, aws_lc) = (
+            Self::Ring.expand_key(&material),
+            Self::AwsLc.expand_key(&material),
+        );
         let (mut ring_best, mut aws_lc_best) = (Duration::MAX, Duration::MAX);
         let start = Instant::now();
         while start.elapsed() < BENCHMARK_DURATION {
-            ring_best = ring_best.min(time_round(ring.as_ref()));
-            aws_lc_best = aws_lc_best.min(time_round(aws_lc.as_ref()));
+            ring_best = ring_best.min(benchmark_round(ring.as_ref()));
+            aws_lc_best = aws_lc_best.min(benchmark_round(aws_lc.as_ref()));
         }
         if aws_lc_best < ring_best {
             Self::AwsLc
@@ -51,7 +54,7 @@ impl Backend {
         }
     }
 
-    fn key(self, key: &KeyMaterial) -> Box<dyn PacketAead> {
+    fn expand_key(self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         match self {
             Self::Ring => with_ring::key(key),
             Self::AwsLc => with_aws_lc::key(key),
@@ -61,7 +64,7 @@ impl Backend {
 
 /// Measures the time to seal and open [`PACKETS_PER_ROUND`] packets. Nonce reuse is harmless here
 /// because the key is a throwaway.
-fn time_round(key: &dyn PacketAead) -> Duration {
+fn benchmark_round(key: &dyn PacketAead) -> Duration {
     let mut packet = [0; BENCHMARK_PACKET_LEN + ICV_LEN];
     let start = Instant::now();
     for number in 0..PACKETS_PER_ROUND {
@@ -87,7 +90,7 @@ impl CipherProvider {
     pub fn select_fastest() -> Self {
         let seed: [u8; 32] = runtime::entropy::bytes();
         Self {
-            backend: Backend::fastest(),
+            backend: Backend::select_fastest(),
             fingerprint_key: ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &seed),
         }
     }
@@ -99,7 +102,7 @@ impl CipherProvider {
 
 impl AeadProvider for CipherProvider {
     fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
-        self.backend.key(key)
+        self.backend.expand_key(key)
     }
 
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {
@@ -192,7 +195,7 @@ mod tests {
             .encrypt_inout_detached(&nonce.into(), &aad, expected.as_mut_slice().into())
             .expect("short");
         for backend in [Backend::Ring, Backend::AwsLc] {
-            let aead = backend.key(&key);
+            let aead = backend.expand_key(&key);
             let mut payload = vec![0x5a; 333];
             let icv = aead.seal(&nonce, &aad, &mut payload);
             assert_eq!(payload, expected, "{}", backend.name());
@@ -224,7 +227,7 @@ mod tests {
         .expect("hex");
         for backend in [Backend::Ring, Backend::AwsLc] {
             let mut payload = plain.clone();
-            let icv = backend.key(&key).seal(&nonce, &aad, &mut payload);
+            let icv = backend.expand_key(&key).seal(&nonce, &aad, &mut payload);
             assert_eq!(
                 hex::encode(payload),
                 "24039428b97f417e3c13753a4f05087b67c352e6a7fab1b982d466ef407ae5c6\

@@ -19,9 +19,9 @@ use nix::poll::{PollFd, PollTimeout, poll};
 /// hosts: with two CPUs, one TCP stream was 20% slower at 200 µs than at 60 µs.
 const SPIN_DURATION: Duration = Duration::from_micros(60);
 /// Limit on unsuccessful busy polling: at most `1 / POLL_BUDGET_DIVISOR` of a thread's time.
-const BUDGET_DIVISOR: u32 = 16;
+const POLL_BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
-const MAX_BUDGET: Duration = Duration::from_millis(5);
+const MAX_POLL_BUDGET: Duration = Duration::from_millis(5);
 
 /// Packet rate that enables receive coalescing, in packets per [`RATE_WINDOW`]. A GRO batch counts
 /// as one packet. Request/response traffic and GRO traffic stay below this rate.
@@ -30,7 +30,7 @@ const RATE_WINDOW: Duration = Duration::from_millis(1);
 /// How long the thread sleeps at high packet rates to let packets accumulate.
 const COALESCE_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
-const TIMER_SLACK: libc::c_ulong = 1_000;
+const TIMER_SLACK_NS: libc::c_ulong = 1_000;
 
 /// Minimum gap between packets for traffic to count as sparse. Request/response traffic is a
 /// typical example.
@@ -83,15 +83,15 @@ struct PollBudget {
 impl PollBudget {
     fn new(now: Instant) -> Self {
         Self {
-            remaining: MAX_BUDGET,
+            remaining: MAX_POLL_BUDGET,
             refilled_at: now,
         }
     }
 
     /// Refills the busy-poll time budget. Returns whether at least `SPIN_DURATION` is available.
     fn has_poll_budget(&mut self, now: Instant) -> bool {
-        let earned = now.saturating_duration_since(self.refilled_at) / BUDGET_DIVISOR;
-        self.remaining = self.remaining.saturating_add(earned).min(MAX_BUDGET);
+        let earned = now.saturating_duration_since(self.refilled_at) / POLL_BUDGET_DIVISOR;
+        self.remaining = self.remaining.saturating_add(earned).min(MAX_POLL_BUDGET);
         self.refilled_at = now;
         self.remaining >= SPIN_DURATION
     }
@@ -123,7 +123,7 @@ impl BusyPoll {
     pub(super) fn new() -> Self {
         // Ignore failure: the default timer slack doubles the coalescing delay, which only adds
         // latency.
-        let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK);
+        let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK_NS);
         let now = Instant::now();
         Self {
             budget: PollBudget::new(now),
@@ -244,10 +244,10 @@ mod tests {
         let start = Instant::now();
         let mut budget = PollBudget::new(start);
         let spins = count_unsuccessful_spins(&mut budget, start, 10_000);
-        let limit = STEP * 10_000 / BUDGET_DIVISOR + MAX_BUDGET;
+        let limit = STEP * 10_000 / POLL_BUDGET_DIVISOR + MAX_POLL_BUDGET;
         assert!(SPIN_DURATION * spins <= limit, "{spins} spins");
         assert!(
-            SPIN_DURATION * (spins + 2) > limit - MAX_BUDGET,
+            SPIN_DURATION * (spins + 2) > limit - MAX_POLL_BUDGET,
             "{spins} spins"
         );
     }
@@ -259,7 +259,7 @@ mod tests {
         count_unsuccessful_spins(&mut budget, start, 10_000);
         let later = start + Duration::from_secs(60);
         assert!(budget.has_poll_budget(later));
-        assert_eq!(budget.remaining, MAX_BUDGET);
+        assert_eq!(budget.remaining, MAX_POLL_BUDGET);
     }
 
     #[test]

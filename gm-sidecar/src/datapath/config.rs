@@ -2,7 +2,7 @@
 
 use std::io;
 
-use gm_core::sad::Queues;
+use gm_core::sad::QueueCount;
 
 /// Data path settings that are fixed for the lifetime of the process.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ pub struct Config {
     pub forwards: bool,
     /// Number of queues on the TUN device and the ESP port. Each queue has a send and a receive
     /// thread. Multiple queues help only with more than two CPUs.
-    pub queues: Queues,
+    pub queues: QueueCount,
 }
 
 impl Default for Config {
@@ -54,7 +54,7 @@ impl Default for Config {
             extra_source_ports: 3,
             multicast_interface: 0,
             forwards: false,
-            queues: Queues::ONE,
+            queues: QueueCount::ONE,
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn deliver(
         let (current, later) = rest.split_at(run.packets.clamp(1, rest.len()));
         rest = later;
         let mut parts = [IoSlice::new(&[]); MAX_SEGMENTS + 1];
-        parts[0] = IoSlice::new(run.head());
+        parts[0] = IoSlice::new(run.headers());
         for (part, range) in parts.iter_mut().skip(1).zip(current) {
             *part = IoSlice::new(
                 buffer

@@ -41,7 +41,7 @@ impl DatapathFds {
         for (device, sockets) in self.devices.iter().zip(&self.sockets) {
             sys::send_fd(to, TAG_DEVICE, device.as_fd())?;
             for kind in SocketKind::ALL {
-                for socket in sockets.by_kind(kind) {
+                for socket in sockets.sockets_of_kind(kind) {
                     sys::send_fd(to, kind as u8, socket.as_fd())?;
                 }
             }
@@ -72,7 +72,7 @@ impl DatapathFds {
         Ok(Self { devices, sockets })
     }
 
-    pub fn queues(&self) -> usize {
+    pub fn queue_count(&self) -> usize {
         self.devices.len()
     }
 }

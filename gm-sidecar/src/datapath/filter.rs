@@ -13,7 +13,7 @@ pub(super) const LOAD_IPV4_HEADER_LEN: u32 = libc::BPF_LDX | libc::BPF_B | libc:
 pub(super) const LOAD_16_BITS_INDEXED: u32 = libc::BPF_LD | libc::BPF_H | libc::BPF_IND;
 pub(super) const LOAD_32_BITS_INDEXED: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_IND;
 /// Opcode that falls through if the accumulator equals the operand, and jumps otherwise.
-pub(super) const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
+pub(super) const JUMP_UNLESS_EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
 
 /// Builds a BPF filter from `instructions` and appends two return instructions. The first accepts
 /// the packet, and the second drops it.

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use gm_core::drop_sources::Offender;
 use gm_core::esp::{Encapsulation, SenderId, Spi};
 pub use gm_core::sad::InstallError;
-use gm_core::sad::{CounterRegistry, InstalledPlane, Queues, Totals, WindowUsage};
+use gm_core::sad::{CounterRegistry, InstalledDataPlane, QueueCount, TrafficTotals, WindowUsage};
 use gm_core::{DataPlane, DropReason};
 use runtime::lock;
 use tokio::sync::mpsc;
@@ -21,7 +21,7 @@ use super::pmtu_reports::PmtuListener;
 use super::receiving::Receiver;
 use super::rx_fast_path::RxFastPath;
 use super::sending::Sender;
-use super::shared::{MulticastCopies, Shared};
+use super::shared::{DatapathState, MulticastReplication};
 use super::sockets::Sockets;
 use super::{Config, StartError, link, sys};
 
@@ -38,12 +38,12 @@ const DEFAULT_SENDER_ID_BITS: u8 = 24;
 
 /// A running data path. Dropping the handle stops the threads and removes the TUN device.
 pub struct Handle {
-    shared: Arc<Shared>,
+    shared: Arc<DatapathState>,
     provider: CipherProvider,
     registry: Mutex<CounterRegistry>,
     threads: Vec<JoinHandle<()>>,
     fds: DatapathFds,
-    queues: Queues,
+    queues: QueueCount,
     sender_id_bits: AtomicU8,
     tun_name: String,
     tun_index: u32,
@@ -69,9 +69,9 @@ impl IkeSender {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CountersSnapshot {
     /// Traffic totals over all queues.
-    pub totals: Totals,
+    pub totals: TrafficTotals,
     /// Traffic totals per queue.
-    pub queues: Vec<Totals>,
+    pub queues: Vec<TrafficTotals>,
     /// Drop count for every `DropReason`, in declaration order.
     pub drops: Vec<(DropReason, u64)>,
 }
@@ -80,7 +80,7 @@ pub struct CountersSnapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SaStatistics {
     pub spi: Spi,
-    pub totals: Totals,
+    pub totals: TrafficTotals,
     /// Number of IVs remaining for our Sender-ID, or `None` if the SA is not used for sending.
     pub remaining_ivs: Option<u64>,
 }
@@ -111,8 +111,8 @@ impl Handle {
             library = provider.backend().name(),
             "packet cipher selected"
         );
-        let empty = InstalledPlane::empty(config.link_mtu);
-        let shared = Shared::new(empty, MAX_REPLAY_WINDOWS, config.queues);
+        let empty = InstalledDataPlane::empty(config.link_mtu);
+        let shared = DatapathState::new(empty, MAX_REPLAY_WINDOWS, config.queues);
         let shared = shared.map_err(|error| StartError::Thread {
             what: "sending",
             source: error.into(),
@@ -206,7 +206,7 @@ impl Handle {
             }
             sys::bring_up(socket, &self.tun_name).map_err(tun_error)?;
         }
-        self.steer(DEFAULT_SENDER_ID_BITS)
+        self.attach_steering_filters(DEFAULT_SENDER_ID_BITS)
             .map_err(|source| StartError::Socket {
                 what: "UDP port 4500",
                 source,
@@ -236,7 +236,7 @@ impl Handle {
         // serialized.
         let mut registry = lock(&self.registry);
         let generation = self.shared.installed.load().generation() + 1;
-        let installed = InstalledPlane::new(
+        let installed = InstalledDataPlane::new(
             &data_plane,
             generation,
             self.link_mtu,
@@ -251,7 +251,7 @@ impl Handle {
                 != self
                     .sender_id_bits
                     .swap(sa.sender_id_bits, Ordering::Relaxed)
-            && let Err(error) = self.steer(sa.sender_id_bits)
+            && let Err(error) = self.attach_steering_filters(sa.sender_id_bits)
         {
             tracing::warn!(%error, "cannot distribute packets over the queues by sender");
         }
@@ -259,23 +259,25 @@ impl Handle {
     }
 
     /// Attaches the BPF filters that distribute inbound packets over the queues by Sender-ID.
-    fn steer(&self, sender_id_bits: u8) -> std::io::Result<()> {
-        if self.queues == Queues::ONE {
+    fn attach_steering_filters(&self, sender_id_bits: u8) -> std::io::Result<()> {
+        if self.queues == QueueCount::ONE {
             return Ok(());
         }
         let mut all = self.fds.sockets.iter().enumerate();
-        all.try_for_each(|(queue, sockets)| sockets.steer(queue, self.queues, sender_id_bits))
+        all.try_for_each(|(queue, sockets)| {
+            sockets.attach_steering_filters(queue, self.queues, sender_id_bits)
+        })
     }
 
     /// Returns an arbitrary socket, for interface ioctls.
     fn any_socket(&self) -> Option<RawFd> {
-        let source = self.fds.sockets.first()?.receivers().next()?;
+        let source = self.fds.sockets.first()?.receive_sockets().next()?;
         Some(source.socket.as_raw_fd())
     }
 
     /// Sets which groups replicate multicast as unicast, and to which destinations. If any group is
     /// listed, the data path also accepts replicated packets from other members.
-    pub fn set_multicast_copies(&self, copies: MulticastCopies) {
+    pub fn set_multicast_replication(&self, copies: MulticastReplication) {
         self.shared.copies.store(Arc::new(copies));
     }
 
@@ -295,10 +297,10 @@ impl Handle {
     }
 
     pub fn counters(&self) -> CountersSnapshot {
-        let queues = self.shared.all_totals();
-        let sum = |field: fn(&Totals) -> u64| queues.iter().map(field).sum();
+        let queues = self.shared.totals_per_queue();
+        let sum = |field: fn(&TrafficTotals) -> u64| queues.iter().map(field).sum();
         CountersSnapshot {
-            totals: Totals {
+            totals: TrafficTotals {
                 sent_packets: sum(|queue| queue.sent_packets),
                 sent_bytes: sum(|queue| queue.sent_bytes),
                 received_packets: sum(|queue| queue.received_packets),
@@ -311,8 +313,8 @@ impl Handle {
 
     /// Returns the senders that recently failed anti-replay checks. A sender can appear in several
     /// queues. Use [`gm_core::offenders::recent_offenders`] to merge the duplicates.
-    pub fn offenders(&self) -> Vec<Offender> {
-        self.shared.all_offenders()
+    pub fn replay_offenders(&self) -> Vec<Offender> {
+        self.shared.replay_offenders()
     }
 
     /// Returns the counters of every installed SA.
@@ -334,7 +336,7 @@ impl Handle {
     }
 
     /// Returns the number of current and evicted anti-replay windows.
-    pub fn replay_windows(&self) -> WindowUsage {
+    pub fn replay_window_usage(&self) -> WindowUsage {
         self.shared.windows.usage()
     }
 
@@ -346,21 +348,21 @@ impl Handle {
             .map(|spi, sender_id, window| SenderStatistics {
                 spi,
                 sender_id,
-                highest_counter: window.highest(),
-                accepted_packets: window.accepted(),
-                replayed_packets: window.replayed(),
+                highest_counter: window.highest_counter(),
+                accepted_packets: window.accepted_packets(),
+                replayed_packets: window.replayed_packets(),
             })
     }
 
     /// Takes the receiver for unknown-SPI events (at most one per second). Returns `None` if
     /// already taken.
-    pub fn unknown_spi_events(&self) -> Option<mpsc::Receiver<UnknownSpi>> {
+    pub fn take_unknown_spi_receiver(&self) -> Option<mpsc::Receiver<UnknownSpi>> {
         lock(&self.unknown_spi).take()
     }
 
     /// Takes the receiver for IKE messages that arrive on the ESP port. Returns `None` if already
     /// taken. Up to `IKE_QUEUE_LEN` messages are buffered in the meantime.
-    pub fn ike_datagrams(&self) -> Option<mpsc::Receiver<IkeDatagram>> {
+    pub fn take_ike_receiver(&self) -> Option<mpsc::Receiver<IkeDatagram>> {
         lock(&self.ike).take()
     }
 
@@ -372,11 +374,11 @@ impl Handle {
 
     /// Returns whether ESP can be sent and received with `encapsulation`. Raw ESP requires
     /// `CAP_NET_RAW`.
-    pub fn supports(&self, encapsulation: Encapsulation) -> bool {
+    pub fn supports_encapsulation(&self, encapsulation: Encapsulation) -> bool {
         self.fds
             .sockets
             .iter()
-            .all(|sockets| sockets.supports(encapsulation))
+            .all(|sockets| sockets.supports_encapsulation(encapsulation))
     }
 
     pub fn tun_name(&self) -> &str {

@@ -22,7 +22,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{LinkAddr, MsgFlags, recv, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::filter::{EQUAL, LOAD_16_BITS, LOAD_BYTE, build_filter};
+use super::filter::{JUMP_UNLESS_EQUAL, LOAD_16_BITS, LOAD_BYTE, build_filter};
 use super::sockets::set_send_buffer;
 use super::sys;
 
@@ -187,7 +187,7 @@ impl Sockets {
         while let Some((frame, link)) = next_frame(self.capture.as_raw_fd()) {
             // Keep the first match. If devices are stacked (for example a VLAN on a NIC), this
             // selects the upper device.
-            seen = seen.or_else(|| next_hop(route, &frame, &link));
+            seen = seen.or_else(|| next_hop_from_frame(route, &frame, &link));
         }
         seen
     }
@@ -202,7 +202,7 @@ fn next_frame(socket: RawFd) -> Option<([u8; ETHERNET_HEADER_LEN + IPV4_HEADER_L
 
 /// Extracts the next hop's link-layer address from a captured Ethernet frame. Returns `None` if the
 /// frame's IP header does not match `route`.
-fn next_hop(
+fn next_hop_from_frame(
     route: &Route,
     frame: &[u8; ETHERNET_HEADER_LEN + IPV4_HEADER_LEN],
     link: &LinkAddr,
@@ -230,11 +230,11 @@ fn outgoing_esp_filter() -> Vec<SockFilter> {
     let protocol_offset = (ETHERNET_HEADER_LEN + 9) as u32;
     build_filter(&[
         (LOAD_BYTE, packet_type, 0),
-        (EQUAL, libc::PACKET_OUTGOING.into(), 5),
+        (JUMP_UNLESS_EQUAL, libc::PACKET_OUTGOING.into(), 5),
         (LOAD_16_BITS, 12, 0),
-        (EQUAL, libc::ETH_P_IP.cast_unsigned(), 3),
+        (JUMP_UNLESS_EQUAL, libc::ETH_P_IP.cast_unsigned(), 3),
         (LOAD_BYTE, protocol_offset, 0),
-        (EQUAL, protocol::ESP.into(), 1),
+        (JUMP_UNLESS_EQUAL, protocol::ESP.into(), 1),
     ])
 }
 
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
     use crate::datapath::Config;
     use crate::datapath::sockets::Sockets as EspSockets;
-    use crate::firewall::nft;
+    use crate::firewall::run_nft;
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     const ROUTE: Route = Route {
@@ -270,7 +270,7 @@ mod tests {
         esp: &EspSockets,
         mut arrived: &Socket,
     ) -> (bool, Vec<Vec<u8>>) {
-        let socket = esp.sender(Family::V4, Encapsulation::Raw, 0);
+        let socket = esp.send_socket(Family::V4, Encapsulation::Raw, 0);
         let socket = socket.expect("a socket").as_raw_fd();
         let marks = sys::SendOptions {
             source: ROUTE.source,
@@ -282,7 +282,7 @@ mod tests {
         let mut used_stack = false;
         let through_stack = |rest: &[u8]| {
             used_stack = true;
-            sys::send_each(socket, (ROUTE.destination, 0).into(), &marks, rest, 100)
+            sys::send_without_gso(socket, (ROUTE.destination, 0).into(), &marks, rest, 100)
         };
         let burst: Vec<u8> = (0..=255).collect();
         let sent = cache.send(&ROUTE, &burst, 100, through_stack);
@@ -331,7 +331,7 @@ mod tests {
 
             // Packets that third-party rules modify must keep using the IP stack.
             let rules = "table ip t { chain c { type filter hook postrouting priority 0; ip ttl set 9; }; }";
-            nft(&["-f", "-"], rules).expect("nft");
+            run_nft(&["-f", "-"], rules).expect("nft");
             ip("route add 198.51.100.0/24 dev eth0");
             for _ in 0..2 {
                 let (used_stack, changed) = exchange();
@@ -349,9 +349,9 @@ mod tests {
         let kind = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
         let filter = build_filter(&[
             (LOAD_BYTE, kind, 0),
-            (EQUAL, libc::PACKET_OTHERHOST.into(), 3),
+            (JUMP_UNLESS_EQUAL, libc::PACKET_OTHERHOST.into(), 3),
             (LOAD_BYTE, 23, 0),
-            (EQUAL, protocol::ESP.into(), 1),
+            (JUMP_UNLESS_EQUAL, protocol::ESP.into(), 1),
         ]);
         socket.attach_filter(&filter).expect("a filter");
         socket.set_nonblocking(true).expect("an option");

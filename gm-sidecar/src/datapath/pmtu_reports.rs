@@ -9,29 +9,31 @@ use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use gm_core::sad::PathMtuReport;
+use gm_core::sad::IcmpPacketTooBig;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::filter::{EQUAL, LOAD_16_BITS_INDEXED, LOAD_BYTE, LOAD_IPV4_HEADER_LEN, build_filter};
-use super::shared::{Shared, ThreadRole};
+use super::filter::{
+    JUMP_UNLESS_EQUAL, LOAD_16_BITS_INDEXED, LOAD_BYTE, LOAD_IPV4_HEADER_LEN, build_filter,
+};
+use super::shared::{DatapathState, ThreadRole};
 
 /// Maximum length of an ICMP error, in bytes (RFC 4443 §2.4).
 const MAX_ICMP_ERROR_LEN: usize = 1280;
 
 /// State of the thread that captures ICMP path MTU errors.
 pub(super) struct PmtuListener {
-    shared: Arc<Shared>,
+    shared: Arc<DatapathState>,
     sockets: Vec<Socket>,
 }
 
 impl PmtuListener {
     /// Opens a packet socket for each IP version. Errors: Returns the OS error, for example if
     /// `CAP_NET_RAW` is missing.
-    pub(super) fn open(shared: Arc<Shared>) -> io::Result<Self> {
+    pub(super) fn open(shared: Arc<DatapathState>) -> io::Result<Self> {
         let sockets = [
-            (libc::ETH_P_IP, filter_v4()),
-            (libc::ETH_P_IPV6, filter_v6()),
+            (libc::ETH_P_IP, fragmentation_needed_filter()),
+            (libc::ETH_P_IPV6, packet_too_big_filter()),
         ]
         .into_iter()
         .map(|(ethertype, filter)| {
@@ -76,8 +78,8 @@ impl PmtuListener {
     }
 
     fn handle_packet(&self, packet: &[u8]) {
-        if let Some(report) = PathMtuReport::parse(packet)
-            && report.quotes_own_packet(&self.shared.installed.load())
+        if let Some(report) = IcmpPacketTooBig::parse(packet)
+            && report.matches_own_traffic(&self.shared.installed.load())
         {
             tracing::debug!(destination = %report.destination, "octets" = report.mtu, "a router reported a path MTU");
             self.shared.publish_pmtu_report(report);
@@ -87,22 +89,22 @@ impl PmtuListener {
 
 /// Returns a filter that accepts ICMP "fragmentation needed". Offsets are relative to the IP
 /// header.
-fn filter_v4() -> Vec<SockFilter> {
+fn fragmentation_needed_filter() -> Vec<SockFilter> {
     build_filter(&[
         (LOAD_BYTE, 9, 0),
-        (EQUAL, 1, 4),
+        (JUMP_UNLESS_EQUAL, 1, 4),
         (LOAD_IPV4_HEADER_LEN, 0, 0),
         (LOAD_16_BITS_INDEXED, 0, 0),
-        (EQUAL, 0x0304, 1),
+        (JUMP_UNLESS_EQUAL, 0x0304, 1),
     ])
 }
 
 /// Returns a filter that accepts ICMPv6 "packet too big".
-fn filter_v6() -> Vec<SockFilter> {
+fn packet_too_big_filter() -> Vec<SockFilter> {
     build_filter(&[
         (LOAD_BYTE, 6, 0),
-        (EQUAL, 58, 3),
+        (JUMP_UNLESS_EQUAL, 58, 3),
         (LOAD_BYTE, 40, 0),
-        (EQUAL, 2, 1),
+        (JUMP_UNLESS_EQUAL, 2, 1),
     ])
 }

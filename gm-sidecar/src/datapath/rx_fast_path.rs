@@ -22,7 +22,7 @@ use runtime::lock;
 
 use super::sockets::Sockets;
 use crate::firewall::{
-    FirewallError, TableFamily, delete_table_commands, fast_path_mark, nft, remove_table,
+    FirewallError, TableFamily, delete_table_commands, fast_path_mark, remove_table, run_nft,
 };
 
 /// Maximum length of a packet on the fast path, in bytes.
@@ -62,7 +62,7 @@ impl Flow {
 /// The nftables rules of the receive fast path, and the thread that updates them. The thread is
 /// spawned when the first flow is added.
 pub(super) struct RxFastPath {
-    rules: Rules,
+    rules: FastPathRules,
     sockets: Vec<Arc<Sockets>>,
     stale_rules_removed: Once,
     worker: Mutex<Option<Worker>>,
@@ -74,7 +74,7 @@ struct Worker {
 }
 
 #[derive(Clone)]
-struct Rules {
+struct FastPathRules {
     table: String,
     interfaces: Vec<String>,
     mark: u32,
@@ -113,7 +113,7 @@ impl RxFastPath {
         mark: u32,
         sockets: Vec<Arc<Sockets>>,
     ) -> Self {
-        let rules = Rules {
+        let rules = FastPathRules {
             table: table_name(member),
             interfaces: interfaces.to_vec(),
             mark: fast_path_mark(mark),
@@ -172,8 +172,8 @@ impl RxFastPath {
     }
 }
 
-fn run_worker(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
-    if let Err(error) = enable(rules, sockets) {
+fn run_worker(rules: &FastPathRules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
+    if let Err(error) = enable_fast_path(rules, sockets) {
         tracing::info!(%error, "raw ESP is received through the IP stack, which is slower");
         return;
     }
@@ -196,7 +196,7 @@ fn run_worker(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
     }
 }
 
-fn enable(rules: &Rules, sockets: &[Arc<Sockets>]) -> Result<(), Box<dyn Error>> {
+fn enable_fast_path(rules: &FastPathRules, sockets: &[Arc<Sockets>]) -> Result<(), Box<dyn Error>> {
     sockets
         .iter()
         .try_for_each(|sockets| sockets.enable_fast_path())?;
@@ -212,7 +212,7 @@ pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Netdev, &table_name(member))
 }
 
-impl Rules {
+impl FastPathRules {
     fn install(&self) -> Result<(), FirewallError> {
         let Self { table, mark, .. } = self;
         let interfaces: Vec<String> = self
@@ -229,7 +229,7 @@ impl Rules {
             delete_table_commands("netdev", table),
             interfaces.join(", "),
         );
-        nft(&["-f", "-"], &script).map(drop)
+        run_nft(&["-f", "-"], &script).map(drop)
     }
 
     fn add(&self, flows: &[Flow]) -> Result<(), FirewallError> {
@@ -239,7 +239,7 @@ impl Rules {
             .collect();
         let (table, elements) = (&self.table, elements.join(", "));
         let script = format!("add element netdev {table} flows {{ {elements} }}\n");
-        nft(&["-f", "-"], &script).map(drop)
+        run_nft(&["-f", "-"], &script).map(drop)
     }
 }
 
@@ -267,7 +267,7 @@ mod tests {
     fn drain(sockets: &Sockets) -> Vec<bool> {
         let mut arrived = Vec::new();
         let mut buffer = [0; MAX_PACKET_LEN];
-        for source in sockets.receivers() {
+        for source in sockets.receive_sockets() {
             let socket = source.socket.as_raw_fd();
             let mut next = || {
                 if source.is_fast_path {

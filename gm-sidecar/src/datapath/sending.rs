@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags};
 
 use super::busy_poll::BusyPoll;
-use super::shared::{Shared, ThreadRole};
+use super::shared::{DatapathState, ThreadRole};
 use super::sockets::Sockets;
 use super::transmitter::Transmitter;
 
@@ -26,7 +26,7 @@ const READ_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// State of a send thread.
 pub(super) struct Sender {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<DatapathState>,
     pub(super) queue: usize,
     pub(super) tun: Arc<OwnedFd>,
     pub(super) sockets: Arc<Sockets>,
@@ -104,13 +104,13 @@ impl Sender {
             while !failed
                 && reads < max_reads
                 && ahead < READ_AHEAD_PACKETS
-                && let Some(buffer) = backlog.read_buffer()
+                && let Some(buffer) = backlog.next_read_buffer()
             {
                 match nix::unistd::read(&self.tun, buffer) {
                     Ok(length) => {
                         reads += 1;
                         if let Some(packet) = backlog.enqueue(length) {
-                            outbound.handle(&installed, now, packet, wire);
+                            outbound.process_packet(&installed, now, packet, wire);
                             skipped_backlog = true;
                         } else {
                             ahead += 1;
@@ -129,7 +129,7 @@ impl Sender {
                 outbound.flush(now, wire);
             }
             let Some(packet) = backlog.pop() else { break };
-            outbound.handle(&installed, now, packet, wire);
+            outbound.process_packet(&installed, now, packet, wire);
             if reads >= max_reads {
                 break;
             }
@@ -137,7 +137,9 @@ impl Sender {
         outbound.flush(now, wire);
         let (packets, bytes) = outbound.take_totals();
         if packets > 0 {
-            self.shared.totals(self.queue).add_sent(packets, bytes);
+            self.shared
+                .traffic_counters(self.queue)
+                .add_sent(packets, bytes);
         }
         if failed {
             std::thread::sleep(READ_ERROR_BACKOFF);

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
 use gm_core::drop_sources::{Offender, Offenders};
-use gm_core::sad::{InstalledPlane, PathMtuReport, Queues, ReplayWindows, Totals, TrafficCounters};
+use gm_core::sad::{
+    IcmpPacketTooBig, InstalledDataPlane, QueueCount, ReplayWindows, TrafficCounters, TrafficTotals,
+};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use runtime::lock;
 
@@ -18,20 +20,20 @@ const MAX_PENDING_PMTU_REPORTS: usize = 64;
 /// Unicast destinations for multicast traffic, by group ID. On a network without multicast, the
 /// member sends one copy of each packet to each destination. Unlisted groups use native multicast.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MulticastCopies(pub BTreeMap<u32, Vec<IpAddr>>);
+pub struct MulticastReplication(pub BTreeMap<u32, Vec<IpAddr>>);
 
-impl MulticastCopies {
+impl MulticastReplication {
     /// Returns the unicast destinations for the group's multicast traffic, or `None` if the group
     /// uses native multicast.
-    pub(super) fn receivers(&self, group_id: u32) -> Option<&[IpAddr]> {
+    pub(super) fn unicast_destinations(&self, group_id: u32) -> Option<&[IpAddr]> {
         self.0.get(&group_id).map(Vec::as_slice)
     }
 }
 
 /// Shared state of one data path.
-pub(super) struct Shared {
-    pub(super) installed: ArcSwap<InstalledPlane>,
-    pub(super) copies: ArcSwap<MulticastCopies>,
+pub(super) struct DatapathState {
+    pub(super) installed: ArcSwap<InstalledDataPlane>,
+    pub(super) copies: ArcSwap<MulticastReplication>,
     pub(super) drops: Arc<DropCounters>,
     pub(super) windows: Arc<ReplayWindows>,
     queues: Vec<Queue>,
@@ -44,7 +46,7 @@ struct Queue {
     /// Traffic sent to the network and delivered to the TUN device. The queue's threads update the
     /// counters once per batch.
     totals: TrafficCounters,
-    pmtu_mailbox: PmtuMailbox,
+    pmtu_mailbox: PendingPmtuReports,
     offenders: Mutex<Offenders>,
     wake_fds: [EventFd; 2],
 }
@@ -54,7 +56,7 @@ impl Queue {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         Ok(Self {
             totals: TrafficCounters::default(),
-            pmtu_mailbox: PmtuMailbox::default(),
+            pmtu_mailbox: PendingPmtuReports::default(),
             offenders: Mutex::default(),
             wake_fds: [
                 EventFd::from_value_and_flags(0, flags)?,
@@ -66,10 +68,10 @@ impl Queue {
 
 /// Path MTU reports pending for a queue's send thread.
 #[derive(Debug, Default)]
-struct PmtuMailbox {
+struct PendingPmtuReports {
     /// Whether `reports` is non-empty. Lets the send thread skip the lock.
     has_reports: AtomicBool,
-    reports: Mutex<Vec<PathMtuReport>>,
+    reports: Mutex<Vec<IcmpPacketTooBig>>,
 }
 
 /// Selector for a queue's send (`Out`) or receive (`In`) thread.
@@ -79,11 +81,11 @@ pub(super) enum ThreadRole {
     In = 1,
 }
 
-impl Shared {
+impl DatapathState {
     pub(super) fn new(
-        installed: InstalledPlane,
+        installed: InstalledDataPlane,
         senders: usize,
-        queues: Queues,
+        queues: QueueCount,
     ) -> nix::Result<Self> {
         Ok(Self {
             installed: ArcSwap::from_pointee(installed),
@@ -113,12 +115,12 @@ impl Shared {
     }
 
     /// Returns the traffic counters of `queue`.
-    pub(super) fn totals(&self, queue: usize) -> &TrafficCounters {
+    pub(super) fn traffic_counters(&self, queue: usize) -> &TrafficCounters {
         &self.queues[queue].totals
     }
 
     /// Queues a path MTU report for every send thread. Each thread applies it with its next batch.
-    pub(super) fn publish_pmtu_report(&self, report: PathMtuReport) {
+    pub(super) fn publish_pmtu_report(&self, report: IcmpPacketTooBig) {
         for Queue {
             pmtu_mailbox: paths,
             ..
@@ -136,7 +138,7 @@ impl Shared {
 
     /// Takes the path MTU reports pending for the send thread of `queue`.
     #[inline]
-    pub(super) fn take_pmtu_reports(&self, queue: usize) -> Vec<PathMtuReport> {
+    pub(super) fn take_pmtu_reports(&self, queue: usize) -> Vec<IcmpPacketTooBig> {
         let mailbox = &self.queues[queue].pmtu_mailbox;
         if !mailbox.has_reports.load(Ordering::Relaxed) {
             return Vec::new();
@@ -147,7 +149,7 @@ impl Shared {
     }
 
     /// Returns the traffic totals of each queue.
-    pub(super) fn all_totals(&self) -> Vec<Totals> {
+    pub(super) fn totals_per_queue(&self) -> Vec<TrafficTotals> {
         self.queues
             .iter()
             .map(|queue| queue.totals.read())
@@ -165,7 +167,7 @@ impl Shared {
     }
 
     /// Returns the recorded senders of dropped packets, concatenated over all queues.
-    pub(super) fn all_offenders(&self) -> Vec<Offender> {
+    pub(super) fn replay_offenders(&self) -> Vec<Offender> {
         let mut all = Vec::new();
         for queue in &self.queues {
             all.extend_from_slice(lock(&queue.offenders).as_slice());

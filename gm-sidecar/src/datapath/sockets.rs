@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
 use gm_core::ip::protocol;
-use gm_core::sad::Queues;
+use gm_core::sad::QueueCount;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -72,7 +72,7 @@ impl Sockets {
     }
 
     /// Returns the sockets of one kind, in the order that [`Self::adopt`] expects.
-    pub(super) fn by_kind(&self, kind: SocketKind) -> &[Socket] {
+    pub(super) fn sockets_of_kind(&self, kind: SocketKind) -> &[Socket] {
         match kind {
             SocketKind::UdpV4 => &self.udp[family_index(Family::V4)],
             SocketKind::UdpV6 => &self.udp[family_index(Family::V6)],
@@ -147,7 +147,7 @@ impl Sockets {
 
     /// Returns the socket for sending ESP packets. If `port_index` is out of range, returns the
     /// first UDP socket of the address family.
-    pub(super) fn sender(
+    pub(super) fn send_socket(
         &self,
         family: Family,
         encapsulation: Encapsulation,
@@ -166,7 +166,7 @@ impl Sockets {
     }
 
     /// Returns whether a socket is open for `encapsulation`.
-    pub(super) fn supports(&self, encapsulation: Encapsulation) -> bool {
+    pub(super) fn supports_encapsulation(&self, encapsulation: Encapsulation) -> bool {
         match encapsulation {
             Encapsulation::Udp => self.udp.iter().any(|sockets| !sockets.is_empty()),
             Encapsulation::Raw => self.raw.iter().any(Option::is_some),
@@ -189,10 +189,16 @@ impl Sockets {
 
     /// Attaches filters so that the sockets receive only the packets of `queue`. The sockets of all
     /// queues must already be bound.
-    pub(super) fn steer(&self, queue: usize, queues: Queues, sender_id_bits: u8) -> io::Result<()> {
+    pub(super) fn attach_steering_filters(
+        &self,
+        queue: usize,
+        queues: QueueCount,
+        sender_id_bits: u8,
+    ) -> io::Result<()> {
         let share = (queue, queues, sender_id_bits);
-        self.receivers()
-            .try_for_each(|source| steering::steer(&source, fast_path_mark(self.mark), share))
+        self.receive_sockets().try_for_each(|source| {
+            steering::attach_steering_filters(&source, fast_path_mark(self.mark), share)
+        })
     }
 
     /// Starts receiving packets that carry the fast path mark.
@@ -203,7 +209,7 @@ impl Sockets {
     }
 
     /// Returns all receiving sockets.
-    pub(super) fn receivers(&self) -> impl Iterator<Item = RxSocket<'_>> {
+    pub(super) fn receive_sockets(&self) -> impl Iterator<Item = RxSocket<'_>> {
         let source = |socket, family, encapsulation, is_fast_path| RxSocket {
             socket,
             family,
@@ -226,7 +232,11 @@ impl Sockets {
 
     /// Returns the path MTU to `destination` that the kernel learned from ICMP.
     pub(super) fn path_mtu(&self, destination: IpAddr) -> io::Result<u16> {
-        let socket = Socket::new(domain(Family::from_address(destination)), Type::DGRAM, None)?;
+        let socket = Socket::new(
+            socket_domain(Family::from_address(destination)),
+            Type::DGRAM,
+            None,
+        )?;
         set_mark(&socket, self.mark)?;
         socket.connect(&SocketAddr::new(destination, 4500).into())?;
         sys::path_mtu(socket.as_raw_fd(), destination.is_ipv6())
@@ -249,7 +259,7 @@ fn set_mark(socket: &Socket, mark: u32) -> io::Result<()> {
 }
 
 fn open_udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {
-    let domain = domain(family);
+    let domain = socket_domain(family);
     let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
     set_common_options(&socket, config, family)?;
     let address: IpAddr = match family {
@@ -265,7 +275,7 @@ fn open_udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {
         // Ignore failure: older kernels lack UDP GRO and deliver datagrams individually.
         let _ = sys::set_option(socket.as_raw_fd(), libc::SOL_UDP, libc::UDP_GRO, 1);
     }
-    if port != 0 && config.queues != Queues::ONE {
+    if port != 0 && config.queues != QueueCount::ONE {
         socket.set_reuse_port(true)?;
     }
     socket.bind(&SocketAddr::new(address, port).into())?;
@@ -274,7 +284,7 @@ fn open_udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {
 
 fn open_raw(config: &Config, family: Family) -> io::Result<Socket> {
     let socket = Socket::new(
-        domain(family),
+        socket_domain(family),
         Type::RAW,
         Some(Protocol::from(i32::from(protocol::ESP))),
     )?;
@@ -304,7 +314,7 @@ pub(super) fn set_send_buffer(socket: &Socket) -> io::Result<()> {
         .or_else(|_| socket.set_send_buffer_size(SEND_BUFFER_SIZE))
 }
 
-fn domain(family: Family) -> Domain {
+fn socket_domain(family: Family) -> Domain {
     match family {
         Family::V4 => Domain::IPV4,
         Family::V6 => Domain::IPV6,

@@ -12,13 +12,14 @@ use std::os::fd::AsFd;
 
 use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
-use gm_core::sad::Queues;
+use gm_core::sad::QueueCount;
 use libc::sock_filter;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{SockFilter, Socket};
 
 use super::filter::{
-    EQUAL, Instruction, LOAD_32_BITS, LOAD_32_BITS_INDEXED, LOAD_IPV4_HEADER_LEN, build_filter,
+    Instruction, JUMP_UNLESS_EQUAL, LOAD_32_BITS, LOAD_32_BITS_INDEXED, LOAD_IPV4_HEADER_LEN,
+    build_filter,
 };
 
 /// A receiving socket and the kind of packets that it delivers.
@@ -39,10 +40,10 @@ const MARK_OFFSET: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_MARK).cast_unsigned();
 
 /// Attaches BPF filters so that the socket receives only the packets for `queue`. All sockets in
 /// the `SO_REUSEPORT` group must already be bound, in queue order.
-pub(super) fn steer(
+pub(super) fn attach_steering_filters(
     source: &RxSocket<'_>,
     fast_path_mark: u32,
-    (queue, queues, sender_id_bits): (usize, Queues, u8),
+    (queue, queues, sender_id_bits): (usize, QueueCount, u8),
 ) -> io::Result<()> {
     let RxSocket {
         socket,
@@ -65,11 +66,19 @@ pub(super) fn steer(
         (Encapsulation::Raw, Family::V6) => vec![(LOAD_32_BITS, IV_OFFSET, 0)],
     };
     instructions.extend(to_queue);
-    instructions.push((EQUAL, u32::try_from(queue).map_err(io::Error::other)?, 1));
+    instructions.push((
+        JUMP_UNLESS_EQUAL,
+        u32::try_from(queue).map_err(io::Error::other)?,
+        1,
+    ));
     if is_fast_path {
         // Drop packets without the fast path mark by jumping to the last instruction. The program
         // is short, so the jump offset fits in a `u8`.
-        let is_marked = (EQUAL, fast_path_mark, (instructions.len() + 1) as u8);
+        let is_marked = (
+            JUMP_UNLESS_EQUAL,
+            fast_path_mark,
+            (instructions.len() + 1) as u8,
+        );
         instructions.splice(..0, [(LOAD_32_BITS, MARK_OFFSET, 0), is_marked]);
     }
     socket.attach_filter(&build_filter(&instructions))?;
@@ -98,12 +107,12 @@ pub(super) fn steer(
 
 /// Returns a filter that accepts only packets with `mark`.
 pub(super) fn mark_filter(mark: u32) -> Vec<SockFilter> {
-    build_filter(&[(LOAD_32_BITS, MARK_OFFSET, 0), (EQUAL, mark, 1)])
+    build_filter(&[(LOAD_32_BITS, MARK_OFFSET, 0), (JUMP_UNLESS_EQUAL, mark, 1)])
 }
 
 /// Returns the BPF instructions that map the first four bytes of the IV to a queue index. The
 /// mapping must match [`QueueCount::queue_for_sender`].
-fn queue_index_instructions(queues: Queues, sender_id_bits: u8) -> [Instruction; 2] {
+fn queue_index_instructions(queues: QueueCount, sender_id_bits: u8) -> [Instruction; 2] {
     let unused = 32_u32.saturating_sub(sender_id_bits.into());
     let mask = u32::from(queues.count()) - 1;
     [

@@ -19,8 +19,8 @@ pub(super) use receive::{
     MAX_RECV_BATCH, RecvMeta, bind_ipv4_packet_socket, receive, receive_batch,
 };
 pub(crate) use send::send_ike;
-pub(super) use send::{SendOptions, send, send_each, send_frames};
-pub(crate) use source_multicast::join_source;
+pub(super) use send::{SendOptions, send, send_frames, send_without_gso};
+pub(crate) use source_multicast::join_source_specific_multicast;
 pub(super) use tun::{bring_up, enable_offloads, open_tun, set_mtu};
 
 /// Size of the control message (cmsg) buffer, in bytes. It has ample room for two `pktinfo`
@@ -51,7 +51,7 @@ pub(super) fn set_option(
             size_of::<libc::c_int>() as libc::socklen_t,
         )
     };
-    check(result).map(drop)
+    check_syscall(result).map(drop)
 }
 
 /// Returns the path MTU of a connected socket.
@@ -64,7 +64,7 @@ pub(super) fn path_mtu(socket: RawFd, v6: bool) -> io::Result<u16> {
         (libc::IPPROTO_IP, libc::IP_MTU)
     };
     // SAFETY: `value` and `length` outlive the call, and `length` is the size of `value`.
-    check(unsafe {
+    check_syscall(unsafe {
         libc::getsockopt(
             socket,
             level,
@@ -91,7 +91,7 @@ pub(super) fn ethernet_sockaddr(interface: u32, address: [u8; 6]) -> libc::socka
     }
 }
 
-fn check(result: libc::c_int) -> io::Result<libc::c_int> {
+fn check_syscall(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 {
         Err(io::Error::last_os_error())
     } else {
@@ -99,6 +99,6 @@ fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     }
 }
 
-fn check_size(result: libc::ssize_t) -> io::Result<usize> {
+fn check_syscall_size(result: libc::ssize_t) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }

@@ -12,17 +12,17 @@ use gm_core::ip::virtio;
 use gm_core::sad::{PacketSink, Route, SendOutcome};
 
 use super::next_hop_cache::NextHopCache;
-use super::shared::Shared;
+use super::shared::DatapathState;
 use super::sockets::Sockets;
 use super::sys::{self, SendOptions};
 
 /// Outer hop limit for multicast packets that are replicated as unicast. The inner hop limit is not
 /// copied. It only sets the multicast scope and is often 1, which can be too low to reach the
 /// destination.
-const COPY_HOP_LIMIT: u8 = 64;
+const REPLICATED_MULTICAST_HOP_LIMIT: u8 = 64;
 
 pub(super) struct Transmitter<'a> {
-    shared: &'a Shared,
+    shared: &'a DatapathState,
     sockets: &'a Sockets,
     tun: &'a OwnedFd,
     udp_port: u16,
@@ -36,7 +36,7 @@ pub(super) struct Transmitter<'a> {
 
 impl<'a> Transmitter<'a> {
     pub(super) fn new(
-        shared: &'a Shared,
+        shared: &'a DatapathState,
         sockets: &'a Sockets,
         tun: &'a OwnedFd,
         udp_port: u16,
@@ -57,7 +57,7 @@ impl<'a> Transmitter<'a> {
     fn try_send(&self, route: &Route, burst: &[u8], segment_size: usize) -> io::Result<()> {
         let socket = self
             .sockets
-            .sender(route.family, route.encapsulation, route.source_port_index)
+            .send_socket(route.family, route.encapsulation, route.source_port_index)
             .ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))?
             .as_raw_fd();
         let multicast = route.destination.is_multicast();
@@ -85,7 +85,7 @@ impl<'a> Transmitter<'a> {
         }
         if route.encapsulation == Encapsulation::Raw {
             let through_stack =
-                |rest: &[u8]| sys::send_each(socket, to, &options, rest, segment_size);
+                |rest: &[u8]| sys::send_without_gso(socket, to, &options, rest, segment_size);
             let mut next_hops = self.next_hops.borrow_mut();
             return next_hops.send(route, burst, segment_size, through_stack);
         }
@@ -96,7 +96,7 @@ impl<'a> Transmitter<'a> {
         // network namespaces. Multicast forwarding then silently drops any batch larger than the
         // next link's MTU.
         if multicast || !self.gso_enabled.get() {
-            return sys::send_each(socket, to, &options, burst, segment_size);
+            return sys::send_without_gso(socket, to, &options, burst, segment_size);
         }
         let gso_options = SendOptions {
             segment_size: u16::try_from(segment_size).ok(),
@@ -107,7 +107,7 @@ impl<'a> Transmitter<'a> {
             // `UDP_SEGMENT`.
             Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::EOPNOTSUPP)) => {
                 self.gso_enabled.set(false);
-                sys::send_each(socket, to, &options, burst, segment_size)
+                sys::send_without_gso(socket, to, &options, burst, segment_size)
             }
             sent => sent,
         }
@@ -172,7 +172,7 @@ impl Transmitter<'_> {
     ///
     /// Reusing the ciphertext is safe, because all copies are identical and each receiver accepts
     /// only one.
-    fn send_copies(
+    fn replicate_as_unicast(
         &self,
         route: &Route,
         burst: &[u8],
@@ -187,7 +187,7 @@ impl Transmitter<'_> {
             }
             let copy = Route {
                 destination: *destination,
-                hop_limit: COPY_HOP_LIMIT,
+                hop_limit: REPLICATED_MULTICAST_HOP_LIMIT,
                 ..*route
             };
             outcome = worst_outcome(outcome, self.send_burst(&copy, burst, segment_size));
@@ -213,8 +213,8 @@ impl PacketSink for Transmitter<'_> {
     fn send(&mut self, route: &Route, burst: &[u8], segment_size: usize) -> SendOutcome {
         if route.destination.is_multicast() {
             let copies = self.shared.copies.load();
-            if let Some(receivers) = copies.receivers(route.group_id) {
-                return self.send_copies(route, burst, segment_size, receivers);
+            if let Some(receivers) = copies.unicast_destinations(route.group_id) {
+                return self.replicate_as_unicast(route, burst, segment_size, receivers);
             }
         }
         self.send_burst(route, burst, segment_size)

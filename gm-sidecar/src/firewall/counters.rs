@@ -70,7 +70,7 @@ fn parse_counter(attributes: &[DefaultNla], table: &str) -> Option<(String, u64)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::firewall::nft;
+    use crate::firewall::run_nft;
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     #[test]
@@ -82,13 +82,13 @@ mod tests {
             let rules = "table inet t { counter seen { }; counter other { packets 7 bytes 8 }; \
                          chain c { type filter hook output priority 0; udp dport 9 counter name seen; }; }; \
                          table inet t2 { counter third { }; }";
-            nft(&["-f", "-"], rules).expect("nft");
+            run_nft(&["-f", "-"], rules).expect("nft");
             let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
             for _ in 0..3 {
                 // Ignore errors: the port is closed, so a later send may report an ICMP error.
                 let _ = socket.send_to(b"one", "127.0.0.1:9");
             }
-            let listing = nft(&["list", "table", "inet", "t"], "")
+            let listing = run_nft(&["list", "table", "inet", "t"], "")
                 .expect("nft")
                 .stdout;
             let listed = crate::firewall::TableSnapshot::parse(&String::from_utf8_lossy(&listing));

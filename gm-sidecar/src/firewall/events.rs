@@ -157,13 +157,13 @@ fn classify_message(message_type: c_int, payload: &[u8], table: &str) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::firewall::nft;
+    use crate::firewall::run_nft;
     use crate::test_support::test_netns::in_new_netns;
 
     /// Runs an `nft` command and returns the resulting change. The kernel sends its events before
     /// `nft` exits.
     fn change_after(events: &RuleEvents, command: &str) -> Option<RulesetChange> {
-        nft(&["-f", "-"], command).expect("nft");
+        run_nft(&["-f", "-"], command).expect("nft");
         events.drain().expect("a socket")
     }
 
@@ -197,8 +197,8 @@ mod tests {
                     change_after(&events, &reloaded),
                     Some(RulesetChange::Removed)
                 );
-                nft(&["-f", "-"], own).expect("nft");
-                nft(&["-f", "-"], "flush ruleset").expect("nft");
+                run_nft(&["-f", "-"], own).expect("nft");
+                run_nft(&["-f", "-"], "flush ruleset").expect("nft");
                 assert_eq!(
                     events.changed().await.expect("a socket"),
                     RulesetChange::Removed

@@ -4,29 +4,29 @@
 //! fragments that need encryption before routing, and an `ip rule` routes marked packets into the
 //! TUN device.
 
-use gm_core::member::traffic_plan::{TrafficPlan, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, TrafficPlan};
 
 use super::matches::{has_ports, non_initial_fragment_match, selector_match, without_ports};
 
 /// Name of the prerouting base chain that detects fragments.
-pub(super) const BASE_CHAIN: &str = "fragments";
+pub(super) const FRAGMENT_BASE_CHAIN: &str = "fragments";
 /// Name of the chain that matches fragments against the access list.
-pub(super) const CHAIN: &str = "fragmented";
+pub(super) const FRAGMENT_POLICY_CHAIN: &str = "fragmented";
 
 /// Returns the mark for fragments that need encryption, derived from the member's socket mark.
-pub(crate) fn mark(own_mark: u32) -> u32 {
+pub(crate) fn fragment_mark(own_mark: u32) -> u32 {
     own_mark.checked_add(1).unwrap_or(1)
 }
 
 /// Returns the mark for raw ESP on the receive fast path, derived from the member's socket mark.
 pub(crate) fn fast_path_mark(own_mark: u32) -> u32 {
-    mark(mark(own_mark))
+    fragment_mark(fragment_mark(own_mark))
 }
 
 /// Returns whether IP fragments need a firewall mark for routing. They do if any encryption rule
 /// matches on ports.
-pub(crate) fn are_marked(plan: &TrafficPlan) -> bool {
-    let mut encrypted = plan.outbound().filter(|(protect, _)| *protect);
+pub(crate) fn needs_fragment_marking(plan: &TrafficPlan) -> bool {
+    let mut encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
     encrypted.any(|(_, selector)| has_ports(selector))
 }
 
@@ -35,19 +35,19 @@ pub(super) fn base_chain_rules(device: &str) -> [String; 4] {
     [
         "type filter hook prerouting priority mangle; policy accept;".to_owned(),
         format!("iifname \"{device}\" accept"),
-        format!("ip frag-off & 0x3fff != 0 jump {CHAIN}"),
-        format!("exthdr frag exists jump {CHAIN}"),
+        format!("ip frag-off & 0x3fff != 0 jump {FRAGMENT_POLICY_CHAIN}"),
+        format!("exthdr frag exists jump {FRAGMENT_POLICY_CHAIN}"),
     ]
 }
 
 /// Returns the rules that mark fragments for encryption. First fragments are matched by port. Later
 /// fragments have no ports and are matched by address and protocol.
-pub(super) fn rules(plan: &TrafficPlan, own_mark: u32) -> Vec<String> {
-    let set_mark = format!("meta mark set {:#x} return", mark(own_mark));
+pub(super) fn build_marking_rules(plan: &TrafficPlan, own_mark: u32) -> Vec<String> {
+    let set_mark = format!("meta mark set {:#x} return", fragment_mark(own_mark));
     let mut rules = Vec::new();
     for entry in &plan.entries {
         let conditions = selector_match(&entry.selector);
-        let encrypts = matches!(entry.treatment, Treatment::Protect { outbound: true, .. });
+        let encrypts = matches!(entry.treatment, FlowAction::Protect { outbound: true, .. });
         if !encrypts || !has_ports(&entry.selector) {
             // Leave these fragments unmarked, because policy routing handles this access list entry
             // without looking at ports.

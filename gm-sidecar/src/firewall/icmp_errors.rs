@@ -8,14 +8,14 @@
 use gm_core::ip::Family;
 use gm_core::ip::flow::address_to_u128;
 use gm_core::member::flow::ANY_PORT;
-use gm_core::member::traffic_plan::{PlanEntry, TrafficPlan, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, PlanEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
-use super::matches::ROSTER_MARK;
+use super::matches::MEMBER_TRAFFIC_MARK;
 use super::rule_order::{Direction, ordered_entries};
 
 /// Name of the chain that checks the packet quoted in an ICMP error.
-pub(super) const CHAIN: &str = "quoted";
+pub(super) const QUOTED_PACKET_CHAIN: &str = "quoted";
 
 /// Match expressions for ICMP and ICMPv6 errors (RFC 792, RFC 4443 §3).
 const ICMP_ERROR_MATCHES: [&str; 2] = [
@@ -28,7 +28,7 @@ const ICMP_ERROR_MATCHES: [&str; 2] = [
 ///
 /// The port offsets assume no IP options or extension headers. If there are any, the rules compare
 /// the wrong bytes.
-struct QuotedOffsets {
+struct QuotedPacketOffsets {
     address_bits: u32,
     source: u32,
     destination: u32,
@@ -38,7 +38,7 @@ struct QuotedOffsets {
 }
 
 /// Field offsets for a quoted IPv4 packet (RFC 791 §3.1).
-const IPV4_OFFSETS: QuotedOffsets = QuotedOffsets {
+const IPV4_OFFSETS: QuotedPacketOffsets = QuotedPacketOffsets {
     address_bits: 32,
     source: 160,
     destination: 192,
@@ -48,7 +48,7 @@ const IPV4_OFFSETS: QuotedOffsets = QuotedOffsets {
 };
 
 /// Field offsets for a quoted IPv6 packet (RFC 8200 §3).
-const IPV6_OFFSETS: QuotedOffsets = QuotedOffsets {
+const IPV6_OFFSETS: QuotedPacketOffsets = QuotedPacketOffsets {
     address_bits: 128,
     source: 128,
     destination: 256,
@@ -59,12 +59,12 @@ const IPV6_OFFSETS: QuotedOffsets = QuotedOffsets {
 
 /// Returns the rules that send ICMP errors to `QUOTED_PACKET_CHAIN`. Returns no rules if `plan`
 /// encrypts nothing.
-pub(super) fn jumps(plan: &TrafficPlan) -> Vec<String> {
-    if !plan.outbound().any(|(encrypted, _)| encrypted) {
+pub(super) fn build_jump_rules(plan: &TrafficPlan) -> Vec<String> {
+    if !plan.outbound_rules().any(|(encrypted, _)| encrypted) {
         return Vec::new();
     }
     ICMP_ERROR_MATCHES
-        .map(|errors| format!("{errors} jump {CHAIN}"))
+        .map(|errors| format!("{errors} jump {QUOTED_PACKET_CHAIN}"))
         .to_vec()
 }
 
@@ -72,11 +72,11 @@ pub(super) fn jumps(plan: &TrafficPlan) -> Vec<String> {
 ///
 /// The quoted packet is matched against the inbound access list. It counts as protected if the
 /// matching entry encrypts outbound traffic.
-pub(super) fn rules(plan: &TrafficPlan) -> Vec<String> {
+pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
     let rule = |(selector, entry): &(Selector, &PlanEntry)| {
         let verdict = match entry.treatment {
-            Treatment::Protect { outbound: true, .. } => "counter name clear_outbound drop",
-            Treatment::Protect { .. } | Treatment::Plaintext => "return",
+            FlowAction::Protect { outbound: true, .. } => "counter name clear_outbound drop",
+            FlowAction::Protect { .. } | FlowAction::Plaintext => "return",
         };
         format!("{} {verdict}", quoted_packet_match(selector))
     };
@@ -97,7 +97,7 @@ fn quoted_packet_match(selector: &Selector) -> String {
     // error goes to the original packet's sender, so it carries this mark if that sender is a
     // member.
     let between_members = selector.is_between_members();
-    parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
+    parts.extend(between_members.then(|| format!("meta mark {MEMBER_TRAFFIC_MARK:#x}")));
     for (offset, range) in [
         (offsets.source, &selector.source),
         (offsets.destination, &selector.destination),

@@ -8,7 +8,7 @@ use gm_core::spd::{AddressRange, Selector};
 
 /// Firewall mark for packets to or from the group's member pods. A fixed value is safe, because
 /// only pods use this mark and they always have the default socket mark.
-pub(crate) const ROSTER_MARK: u32 = 0x4b;
+pub(crate) const MEMBER_TRAFFIC_MARK: u32 = 0x4b;
 
 /// Returns a match expression for non-initial fragments.
 pub(super) fn non_initial_fragment_match(family: Family) -> &'static str {
@@ -49,7 +49,7 @@ pub(crate) fn selector_match(selector: &Selector) -> String {
     let (protocol, family) = family_keywords(selector.family());
     let mut parts = vec![format!("meta nfproto {family}")];
     let between_members = selector.is_between_members();
-    parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
+    parts.extend(between_members.then(|| format!("meta mark {MEMBER_TRAFFIC_MARK:#x}")));
     for (field, range) in [
         ("saddr", &selector.source),
         ("daddr", &selector.destination),

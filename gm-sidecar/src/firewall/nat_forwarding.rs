@@ -27,14 +27,14 @@ const MAX_SOURCES: usize = 4096;
 
 /// Returns the mark for packets that need encryption after source NAT, derived from the member's
 /// socket mark.
-pub(crate) fn mark(own: u32) -> u32 {
+pub(crate) fn translated_mark(own: u32) -> u32 {
     fast_path_mark(own).checked_add(1).unwrap_or(1)
 }
 
 /// Returns the `nft` declarations for tracking source NAT. A map holds the translated address of
 /// each original source address. A set duplicates the map's keys, because older kernels cannot test
 /// whether a map contains a key.
-pub(super) fn sets() -> String {
+pub(super) fn declare_sets() -> String {
     let limits = format!("size {MAX_SOURCES}; flags dynamic; timeout 24h;");
     let declare = |family| {
         format!(
@@ -47,12 +47,12 @@ pub(super) fn sets() -> String {
 
 /// Returns the nftables chains that route NATed traffic into the TUN device, as `(name, rules)`
 /// pairs.
-pub(super) fn chains(
+pub(super) fn build_chains(
     plan: &TrafficPlan,
     device: &str,
     own_mark: u32,
 ) -> [(&'static str, Vec<String>); 4] {
-    let mark = mark(own_mark);
+    let mark = translated_mark(own_mark);
     let mut drops = Vec::new();
     // Use priority -90, so that this chain runs after destination NAT and before routing.
     let mut routes = vec!["type filter hook prerouting priority -90; policy accept;".to_owned()];
@@ -89,7 +89,7 @@ pub(super) fn chains(
 /// address.
 fn mark_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let (mut covered, mut marked) = (BTreeSet::new(), BTreeSet::new());
-    for (_, selector) in plan.outbound().filter(|(protect, _)| *protect) {
+    for (_, selector) in plan.outbound_rules().filter(|(protect, _)| *protect) {
         let (ip, _) = family_keywords(selector.family());
         let source = format_range(&selector.source);
         let destination = format!("{ip} daddr {}", format_range(&selector.destination));

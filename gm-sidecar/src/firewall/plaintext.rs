@@ -10,11 +10,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use gm_core::drop_sources::{Offence, Offender, Offenders};
-use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
 
 /// Name prefix of the chains that drop plaintext packets and of the sets that record their sources.
 /// The group ID follows the prefix.
-const GROUP_PREFIX: &str = "clear_group_";
+const DROP_CHAIN_PREFIX: &str = "clear_group_";
 /// Maximum number of recorded sources per group and IP version.
 const MAX_SOURCES: usize = 64;
 /// Time after which an idle source expires from the set. Much longer than the polling interval.
@@ -34,22 +34,22 @@ pub struct PlaintextSource {
 
 /// Returns the name of the chain that drops a group's plaintext packets.
 pub(super) fn chain_name(group_id: u32) -> String {
-    format!("{GROUP_PREFIX}{group_id}")
+    format!("{DROP_CHAIN_PREFIX}{group_id}")
 }
 
 /// Returns the IDs of the groups that require inbound traffic to be encrypted.
-fn enforcing_groups(plan: &TrafficPlan) -> BTreeSet<u32> {
+fn groups_requiring_encryption(plan: &TrafficPlan) -> BTreeSet<u32> {
     let enforcing_group = |entry: &PlanEntry| match (entry.origin, entry.treatment) {
-        (Origin::Group(group_id), Treatment::Protect { inbound: true, .. }) => Some(group_id),
+        (Origin::Group(group_id), FlowAction::Protect { inbound: true, .. }) => Some(group_id),
         _ => None,
     };
     plan.entries.iter().filter_map(enforcing_group).collect()
 }
 
 /// Returns the declarations of the sets that record plaintext senders.
-pub(super) fn sets(plan: &TrafficPlan) -> String {
+pub(super) fn declare_sets(plan: &TrafficPlan) -> String {
     let mut text = String::new();
-    for group_id in enforcing_groups(plan) {
+    for group_id in groups_requiring_encryption(plan) {
         for family in ["ipv4", "ipv6"] {
             let _ = writeln!(
                 text,
@@ -66,24 +66,28 @@ pub(super) fn sets(plan: &TrafficPlan) -> String {
 ///
 /// Recording the source address and dropping the packet are separate rules. In a combined rule,
 /// nftables would skip the `drop` whenever the address set is full.
-pub(super) fn chains(plan: &TrafficPlan) -> impl Iterator<Item = (String, [String; 3])> {
-    enforcing_groups(plan).into_iter().map(|group_id| {
-        let name = chain_name(group_id);
-        let record_source = |family: &str, protocol: &str| {
-            format!("meta nfproto {family} update @{name}_{family} {{ {protocol} saddr counter }}")
-        };
-        let rules = [
-            record_source("ipv4", "ip"),
-            record_source("ipv6", "ip6"),
-            "drop".to_owned(),
-        ];
-        (name, rules)
-    })
+pub(super) fn build_drop_chains(plan: &TrafficPlan) -> impl Iterator<Item = (String, [String; 3])> {
+    groups_requiring_encryption(plan)
+        .into_iter()
+        .map(|group_id| {
+            let name = chain_name(group_id);
+            let record_source = |family: &str, protocol: &str| {
+                format!(
+                    "meta nfproto {family} update @{name}_{family} {{ {protocol} saddr counter }}"
+                )
+            };
+            let rules = [
+                record_source("ipv4", "ip"),
+                record_source("ipv6", "ip6"),
+                "drop".to_owned(),
+            ];
+            (name, rules)
+        })
 }
 
 /// Parses the group ID from the name of a source set.
 pub(super) fn parse_group_id(set: &str) -> Option<u32> {
-    let (group_id, _) = set.strip_prefix(GROUP_PREFIX)?.split_once('_')?;
+    let (group_id, _) = set.strip_prefix(DROP_CHAIN_PREFIX)?.split_once('_')?;
     group_id.parse().ok()
 }
 
@@ -170,7 +174,7 @@ impl PlaintextSources {
     }
 
     /// Returns the most recent plaintext senders of all groups.
-    pub fn recent(&self) -> &[Offender] {
+    pub fn recent_senders(&self) -> &[Offender] {
         self.recent.as_slice()
     }
 }
@@ -218,7 +222,7 @@ mod tests {
         let mut known = PlaintextSources::default();
         known.update(now, &[source(2, 0)]);
         known.update(now + 2 * SOURCE_TIMEOUT, &[source(3, 0)]);
-        assert_eq!(known.recent()[0].packets, 5);
+        assert_eq!(known.recent_senders()[0].packets, 5);
     }
 
     #[test]
@@ -227,7 +231,7 @@ mod tests {
         let mut known = PlaintextSources::default();
         let mut update = |sources: &[PlaintextSource]| {
             known.update(now, sources);
-            let last = known.recent().first().expect("a source");
+            let last = known.recent_senders().first().expect("a source");
             (last.packets, now.saturating_duration_since(last.last_seen))
         };
         let seconds = Duration::from_secs;

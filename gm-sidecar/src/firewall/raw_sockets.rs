@@ -9,25 +9,25 @@
 //! Unlike packets from the IP stack, such frames have no route attached. The rules in this module
 //! therefore drop frames without a route.
 
-use super::{Firewall, FirewallError, commit, delete_table_commands, table_name};
+use super::{Firewall, FirewallError, apply_nft_script, delete_table_commands, table_name};
 use crate::messages;
 
 /// Drops frames written directly to the protected interfaces, except ARP (sent by the kernel) and
 /// ESP over IPv4 (sent by the fast path). Like all firewall rules, these remain after the process
 /// exits.
-pub(crate) fn block_frames(firewall: &Firewall) {
+pub(crate) fn block_raw_frames_on_interfaces(firewall: &Firewall) {
     let allowed = ["@ll,96,16 0x0806", "@ll,96,16 0x0800 @ll,184,8 50"];
     install(
-        &interface_table(&firewall.member),
+        &interface_table_name(&firewall.member),
         &firewall.interfaces,
         &allowed,
     );
 }
 
 /// Drops all frames written directly to the TUN device, which must already exist.
-pub(crate) fn block_frames_to_device(firewall: &Firewall) {
+pub(crate) fn block_raw_frames_on_tun(firewall: &Firewall) {
     let device = std::slice::from_ref(&firewall.device);
-    install(&device_table(&firewall.member), device, &[]);
+    install(&tun_table_name(&firewall.member), device, &[]);
 }
 
 fn install(table: &str, devices: &[String], allowed: &[&str]) {
@@ -44,18 +44,18 @@ fn install(table: &str, devices: &[String], allowed: &[&str]) {
         devices.join(", "),
         allowed.concat(),
     );
-    if let Err(error) = commit(&text) {
+    if let Err(error) = apply_nft_script(&text) {
         runtime::log_event!(&messages::PACKET_SOCKETS_OPEN, %error);
     }
 }
 
 /// Removes the rules of `member`; does nothing when there are none.
 pub(super) fn remove(member: &str) -> Result<(), FirewallError> {
-    let tables = [interface_table(member), device_table(member)];
+    let tables = [interface_table_name(member), tun_table_name(member)];
     let text = tables
         .map(|table| delete_table_commands("netdev", &table))
         .concat();
-    match commit(&text) {
+    match apply_nft_script(&text) {
         // Treat a rejected command as success. A kernel without the nftables netdev family rejects
         // it, and such a kernel has no rules to remove.
         Err(FirewallError::Rejected(_)) => Ok(()),
@@ -63,11 +63,11 @@ pub(super) fn remove(member: &str) -> Result<(), FirewallError> {
     }
 }
 
-fn interface_table(member: &str) -> String {
+fn interface_table_name(member: &str) -> String {
     format!("{}_frames", table_name(member))
 }
 
-fn device_table(member: &str) -> String {
+fn tun_table_name(member: &str) -> String {
     format!("{}_device_frames", table_name(member))
 }
 

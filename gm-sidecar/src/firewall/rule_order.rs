@@ -31,12 +31,12 @@ pub(super) fn ordered_entries(
         .partition(|entry| entry.origin == Origin::Local);
     let local = local.into_iter().map(|entry| match direction {
         Direction::Outbound => (entry.selector.clone(), entry),
-        Direction::Inbound => (entry.selector.mirrored(), entry),
+        Direction::Inbound => (entry.selector.reversed(), entry),
     });
     let written = group.iter().map(|entry| (entry.selector.clone(), *entry));
     let mirrored = group
         .iter()
-        .map(|entry| (entry.selector.mirrored(), *entry))
+        .map(|entry| (entry.selector.reversed(), *entry))
         // Skip a mirrored selector (source and destination swapped) if the list already contains
         // it. The existing entry would match first.
         .filter(|(mirrored, _)| !group.iter().any(|other| other.selector == *mirrored));

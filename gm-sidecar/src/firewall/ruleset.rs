@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use gm_core::ip::Family;
-use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
 use super::matches::{
@@ -20,8 +20,8 @@ use super::matches::{
 };
 use super::rule_order::{Direction, ordered_entries};
 use super::{
-    BYPASS_PREFIX, EXPOSED_PREFIX, Firewall, UNMATCHED_PREFIX, delete_table_commands, fragments,
-    icmp_errors, nat_forwarding, plaintext, table_name,
+    BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_PREFIX,
+    delete_table_commands, fragments, icmp_errors, nat_forwarding, plaintext, table_name,
 };
 
 /// The last hook priority before conntrack confirms a connection. Source NAT and all other filters
@@ -52,28 +52,28 @@ impl Firewall {
     /// Returns the `nft` transaction that installs the rules for `plan`.
     pub fn ruleset(&self, plan: &TrafficPlan) -> String {
         let name = table_name(&self.member);
-        let (protected, unprotected) = self.interface_matches();
+        let (protected, unprotected) = self.interface_match_expressions();
         let mut text = format!(
             "{}table inet {name} {{\n\
              \tcounter closed_outbound {{ }}\n\tcounter closed_inbound {{ }}\n\
              \tcounter clear_outbound {{ }}\n\tcounter clear_inbound {{ }}\n\
-             \tcounter {BYPASS_PREFIX}outbound {{ }}\n\tcounter {BYPASS_PREFIX}inbound {{ }}\n\
-             \tcounter {EXPOSED_PREFIX}outbound {{ }}\n\tcounter {EXPOSED_PREFIX}inbound {{ }}\n\
-             \tcounter {UNMATCHED_PREFIX}outbound {{ }}\n",
+             \tcounter {BYPASS_COUNTER_PREFIX}outbound {{ }}\n\tcounter {BYPASS_COUNTER_PREFIX}inbound {{ }}\n\
+             \tcounter {FAIL_OPEN_COUNTER_PREFIX}outbound {{ }}\n\tcounter {FAIL_OPEN_COUNTER_PREFIX}inbound {{ }}\n\
+             \tcounter {UNMATCHED_SOURCE_PREFIX}outbound {{ }}\n",
             delete_table_commands("inet", &name)
         );
         for family in ["ipv4", "ipv6"] {
             let _ = writeln!(
                 text,
-                "\tset {UNMATCHED_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
+                "\tset {UNMATCHED_SOURCE_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
             );
         }
-        text.push_str(&plaintext::sets(plan));
+        text.push_str(&plaintext::declare_sets(plan));
         // Skip NAT handling while failing closed. Only locally configured flows are allowed then,
         // and they are specified with pre-NAT addresses.
         let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
-            text.push_str(&nat_forwarding::sets());
+            text.push_str(&nat_forwarding::declare_sets());
         }
         let mut add_chain = |chain_name: &str, rules: &[String]| {
             let _ = writeln!(text, "\tchain {chain_name} {{");
@@ -83,14 +83,17 @@ impl Firewall {
             text.push_str("\t}\n");
         };
         add_chain("unmatched", &unmatched_rules(plan));
-        add_chain(icmp_errors::CHAIN, &icmp_errors::rules(plan));
-        for (chain_name, rules) in plaintext::chains(plan) {
+        add_chain(
+            icmp_errors::QUOTED_PACKET_CHAIN,
+            &icmp_errors::build_quoted_packet_rules(plan),
+        );
+        for (chain_name, rules) in plaintext::build_drop_chains(plan) {
             add_chain(&chain_name, &rules);
         }
         let mut stage = CheckStage::Only;
         if has_nat {
             stage = CheckStage::AfterNat;
-            for (chain_name, rules) in nat_forwarding::chains(plan, &self.device, self.mark) {
+            for (chain_name, rules) in nat_forwarding::build_chains(plan, &self.device, self.mark) {
                 add_chain(chain_name, &rules);
             }
             for (chain_name, direction) in [
@@ -106,7 +109,7 @@ impl Firewall {
                 "before_source_nat",
                 &self.output_rules(plan, "filter", "outbound_before_nat"),
             );
-            let before = hook("prerouting", "-110");
+            let before = format_filter_hook("prerouting", "-110");
             add_chain(
                 "before_destination_nat",
                 &self.input_rules(before, &unprotected, "inbound_before_nat"),
@@ -120,10 +123,13 @@ impl Firewall {
             "inbound_policy",
             &policy_rules(plan, Direction::Inbound, stage),
         );
-        if fragments::are_marked(plan) {
-            add_chain(fragments::CHAIN, &fragments::rules(plan, self.mark));
+        if fragments::needs_fragment_marking(plan) {
             add_chain(
-                fragments::BASE_CHAIN,
+                fragments::FRAGMENT_POLICY_CHAIN,
+                &fragments::build_marking_rules(plan, self.mark),
+            );
+            add_chain(
+                fragments::FRAGMENT_BASE_CHAIN,
                 &fragments::base_chain_rules(&self.device),
             );
         }
@@ -134,7 +140,11 @@ impl Firewall {
         );
         add_chain(
             "input",
-            &self.input_rules(hook("input", "filter"), &unprotected, "inbound_policy"),
+            &self.input_rules(
+                format_filter_hook("input", "filter"),
+                &unprotected,
+                "inbound_policy",
+            ),
         );
         // Forward transit ESP unchanged. Setting our mark lets it pass the outbound rules.
         let in_transit = format!("iifname {protected} oifname {protected}");
@@ -142,13 +152,13 @@ impl Firewall {
         add_chain(
             "forward",
             &[
-                hook("forward", "filter"),
+                format_filter_hook("forward", "filter"),
                 format!("{in_transit} meta l4proto esp {mark_and_accept}"),
                 format!("{in_transit} udp dport 4500 {mark_and_accept}"),
                 format!(
                     "oifname \"{}\" meta mark != {:#x} jump unmatched",
                     self.device,
-                    nat_forwarding::mark(self.mark)
+                    nat_forwarding::translated_mark(self.mark)
                 ),
                 // Check only the inbound policy here. The postrouting chain checks the outbound
                 // policy.
@@ -160,7 +170,7 @@ impl Firewall {
     }
 
     /// Returns the interface name matches for the protected and the unprotected interfaces.
-    fn interface_matches(&self) -> (String, String) {
+    fn interface_match_expressions(&self) -> (String, String) {
         if self.interfaces.is_empty() {
             let own = interface_set(&["lo", self.device.as_str()]);
             (format!("!= {own}"), own)
@@ -177,7 +187,7 @@ impl Firewall {
         // are counted. Blocked traffic is routed to that device, so it cannot leak even if the
         // firewall rules are deleted.
         let exempt = match (plan.closed, self.interfaces.is_empty()) {
-            (false, _) => self.interface_matches().1,
+            (false, _) => self.interface_match_expressions().1,
             (true, true) => interface_set(&["lo"]),
             (true, false) => {
                 let named = self.interfaces.iter().map(String::as_str);
@@ -186,17 +196,17 @@ impl Firewall {
             }
         };
         let mut rules = vec![
-            hook("postrouting", priority),
+            format_filter_hook("postrouting", priority),
             format!("oifname {exempt} accept"),
         ];
-        let own = self.own_packet_matches().into_iter();
+        let own = self.own_packet_conditions().into_iter();
         rules
             .extend(own.map(|conditions| format!("meta mark {:#x} {conditions}accept", self.mark)));
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
         if plan.closed {
             // Accept traffic into the TUN device for groups that already have keys.
-            let encrypted = plan.outbound().filter(|(protect, _)| *protect);
+            let encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
             rules.extend(encrypted.map(|(_, selector)| {
                 let conditions = selector_match(selector);
                 format!("oifname \"{}\" {conditions} accept", self.device)
@@ -208,7 +218,7 @@ impl Firewall {
 
     /// Returns extra `nft` conditions for the member's own packets. A packet is exempt if it has
     /// our socket mark and meets one of the conditions. Each non-empty condition ends with a space.
-    fn own_packet_matches(&self) -> Vec<String> {
+    fn own_packet_conditions(&self) -> Vec<String> {
         let Some(key_server_ports) = &self.restrict_mark_to_ports else {
             return vec![String::new()];
         };
@@ -264,7 +274,7 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
         for flow in &plan.allow_plaintext {
             let directed = match direction {
                 Direction::Outbound => flow.clone(),
-                Direction::Inbound => flow.mirrored(),
+                Direction::Inbound => flow.reversed(),
             };
             rules.push(bypass_rule(&directed, direction));
         }
@@ -272,7 +282,7 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
         return rules;
     }
     if direction == Direction::Outbound {
-        rules.extend(icmp_errors::jumps(plan));
+        rules.extend(icmp_errors::build_jump_rules(plan));
     }
     for (selector, entry) in ordered_entries(plan, direction) {
         rules.extend(entry_rules(&selector, entry, direction, stage));
@@ -281,7 +291,10 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
         return rules;
     }
     if plan.exposed {
-        rules.push(format!("counter name {EXPOSED_PREFIX}{}", direction.name()));
+        rules.push(format!(
+            "counter name {FAIL_OPEN_COUNTER_PREFIX}{}",
+            direction.name()
+        ));
     }
     if direction == Direction::Outbound && !unmatched_rules(plan).is_empty() {
         rules.push("jump unmatched".to_owned());
@@ -298,10 +311,10 @@ fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
     let mut sources: BTreeMap<(Family, String), Option<Vec<String>>> = BTreeMap::new();
     let group = plan.entries.iter();
     for entry in group.filter(|entry| entry.origin != Origin::Local) {
-        if !matches!(entry.treatment, Treatment::Protect { outbound: true, .. }) {
+        if !matches!(entry.treatment, FlowAction::Protect { outbound: true, .. }) {
             continue;
         }
-        for selector in [&entry.selector, &entry.selector.mirrored()] {
+        for selector in [&entry.selector, &entry.selector.reversed()] {
             if selector.destination.is_any() || selector.is_between_members() {
                 continue;
             }
@@ -327,8 +340,8 @@ fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
                 .map(|source| format!("{protocol} saddr != {source}"))
                 .collect();
             Some(format!(
-                "meta nfproto {family} {} {protocol} daddr {destination} counter name {UNMATCHED_PREFIX}outbound \
-                 add @{UNMATCHED_PREFIX}{family} {{ {protocol} saddr . {protocol} daddr }} return",
+                "meta nfproto {family} {} {protocol} daddr {destination} counter name {UNMATCHED_SOURCE_PREFIX}outbound \
+                 add @{UNMATCHED_SOURCE_PREFIX}{family} {{ {protocol} saddr . {protocol} daddr }} return",
                 others.join(" ")
             ))
         })
@@ -345,17 +358,17 @@ fn entry_rules(
 ) -> Vec<String> {
     let treatment = entry.treatment;
     let drops = match (treatment, direction) {
-        (Treatment::Plaintext, _) => false,
-        (Treatment::Protect { outbound, .. }, Direction::Outbound) => outbound,
-        (Treatment::Protect { inbound, .. }, Direction::Inbound) => inbound,
+        (FlowAction::Plaintext, _) => false,
+        (FlowAction::Protect { outbound, .. }, Direction::Outbound) => outbound,
+        (FlowAction::Protect { inbound, .. }, Direction::Inbound) => inbound,
     };
     let conditions = selector_match(selector);
     if !drops {
         return match treatment {
-            Treatment::Plaintext if stage != CheckStage::BeforeNat => {
+            FlowAction::Plaintext if stage != CheckStage::BeforeNat => {
                 vec![bypass_rule(selector, direction)]
             }
-            Treatment::Plaintext | Treatment::Protect { .. } => {
+            FlowAction::Plaintext | FlowAction::Protect { .. } => {
                 vec![format!("{conditions} return")]
             }
         };
@@ -385,11 +398,11 @@ fn entry_rules(
 fn bypass_rule(selector: &Selector, direction: Direction) -> String {
     let conditions = selector_match(selector);
     format!(
-        "{conditions} counter name {BYPASS_PREFIX}{} return",
+        "{conditions} counter name {BYPASS_COUNTER_PREFIX}{} return",
         direction.name()
     )
 }
 
-fn hook(name: &str, priority: &str) -> String {
+fn format_filter_hook(name: &str, priority: &str) -> String {
     format!("type filter hook {name} priority {priority}; policy accept;")
 }

@@ -10,7 +10,8 @@
 use std::{fs, io};
 
 use super::{
-    FirewallError, TableFamily, commit, delete_table_commands, list, remove_table, table_name,
+    FirewallError, TableFamily, apply_nft_script, delete_table_commands, remove_table,
+    run_nft_list, table_name,
 };
 use crate::netfilter::conntrack;
 
@@ -31,11 +32,11 @@ pub fn has_legacy_nat() -> bool {
 /// a [`FirewallError`] if `nft` fails.
 pub fn sync_snat_exemption(member: &str, mark: u32) -> Result<bool, FirewallError> {
     let own = exemption_table(member);
-    let chains = list(&["chains"])?;
+    let chains = run_nft_list(&["chains"])?;
     let is_installed = chains.contains(&format!("table inet {own} {{"));
     let is_needed = has_nat_chain(&chains, "postrouting") || has_legacy_nat();
     if is_needed && !is_installed {
-        commit(&ruleset(&own, mark))?;
+        apply_nft_script(&ruleset(&own, mark))?;
         match delete_snat_entries() {
             Ok(forgotten) => tracing::info!(
                 forgotten,
@@ -100,29 +101,29 @@ fn ruleset(table: &str, mark: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::firewall::nft;
+    use crate::firewall::run_nft;
     use crate::test_support::test_netns::in_new_netns;
 
     #[test]
     #[ignore = "needs root"]
     fn exemption_exists_only_with_third_party_snat() {
         in_new_netns(|| {
-            let listed = || nft(&["list", "ruleset"], "").expect("nft").stdout;
+            let listed = || run_nft(&["list", "ruleset"], "").expect("nft").stdout;
             let is_exempt = || {
                 sync_snat_exemption("m-1", 0x47).expect("sync the SNAT exemption");
                 String::from_utf8_lossy(&listed()).contains("getvpn_m-1_addresses")
             };
             let chain = |kind: &str| {
                 let rules = format!("table ip other {{ chain c {{ type {kind}; }}; }}");
-                nft(&["-f", "-"], &rules).expect("nft");
+                run_nft(&["-f", "-"], &rules).expect("nft");
             };
             assert!(!is_exempt());
             chain("nat hook prerouting priority -100");
             assert!(!is_exempt());
-            nft(&["-f", "-"], "delete table ip other").expect("nft");
+            run_nft(&["-f", "-"], "delete table ip other").expect("nft");
             chain("nat hook postrouting priority 100");
             assert!(is_exempt() && is_exempt());
-            nft(&["-f", "-"], "delete table ip other").expect("nft");
+            run_nft(&["-f", "-"], "delete table ip other").expect("nft");
             assert!(!is_exempt());
         });
     }

@@ -2,7 +2,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use gm_core::ip::Family;
-use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
 use gm_core::spd::{AddressRange, Selector};
 
 use crate::test_support::test_netns::{in_new_netns, ip};
@@ -23,7 +23,7 @@ pub(super) fn test_firewall() -> Firewall {
 
 fn between(source: &str, destination: &str) -> Selector {
     let range = |text: &str| AddressRange::from_network(text.parse().expect("network"));
-    Selector::between(range(source), range(destination))
+    Selector::from_address_ranges(range(source), range(destination))
 }
 
 fn web(source: &str, destination: &str) -> Selector {
@@ -34,7 +34,7 @@ fn web(source: &str, destination: &str) -> Selector {
     }
 }
 
-const PROTECT_BOTH: Treatment = Treatment::Protect {
+const PROTECT_BOTH: FlowAction = FlowAction::Protect {
     outbound: true,
     inbound: true,
 };
@@ -53,19 +53,19 @@ fn open_plan() -> TrafficPlan {
         entries: vec![
             entry(
                 Origin::Local,
-                Treatment::Plaintext,
+                FlowAction::Plaintext,
                 web("0.0.0.0/0", "10.9.0.0/16"),
             ),
             entry(
                 group,
-                Treatment::Plaintext,
+                FlowAction::Plaintext,
                 between("10.1.0.0/16", "10.1.9.0/24"),
             ),
             entry(group, PROTECT_BOTH, between("10.1.0.0/16", "10.1.0.0/16")),
             entry(group, PROTECT_BOTH, web("10.1.0.0/16", "10.2.0.0/16")),
             entry(
                 group,
-                Treatment::Protect {
+                FlowAction::Protect {
                     outbound: false,
                     inbound: false,
                 },
@@ -77,7 +77,8 @@ fn open_plan() -> TrafficPlan {
 }
 
 fn closed_plan() -> TrafficPlan {
-    let mut ssh = Selector::between(Family::V4.address_range(), Family::V4.address_range());
+    let mut ssh =
+        Selector::from_address_ranges(Family::V4.address_range(), Family::V4.address_range());
     ssh.protocol = Some(6);
     ssh.source_ports = 22..=22;
     TrafficPlan::before_registration(true, vec![ssh])
@@ -163,11 +164,17 @@ fn the_kernel_lists_every_verdict_and_an_emptied_table_shows_none() {
                 ..test_firewall()
             };
             firewall.install(&plan).expect("rules");
-            let listed = firewall.inspect().expect("nft").expect("a table");
+            let listed = firewall
+                .read_installed_table()
+                .expect("nft")
+                .expect("a table");
             assert_eq!(listed.verdict_count, firewall.verdict_count(&plan));
         }
-        nft(&["flush", "table", "inet", "getvpn_m-1"], "").expect("nft");
-        let emptied = test_firewall().inspect().expect("nft").expect("a table");
+        run_nft(&["flush", "table", "inet", "getvpn_m-1"], "").expect("nft");
+        let emptied = test_firewall()
+            .read_installed_table()
+            .expect("nft")
+            .expect("a table");
         assert_eq!(emptied.verdict_count, 0);
     });
 }
@@ -201,7 +208,10 @@ fn drops_plaintext_icmp_error_quoting_protected_packet() {
         socket.send_to(b"secret", "127.0.0.9:848").expect("sent");
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let listed = firewall.inspect().expect("nft").expect("a table");
+            let listed = firewall
+                .read_installed_table()
+                .expect("nft")
+                .expect("a table");
             if listed.counters.get("clear_outbound") == Some(&1) {
                 break;
             }
@@ -222,7 +232,7 @@ fn records_senders_of_plaintext_protected_traffic() {
         let plan = TrafficPlan {
             entries: vec![PlanEntry {
                 origin: Origin::Group(7),
-                treatment: Treatment::Protect {
+                treatment: FlowAction::Protect {
                     outbound: false,
                     inbound: true,
                 },
@@ -231,7 +241,12 @@ fn records_senders_of_plaintext_protected_traffic() {
             ..TrafficPlan::default()
         };
         firewall.install(&plan).expect("rules");
-        let inspect = || firewall.inspect().expect("nft").expect("a table");
+        let inspect = || {
+            firewall
+                .read_installed_table()
+                .expect("nft")
+                .expect("a table")
+        };
         let before = inspect();
         assert!(before.plaintext_sources.is_empty());
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");

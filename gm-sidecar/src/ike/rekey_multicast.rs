@@ -10,11 +10,11 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
 
 use super::IkeSockets;
-use crate::datapath::join_source;
+use crate::datapath::join_source_specific_multicast;
 
 /// A multicast address for rekeys and its allowed sources.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RekeyGroup {
+pub struct RekeyMulticastGroup {
     /// The multicast address and port.
     pub address: SocketAddr,
     /// Allowed senders, or empty for any source. The kernel subscribes only to these sources
@@ -23,14 +23,14 @@ pub struct RekeyGroup {
 }
 
 /// A subscription to a multicast group that carries rekeys.
-pub(super) enum GroupMembership {
+pub(super) enum MulticastSubscription {
     /// The main IKE socket joined the multicast group, because both use the same port.
     Shared,
     /// A dedicated socket joined the multicast group. Holds the task that reads from that socket.
     Dedicated(JoinHandle<()>),
 }
 
-impl Drop for GroupMembership {
+impl Drop for MulticastSubscription {
     fn drop(&mut self) {
         if let Self::Dedicated(task) = self {
             task.abort();
@@ -38,7 +38,7 @@ impl Drop for GroupMembership {
     }
 }
 
-impl RekeyGroup {
+impl RekeyMulticastGroup {
     /// Merges `(multicast address, allowed sources)` pairs into one entry per address. A source is
     /// ignored if its IP version differs from the multicast address's.
     pub fn merge(desired: impl Iterator<Item = (SocketAddr, Vec<IpAddr>)>) -> Vec<Self> {
@@ -61,15 +61,15 @@ impl RekeyGroup {
 impl IkeSockets {
     /// Joins the multicast groups in `desired` and leaves all others. `interfaces` lists the
     /// indices of the interfaces to use.
-    pub fn set_rekey_groups(&mut self, desired: &[RekeyGroup], interfaces: &[u32]) {
-        let stale: Vec<RekeyGroup> = self
+    pub fn set_rekey_groups(&mut self, desired: &[RekeyMulticastGroup], interfaces: &[u32]) {
+        let stale: Vec<RekeyMulticastGroup> = self
             .groups
             .keys()
             .filter(|group| !desired.contains(group))
             .cloned()
             .collect();
         for group in stale {
-            if let Some(GroupMembership::Shared) = self.groups.remove(&group) {
+            if let Some(MulticastSubscription::Shared) = self.groups.remove(&group) {
                 self.with_shared_socket(&group, interfaces, leave);
             }
         }
@@ -79,7 +79,7 @@ impl IkeSockets {
             }
             match self.join_group(group, interfaces) {
                 Ok(membership) => {
-                    let RekeyGroup { address, sources } = group;
+                    let RekeyMulticastGroup { address, sources } = group;
                     tracing::info!(group = %address, ?sources, "listening for multicast rekeys");
                     self.groups.insert(group.clone(), membership);
                 }
@@ -90,11 +90,15 @@ impl IkeSockets {
         }
     }
 
-    fn join_group(&self, group: &RekeyGroup, interfaces: &[u32]) -> io::Result<GroupMembership> {
+    fn join_group(
+        &self,
+        group: &RekeyMulticastGroup,
+        interfaces: &[u32],
+    ) -> io::Result<MulticastSubscription> {
         let address = group.address;
         if address.port() == self.local_port(address) && self.socket_to(address).is_some() {
             self.with_shared_socket(group, interfaces, join);
-            return Ok(GroupMembership::Shared);
+            return Ok(MulticastSubscription::Shared);
         }
         let domain = Domain::for_address(address);
         let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
@@ -105,16 +109,16 @@ impl IkeSockets {
             join(&socket, group, interface)?;
         }
         let socket = Arc::new(UdpSocket::from_std(socket.into())?);
-        Ok(GroupMembership::Dedicated(
+        Ok(MulticastSubscription::Dedicated(
             self.spawn_reader(socket, address),
         ))
     }
 
     fn with_shared_socket(
         &self,
-        group: &RekeyGroup,
+        group: &RekeyMulticastGroup,
         interfaces: &[u32],
-        operation: fn(&Socket, &RekeyGroup, u32) -> io::Result<()>,
+        operation: fn(&Socket, &RekeyMulticastGroup, u32) -> io::Result<()>,
     ) {
         let Some(socket) = self.socket_to(group.address) else {
             return;
@@ -131,11 +135,13 @@ impl IkeSockets {
     }
 }
 
-fn join(socket: &Socket, group: &RekeyGroup, interface: u32) -> io::Result<()> {
+fn join(socket: &Socket, group: &RekeyMulticastGroup, interface: u32) -> io::Result<()> {
     let address = group.address.ip();
     if !group.sources.is_empty() {
         let mut sources = group.sources.iter();
-        return sources.try_for_each(|source| join_source(socket, address, *source, interface));
+        return sources.try_for_each(|source| {
+            join_source_specific_multicast(socket, address, *source, interface)
+        });
     }
     match address {
         IpAddr::V4(address) => {
@@ -146,7 +152,7 @@ fn join(socket: &Socket, group: &RekeyGroup, interface: u32) -> io::Result<()> {
 }
 
 /// Leaves the multicast group for all sources.
-fn leave(socket: &Socket, group: &RekeyGroup, interface: u32) -> io::Result<()> {
+fn leave(socket: &Socket, group: &RekeyMulticastGroup, interface: u32) -> io::Result<()> {
     match group.address.ip() {
         IpAddr::V4(address) => {
             socket.leave_multicast_v4_n(&address, &InterfaceIndexOrAddress::Index(interface))
@@ -167,7 +173,7 @@ mod tests {
                 let sources = texts.iter().map(|text| text.parse().expect("address"));
                 (address, sources.collect())
             };
-            let groups = RekeyGroup::merge(desired.iter().map(sources));
+            let groups = RekeyMulticastGroup::merge(desired.iter().map(sources));
             let [group] = groups.as_slice() else {
                 panic!("one address: {groups:?}");
             };

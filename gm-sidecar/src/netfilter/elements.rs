@@ -69,7 +69,7 @@ impl Batch {
 
     /// Adds `address` to the set `NAME_ipv4` or `NAME_ipv6`, or deletes it if `present` is false.
     /// Idempotent.
-    pub(crate) fn set_address(&mut self, name: &str, address: IpAddr, present: bool) {
+    pub(crate) fn add_or_remove_address(&mut self, name: &str, address: IpAddr, present: bool) {
         let version = if address.is_ipv4() { 4 } else { 6 };
         let (set, key) = (
             format!("{name}_ipv{version}"),
@@ -82,7 +82,7 @@ impl Batch {
     }
 
     /// Formats the batch as `nft` `add element` commands. Deletions are omitted.
-    pub(crate) fn commands(mut self, table: &str) -> String {
+    pub(crate) fn into_nft_commands(mut self, table: &str) -> String {
         self.0.sort_by(|a, b| a.set.cmp(&b.set));
         let mut text = String::new();
         for same in self.0.chunk_by(|a, b| a.set == b.set) {
@@ -135,7 +135,7 @@ fn encode_fields(fields: &[Field]) -> DataAttribute {
 }
 
 impl Operation {
-    fn message(self, table: &str) -> NetfilterMessage {
+    fn into_netlink_message(self, table: &str) -> NetfilterMessage {
         let deletes = self.value.is_none();
         let data = match self.value {
             None | Some(Value::None) => None,
@@ -166,9 +166,9 @@ impl Operation {
 /// Netlink client for set elements. Reuses its socket, because closing a socket after a deletion
 /// blocks for milliseconds.
 #[derive(Default)]
-pub(crate) struct Writer(Option<Socket>);
+pub(crate) struct SetElementClient(Option<Socket>);
 
-impl Writer {
+impl SetElementClient {
     /// Applies `batch` to `table` atomically. Fails if the batch exceeds the socket buffer.
     pub(crate) fn commit(&mut self, table: &str, batch: Batch) -> io::Result<()> {
         let Some(last) = batch.0.len().checked_sub(1) else {
@@ -189,7 +189,10 @@ impl Writer {
             // Request an acknowledgement only for the last message. The kernel reports all errors
             // before it sends that acknowledgement.
             let ack = if index == last { NLM_F_ACK } else { 0 };
-            bytes.extend(netlink::encode(operation.message(table), create | ack));
+            bytes.extend(netlink::encode(
+                operation.into_netlink_message(table),
+                create | ack,
+            ));
         }
         bytes.extend(control(ControlMessage::BatchEnd));
         // Take the cached socket and put it back only on success. Closing it after an error

@@ -12,7 +12,7 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
 use serde::{Deserialize, Serialize};
 
-use super::conntrack::{ConntrackTuple, family};
+use super::conntrack::{ConntrackTuple, netfilter_family};
 use crate::netlink::receive;
 
 // Conntrack constants from `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
@@ -29,16 +29,16 @@ const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
 /// The kernel's default timeout for an established connection.
-const TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
+const ESTABLISHED_TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
 
 /// Source and destination socket addresses for one direction of a TCP connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Connection {
+pub(crate) struct TcpTuple {
     pub(crate) source: SocketAddr,
     pub(crate) destination: SocketAddr,
 }
 
-impl Connection {
+impl TcpTuple {
     pub(crate) fn reversed(self) -> Self {
         Self {
             source: self.destination,
@@ -73,9 +73,9 @@ impl Connection {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     /// Client-to-server addresses before NAT.
-    pub(crate) original: Connection,
+    pub(crate) original: TcpTuple,
     /// Client-to-server addresses after NAT.
-    pub(crate) translated: Connection,
+    pub(crate) translated: TcpTuple,
     status: Status,
     state: u8,
 }
@@ -100,8 +100,8 @@ impl Entry {
         let (mut original, mut reply, mut status, mut state) = (None, None, None, None);
         for attribute in attributes {
             match attribute {
-                Attribute::CtaTupleOrig(tuples) => original = Connection::decode(&tuples),
-                Attribute::CtaTupleReply(tuples) => reply = Connection::decode(&tuples),
+                Attribute::CtaTupleOrig(tuples) => original = TcpTuple::decode(&tuples),
+                Attribute::CtaTupleReply(tuples) => reply = TcpTuple::decode(&tuples),
                 Attribute::CtaStatus(bits) => status = Some(bits),
                 Attribute::CtaProtoInfo(info) => {
                     if let [ProtoInfo::TCP(fields)] = &info[..]
@@ -131,21 +131,21 @@ impl ConntrackTable {
         super::connect().map(Self)
     }
 
-    pub(crate) fn get(&self, connection: Connection) -> io::Result<Option<Entry>> {
+    pub(crate) fn get(&self, connection: TcpTuple) -> io::Result<Option<Entry>> {
         self.request(ConntrackMessage::Get, connection, Vec::new(), 0)
     }
 
-    pub(crate) fn remove(&self, connection: Connection) -> io::Result<()> {
+    pub(crate) fn remove(&self, connection: TcpTuple) -> io::Result<()> {
         self.request(ConntrackMessage::Delete, connection, Vec::new(), 0)
             .map(drop)
     }
 
     /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
-    pub(crate) fn disable_window_check(&self, connection: Connection) -> io::Result<()> {
+    pub(crate) fn disable_window_check(&self, connection: TcpTuple) -> io::Result<()> {
         self.request(
             ConntrackMessage::New,
             connection,
-            vec![be_liberal_attribute(None)],
+            vec![build_liberal_tracking_attribute(None)],
             0,
         )
         .map(drop)
@@ -153,12 +153,12 @@ impl ConntrackTable {
 
     /// Inserts a conntrack entry for an established TCP connection. `original` and `translated` are
     /// the addresses before and after NAT. If they differ, the connection must not be tracked yet.
-    pub(crate) fn insert(&self, original: Connection, translated: Connection) -> io::Result<()> {
+    pub(crate) fn insert(&self, original: TcpTuple, translated: TcpTuple) -> io::Result<()> {
         let mut attributes = vec![
             Attribute::CtaTupleReply(original.reversed().encode()),
             Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
-            Attribute::CtaTimeout(TIMEOUT_SECONDS),
-            be_liberal_attribute(Some(TCP_CONNTRACK_ESTABLISHED)),
+            Attribute::CtaTimeout(ESTABLISHED_TIMEOUT_SECONDS),
+            build_liberal_tracking_attribute(Some(TCP_CONNTRACK_ESTABLISHED)),
         ];
         if translated != original {
             attributes.push(nat_attribute(CTA_NAT_SRC, translated.source));
@@ -171,14 +171,14 @@ impl ConntrackTable {
     fn request(
         &self,
         message: fn(Vec<Attribute>) -> ConntrackMessage,
-        connection: Connection,
+        connection: TcpTuple,
         mut attributes: Vec<Attribute>,
         flags: u16,
     ) -> io::Result<Option<Entry>> {
         attributes.push(Attribute::CtaTupleOrig(connection.encode()));
         super::send(
             &self.0,
-            family(connection.source.ip()),
+            netfilter_family(connection.source.ip()),
             message(attributes),
             NLM_F_ACK | flags,
         )?;
@@ -197,7 +197,7 @@ impl ConntrackTable {
     }
 }
 
-fn be_liberal_attribute(state: Option<u8>) -> Attribute {
+fn build_liberal_tracking_attribute(state: Option<u8>) -> Attribute {
     // Write the `BE_LIBERAL` bit twice, because a conntrack TCP flags attribute is a
     // `(flags, mask)` pair.
     let flags =

@@ -14,7 +14,7 @@ use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::known_sources;
-use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, default_prefix};
+use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, default_route_prefix};
 
 /// Whether the even or the odd routing table IDs are in use. Routing updates alternate between the
 /// two sets, so a table is never modified while in use.
@@ -26,7 +26,7 @@ pub(super) enum TableParity {
 }
 
 impl TableParity {
-    pub(super) fn flipped(self) -> Self {
+    pub(super) fn opposite(self) -> Self {
         match self {
             Self::Even => Self::Odd,
             Self::Odd => Self::Even,
@@ -42,13 +42,13 @@ impl RoutingPlan {
     ///
     /// `has_later_rules` means that third-party rules follow ours. Plaintext destinations then keep
     /// an explicit rule that selects the main table.
-    pub(super) fn compact(
+    pub(super) fn merge_rules_into_tables(
         mut self,
-        tunnel: u32,
+        tunnel_table: u32,
         parity: TableParity,
         has_later_rules: bool,
     ) -> Self {
-        let first = tunnel.saturating_add(2 + parity as u32);
+        let first = tunnel_table.saturating_add(2 + parity as u32);
         let mut tables = (first..).step_by(2);
         let (list, by_source) = (
             std::mem::take(&mut self.rules),
@@ -59,7 +59,7 @@ impl RoutingPlan {
             let mut compact_family = |list: &[Rule]| {
                 let of_family = list.iter().filter(|rule| rule.family == family);
                 let list = of_family.cloned().collect();
-                self.compact_rules(list, tunnel, &mut tables, has_later_rules)
+                self.compact_rules(list, tunnel_table, &mut tables, has_later_rules)
             };
             let known = compact_family(&by_source);
             // Omit rules that match on the source if `by_source` has rules. Packets with a source
@@ -67,7 +67,7 @@ impl RoutingPlan {
             let is_reachable = |rule: &&Rule| known.is_empty() || rule.source.is_none();
             let list: Vec<Rule> = list.iter().filter(is_reachable).cloned().collect();
             let unknown = compact_family(&list);
-            compacted.extend(known_sources::join(
+            compacted.extend(known_sources::combine_rule_lists(
                 family,
                 unknown,
                 known,
@@ -75,8 +75,8 @@ impl RoutingPlan {
             ));
         }
         self.rules = compacted;
-        if self.rules.iter().all(|rule| rule.table != tunnel) {
-            self.routes.retain(|route| route.table != tunnel);
+        if self.rules.iter().all(|rule| rule.table != tunnel_table) {
+            self.routes.retain(|route| route.table != tunnel_table);
         }
         self
     }
@@ -86,7 +86,7 @@ impl RoutingPlan {
     fn compact_rules(
         &mut self,
         mut list: Vec<Rule>,
-        tunnel: u32,
+        tunnel_table: u32,
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
     ) -> Vec<Rule> {
@@ -97,13 +97,13 @@ impl RoutingPlan {
         let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
             let mut same_source: HashMap<Option<IpNet>, usize> = HashMap::new();
-            for source in same.iter().filter_map(|rule| rule.merge_key(tunnel)) {
+            for source in same.iter().filter_map(|rule| rule.merge_key(tunnel_table)) {
                 *same_source.entry(source).or_default() += 1;
             }
             remaining -= same.len();
             let all = same.len();
             same.sort_by_cached_key(|rule| {
-                let source = rule.merge_key(tunnel);
+                let source = rule.merge_key(tunnel_table);
                 let count = source.and_then(|source| same_source.get(&source).copied());
                 let rank = match count {
                     Some(_) if source == previous_source => 0,
@@ -113,26 +113,26 @@ impl RoutingPlan {
                 };
                 (rank, source)
             });
-            previous_source = same.last().and_then(|rule| rule.merge_key(tunnel));
+            previous_source = same.last().and_then(|rule| rule.merge_key(tunnel_table));
         }
         let mut compacted = Vec::new();
         let mut rest = list.as_slice();
         while let Some(first) = rest.first() {
-            let source = first.merge_key(tunnel);
+            let source = first.merge_key(tunnel_table);
             let same_source = rest
                 .iter()
-                .take_while(|rule| source.is_some() && rule.merge_key(tunnel) == source);
+                .take_while(|rule| source.is_some() && rule.merge_key(tunnel_table) == source);
             let (run, after) = rest.split_at(same_source.count().max(1));
             let matched_later = |network: IpNet| {
                 has_later_rules
                     || after
                         .iter()
-                        .any(|rule| rule.table == tunnel && rule.overlaps(network))
+                        .any(|rule| rule.table == tunnel_table && rule.overlaps(network))
             };
             if run.len() > 1
                 && let Some(table) = tables.next()
             {
-                compacted.extend(self.merge_into_table(run, tunnel, table, matched_later));
+                compacted.extend(self.merge_into_table(run, tunnel_table, table, matched_later));
             } else {
                 compacted.extend_from_slice(run);
             }
@@ -149,7 +149,7 @@ impl RoutingPlan {
     fn merge_into_table(
         &mut self,
         run: &[Rule],
-        tunnel: u32,
+        tunnel_table: u32,
         table: u32,
         matched_later: impl Fn(IpNet) -> bool,
     ) -> Vec<Rule> {
@@ -161,12 +161,12 @@ impl RoutingPlan {
         let sources: HashMap<IpNet, Option<IpAddr>> = self
             .routes
             .iter()
-            .filter(|route| route.table == tunnel)
+            .filter(|route| route.table == tunnel_table)
             .map(|route| (route.destination, route.preferred_source))
             .collect();
         let mut decided = HashSet::new();
         for rule in run {
-            let destination = rule.network();
+            let destination = rule.destination_prefix();
             let supernets = std::iter::successors(Some(destination), IpNet::supernet);
             if supernets
                 .into_iter()
@@ -175,7 +175,7 @@ impl RoutingPlan {
                 continue;
             }
             decided.insert(destination);
-            if rule.table == tunnel {
+            if rule.table == tunnel_table {
                 self.routes.push(Route {
                     table,
                     destination,
@@ -202,23 +202,24 @@ impl Rule {
     /// Returns the rule's source prefix, or `None` if the rule cannot be merged into a table. A
     /// mergeable rule matches only on addresses and selects either `tunnel_table` or the main
     /// table.
-    fn merge_key(&self, tunnel: u32) -> Option<Option<IpNet>> {
+    fn merge_key(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,
             destination: self.destination,
             ..Self::new(self.family, self.table)
         };
-        (*self == by_addresses && [tunnel, MAIN_TABLE].contains(&self.table)).then_some(self.source)
+        (*self == by_addresses && [tunnel_table, MAIN_TABLE].contains(&self.table))
+            .then_some(self.source)
     }
 
-    fn network(&self) -> IpNet {
+    fn destination_prefix(&self) -> IpNet {
         self.destination
-            .unwrap_or_else(|| default_prefix(self.family))
+            .unwrap_or_else(|| default_route_prefix(self.family))
     }
 
     /// Returns whether the rule's destination overlaps `network`.
     fn overlaps(&self, network: IpNet) -> bool {
-        self.network().contains(&network) || network.contains(&self.network())
+        self.destination_prefix().contains(&network) || network.contains(&self.destination_prefix())
     }
 }
 
@@ -252,7 +253,7 @@ mod tests {
                 table: TUNNEL,
                 destination: rule
                     .destination
-                    .unwrap_or_else(|| default_prefix(Family::V4)),
+                    .unwrap_or_else(|| default_route_prefix(Family::V4)),
                 kind: RouteKind::Tunnel,
                 preferred_source: None,
             })
@@ -314,7 +315,9 @@ mod tests {
         }
         for list in lists {
             let before = plan(list);
-            let after = before.clone().compact(TUNNEL, TableParity::Even, false);
+            let after = before
+                .clone()
+                .merge_rules_into_tables(TUNNEL, TableParity::Even, false);
             for destination in DESTINATIONS.map(|text| text.parse().expect("address")) {
                 for protocol in [TCP, 17] {
                     assert_eq!(
@@ -337,8 +340,8 @@ mod tests {
             .zip([MAIN_TABLE, TUNNEL].into_iter().cycle())
             .map(|(network, table)| rule(Some(network), None, table))
             .collect();
-        let [even, odd] = [TableParity::Even, TableParity::Even.flipped()]
-            .map(|parity| plan(list.clone()).compact(TUNNEL, parity, false));
+        let [even, odd] = [TableParity::Even, TableParity::Even.opposite()]
+            .map(|parity| plan(list.clone()).merge_rules_into_tables(TUNNEL, parity, false));
         assert_eq!((even.rules.len(), even.routes.len()), (1, 1000));
         assert_ne!(even.rules[0].table, odd.rules[0].table);
         assert!(even.rules[0].table > TUNNEL + 1 && odd.rules[0].table > TUNNEL + 1);
@@ -356,7 +359,9 @@ mod tests {
                 [rule(Some(network), None, TUNNEL), back]
             })
             .collect();
-        let rules = plan(list).compact(TUNNEL, TableParity::Even, false).rules;
+        let rules = plan(list)
+            .merge_rules_into_tables(TUNNEL, TableParity::Even, false)
+            .rules;
         assert_eq!(rules.iter().filter(|rule| rule.source.is_none()).count(), 1);
         assert_eq!(rules.len(), 4);
     }
@@ -370,7 +375,7 @@ mod tests {
             ssh,
             rule(None, None, TUNNEL),
         ];
-        let planned = plan(list).compact(TUNNEL, TableParity::Even, false);
+        let planned = plan(list).merge_rules_into_tables(TUNNEL, TableParity::Even, false);
         let tables: Vec<u32> = planned.rules.iter().map(|rule| rule.table).collect();
         assert_eq!(tables, [MAIN_TABLE, MAIN_TABLE, TUNNEL + 2]);
     }
@@ -381,7 +386,7 @@ mod tests {
         let plaintext = list.map(|network| rule(network, None, MAIN_TABLE));
         let rules = |has_later_rules| {
             plan(plaintext.to_vec())
-                .compact(TUNNEL, TableParity::Even, has_later_rules)
+                .merge_rules_into_tables(TUNNEL, TableParity::Even, has_later_rules)
                 .rules
         };
         assert_eq!(rules(false).len(), 1);
@@ -392,7 +397,9 @@ mod tests {
     fn single_rule_is_unchanged() {
         let before = plan(vec![rule(None, None, TUNNEL)]);
         assert_eq!(
-            before.clone().compact(TUNNEL, TableParity::Even, false),
+            before
+                .clone()
+                .merge_rules_into_tables(TUNNEL, TableParity::Even, false),
             before
         );
     }

@@ -1,6 +1,6 @@
 //! Routing and interface errors.
 
-use super::RULES_PER_BANK;
+use super::MAX_ROUTING_RULES;
 
 /// Error changing routes or routing rules, or validating an interface.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub enum NetworkError {
     )]
     DeviceGone(String),
     #[error(
-        "routing: the policy needs {0} routing rules, but the limit is {RULES_PER_BANK}; aggregate the policy's networks into fewer prefixes"
+        "routing: the policy needs {0} routing rules, but the limit is {MAX_ROUTING_RULES}; aggregate the policy's networks into fewer prefixes"
     )]
     TooManyRules(usize),
 }

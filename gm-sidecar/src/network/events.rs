@@ -42,7 +42,7 @@ impl NetworkEvents {
     /// the netlink socket is no longer usable.
     pub async fn changed(&mut self) -> io::Result<()> {
         if self.check_at.is_none() {
-            ignore_overflow(self.socket.recv_from_full().await.map(drop))?;
+            ignore_enobufs(self.socket.recv_from_full().await.map(drop))?;
             self.check_at = Some(self.next_check_at());
         }
         if let Some(due) = self.check_at {
@@ -74,7 +74,7 @@ impl NetworkEvents {
             match self.socket.socket_ref().recv_from_full().map(drop) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(any),
                 received => {
-                    ignore_overflow(received)?;
+                    ignore_enobufs(received)?;
                     any = true;
                 }
             }
@@ -83,7 +83,7 @@ impl NetworkEvents {
 }
 
 /// Treats a socket buffer overflow (`ENOBUFS`) as a received event.
-fn ignore_overflow(received: io::Result<()>) -> io::Result<()> {
+fn ignore_enobufs(received: io::Result<()>) -> io::Result<()> {
     match received {
         Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Ok(()),
         other => other,

@@ -9,14 +9,14 @@ use super::destination_tables::TableParity;
 /// uses. It is serialized for the replacement process, which may run a different version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct RoutingSlots {
+pub struct RoutingIdsInUse {
     first_preference: u32,
     odd_tables: bool,
 }
 
 impl Network {
-    pub fn slots(&self) -> RoutingSlots {
-        RoutingSlots {
+    pub fn routing_ids_in_use(&self) -> RoutingIdsInUse {
+        RoutingIdsInUse {
             first_preference: self.first_preference,
             odd_tables: self.table_parity == TableParity::Odd,
         }
@@ -25,7 +25,7 @@ impl Network {
     /// Takes over routing from the previous member process. The first update avoids the rule
     /// preferences and table IDs in `previous`. It installs the new rules and routes, then removes
     /// the old ones.
-    pub fn take_over(&mut self, previous: RoutingSlots) {
+    pub fn take_over(&mut self, previous: RoutingIdsInUse) {
         self.first_preference = previous.first_preference;
         self.table_parity = if previous.odd_tables {
             TableParity::Odd

@@ -10,7 +10,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Add
 /// deprecated address (§5.5.4) is often a virtual address that moves between gateways. A temporary
 /// address (RFC 8981) changes regularly, and each change causes a re-registration. The kernel uses
 /// the same flag for temporary IPv6 addresses and secondary IPv4 addresses.
-const AVOIDED_FLAGS: [AddressHeaderFlags; 3] = [
+const ADDRESS_FLAGS_TO_AVOID: [AddressHeaderFlags; 3] = [
     AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed),
     AddressHeaderFlags::Deprecated,
     AddressHeaderFlags::Secondary,
@@ -23,7 +23,7 @@ pub(super) fn select_source(addresses: &[AddressMessage], remote: IpAddr) -> Opt
         .iter()
         .filter_map(|found| Some((local_address(found)?, found.header.flags)))
         .filter(|(address, _)| address.is_ipv4() == remote.is_ipv4() && !is_link_local(*address))
-        .min_by_key(|(_, flags)| AVOIDED_FLAGS.map(|avoided| flags.intersects(avoided)))
+        .min_by_key(|(_, flags)| ADDRESS_FLAGS_TO_AVOID.map(|avoided| flags.intersects(avoided)))
         .map(|(address, _)| address)
 }
 

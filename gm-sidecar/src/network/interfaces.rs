@@ -10,7 +10,7 @@ impl Network {
     pub async fn link_mtu(&self) -> Result<u16, NetworkError> {
         let mut smallest = u16::MAX;
         for interface in &self.params.interfaces {
-            let mtu = self.kernel.mtu_of(interface).await?;
+            let mtu = self.kernel.interface_mtu(interface).await?;
             smallest = smallest.min(u16::try_from(mtu).unwrap_or(u16::MAX));
         }
         Ok(smallest)
@@ -20,14 +20,14 @@ impl Network {
     /// multicast. Errors: Returns a [`NetworkError`] if the interface no longer exists.
     pub async fn first_interface_index(&self) -> Result<u32, NetworkError> {
         match self.params.interfaces.first() {
-            Some(interface) => self.kernel.index_of(interface).await,
+            Some(interface) => self.kernel.interface_index(interface).await,
             None => Ok(0),
         }
     }
 
     /// Returns the indices of the protected interfaces, in configuration order.
     pub async fn interface_indices(&self) -> Result<Vec<u32>, NetworkError> {
-        self.kernel.indices_of(&self.params.interfaces).await
+        self.kernel.interface_indices(&self.params.interfaces).await
     }
 
     /// Returns the protected interfaces that lack multicast support and so cannot receive multicast
@@ -60,7 +60,7 @@ impl Network {
                 .source_address_for(remote, self.params.mark)
                 .await;
         };
-        let known = self.kernel.addresses_of(interface).await?;
+        let known = self.kernel.interface_addresses(interface).await?;
         interface_address::select_source(&known, remote).ok_or_else(|| NetworkError::NoAddress {
             interface: interface.to_owned(),
             remote,
@@ -76,7 +76,7 @@ impl Network {
 
     /// Returns an error if no protected interface had an address or a route at the last routing
     /// update.
-    pub fn check_in_use(&self) -> Result<(), NetworkError> {
+    pub fn check_has_address_or_route(&self) -> Result<(), NetworkError> {
         match self.applied_inputs.as_ref().map(|inputs| &inputs.host) {
             Some(host) if host.addresses.is_empty() && !host.has_protected_route => {
                 Err(NetworkError::Unused(self.params.interfaces.join(", ")))
@@ -90,9 +90,9 @@ impl Network {
     pub async fn stacked_interfaces(&self) -> Result<Vec<StackedInterface>, NetworkError> {
         let (links, addressed) = (
             self.kernel.links().await?,
-            self.kernel.addressed_interfaces().await?,
+            self.kernel.interfaces_with_addresses().await?,
         );
-        Ok(stacked_interfaces::find(
+        Ok(stacked_interfaces::find_stacked_interfaces(
             &links,
             &addressed,
             &self.params.interfaces,

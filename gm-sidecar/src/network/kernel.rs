@@ -63,7 +63,7 @@ fn to_network_error(action: String, error: &rtnetlink::Error) -> NetworkError {
     NetworkError::Rejected { action, cause }
 }
 
-fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
+fn to_ip_address(address: &RouteAddress) -> Option<IpAddr> {
     match *address {
         RouteAddress::Inet(address) => Some(address.into()),
         RouteAddress::Inet6(address) => Some(address.into()),
@@ -72,7 +72,7 @@ fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// Converts a netlink result, treating the errno values in `ignored` as success.
-fn check_result(
+fn convert_netlink_result(
     result: Result<(), rtnetlink::Error>,
     ignored: &[i32],
     action: impl FnOnce() -> String,

@@ -18,7 +18,7 @@ use super::routing_plan::{MAIN_TABLE, Rule};
 ///
 /// Packets marked with `translated_mark` also use `unknown`, because NAT will replace their source
 /// with a local address.
-pub(super) fn join(
+pub(super) fn combine_rule_lists(
     family: Family,
     unknown: Vec<Rule>,
     known: Vec<Rule>,
@@ -93,7 +93,7 @@ mod tests {
             let list = |tables: std::ops::Range<u32>| -> Vec<Rule> {
                 tables.map(|table| Rule::new(family, table)).collect()
             };
-            let rules = join(family, list(10..13), list(20..22), None);
+            let rules = combine_rule_lists(family, list(10..13), list(20..22), None);
             let target = |index: usize| {
                 let offset = rules[index].goto_offset.expect("a jump");
                 index + usize::try_from(offset).expect("offset fits usize")
@@ -105,8 +105,11 @@ mod tests {
                 [first, 6, 8, 8]
             );
             assert_eq!(install_order(&rules), [6, 7, 8, 0, 1, 2, 3, 4, 5]);
-            assert_eq!(join(family, list(10..13), Vec::new(), None), list(10..13));
-            let marked = join(family, list(10..13), list(20..22), Some(9));
+            assert_eq!(
+                combine_rule_lists(family, list(10..13), Vec::new(), None),
+                list(10..13)
+            );
+            let marked = combine_rule_lists(family, list(10..13), list(20..22), Some(9));
             assert_eq!((marked[0].goto_offset, marked[3].table), (Some(3), 10));
             assert_eq!(marked[1..], rules);
         }

@@ -43,7 +43,7 @@ impl MulticastMirror {
     /// Sets the protected multicast ranges from `plan`.
     pub fn set_policy(&mut self, plan: &TrafficPlan) {
         self.ranges = plan
-            .protected()
+            .protected_selectors()
             .map(|selector| selector.destination)
             .filter(AddressRange::overlaps_multicast)
             .collect();
@@ -55,7 +55,7 @@ impl MulticastMirror {
         if self.ranges.is_empty() && self.joined.is_empty() {
             return;
         }
-        let mut desired = self.eager_groups();
+        let mut desired = self.groups_to_join_eagerly();
         for (membership, users) in kernel_memberships() {
             let ours = usize::from(self.joined.contains_key(&membership));
             let (group, device) = membership;
@@ -69,7 +69,7 @@ impl MulticastMirror {
                 if self.joined.contains_key(&(group, device)) {
                     continue;
                 }
-                match join(group, device) {
+                match join_multicast_group(group, device) {
                     Ok(socket) => {
                         tracing::debug!(%group, device, "joined a protected multicast group");
                         self.joined.insert((group, device), socket);
@@ -82,7 +82,7 @@ impl MulticastMirror {
         }
     }
 
-    fn eager_groups(&self) -> BTreeSet<IpAddr> {
+    fn groups_to_join_eagerly(&self) -> BTreeSet<IpAddr> {
         let size = |range: &AddressRange| match *range {
             AddressRange::V4(first, last) => u128::from(u32::from(last).abs_diff(u32::from(first))),
             AddressRange::V6(first, last) => u128::from(last).abs_diff(u128::from(first)),
@@ -110,7 +110,7 @@ fn is_link_scope(group: IpAddr) -> bool {
     }
 }
 
-fn join(group: IpAddr, device: u32) -> std::io::Result<Socket> {
+fn join_multicast_group(group: IpAddr, device: u32) -> std::io::Result<Socket> {
     match group {
         IpAddr::V4(group) => {
             let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;

@@ -20,7 +20,9 @@ use gm_core::spd::Selector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::egress_map::EgressMap;
-use crate::firewall::{ROSTER_MARK, fragment_mark, fragments_are_marked, translated_mark};
+use crate::firewall::{
+    MEMBER_TRAFFIC_MARK, fragment_mark, needs_fragment_marking, translated_mark,
+};
 
 pub(super) const MAIN_TABLE: u32 = 254;
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -30,7 +32,7 @@ const PROTOCOLS_WITH_PORTS: [u8; 4] = [6, 17, 33, 132];
 
 /// Maximum number of routing rules added by splitting networks into smaller prefixes. Without this
 /// cap, splitting could exceed `MAX_ROUTING_RULES` and make the whole routing update fail.
-const MAX_SPLIT_RULES: usize = 256;
+const MAX_RULES_FROM_PREFIX_SPLITTING: usize = 256;
 
 /// A policy routing rule. Its position in the list determines its preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,7 +122,7 @@ impl HostNetwork {
     ///
     /// Subnets behind unprotected interfaces get `throw` routes instead. Routing rules also exclude
     /// those subnets, but some packets reach the table before those rules apply.
-    fn tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
+    fn build_tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
         let whole = self
             .unprotected_networks
             .iter()
@@ -151,7 +153,7 @@ impl RoutingParams {
     /// When an application sends to another member, the kernel caches the TUN device's smaller MTU
     /// on a route in the main table. If ESP packets shared that route, the inner and outer MTUs
     /// would shrink in a feedback loop.
-    fn own_table(&self) -> u32 {
+    fn own_traffic_table(&self) -> u32 {
         self.table.saturating_sub(1)
     }
 }
@@ -211,12 +213,12 @@ impl RoutingPlan {
             }
         }
         transit::add_routes(&mut desired, plan, params, host);
-        for (protect, selector) in plan.outbound() {
-            if protect && !rule_sources(selector, host, false).is_empty() {
-                desired.add_tunnel_routes(&routing_selector(selector), params, host);
+        for (protect, selector) in plan.outbound_rules() {
+            if protect && !source_prefixes_to_match(selector, host, false).is_empty() {
+                desired.add_tunnel_routes(&to_routing_selector(selector), params, host);
             }
         }
-        let table = params.own_table();
+        let table = params.own_traffic_table();
         let copies = host.main_routes.iter().cloned();
         desired
             .routes
@@ -248,7 +250,7 @@ impl RoutingPlan {
             });
         };
         for destination in selector.destination.networks() {
-            for (network, kind) in host.tunnel_routes(destination) {
+            for (network, kind) in host.build_tunnel_routes(destination) {
                 add(params.table, network, kind);
             }
             // Also add IPv6 multicast routes to the local table, which the kernel consults first.
@@ -276,7 +278,7 @@ fn build_rules(
     if !host.main_routes.is_empty() {
         rules.push(Rule {
             mark: Some(params.mark),
-            ..Rule::new(family, params.own_table())
+            ..Rule::new(family, params.own_traffic_table())
         });
     }
     rules.extend([
@@ -292,42 +294,48 @@ fn build_rules(
     ]);
     // Forward registrations to key servers behind this host before the transit rules can intercept
     // them.
-    let registrations = forwarded_registrations::rules(plan, params, host);
+    let registrations = forwarded_registrations::build_rules(plan, params, host);
     rules.extend(
         registrations
             .into_iter()
             .filter(|rule| rule.family == family),
     );
-    rules.extend(transit::rules(plan, params, host, family));
-    if host.forwarding_families.contains(&family) && fragments_are_marked(plan) {
+    rules.extend(transit::build_rules(plan, params, host, family));
+    if host.forwarding_families.contains(&family) && needs_fragment_marking(plan) {
         rules.push(Rule {
             mark: Some(fragment_mark(params.mark)),
             ..Rule::new(family, params.table)
         });
     }
     let unprotected = host.unprotected_networks.iter();
-    let unprotected = unprotected.filter(|network| default_prefix(family).contains(*network));
+    let unprotected = unprotected.filter(|network| default_route_prefix(family).contains(*network));
     rules.extend(unprotected.map(|network| Rule {
         destination: Some(*network),
         ..Rule::new(family, MAIN_TABLE)
     }));
     let entries = plan
-        .outbound()
+        .outbound_rules()
         .filter(|(_, selector)| selector.family() == family);
     for (protect, selector) in entries {
         let table = if protect { params.table } else { MAIN_TABLE };
-        let sources = rule_sources(selector, host, match_source);
-        rules.extend(entry_rules(selector, table, &sources));
+        let sources = source_prefixes_to_match(selector, host, match_source);
+        rules.extend(build_acl_entry_rules(selector, table, &sources));
     }
     if plan.closed {
-        rules.extend(fail_close::rules(plan, params, host, family, match_source));
+        rules.extend(fail_close::build_rules(
+            plan,
+            params,
+            host,
+            family,
+            match_source,
+        ));
     }
     rules
 }
 
 /// Adapts a traffic selector for use in routing rules. A member-to-member selector gets wildcard
 /// addresses, because that traffic is matched by fwmark.
-fn routing_selector(selector: &Selector) -> Selector {
+fn to_routing_selector(selector: &Selector) -> Selector {
     let mut routed = selector.clone();
     if selector.is_between_members() {
         let all = selector.family().address_range();
@@ -338,7 +346,11 @@ fn routing_selector(selector: &Selector) -> Selector {
 
 /// Builds the routing rules for one access list entry: one rule per pair of source and destination
 /// prefixes.
-pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpNet>]) -> Vec<Rule> {
+pub(super) fn build_acl_entry_rules(
+    selector: &Selector,
+    table: u32,
+    sources: &[Option<IpNet>],
+) -> Vec<Rule> {
     let has_ports = selector
         .protocol
         .is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
@@ -347,9 +359,9 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
         (has_ports && *range != ANY_PORT).then(|| ((*range.start()).max(1), (*range.end()).max(1)))
     };
     let mut rules = Vec::new();
-    for destination in routing_selector(selector).destination.networks() {
+    for destination in to_routing_selector(selector).destination.networks() {
         rules.extend(sources.iter().map(|source| Rule {
-            mark: selector.is_between_members().then_some(ROSTER_MARK),
+            mark: selector.is_between_members().then_some(MEMBER_TRAFFIC_MARK),
             source: *source,
             destination: (destination.prefix_len() != 0).then_some(destination),
             protocol: selector.protocol,
@@ -366,14 +378,14 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
 ///
 /// If the selector's source includes a local address, returns `[None]` unless `match_source` is
 /// set. An unbound socket has no source address yet, so it would match no source prefix.
-pub(super) fn rule_sources(
+pub(super) fn source_prefixes_to_match(
     selector: &Selector,
     host: &HostNetwork,
     match_source: bool,
 ) -> Vec<Option<IpNet>> {
     let is_inside = |address: &IpAddr| selector.source.contains(*address);
     let ours = host.addresses.iter().any(is_inside);
-    if routing_selector(selector).source.is_any() || (ours && !match_source) {
+    if to_routing_selector(selector).source.is_any() || (ours && !match_source) {
         return vec![None];
     }
     if !ours
@@ -390,15 +402,15 @@ pub(super) fn rule_sources(
 /// local address.
 fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
-    plan.outbound().any(|(_, selector)| {
+    plan.outbound_rules().any(|(_, selector)| {
         let outside = |address: &IpAddr| {
             address.is_ipv4() == (family == Family::V4)
                 && !is_loopback_or_link_local(*address)
                 && !selector.source.contains(*address)
         };
         selector.family() == family
-            && !routing_selector(selector).source.is_any()
-            && rule_sources(selector, host, false) == [None]
+            && !to_routing_selector(selector).source.is_any()
+            && source_prefixes_to_match(selector, host, false) == [None]
             && (host.forwarding_families.contains(&family) || own().any(outside))
     })
 }
@@ -416,8 +428,8 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
 
 /// Removes protected subnets from the unprotected networks, as longest-prefix matching does. Leaves
 /// a network unchanged if splitting it would need too many routing rules.
-pub(super) fn subtract_protected(unprotected: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
-    let mut budget = MAX_SPLIT_RULES;
+pub(super) fn subtract_protected_subnets(unprotected: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
+    let mut budget = MAX_RULES_FROM_PREFIX_SPLITTING;
     let split = |network: &IpNet| {
         let parts = subtract_subnets(*network, protected);
         match budget.checked_sub(parts.len().saturating_sub(1)) {
@@ -448,7 +460,7 @@ fn subtract_subnets(network: IpNet, others: &[IpNet]) -> Vec<IpNet> {
     }
 }
 
-pub(super) fn default_prefix(family: Family) -> IpNet {
+pub(super) fn default_route_prefix(family: Family) -> IpNet {
     match family {
         Family::V4 => IpNet::V4(Ipv4Net::default()),
         Family::V6 => IpNet::V6(Ipv6Net::default()),

@@ -23,9 +23,9 @@ impl From<StackedInterface> for NetworkError {
 
 /// Finds protected interfaces whose IP traffic is handled only by unprotected upper devices, such
 /// as bridges. `with_addresses` lists the indices of the interfaces that have an IP address.
-pub(super) fn find(
+pub(super) fn find_stacked_interfaces(
     links: &[LinkMessage],
-    addressed: &[u32],
+    with_addresses: &[u32],
     interfaces: &[String],
 ) -> Vec<StackedInterface> {
     let is_protected = |link: &&LinkMessage| {
@@ -33,10 +33,10 @@ pub(super) fn find(
     };
     let mut found = Vec::new();
     for lower in links.iter().filter(is_protected) {
-        let (mut tops, mut next) = (Vec::new(), upper_devices(links, addressed, lower));
+        let (mut tops, mut next) = (Vec::new(), upper_devices(links, with_addresses, lower));
         // The loop terminates because the kernel allows no cycles between devices.
         while let Some(link) = next.pop() {
-            match upper_devices(links, addressed, link) {
+            match upper_devices(links, with_addresses, link) {
                 above if above.is_empty() => tops.push(link),
                 above => next.extend(above),
             }
@@ -55,7 +55,7 @@ pub(super) fn find(
 /// Returns the interfaces directly above `link` that take over its IP traffic.
 fn upper_devices<'a>(
     links: &'a [LinkMessage],
-    addressed: &[u32],
+    with_addresses: &[u32],
     link: &LinkMessage,
 ) -> Vec<&'a LinkMessage> {
     let index = link.header.index;
@@ -73,7 +73,7 @@ fn upper_devices<'a>(
             // addresses.
             Some(InfoKind::Vrf) => false,
             Some(InfoKind::Vlan | InfoKind::MacVlan | InfoKind::IpVlan) => {
-                is_child && !addressed.contains(&index)
+                is_child && !with_addresses.contains(&index)
             }
             _ => is_controller,
         }
@@ -113,7 +113,7 @@ mod tests {
         ];
         let uppers = |interfaces: &[&str]| -> Vec<String> {
             let interfaces: Vec<String> = interfaces.iter().map(|&name| name.to_owned()).collect();
-            let found = find(&links, &[3, 5, 6, 7], &interfaces);
+            let found = find_stacked_interfaces(&links, &[3, 5, 6, 7], &interfaces);
             found.into_iter().map(|it| it.upper).collect()
         };
         assert_eq!(uppers(&["eth0"]), ["br0"]);

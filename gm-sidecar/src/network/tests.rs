@@ -2,18 +2,18 @@
 
 use std::process::Command;
 
-use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
 use crate::test_support::test_netns::{in_new_netns, ip};
 
-const PROTECT: Treatment = Treatment::Protect {
+const PROTECT: FlowAction = FlowAction::Protect {
     outbound: true,
     inbound: true,
 };
 
-fn plan(entries: &[(Treatment, &str)]) -> TrafficPlan {
+fn plan(entries: &[(FlowAction, &str)]) -> TrafficPlan {
     let entries = entries.iter().map(|(treatment, destination)| {
         let destination = AddressRange::from_network(destination.parse().expect("a network"));
         let everywhere = match Family::from_address(destination.start()) {
@@ -23,7 +23,7 @@ fn plan(entries: &[(Treatment, &str)]) -> TrafficPlan {
         PlanEntry {
             origin: Origin::Group(1),
             treatment: *treatment,
-            selector: Selector::between(
+            selector: Selector::from_address_ranges(
                 AddressRange::from_network(everywhere.parse().expect("a network")),
                 destination,
             ),
@@ -87,7 +87,7 @@ fn with_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, setup: fn
             let network = network.expect("open rtnetlink");
             let device = network
                 .kernel
-                .index_of("getvpn0")
+                .interface_index("getvpn0")
                 .await
                 .expect("TUN device exists");
             work(network, device).await;
@@ -100,7 +100,7 @@ fn between(source: &str, destination: &str) -> PlanEntry {
     PlanEntry {
         origin: Origin::Group(1),
         treatment: PROTECT,
-        selector: Selector::between(range(source), range(destination)),
+        selector: Selector::from_address_ranges(range(source), range(destination)),
     }
 }
 
@@ -269,7 +269,7 @@ fn fail_close_routes_to_tun_and_prohibits_without_it() {
         let gone = network.apply(&plan, tun).await.expect_err("no device");
         assert!(matches!(gone, NetworkError::DeviceGone(_)), "{gone}");
         // The fail-close routes outlive the device until they are removed explicitly.
-        network.remove().await.expect("remove routing");
+        network.remove_routing().await.expect("remove routing");
         assert!(!ip_output("route show table all").contains("proto 179"));
         assert_eq!(devices()[..1], ["eth0"]);
     };
@@ -301,13 +301,13 @@ fn new_plan_fully_replaces_previous_routing() {
                     .expect("open rtnetlink");
             let device = network
                 .kernel
-                .index_of("getvpn0")
+                .interface_index("getvpn0")
                 .await
                 .expect("TUN device exists");
             let first = plan(&[
-                (Treatment::Plaintext, "10.1.0.0/16"),
+                (FlowAction::Plaintext, "10.1.0.0/16"),
                 (PROTECT, "10.0.0.0/8"),
-                (Treatment::Plaintext, "fd00:1::/32"),
+                (FlowAction::Plaintext, "fd00:1::/32"),
                 (PROTECT, "fd00::/16"),
             ]);
             network.apply(&first, device).await.expect("the first list");
@@ -327,8 +327,8 @@ fn new_plan_fully_replaces_previous_routing() {
             ip("rule add to 10.2.0.0/16 lookup 7851 pref 6000 proto 179");
             network.update_incomplete = true;
             let second = plan(&[
-                (Treatment::Plaintext, "10.2.0.0/16"),
-                (Treatment::Plaintext, "fd00:2::/32"),
+                (FlowAction::Plaintext, "10.2.0.0/16"),
+                (FlowAction::Plaintext, "fd00:2::/32"),
                 (PROTECT, "10.0.0.0/8"),
                 (PROTECT, "fd00::/16"),
             ]);
@@ -336,7 +336,7 @@ fn new_plan_fully_replaces_previous_routing() {
             assert!(routes_to_tun("10.1.0.1") && !routes_to_tun("10.2.0.1"));
             assert!(routes_to_tun("fd00:1::1") && !routes_to_tun("fd00:2::1"));
 
-            network.remove().await.expect("remove routing");
+            network.remove_routing().await.expect("remove routing");
             for what in [
                 "rule",
                 "-6 rule",

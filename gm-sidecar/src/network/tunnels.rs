@@ -45,8 +45,12 @@ pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError>
     if let Some(absent) = interfaces.iter().find(|interface| !exists(interface)) {
         return Err(NetworkError::NoInterface(absent.clone()));
     }
-    if let Some(stacked) =
-        stacked_interfaces::find(&links, &kernel.addressed_interfaces().await?, interfaces).pop()
+    if let Some(stacked) = stacked_interfaces::find_stacked_interfaces(
+        &links,
+        &kernel.interfaces_with_addresses().await?,
+        interfaces,
+    )
+    .pop()
     {
         return Err(stacked.into());
     }

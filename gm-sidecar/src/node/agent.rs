@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use gm_core::node::KEYS_TIMEOUT;
+use gm_core::node::KEY_WAIT_TIMEOUT;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::signal::{SigSet, Signal};
 use runtime::{lock, log_event};
@@ -24,7 +24,7 @@ use super::{feed_relay, member, running_pods, state, uninstall};
 use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
 use crate::messages;
-use crate::netfilter::tcp_conntrack::Connection;
+use crate::netfilter::tcp_conntrack::TcpTuple;
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].
@@ -53,9 +53,9 @@ struct Agent {
 /// The payload of a successful response.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Payload {
+enum ResponsePayload {
     Empty,
-    Connections(Vec<Connection>),
+    Connections(Vec<TcpTuple>),
 }
 
 /// Runs the agent until it receives SIGTERM or SIGINT, or one of its main threads fails.
@@ -70,7 +70,7 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
         binary_directory: arguments.network_plugins.clone(),
     });
     agent.start()?;
-    agent.spawn_critical("signals", move |agent| {
+    agent.spawn_critical_thread("signals", move |agent| {
         let signal = signals.wait().map_err(NodeError::io("wait for signals"))?;
         tracing::info!(%signal, "stopping the node agent");
         agent.shut_down(Ok(()));
@@ -108,7 +108,7 @@ impl Agent {
         let probes = readiness::probe_address()
             .and_then(|address| UnixListener::bind_addr(&address))
             .map_err(NodeError::io("bind the readiness socket"))?;
-        self.spawn_critical("readiness", move |agent| {
+        self.spawn_critical_thread("readiness", move |agent| {
             accept_loop(&probes, |stream| {
                 respond(&stream, agent.check_ready());
                 Ok(())
@@ -120,8 +120,8 @@ impl Agent {
         let has_predecessor = agent_api::call::<()>(&Request::HandOver, READ_TIMEOUT)
             .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
             .is_ok();
-        let requests = rebind(&agent_api::socket_path())?;
-        self.spawn_critical("requests", move |agent| {
+        let requests = bind_replacing_socket(&agent_api::socket_path())?;
+        self.spawn_critical_thread("requests", move |agent| {
             accept_loop(&requests, |stream| {
                 let agent = Arc::clone(agent);
                 thread::Builder::new().spawn(move || agent.serve(&stream))?;
@@ -130,16 +130,16 @@ impl Agent {
         });
 
         let feed_path = crate::pod::feed::agent_socket();
-        let feeds = rebind(&feed_path)?;
+        let feeds = bind_replacing_socket(&feed_path)?;
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
             .map_err(NodeError::file(&feed_path))?;
-        self.spawn_critical("feed", move |_| {
+        self.spawn_critical_thread("feed", move |_| {
             feed_relay::serve(feeds).map_err(NodeError::io("relay the operator's feed"))
         });
 
-        self.spawn_critical("members", move |agent| {
+        self.spawn_critical_thread("members", move |agent| {
             agent.members.take_over(has_predecessor);
-            agent.spawn_critical("installer", |agent| {
+            agent.spawn_critical_thread("installer", |agent| {
                 // On an inotify error, report not ready but keep running. Exiting would interrupt
                 // the members' traffic and would not fix the error.
                 if let Err(error) = agent.keep_plugin_installed() {
@@ -147,13 +147,13 @@ impl Agent {
                 }
                 Ok(())
             });
-            running_pods::sync(&agent.members)
+            running_pods::sync_with_operator(&agent.members)
         });
         Ok(())
     }
 
     /// Runs `task` on a new thread, and shuts the agent down if it fails or panics.
-    fn spawn_critical(
+    fn spawn_critical_thread(
         self: &Arc<Self>,
         name: &'static str,
         task: impl FnOnce(&Arc<Self>) -> Result<(), NodeError> + Send + 'static,
@@ -198,7 +198,7 @@ impl Agent {
         });
         loop {
             let mut readiness = lock(&self.readiness);
-            if self.members.is_closed() {
+            if self.members.is_spawning_disabled() {
                 return Ok(());
             }
             if !self.installer.is_configured() {
@@ -239,7 +239,7 @@ impl Agent {
         respond(stream, result);
     }
 
-    fn handle(self: &Arc<Self>, request: Request) -> Result<Payload, NodeError> {
+    fn handle(self: &Arc<Self>, request: Request) -> Result<ResponsePayload, NodeError> {
         match request {
             Request::Add(Sandbox { id, .. }) | Request::Check { id } | Request::Remove { id }
                 if !state::is_valid_id(&id) =>
@@ -248,28 +248,29 @@ impl Agent {
             }
             Request::Add(sandbox) => {
                 let member = self.members.add(sandbox)?;
-                member.wait_for_keys(Instant::now() + KEYS_TIMEOUT)?;
+                member.wait_for_keys(Instant::now() + KEY_WAIT_TIMEOUT)?;
             }
             Request::Check { id } => member::check_keys(&id)?,
             Request::Remove { id } => self.members.remove(&id),
             Request::HandOver => {
                 self.is_replaced.store(true, Ordering::Relaxed);
-                self.members.close();
-                self.spawn_critical("successor", |agent| {
+                self.members.disable_spawning();
+                self.spawn_critical_thread("successor", |agent| {
                     agent.watch_successor();
                     Ok(())
                 });
             }
             Request::AdoptConnections { pod, services } => {
-                return members::adopt_connections(&pod, &services).map(Payload::Connections);
+                return members::move_nat_entries_into_pod(&pod, &services)
+                    .map(ResponsePayload::Connections);
             }
         }
-        Ok(Payload::Empty)
+        Ok(ResponsePayload::Empty)
     }
 }
 
 /// Binds a socket, replacing that of a previous agent.
-fn rebind(path: &Path) -> Result<UnixListener, NodeError> {
+fn bind_replacing_socket(path: &Path) -> Result<UnixListener, NodeError> {
     state::remove_file(path)?;
     UnixListener::bind(path).map_err(NodeError::file(path))
 }
@@ -318,14 +319,17 @@ mod tests {
     #[test]
     fn successful_responses_keep_their_encoding() {
         let encode = |payload| exchange("", |stream| respond(stream, Ok(payload)));
-        assert_eq!(encode(Payload::Empty), "{\"Ok\":null}\n");
-        assert_eq!(encode(Payload::Connections(Vec::new())), "{\"Ok\":[]}\n");
+        assert_eq!(encode(ResponsePayload::Empty), "{\"Ok\":null}\n");
+        assert_eq!(
+            encode(ResponsePayload::Connections(Vec::new())),
+            "{\"Ok\":[]}\n"
+        );
     }
 
     #[test]
     fn rejections_keep_their_encoding() {
         let agent = agent();
-        agent.members.close();
+        agent.members.disable_spawning();
         let send = |request: &str| exchange(&format!("{request}\n"), |stream| agent.serve(stream));
         assert_eq!(
             send(&format!(r#"{{"Add":{RELEASED_SANDBOX}}}"#)),
@@ -341,9 +345,9 @@ mod tests {
     #[test]
     fn a_main_thread_that_fails_or_panics_shuts_the_agent_down() {
         let (failed, panicked) = (agent(), agent());
-        failed.spawn_critical("test", |_| Err(NodeError::Interrupted));
+        failed.spawn_critical_thread("test", |_| Err(NodeError::Interrupted));
         assert!(failed.exit.wait().is_err());
-        panicked.spawn_critical("test", |_| panic!("expected by the test"));
+        panicked.spawn_critical_thread("test", |_| panic!("expected by the test"));
         assert!(panicked.exit.wait().is_err());
         let error = panicked.check_ready().expect_err("not ready");
         assert_eq!(error.to_string(), "thread `test` panicked");

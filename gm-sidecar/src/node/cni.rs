@@ -16,7 +16,7 @@ use crate::agent_api::RequestError;
 /// The plugin's `type`, which is also the name of its binary.
 pub(super) const PLUGIN_NAME: &str = "getvpn";
 /// CNI capability that makes containerd and CRI-O include the pod's annotations in `runtimeConfig`.
-pub(super) const POD_ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
+pub(super) const POD_ANNOTATIONS_CAPABILITY: &str = "io.kubernetes.cri.pod-annotations";
 pub(super) const LATEST_VERSION: &str = "1.1.0";
 /// Versions of the specification in which `prevResult` can be passed through unchanged.
 pub(super) const SUPPORTED_VERSIONS: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -142,21 +142,21 @@ pub(super) enum CniError {
 impl CniError {
     /// Returns the specification's error code.
     pub(super) fn code(&self) -> u32 {
-        const INVALID_ENVIRONMENT: u32 = 4;
-        const IO_FAILURE: u32 = 5;
-        const DECODING_FAILURE: u32 = 6;
-        const INVALID_CONFIG: u32 = 7;
-        const TRY_AGAIN_LATER: u32 = 11;
-        const PLUGIN_SPECIFIC: u32 = 100;
+        const ERR_INVALID_ENVIRONMENT: u32 = 4;
+        const ERR_IO_FAILURE: u32 = 5;
+        const ERR_DECODING_FAILURE: u32 = 6;
+        const ERR_INVALID_CONFIG: u32 = 7;
+        const ERR_TRY_AGAIN_LATER: u32 = 11;
+        const ERR_PLUGIN_SPECIFIC: u32 = 100;
         match self {
             Self::UnknownCommand(_) | Self::MissingArgument(_) | Self::InvalidNetns => {
-                INVALID_ENVIRONMENT
+                ERR_INVALID_ENVIRONMENT
             }
-            Self::ReadConfig(_) => IO_FAILURE,
-            Self::DecodeConfig(_) | Self::DecodeAnnotation(_) => DECODING_FAILURE,
-            Self::NotChained => INVALID_CONFIG,
-            Self::Agent(RequestError::Unreachable(_)) => TRY_AGAIN_LATER,
-            Self::Agent(RequestError::Failed(_)) => PLUGIN_SPECIFIC,
+            Self::ReadConfig(_) => ERR_IO_FAILURE,
+            Self::DecodeConfig(_) | Self::DecodeAnnotation(_) => ERR_DECODING_FAILURE,
+            Self::NotChained => ERR_INVALID_CONFIG,
+            Self::Agent(RequestError::Unreachable(_)) => ERR_TRY_AGAIN_LATER,
+            Self::Agent(RequestError::Failed(_)) => ERR_PLUGIN_SPECIFIC,
         }
     }
 }

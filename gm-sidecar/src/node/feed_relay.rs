@@ -9,18 +9,18 @@ use std::sync::{Arc, Mutex, Weak};
 
 use crds::feed::{HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode};
 use crds::pod::ENROLMENT_DIRECTORY;
-use gm_core::feed::{Output, Relay};
+use gm_core::feed::{Relay, RelayOutput};
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 
-use crate::pod::feed::reconnect;
+use crate::pod::feed::reconnect_forever;
 use crate::pod::operator::OperatorClient;
 
 /// The relay state of one group, and the send queues to the operator and to each member.
 #[derive(Default)]
-struct Streams {
+struct RelayState {
     relay: Relay,
     operator: Option<json_lines::Sender>,
     members: BTreeMap<u64, json_lines::Sender>,
@@ -28,24 +28,24 @@ struct Streams {
 
 /// A running relay of the operator's updates for one group. Each member connection holds a
 /// reference, so the subscription ends when the last member disconnects.
-struct Group {
-    streams: Arc<Mutex<Streams>>,
+struct GroupRelay {
+    streams: Arc<Mutex<RelayState>>,
     _tasks: JoinSet<()>,
 }
 
 /// Applies `change` to the relay state and queues the resulting messages. If a send queue is full,
 /// closes that connection so that the peer reconnects.
-fn update(streams: &Mutex<Streams>, change: impl FnOnce(&mut Streams)) {
+fn update_and_send(streams: &Mutex<RelayState>, change: impl FnOnce(&mut RelayState)) {
     let mut streams = lock(streams);
     change(&mut streams);
     for output in streams.relay.take_outputs() {
         match output {
-            Output::Operator(request) => {
+            RelayOutput::Operator(request) => {
                 streams
                     .operator
                     .take_if(|sender| sender.try_send(encode(&request)).is_err());
             }
-            Output::Member(id, line) => {
+            RelayOutput::Member(id, line) => {
                 if streams
                     .members
                     .get(&id)
@@ -63,7 +63,7 @@ pub(super) fn serve(listener: UnixListener) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     crate::build_runtime()?.block_on(async {
         let listener = tokio::net::UnixListener::from_std(listener)?;
-        let groups = Arc::<Mutex<BTreeMap<String, Weak<Group>>>>::default();
+        let groups = Arc::<Mutex<BTreeMap<String, Weak<GroupRelay>>>>::default();
         for id in 0.. {
             let (stream, _) = listener.accept().await?;
             let groups = Arc::clone(&groups);
@@ -80,7 +80,7 @@ pub(super) fn serve(listener: UnixListener) -> io::Result<()> {
 async fn serve_member(
     id: u64,
     stream: UnixStream,
-    groups: &Mutex<BTreeMap<String, Weak<Group>>>,
+    groups: &Mutex<BTreeMap<String, Weak<GroupRelay>>>,
 ) -> io::Result<()> {
     let (mut stream, mut name) = (BufReader::new(stream), String::new());
     (&mut stream)
@@ -92,48 +92,48 @@ async fn serve_member(
         let mut groups = lock(groups);
         groups.retain(|_, group| group.strong_count() > 0);
         let running = groups.get(name).and_then(Weak::upgrade);
-        let group = running.unwrap_or_else(|| Arc::new(Group::start(name.to_owned())));
+        let group = running.unwrap_or_else(|| Arc::new(GroupRelay::start(name.to_owned())));
         groups.insert(name.to_owned(), Arc::downgrade(&group));
         group
     };
     let (sender, outgoing) = json_lines::channel();
-    update(&group.streams, |streams| {
+    update_and_send(&group.streams, |streams| {
         streams.members.insert(id, sender);
         streams.relay.subscribe(id);
     });
-    let result = json_lines::exchange(
+    let result = json_lines::run_stream(
         stream,
         outgoing,
         MAX_REQUEST_BYTES,
         IDLE_TIMEOUT,
         |request| {
-            update(&group.streams, |streams| {
+            update_and_send(&group.streams, |streams| {
                 streams.relay.handle_request(id, request)
             });
             Ok(())
         },
     )
     .await;
-    update(&group.streams, |streams| {
+    update_and_send(&group.streams, |streams| {
         streams.members.remove(&id);
         streams.relay.unsubscribe(id);
     });
     result
 }
 
-impl Group {
+impl GroupRelay {
     fn start(name: String) -> Self {
-        let (streams, mut tasks) = (Arc::<Mutex<Streams>>::default(), JoinSet::new());
+        let (streams, mut tasks) = (Arc::<Mutex<RelayState>>::default(), JoinSet::new());
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
             let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
-            reconnect(&name, || relay_subscription(&operator, &name, &shared)).await;
+            reconnect_forever(&name, || relay_subscription(&operator, &name, &shared)).await;
         });
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-                update(&shared, |streams| streams.relay.heartbeat());
+                update_and_send(&shared, |streams| streams.relay.send_heartbeat_if_idle());
             }
         });
         Self {
@@ -146,21 +146,21 @@ impl Group {
 async fn relay_subscription(
     operator: &OperatorClient,
     group: &str,
-    streams: &Mutex<Streams>,
+    streams: &Mutex<RelayState>,
 ) -> io::Result<()> {
     let stream = operator.subscribe(group).await.map_err(io::Error::other)?;
     let (sender, outgoing) = json_lines::channel();
-    update(streams, |streams| {
+    update_and_send(streams, |streams| {
         streams.operator = Some(sender);
         streams.relay.handle_connect();
     });
-    json_lines::exchange(
+    json_lines::run_stream(
         stream,
         outgoing,
         MAX_RESPONSE_BYTES,
         IDLE_TIMEOUT,
         |response| {
-            update(streams, |streams| streams.relay.handle_response(response));
+            update_and_send(streams, |streams| streams.relay.handle_response(response));
             Ok(())
         },
     )

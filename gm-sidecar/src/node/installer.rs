@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::cni::{PLUGIN_NAME, POD_ANNOTATIONS};
+use super::cni::{PLUGIN_NAME, POD_ANNOTATIONS_CAPABILITY};
 use super::error::{CniConfigError, NodeError};
 use super::state::remove_file;
 
@@ -35,7 +35,7 @@ impl Installer {
         let json = fs::read(&primary).map_err(NodeError::file(&primary))?;
         let entry = json!({
             "type": PLUGIN_NAME,
-            "capabilities": { POD_ANNOTATIONS: true },
+            "capabilities": { POD_ANNOTATIONS_CAPABILITY: true },
             "copyOf": runtime::tls::fingerprint(&json),
         });
         let copy = self.config_directory.join(CONFIG_FILE);
@@ -200,7 +200,10 @@ mod tests {
         assert_eq!(node.types(), "bridge portmap getvpn");
         let mut copy = node.read(CONFIG_FILE);
         assert_eq!(copy["name"], "pods");
-        assert_eq!(copy["plugins"][2]["capabilities"][POD_ANNOTATIONS], true);
+        assert_eq!(
+            copy["plugins"][2]["capabilities"][POD_ANNOTATIONS_CAPABILITY],
+            true
+        );
         let binary = fs::metadata(node.installer.binary_directory.join("getvpn")).expect("exists");
         assert_eq!(binary.permissions().mode() & 0o777, 0o755);
 

@@ -68,7 +68,7 @@ impl Supervisor {
         let thread = thread::Builder::new()
             .spawn(move || {
                 if shared.enter_sandbox() {
-                    shared.supervise(member_command);
+                    shared.supervise(build_member_command);
                 }
             })
             .map_err(NodeError::io("spawn a thread"))?;
@@ -78,7 +78,7 @@ impl Supervisor {
     /// Stops the process. Its firewall rules remain until the network namespace is deleted.
     pub(super) fn stop(self) {
         let pod = &self.member.sandbox.pod;
-        self.member.retire();
+        self.member.disable_restarts();
         loop {
             // Hold the lock while sending the signal. Otherwise, the process could be reaped and
             // its PID reused.
@@ -106,8 +106,8 @@ impl Supervisor {
 
 impl Member {
     /// Disables restarts and leaves the current process running.
-    pub(super) fn retire(&self) {
-        lock(&self.state).lifecycle.retire();
+    pub(super) fn disable_restarts(&self) {
+        lock(&self.state).lifecycle.disable_restarts();
         self.retired.notify_all();
     }
 
@@ -119,7 +119,7 @@ impl Member {
             // Check that our child process owns the control socket. A member started by the
             // previous agent may still be listening.
             let is_ours = client::listener_pid(&socket)
-                .is_some_and(|pid| lock(&self.state).lifecycle.owns(pid));
+                .is_some_and(|pid| lock(&self.state).lifecycle.has_pid(pid));
             let reason = match is_ours.then(|| probe::run(Probe::Ready, &socket)) {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(reason)) => reason,
@@ -129,7 +129,7 @@ impl Member {
             if let Some(error) = &state.setup_error {
                 return Err(Arc::clone(error).into());
             }
-            if state.lifecycle.is_retired() || Instant::now() > deadline {
+            if state.lifecycle.is_restart_disabled() || Instant::now() > deadline {
                 let reason = state.last_problem.clone().unwrap_or(reason);
                 return Err(NodeError::NoKeys { reason });
             }
@@ -158,7 +158,7 @@ impl Member {
             match state.lifecycle.poll_start(Instant::now()) {
                 StartAction::Done => return,
                 StartAction::Backoff(delay) => drop(self.retired.wait_timeout(state, delay)),
-                StartAction::Spawn => match spawn_with_log(command(&self.sandbox)) {
+                StartAction::Spawn => match spawn_with_log_pipe(command(&self.sandbox)) {
                     Ok((child, log)) => {
                         state.lifecycle.handle_spawn(child.id().cast_signed());
                         drop(state);
@@ -179,7 +179,7 @@ impl Member {
         let mut state = lock(&self.state);
         let status = child.wait();
         state.lifecycle.handle_exit(Instant::now());
-        if !state.lifecycle.is_retired() {
+        if !state.lifecycle.is_restart_disabled() {
             let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
             log_event!(&messages::NODE_MEMBER_EXITED, pod = %self.sandbox.pod, ended = status);
         }
@@ -211,12 +211,12 @@ pub(super) fn check_keys(id: &str) -> Result<(), NodeError> {
 }
 
 fn drop_privileges() -> Result<(), NodeError> {
-    privileges::drop_unneeded()?;
+    privileges::drop_unneeded_capabilities()?;
     // Set `no_new_privs`, so that `execve` does not restore the dropped capabilities.
     prctl::set_no_new_privs().map_err(NodeError::io("set no_new_privs"))
 }
 
-fn member_command(sandbox: &Sandbox) -> Command {
+fn build_member_command(sandbox: &Sandbox) -> Command {
     let addresses: Vec<_> = sandbox.addresses.iter().map(ToString::to_string).collect();
     let mut command = Command::new("/proc/self/exe");
     command
@@ -238,7 +238,7 @@ fn member_command(sandbox: &Sandbox) -> Command {
 
 /// Spawns a process with stdout and stderr on one pipe. Consumes `command`, which would otherwise
 /// keep the pipe open after the process exits.
-fn spawn_with_log(mut command: Command) -> io::Result<(Child, PipeReader)> {
+fn spawn_with_log_pipe(mut command: Command) -> io::Result<(Child, PipeReader)> {
     let (reader, writer) = io::pipe()?;
     command
         .stdin(Stdio::null())

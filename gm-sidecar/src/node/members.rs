@@ -15,7 +15,7 @@ use super::member::{Member, Supervisor};
 use super::{netns, state};
 use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
-use crate::netfilter::tcp_conntrack::{Connection, ConntrackTable};
+use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpTuple};
 use crate::{messages, open_connections};
 
 /// The members that this agent runs.
@@ -27,7 +27,7 @@ struct Inner {
     /// Supervisors by sandbox ID.
     supervisors: BTreeMap<String, Supervisor>,
     /// Whether starting members is disabled, because the agent is stopping or has been replaced.
-    is_closed: bool,
+    is_spawning_disabled: bool,
 }
 
 impl Members {
@@ -36,7 +36,7 @@ impl Members {
         // Hold the lock until the sandbox is saved to disk. Otherwise, a concurrent handover to a
         // new agent could miss this member.
         let mut inner = lock(&self.0);
-        if inner.is_closed {
+        if inner.is_spawning_disabled {
             return Err(NodeError::Closed);
         }
         let id = sandbox.id.clone();
@@ -65,14 +65,18 @@ impl Members {
 
     /// Stops the member of a running pod and removes its firewall rules and routes, which leaves
     /// the pod's traffic unencrypted. After a failure, the pod remains in [`state::sandboxes`].
-    pub(super) fn unprotect(&self, pod: &PodName) -> Result<(), NodeError> {
+    pub(super) fn remove_protection(&self, pod: &PodName) -> Result<(), NodeError> {
         for sandbox in state::sandboxes().filter(|sandbox| sandbox.pod == *pod) {
             self.stop(&sandbox.id);
-            netns::run_in(&sandbox.netns, || {
+            netns::run_in_namespace(&sandbox.netns, || {
                 let routing = NetworkConfig::default();
                 crate::build_runtime()
                     .map_err(NodeError::io("create an async runtime"))?
-                    .block_on(crate::cleanup::remove(MEMBER_NAME, &routing, TUN_NAME))
+                    .block_on(crate::cleanup::remove_kernel_state(
+                        MEMBER_NAME,
+                        &routing,
+                        TUN_NAME,
+                    ))
                     .map_err(|error| NodeError::Cleanup(Box::new(error)))
             })?;
             self.remove(&sandbox.id);
@@ -94,7 +98,7 @@ impl Members {
         self.remove_orphans();
         let mut takeover = Takeover::<Arc<Member>>::new(Instant::now(), has_predecessor);
         for sandbox in state::sandboxes() {
-            if let Some((member, deadline)) = takeover.blocker(Instant::now())
+            if let Some((member, deadline)) = takeover.member_to_wait_for(Instant::now())
                 && let Err(error) = member.wait_for_keys(deadline)
             {
                 tracing::debug!(%error, "continuing the takeover with the next member");
@@ -114,21 +118,21 @@ impl Members {
     }
 
     /// Prevents members from being started or restarted. Running members are not stopped.
-    pub(super) fn close(&self) {
+    pub(super) fn disable_spawning(&self) {
         let mut inner = lock(&self.0);
-        inner.is_closed = true;
+        inner.is_spawning_disabled = true;
         for supervisor in inner.supervisors.values() {
-            supervisor.member.retire();
+            supervisor.member.disable_restarts();
         }
     }
 
-    pub(super) fn is_closed(&self) -> bool {
-        lock(&self.0).is_closed
+    pub(super) fn is_spawning_disabled(&self) -> bool {
+        lock(&self.0).is_spawning_disabled
     }
 
     /// Stops all members in parallel and keeps their state for the next agent.
     pub(super) fn stop_all(&self) {
-        self.close();
+        self.disable_spawning();
         let supervisors = std::mem::take(&mut lock(&self.0).supervisors);
         std::thread::scope(|scope| {
             for supervisor in supervisors.into_values() {
@@ -141,18 +145,18 @@ impl Members {
 /// Moves the NAT entries of a pod's Service connections from the node into the pod
 /// ([`open_connections::take_over_node_nat`]). The agent does this because the member cannot read
 /// the node's conntrack table.
-pub(super) fn adopt_connections(
+pub(super) fn move_nat_entries_into_pod(
     uid: &str,
     services: &BTreeSet<SocketAddr>,
-) -> Result<Vec<Connection>, NodeError> {
+) -> Result<Vec<TcpTuple>, NodeError> {
     let sandbox = state::sandboxes()
         .find(|sandbox| sandbox.pod.uid == uid && sandbox.netns.exists())
         .ok_or_else(|| NodeError::MemberNotFound {
             uid: uid.to_owned(),
         })?;
     let node = ConntrackTable::open().map_err(NodeError::io("open the node's conntrack table"))?;
-    netns::run_in(&sandbox.netns, || {
-        open_connections::adopt(&node, &sandbox.addresses, services)
+    netns::run_in_namespace(&sandbox.netns, || {
+        open_connections::take_over_node_nat(&node, &sandbox.addresses, services)
             .map_err(NodeError::io("adopt conntrack entries"))
     })
 }

@@ -35,7 +35,7 @@ pub(super) fn enter(path: &Path) -> Result<(), NodeError> {
 }
 
 /// Runs `task` on a temporary thread in a network namespace.
-pub(super) fn run_in<T: Send>(
+pub(super) fn run_in_namespace<T: Send>(
     path: &Path,
     task: impl FnOnce() -> Result<T, NodeError> + Send,
 ) -> Result<T, NodeError> {
@@ -47,12 +47,12 @@ pub(super) fn run_in<T: Send>(
 pub(super) fn list() -> Vec<Netns> {
     let inspect = |path: PathBuf| {
         let id = sandbox_id(&path)?;
-        let addresses = run_in(&path, local_addresses)
+        let addresses = run_in_namespace(&path, local_addresses)
             .inspect_err(|error| tracing::debug!(%error, "skipping a network namespace"))
             .ok()?;
         Some(Netns {
             addresses,
-            owner: state::load_owner(&id),
+            owner: state::load_netns_owner(&id),
             id,
             path,
         })

@@ -44,14 +44,14 @@ impl Environment {
     }
 
     /// Returns the sandbox ID if the sandbox has a member.
-    fn member_id(&self) -> Option<String> {
+    fn member_sandbox_id(&self) -> Option<String> {
         self.sandbox_id()
             .filter(|id| state::member_directory(id).exists())
     }
 }
 
 /// Returns whether this process was invoked as the CNI plugin.
-pub(crate) fn is_invoked() -> bool {
+pub(crate) fn is_invoked_as_cni_plugin() -> bool {
     let binary = std::env::args_os().next();
     let name = binary
         .as_deref()
@@ -110,7 +110,7 @@ fn dispatch(
             }));
         }
         CniCommand::Check => {
-            if let Some(id) = environment.member_id() {
+            if let Some(id) = environment.member_sandbox_id() {
                 agent_api::call::<()>(&Request::Check { id }, AGENT_TIMEOUT)?;
             }
         }
@@ -132,7 +132,7 @@ fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, Cn
     if let (Some(id), Ok(uid)) = (
         environment.sandbox_id(),
         environment.argument("K8S_POD_UID"),
-    ) && let Err(error) = state::save_owner(&id, &uid)
+    ) && let Err(error) = state::save_netns_owner(&id, &uid)
     {
         runtime::print_error!("getvpn: cannot record the owner of the sandbox: {error}");
     }
@@ -147,11 +147,11 @@ fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, Cn
 /// is down removes the orphaned member when it restarts.
 fn delete(environment: &Environment) {
     if let Some(id) = environment.sandbox_id()
-        && let Err(error) = state::remove_owner(&id)
+        && let Err(error) = state::remove_netns_owner(&id)
     {
         runtime::print_error!("getvpn: cannot remove the sandbox's owner record: {error}");
     }
-    if let Some(id) = environment.member_id()
+    if let Some(id) = environment.member_sandbox_id()
         && let Err(error) = agent_api::call::<()>(&Request::Remove { id }, AGENT_TIMEOUT)
     {
         runtime::print_error!("getvpn: cannot remove the member: {error}");
@@ -182,7 +182,7 @@ mod tests {
     use crds::node_member::ANNOTATION;
     use serde_json::{Value, json};
 
-    use super::super::cni::POD_ANNOTATIONS;
+    use super::super::cni::POD_ANNOTATIONS_CAPABILITY;
     use super::*;
     use crate::agent_api::RequestError;
     use crate::agent_api::tests::CURRENT_SANDBOX;
@@ -209,8 +209,8 @@ mod tests {
         for result in [full, json!({}), json!({"ips": []})] {
             for runtime in [
                 Value::Null,
-                json!({POD_ANNOTATIONS: null}),
-                json!({POD_ANNOTATIONS: {"a": "b"}}),
+                json!({POD_ANNOTATIONS_CAPABILITY: null}),
+                json!({POD_ANNOTATIONS_CAPABILITY: {"a": "b"}}),
             ] {
                 let config =
                     json!({"type": "getvpn", "prevResult": result, "runtimeConfig": runtime});
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn errors_have_the_codes_of_the_specification() {
-        let annotated = |value| json!({"prevResult": {}, "runtimeConfig": {POD_ANNOTATIONS: {ANNOTATION: value}}});
+        let annotated = |value| json!({"prevResult": {}, "runtimeConfig": {POD_ANNOTATIONS_CAPABILITY: {ANNOTATION: value}}});
         for (output, code, cause) in [
             (invoke("RESIZE", "{}"), 4, "CNI_COMMAND"),
             (invoke("ADD", annotated(MEMBER)), 4, "CNI_ARGS"),

@@ -15,7 +15,7 @@ use crate::messages;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time window for detecting repeated removal of getvpn's CNI configuration. Two removals within
 /// the window make the agent not ready.
-const REMOVAL_WINDOW: Duration = Duration::from_secs(60);
+const CONFIG_REMOVAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// Returns the abstract socket address for the readiness probe. The name includes the PID
 /// namespace, because two agents share the node's network namespace during an upgrade.
@@ -57,7 +57,7 @@ impl Readiness {
     /// exists.
     pub(super) fn check(&self, is_configured: bool, now: Instant) -> Result<(), NodeError> {
         self.installed.clone()?;
-        if self.is_removed_repeatedly(now) || !is_configured {
+        if self.was_config_removed_repeatedly(now) || !is_configured {
             return Err(NodeError::CniConfigRemoved);
         }
         Ok(())
@@ -80,15 +80,15 @@ impl Readiness {
         if self.installed.is_err() {
             return;
         }
-        let was_logged = self.is_removed_repeatedly(now);
+        let was_logged = self.was_config_removed_repeatedly(now);
         self.removals = [Some(now), self.removals[0]];
-        if !was_logged && self.is_removed_repeatedly(now) {
+        if !was_logged && self.was_config_removed_repeatedly(now) {
             log_event!(&messages::NODE_PLUGIN_INSTALL_FAILED, fault = %NodeError::CniConfigRemoved);
         }
     }
 
-    fn is_removed_repeatedly(&self, now: Instant) -> bool {
-        self.removals[1].is_some_and(|at| now.duration_since(at) < REMOVAL_WINDOW)
+    fn was_config_removed_repeatedly(&self, now: Instant) -> bool {
+        self.removals[1].is_some_and(|at| now.duration_since(at) < CONFIG_REMOVAL_WINDOW)
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
         readiness.record_missing_config(now);
         readiness.check(true, now).expect_err("removed twice");
         readiness
-            .check(true, now + REMOVAL_WINDOW)
+            .check(true, now + CONFIG_REMOVAL_WINDOW)
             .expect("recovered");
     }
 }

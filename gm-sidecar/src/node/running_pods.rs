@@ -22,18 +22,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Long-polls the operator for pods that join or leave a group, until this agent stops or is
 /// replaced. No pod joins or leaves while the operator is unreachable.
-pub(super) fn sync(members: &Members) -> Result<(), NodeError> {
+pub(super) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
     let executor = crate::build_runtime().map_err(NodeError::io("create an async runtime"))?;
     let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
     let wait = Duration::from_secs(CHANGES_WAIT_SECONDS);
     let mut logged = Vec::new();
-    while !members.is_closed() {
+    while !members.is_spawning_disabled() {
         let started = Instant::now();
         members.remove_orphans();
         let pods = state::sandboxes().map(|sandbox| sandbox.pod).collect();
         let response = executor.block_on(operator.post(CHANGES, &RunningPods { pods }, wait));
         let errors = match response {
-            Ok(Some(changes)) if !members.is_closed() => apply(members, changes),
+            Ok(Some(changes)) if !members.is_spawning_disabled() => {
+                apply_membership_changes(members, changes)
+            }
             Ok(_) => Vec::new(),
             Err(error) => vec![error.to_string()],
         };
@@ -52,10 +54,10 @@ pub(super) fn sync(members: &Members) -> Result<(), NodeError> {
 }
 
 /// Applies the changes and returns a log message for each one that failed.
-fn apply(members: &Members, mut changes: Changes) -> Vec<String> {
+fn apply_membership_changes(members: &Members, mut changes: Changes) -> Vec<String> {
     let mut errors = Vec::new();
     for pod in changes.leave {
-        match members.unprotect(&pod) {
+        match members.remove_protection(&pod) {
             Ok(()) => tracing::info!(%pod, "a running pod left; its traffic is unencrypted"),
             Err(error) => errors.push(format!("{pod}: {error}")),
         }

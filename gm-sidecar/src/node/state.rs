@@ -70,19 +70,19 @@ fn owners_directory() -> PathBuf {
 }
 
 /// Records which pod owns a network namespace, whether or not that pod is a member.
-pub(super) fn save_owner(id: &str, uid: &str) -> Result<(), NodeError> {
+pub(super) fn save_netns_owner(id: &str, uid: &str) -> Result<(), NodeError> {
     let path = owners_directory().join(id);
     crate::create_private_dir(&owners_directory())
         .and_then(|()| fs::write(&path, uid))
         .map_err(NodeError::file(&path))
 }
 
-pub(super) fn load_owner(id: &str) -> Option<String> {
+pub(super) fn load_netns_owner(id: &str) -> Option<String> {
     let path = owners_directory().join(id);
     ok_or_log(&path, fs::read_to_string(&path))
 }
 
-pub(super) fn remove_owner(id: &str) -> Result<(), NodeError> {
+pub(super) fn remove_netns_owner(id: &str) -> Result<(), NodeError> {
     remove_file(&owners_directory().join(id))
 }
 

@@ -25,7 +25,7 @@ use super::error::NodeError;
 use crate::messages;
 
 /// Directory with the pod's credentials for the API server.
-const CREDENTIALS: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// How long to keep asking the API server whether the DaemonSet exists. Responses can be
 /// inconclusive for a while, because an uninstall deletes objects one by one.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -82,12 +82,12 @@ enum QueryError {
 /// members.
 pub(super) fn is_uninstalled(is_replaced: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + RETRY_TIMEOUT;
-    poll_until(deadline, is_replaced, || {
-        crate::build_runtime()?.block_on(query())
+    poll_is_uninstalled(deadline, is_replaced, || {
+        crate::build_runtime()?.block_on(query_daemon_set())
     })
 }
 
-fn poll_until(
+fn poll_is_uninstalled(
     deadline: Instant,
     is_replaced: impl Fn() -> bool,
     query: impl Fn() -> Result<DaemonSetState, QueryError>,
@@ -107,11 +107,11 @@ fn poll_until(
     false
 }
 
-async fn query() -> Result<DaemonSetState, QueryError> {
+async fn query_daemon_set() -> Result<DaemonSetState, QueryError> {
     let host: IpAddr = parse_variable("KUBERNETES_SERVICE_HOST")?;
     let address = SocketAddr::new(host, parse_variable("KUBERNETES_SERVICE_PORT")?);
     let read = |name| {
-        let path = Path::new(CREDENTIALS).join(name);
+        let path = Path::new(SERVICE_ACCOUNT_DIRECTORY).join(name);
         fs::read_to_string(&path).map_err(NodeError::file(&path))
     };
     let request = build_request(
@@ -119,10 +119,10 @@ async fn query() -> Result<DaemonSetState, QueryError> {
         &read("namespace")?,
         &Zeroizing::new(read("token")?),
     )?;
-    let config = ClientConfig::builder_with_provider(tls::provider())
+    let config = ClientConfig::builder_with_provider(tls::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(tls::load_root_store(
-            &Path::new(CREDENTIALS).join("ca.crt"),
+            &Path::new(SERVICE_ACCOUNT_DIRECTORY).join("ca.crt"),
         )?)
         .with_no_client_auth();
     let connector = TlsConnector::from(Arc::new(config));
@@ -251,12 +251,16 @@ mod tests {
             (Unauthorized, true),
             (Inconclusive, false),
         ] {
-            assert_eq!(poll_until(now, || false, || Ok(state)), expected);
+            assert_eq!(poll_is_uninstalled(now, || false, || Ok(state)), expected);
             // The next agent starts during the query.
             let is_replaced = Cell::new(false);
-            assert!(!poll_until(now, || is_replaced.replace(true), || Ok(state)));
+            assert!(!poll_is_uninstalled(
+                now,
+                || is_replaced.replace(true),
+                || Ok(state)
+            ));
         }
-        assert!(!poll_until(
+        assert!(!poll_is_uninstalled(
             now,
             || false,
             || Err(QueryError::Environment("A"))

@@ -15,7 +15,7 @@ use nix::sys::signal::{SigSet, Signal};
 use super::error::NodeError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const READINESS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: u64 = 4096;
 
 /// Blocks until the member in this network namespace is ready. Fails on SIGTERM or SIGINT.
@@ -55,8 +55,11 @@ pub(crate) fn run() -> Result<(), NodeError> {
 
 /// Returns the member's HTTP response to a readiness request.
 fn query_readiness(address: IpAddr) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, METRICS_PORT), TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(
+        &SocketAddr::new(address, METRICS_PORT),
+        READINESS_REQUEST_TIMEOUT,
+    )?;
+    stream.set_read_timeout(Some(READINESS_REQUEST_TIMEOUT))?;
     stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
     let mut response = String::new();
     stream

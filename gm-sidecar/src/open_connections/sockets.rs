@@ -10,14 +10,14 @@ use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, TCP_LI
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::netfilter::tcp_conntrack::Connection;
+use crate::netfilter::tcp_conntrack::TcpTuple;
 use crate::netlink;
 
 /// The TCP sockets of a pod.
 #[derive(Default)]
 pub(crate) struct TcpSockets {
     /// Established or half-closed connections to other hosts, with the pod as the source.
-    pub(crate) open: BTreeSet<Connection>,
+    pub(crate) open: BTreeSet<TcpTuple>,
     /// The ports on which the pod listens.
     pub(super) listening: BTreeSet<u16>,
 }
@@ -54,7 +54,7 @@ impl TcpSockets {
         if state == TCP_LISTEN {
             self.listening.insert(source.port());
         } else if !source.ip().is_loopback() && source.ip() != destination.ip() {
-            self.open.insert(Connection {
+            self.open.insert(TcpTuple {
                 source,
                 destination,
             });

@@ -76,13 +76,13 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
             "{header} daddr {} dnat to numgen random mod 2 map {{ 0: {servers}2, 1: {servers}3 }}",
             service.ip()
         );
-        commit(&format!(
+        apply_nft_script(&format!(
             "table {header} proxy {{ chain c {{ type nat hook {hook} priority -100; {rule}; }}; }}"
         ))
         .expect("committed");
     };
     let filter = |name: &str, hook: &str, rule: &str| {
-        commit(&format!(
+        apply_nft_script(&format!(
             "table inet {name} {{ chain c {{ type filter hook {hook} priority raw; {rule}; }}; }}"
         ))
         .expect("committed");
@@ -104,17 +104,19 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     let targets = [service, (address(servers, 2), 80).into()];
     let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
 
-    track("pod").expect("tracked");
+    start_tracking("pod").expect("tracked");
     translate("output");
     filter("no_new", "input", "meta l4proto tcp ct state new drop");
     exchange(&connections, 1);
     let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
     assert_eq!(
-        adopt(&unrelated, &own, &services).expect("listed").len(),
+        take_over_node_nat(&unrelated, &own, &services)
+            .expect("listed")
+            .len(),
         200
     );
     std::thread::scope(|scope| {
-        let adopting = scope.spawn(|| adopt(&node_conntrack, &own, &services));
+        let adopting = scope.spawn(|| take_over_node_nat(&node_conntrack, &own, &services));
         while !adopting.is_finished() {
             exchange(&connections, 1);
         }
@@ -125,21 +127,21 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     node.enter();
     filter("encrypted", "prerouting", "notrack");
     (0..16).for_each(|_| exchange(&connections, 16 << 10));
-    commit("delete table inet encrypted").expect("committed");
+    apply_nft_script("delete table inet encrypted").expect("committed");
 
     client.enter();
-    commit(&format!(
+    apply_nft_script(&format!(
         "delete table {header} proxy; delete table inet no_new"
     ))
     .expect("committed");
-    release("pod").expect("released");
+    stop_tracking("pod").expect("released");
     exchange(&connections, 1);
     for (client, _) in connections {
         socket2::SockRef::from(&client)
             .set_linger(Some(Duration::ZERO))
             .expect("set");
     }
-    release("pod").expect("released");
+    stop_tracking("pod").expect("released");
     assert!(!has_table(TableFamily::Inet, &table_name("pod")));
 }
 

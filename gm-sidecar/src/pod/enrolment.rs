@@ -129,7 +129,7 @@ impl Enrolment {
         let request = EnrolRequest {
             version: runtime::version::number().to_owned(),
             certificate_request: self.csr_pem.clone(),
-            group_ids: self.report().group_ids(),
+            group_ids: self.build_status_report().group_ids(),
         };
         let response = self.operator.post(ENROL, &request, Duration::ZERO).await?;
         let response: EnrolResponse = response.ok_or("the operator returned an empty response")?;
@@ -163,7 +163,7 @@ impl Enrolment {
         } = &self.pod_env;
         trust::enforce_minimum_protection(&mut config, interfaces, *failure_mode);
         let files = CredentialWatcher::new(&config);
-        let settings = credentials::group_settings(&config)?;
+        let settings = credentials::load_group_settings(&config)?;
         self.credential_watcher = Some(files);
         self.subscriptions
             .update(response.feed.as_ref(), &self.operator);
@@ -252,12 +252,12 @@ impl Enrolment {
         let request = WatchRequest {
             revision: self.revision.clone(),
             wait_seconds: u32::try_from(wait.as_secs()).unwrap_or(1),
-            report: self.report(),
+            report: self.build_status_report(),
         };
         let outdated = async {
             loop {
                 tokio::time::sleep(REPORT_INTERVAL).await;
-                if self.report() != request.report
+                if self.build_status_report() != request.report
                     || should_renew_early(&self.latest.get(), REPORT_INTERVAL)
                 {
                     break;
@@ -292,7 +292,7 @@ impl Enrolment {
         files.into_iter().any(|file| !state.join(file).exists())
     }
 
-    fn report(&self) -> MemberReport {
+    fn build_status_report(&self) -> MemberReport {
         let report = self.latest.get();
         let groups = report.groups.iter().map(|group| GroupReport {
             group_id: group.group_id,

@@ -8,14 +8,16 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crds::feed::{IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Request, Settings, encode};
+use crds::feed::{
+    IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, SubscriptionSettings, encode,
+};
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::NodePlacement;
+use super::NodeModePod;
 use super::operator::OperatorClient;
 use crate::tables::Tables;
 
@@ -31,14 +33,14 @@ pub(crate) fn agent_socket() -> PathBuf {
 
 /// Calls `connect` in a loop with exponential backoff. Logs an error only if it differs from the
 /// previous error.
-pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
+pub(crate) async fn reconnect_forever<F: Future<Output = io::Result<()>>>(
     group: &str,
-    mut follow: impl FnMut() -> F,
+    mut connect: impl FnMut() -> F,
 ) {
     let (mut backoff, mut logged) = (MIN_BACKOFF, String::new());
     loop {
         let started = runtime::clock::now();
-        let problem = follow()
+        let problem = connect()
             .await
             .err()
             .map(|it| it.to_string())
@@ -62,13 +64,13 @@ pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
 /// The active subscriptions to the operator's updates, one per group. They are cancelled on drop.
 pub(super) struct Subscriptions {
     tables: Tables,
-    on_node: Option<NodePlacement>,
+    on_node: Option<NodeModePod>,
     running: BTreeMap<(u32, String), AbortHandle>,
     tasks: JoinSet<()>,
 }
 
 impl Subscriptions {
-    pub(super) fn new(tables: Tables, on_node: Option<NodePlacement>) -> Self {
+    pub(super) fn new(tables: Tables, on_node: Option<NodeModePod>) -> Self {
         Self {
             tables,
             on_node,
@@ -78,7 +80,11 @@ impl Subscriptions {
     }
 
     /// Starts and cancels subscriptions to match `settings`.
-    pub(super) fn update(&mut self, settings: Option<&Settings>, operator: &OperatorClient) {
+    pub(super) fn update(
+        &mut self,
+        settings: Option<&SubscriptionSettings>,
+        operator: &OperatorClient,
+    ) {
         self.tables.set_feed_settings(settings.cloned());
         let mut old = std::mem::take(&mut self.running);
         for group in settings.iter().flat_map(|it| &it.groups) {
@@ -91,7 +97,7 @@ impl Subscriptions {
                     on_node: self.on_node.clone(),
                 };
                 self.tasks.spawn(async move {
-                    reconnect(&subscription.group.name, || subscription.connect()).await;
+                    reconnect_forever(&subscription.group.name, || subscription.connect()).await;
                 })
             });
             self.running.insert(key, task);
@@ -107,10 +113,10 @@ impl Subscriptions {
 }
 
 struct Subscription {
-    group: crds::feed::Group,
+    group: crds::feed::SubscribedGroup,
     tables: Tables,
     operator: OperatorClient,
-    on_node: Option<NodePlacement>,
+    on_node: Option<NodeModePod>,
 }
 
 impl Subscription {
@@ -118,7 +124,7 @@ impl Subscription {
         let Some(on_node) = &self.on_node else {
             let stream = self.operator.subscribe(&self.group.name).await;
             return self
-                .follow(stream.map_err(io::Error::other)?, Join::default())
+                .process_updates(stream.map_err(io::Error::other)?, JoinRequest::default())
                 .await;
         };
         let mut stream = UnixStream::connect(agent_socket()).await?;
@@ -126,24 +132,28 @@ impl Subscription {
             .write_all(format!("{}\n", self.group.name).as_bytes())
             .await?;
         let addresses = on_node.addresses.split(',');
-        let join = Join {
+        let join = JoinRequest {
             pod: on_node.pod.uid.clone(),
             addresses: addresses.filter_map(|it| it.parse().ok()).collect(),
             confirmed: false,
         };
-        self.follow(stream, join).await
+        self.process_updates(stream, join).await
     }
 
-    async fn follow(&self, stream: impl AsyncRead + AsyncWrite, join: Join) -> io::Result<()> {
+    async fn process_updates(
+        &self,
+        stream: impl AsyncRead + AsyncWrite,
+        join: JoinRequest,
+    ) -> io::Result<()> {
         let (sender, outgoing) = json_lines::channel();
         let send = |request: &Request| sender.try_send(encode(request)).map_err(io::Error::other);
         let (group_id, acknowledged) = (self.group.group_id, Notify::new());
         let last_report = Mutex::new(None);
         let send_report = || {
-            let report = self.tables.report_after(&mut lock(&last_report));
+            let report = self.tables.poll_new_report(&mut lock(&last_report));
             report.map_or(Ok(()), |it| send(&Request::Report(it)))
         };
-        let exchange = json_lines::exchange(
+        let exchange = json_lines::run_stream(
             stream,
             outgoing,
             MAX_RESPONSE_BYTES,
@@ -151,7 +161,7 @@ impl Subscription {
             |response| {
                 if self
                     .tables
-                    .handle(group_id, response)
+                    .handle_operator_update(group_id, response)
                     .map_err(io::Error::other)?
                 {
                     send_report()?;
@@ -166,8 +176,8 @@ impl Subscription {
         let join = async {
             acknowledged.notified().await;
             self.tables.wait_until_started().await;
-            let confirmed = self.tables.is_confirmed(group_id);
-            send(&Request::Join(Join { confirmed, ..join }))?;
+            let confirmed = self.tables.is_confirmed_by_all_members(group_id);
+            send(&Request::Join(JoinRequest { confirmed, ..join }))?;
             // Resend the status report, because the operator ignores reports that arrive before
             // `Join`.
             *lock(&last_report) = None;

@@ -16,7 +16,7 @@ const SOCKET_FILE: &str = "successor.sock";
 ///
 /// If a previous process is running, requests its state. Then listens for the next process, and
 /// triggers `shutdown` when one connects.
-pub(super) fn prepare(
+pub(super) fn set_up_handover(
     pod_env: &PodEnvironment,
     config: &Config,
     shutdown: Trigger,
@@ -36,7 +36,7 @@ pub(super) fn prepare(
         match listener.accept().await.and_then(|(it, _)| it.into_std()) {
             Ok(stream) => {
                 let _ = sender.send(stream);
-                shutdown.fire();
+                shutdown.request_shutdown();
             }
             Err(error) => tracing::warn!(%error, "cannot hand over to the next process"),
         }

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use super::NodePlacement;
+use super::NodeModePod;
 use super::trust::OperatorTrust;
 use crate::network;
 
@@ -38,11 +38,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Idle time before TCP keepalive probes start. The probes detect a dead operator node during long
 /// polls, which can last minutes.
-const KEEPALIVE: Duration = Duration::from_secs(30);
+const TCP_KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(30);
 /// Maximum size of a response body.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// Maximum number of attempts to connect to the operator's leader replica.
-const LEADER_ATTEMPTS: usize = 12;
+const MAX_LEADER_CONNECT_ATTEMPTS: usize = 12;
 
 /// Client for the enrolment endpoint. Rereads its files for every request, because the kubelet
 /// rotates the token and the operator rotates its CA.
@@ -52,7 +52,7 @@ pub struct OperatorClient {
     mark: u32,
     trust: Arc<Mutex<OperatorTrust>>,
     /// In node mode, the pod that this client represents. Requests then use the node agent's token.
-    on_node: Option<NodePlacement>,
+    on_node: Option<NodeModePod>,
     /// Endpoint address of the last connection attempt.
     address: watch::Sender<Option<SocketAddr>>,
 }
@@ -93,7 +93,7 @@ impl OperatorClient {
 
     /// Sets the pod that this client represents in node mode. Requests are authenticated with the
     /// node agent's token.
-    pub fn on_behalf_of(self, on_node: Option<NodePlacement>) -> Self {
+    pub fn on_behalf_of(self, on_node: Option<NodeModePod>) -> Self {
         Self { on_node, ..self }
     }
 
@@ -133,7 +133,7 @@ impl OperatorClient {
                 .header(header::CONNECTION, "close")
                 .header(NEXT_HOPS, next_hops.join(","))
                 .header(ENFORCES_NETWORK_POLICIES, "true")
-                .header(feed::PROTOCOL, "true");
+                .header(feed::UPGRADE_PROTOCOL, "true");
             if let Some(on_node) = &self.on_node {
                 request = request
                     .header(FOR_POD, on_node.pod.to_string())
@@ -142,17 +142,17 @@ impl OperatorClient {
             let response = self.send(request, body).await?;
             parse_response(response.status(), &read_body(response).await?)
         };
-        timeout(wait.saturating_add(RESPONSE_TIMEOUT), exchange).await
+        with_timeout(wait.saturating_add(RESPONSE_TIMEOUT), exchange).await
     }
 
     /// Subscribes to the operator's stream of member address and Service updates for a group.
     pub async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, OperatorError> {
         let subscribe = async {
-            for _ in 0..LEADER_ATTEMPTS {
+            for _ in 0..MAX_LEADER_CONNECT_ATTEMPTS {
                 let request = Request::builder()
-                    .uri(feed::PATH)
+                    .uri(feed::ENDPOINT_PATH)
                     .header(header::CONNECTION, "upgrade")
-                    .header(header::UPGRADE, feed::PROTOCOL)
+                    .header(header::UPGRADE, feed::UPGRADE_PROTOCOL)
                     .header(feed::GROUP_HEADER, group);
                 let response = self.send(request, Vec::new()).await?;
                 let status = response.status();
@@ -164,14 +164,14 @@ impl OperatorClient {
                 let rejection = serde_json::from_slice::<RejectionBody>(&body);
                 // Also retry on 404, which a replica of an older release returns for this route.
                 if status != StatusCode::NOT_FOUND
-                    && !rejection.is_ok_and(|it| it.reason == feed::NOT_LEADER)
+                    && !rejection.is_ok_and(|it| it.reason == feed::NOT_LEADER_REASON)
                 {
                     parse_response::<()>(status, &body)?;
                 }
             }
             Err(request_error("cannot reach the leader replica"))
         };
-        timeout(RESPONSE_TIMEOUT, subscribe).await
+        with_timeout(RESPONSE_TIMEOUT, subscribe).await
     }
 
     /// Sends a request with our token on a new connection.
@@ -218,10 +218,10 @@ impl OperatorClient {
         let name = ServerName::try_from(name.trim().to_owned())
             .map_err(|error| failed_at(pod_layout::SERVER_NAME_FILE, &error))?;
         let trust = self.read_file(pod_layout::TRUST_FILE)?;
-        let config = tls_config(&trust, &pinned)
+        let config = build_tls_config(&trust, &pinned)
             .map_err(|error| failed_at(pod_layout::TRUST_FILE, &error))?;
         let connect = async {
-            let stream = marked_socket(endpoint, self.mark)?
+            let stream = open_socket_with_fwmark(endpoint, self.mark)?
                 .connect(endpoint)
                 .await?;
             TlsConnector::from(config).connect(name, stream).await
@@ -239,7 +239,7 @@ impl OperatorClient {
     }
 }
 
-async fn timeout<T>(
+async fn with_timeout<T>(
     limit: Duration,
     request: impl Future<Output = Result<T, OperatorError>>,
 ) -> Result<T, OperatorError> {
@@ -255,7 +255,7 @@ async fn read_body(response: Response<Incoming>) -> Result<Bytes, OperatorError>
 }
 
 /// Opens a TCP socket with `mark` set, so that its packets pass the firewall.
-fn marked_socket(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
+fn open_socket_with_fwmark(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     let socket = Socket::new(
         Domain::for_address(remote),
         Type::STREAM,
@@ -269,7 +269,7 @@ fn marked_socket(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(
         &TcpKeepalive::new()
-            .with_time(KEEPALIVE)
+            .with_time(TCP_KEEPALIVE_IDLE_TIME)
             .with_interval(CONNECT_TIMEOUT),
     )?;
     Ok(TcpSocket::from_std_stream(socket.into()))
@@ -277,8 +277,11 @@ fn marked_socket(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
 
 /// Builds a TLS client configuration from a PEM CA bundle. If `trust` pins CA fingerprints, only
 /// the matching CAs are trusted.
-fn tls_config(ca_bundle: &str, trust: &OperatorTrust) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
-    let mut roots = pem::certificates(ca_bundle.as_bytes(), pod_layout::TRUST_FILE)?;
+fn build_tls_config(
+    ca_bundle: &str,
+    trust: &OperatorTrust,
+) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
+    let mut roots = pem::parse_certificates(ca_bundle.as_bytes(), pod_layout::TRUST_FILE)?;
     roots.retain(|certificate| trust.trusts_ca(certificate));
     if roots.is_empty() && !trust.ca_fingerprints.is_empty() {
         return Err(

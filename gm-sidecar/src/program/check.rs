@@ -22,8 +22,8 @@ const TCP_LISTEN_STATE: &str = "0A";
 
 /// Validates the keys and certificates and returns one-sentence warnings. Errors: Returns the first
 /// error, with its remedy.
-pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
-    let groups = credentials::group_settings(config).map_err(|error| error.to_string())?;
+pub(super) fn validate_credentials(config: &Config) -> Result<Vec<String>, String> {
+    let groups = credentials::load_group_settings(config).map_err(|error| error.to_string())?;
     let mut warnings = Vec::new();
     for (group, error) in credentials::certificate_warnings(&groups, clock::since_epoch().as_secs())
     {
@@ -46,7 +46,7 @@ pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
 }
 
 /// Validates that this host has the configured interfaces, and that a member can protect them.
-pub(super) async fn interfaces(config: &Config) -> Result<(), String> {
+pub(super) async fn validate_interfaces(config: &Config) -> Result<(), String> {
     match check_interfaces(&config.interfaces).await {
         Err(missing @ NetworkError::NoInterface(_)) => Err(format!(
             "{missing}; if this configuration is for another host, use `gm-sidecar check --files-only`"
@@ -60,7 +60,7 @@ pub(super) async fn interfaces(config: &Config) -> Result<(), String> {
 }
 
 /// Returns one-sentence warnings about a valid configuration.
-pub(super) fn warnings(config: &Config) -> Vec<String> {
+pub(super) fn collect_warnings(config: &Config) -> Vec<String> {
     let mut found: Vec<String> = secret_files(config)
         .iter()
         .filter_map(|file| key_file::world_readable_warning(file))
@@ -76,7 +76,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
 
 /// Returns the problems that would prevent `gm-sidecar run` from starting on this host, one
 /// sentence each.
-pub(super) fn startup_blockers(config: &Config) -> Vec<String> {
+pub(super) fn find_startup_blockers(config: &Config) -> Vec<String> {
     let mut found = Vec::new();
     if !privileges::has_net_admin() {
         found.push("the capability CAP_NET_ADMIN is missing; run as root".to_owned());
@@ -91,7 +91,7 @@ pub(super) fn startup_blockers(config: &Config) -> Vec<String> {
     }
     // Skip the port check if the member is running, because the member itself holds the ports.
     if client::describe_listener(&config.control_socket()).is_none() {
-        found.extend(port_conflicts(config, |table| {
+        found.extend(find_port_conflicts(config, |table| {
             std::fs::read_to_string(Path::new("/proc/net").join(table)).unwrap_or_default()
         }));
     }
@@ -123,9 +123,11 @@ fn is_on_path(program: &str) -> bool {
 
 /// Returns a message for each required port that is already in use. The `read_table` callback
 /// returns the contents of a file in `/proc/net`.
-fn port_conflicts(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
+fn find_port_conflicts(config: &Config, read_table: impl Fn(&str) -> String) -> Vec<String> {
     let taken = |names: [&str; 2], port: u16, state: Option<&str>| {
-        names.iter().any(|name| has_port(&table(name), port, state))
+        names
+            .iter()
+            .any(|name| has_port(&read_table(name), port, state))
     };
     let mut found = Vec::new();
     let mut needed = vec![config.ike.port, ESP_PORT];
@@ -191,7 +193,7 @@ groups:
         config.base = home.path().to_owned();
         let warnings = |mode, config: &Config| {
             std::fs::set_permissions(&key, std::fs::Permissions::from_mode(mode)).expect("mode");
-            warnings(config).join("\n")
+            collect_warnings(config).join("\n")
         };
         let output = warnings(0o644, &config);
         assert!(
@@ -209,7 +211,7 @@ groups:
         let head =
             "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n";
         let taken = |udp: &str, tcp: &str| {
-            port_conflicts(&config(FILE), |name| match name {
+            find_port_conflicts(&config(FILE), |name| match name {
                 "udp" => format!("{head}{udp}"),
                 "tcp" => format!("{head}{tcp}"),
                 _ => head.to_owned(),

@@ -10,7 +10,8 @@ use std::path::Path;
 
 use super::{ProbeKind, ReachProbe};
 use crate::firewall::{
-    FirewallError, TableFamily, TableSnapshot, commit, delete_table_commands, list, remove_table,
+    FirewallError, TableFamily, TableSnapshot, apply_nft_script, delete_table_commands,
+    remove_table, run_nft_list,
 };
 
 /// Name prefix of the counter tables, followed by the PID. No member's table has this prefix.
@@ -24,19 +25,19 @@ pub(super) struct PlaintextCounter {
 impl PlaintextCounter {
     /// Installs the counter rules, after removing tables left by dead processes.
     pub(super) fn new(probe: &ReachProbe, device: &str) -> Result<Self, FirewallError> {
-        let listing = list(&["tables", "inet"])?;
+        let listing = run_nft_list(&["tables", "inet"])?;
         let is_running = |pid: &str| Path::new("/proc").join(pid).exists();
         for table in orphaned_tables(&listing, is_running) {
             remove_table(TableFamily::Inet, table)?;
         }
         // Include the PID in the name, because several processes may probe concurrently.
         let table = format!("{TABLE_PREFIX}{}", std::process::id());
-        commit(&rules(&table, probe, device))?;
+        apply_nft_script(&render_ruleset(&table, probe, device))?;
         Ok(Self { table })
     }
 
-    pub(super) fn packets(&self) -> Result<u64, FirewallError> {
-        let listing = list(&["table", "inet", &self.table])?;
+    pub(super) fn read_packet_count(&self) -> Result<u64, FirewallError> {
+        let listing = run_nft_list(&["table", "inet", &self.table])?;
         Ok(TableSnapshot::parse(&listing).counters.values().sum())
     }
 }
@@ -66,7 +67,7 @@ fn orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec<&str
 
 /// Returns the counter rules. Outbound packets are counted after the `filter` priority (0), and
 /// inbound packets before any filtering.
-fn rules(table: &str, probe: &ReachProbe, device: &str) -> String {
+fn render_ruleset(table: &str, probe: &ReachProbe, device: &str) -> String {
     let host = probe.target.ip();
     let (family, echo) = match host {
         IpAddr::V4(_) => ("ip", "icmp"),
@@ -74,15 +75,15 @@ fn rules(table: &str, probe: &ReachProbe, device: &str) -> String {
     };
     // Render the nftables match for one direction of the probe. Each argument is `sport` or
     // `dport`.
-    let flow = |theirs: &str, ours: &str| {
+    let flow = |remote_port_field: &str, local_port_field: &str| {
         let protocol = match probe.kind {
             ProbeKind::Tcp => "tcp",
             ProbeKind::Udp => "udp",
             ProbeKind::Icmp => return format!("{echo} type {{ echo-request, echo-reply }}"),
         };
-        let mut text = format!("{protocol} {theirs} {}", probe.target.port());
+        let mut text = format!("{protocol} {remote_port_field} {}", probe.target.port());
         if probe.source_port != 0 {
-            let _ = write!(text, " {protocol} {ours} {}", probe.source_port);
+            let _ = write!(text, " {protocol} {local_port_field} {}", probe.source_port);
         }
         text
     };
@@ -104,7 +105,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::firewall::nft;
+    use crate::firewall::run_nft;
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     fn test_probe(target: &str, kind: ProbeKind) -> ReachProbe {
@@ -119,8 +120,8 @@ mod tests {
 
     #[test]
     fn rules_match_only_probe_flow_on_other_devices() {
-        let web = rules("t", &test_probe("10.1.0.3:443", ProbeKind::Tcp), "getvpn0");
-        let ping = rules("t", &test_probe("[fd00::3]:0", ProbeKind::Icmp), "getvpn0");
+        let web = render_ruleset("t", &test_probe("10.1.0.3:443", ProbeKind::Tcp), "getvpn0");
+        let ping = render_ruleset("t", &test_probe("[fd00::3]:0", ProbeKind::Icmp), "getvpn0");
         for (rules, rule) in [
             (
                 &web,
@@ -154,7 +155,7 @@ mod tests {
         in_new_netns(|| {
             ip("link set lo up");
             // No process has PID 0, so this table is orphaned.
-            nft(&["add", "table", "inet", "getvpn-reach-0"], "").expect("a table");
+            run_nft(&["add", "table", "inet", "getvpn-reach-0"], "").expect("a table");
             for kind in [ProbeKind::Tcp, ProbeKind::Udp, ProbeKind::Icmp] {
                 for target in ["10.1.0.3:443", "[fd00::3]:443"] {
                     PlaintextCounter::new(&test_probe(target, kind), "getvpn0").expect("rules");
@@ -171,9 +172,13 @@ mod tests {
                 let (_, from) = theirs.recv_from(&mut [0]).expect("receive the probe");
                 theirs.send_to(b"!", from).expect("sent");
                 ours.recv_from(&mut [0]).expect("receive the response");
-                assert_eq!(counter.packets().expect("counters"), counted, "{device}");
+                assert_eq!(
+                    counter.read_packet_count().expect("counters"),
+                    counted,
+                    "{device}"
+                );
             }
-            let left = nft(&["list", "tables"], "").expect("a list").stdout;
+            let left = run_nft(&["list", "tables"], "").expect("a list").stdout;
             assert_eq!(String::from_utf8_lossy(&left), "");
         });
     }

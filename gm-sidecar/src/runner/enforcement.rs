@@ -13,20 +13,21 @@ use runtime::{clock, log_event};
 
 use crate::control::report::FirewallReport;
 use crate::firewall::{
-    Firewall, PlaintextSources, RulesetChange, has_legacy_nat, is_bypass, is_drop, is_exposure,
-    is_unmatched, records_sources, sync_snat_exemption,
+    Firewall, PlaintextSources, RulesetChange, has_legacy_nat, has_source_address_tracking,
+    is_bypass_counter, is_drop_counter, is_fail_open_counter, is_unmatched_source_counter,
+    sync_snat_exemption,
 };
 use crate::messages;
 use crate::network::{MulticastMirror, Network, NetworkError};
 
 /// Name of the readiness check that fails if the firewall rules cannot be installed.
-const FIREWALL_BLOCKER: &str = "guard";
+const FIREWALL_READINESS_CHECK: &str = "guard";
 /// Name of the readiness check that fails if the firewall rules cannot be verified.
-const UNVERIFIED_BLOCKER: &str = "guard verification";
+const FIREWALL_VERIFIED_READINESS_CHECK: &str = "guard verification";
 /// Name of the readiness check that fails if the protected interfaces carry no IP traffic.
-const INTERFACES_BLOCKER: &str = "interfaces";
+const INTERFACES_READINESS_CHECK: &str = "interfaces";
 /// Name of the readiness check that fails if the routes cannot be installed.
-const ROUTES_BLOCKER: &str = "routes";
+const ROUTES_READINESS_CHECK: &str = "routes";
 
 /// Maximum number of times the firewall rules are restored between two periodic checks. Stops a
 /// process that keeps changing them from starving the event loop.
@@ -34,9 +35,9 @@ const MAX_RESTORES_PER_CHECK: u32 = 100;
 
 /// Maximum number of sample flows to keep for traffic whose source matches no permit rule. Each
 /// sample is logged once.
-const MAX_UNMATCHED_SAMPLES: usize = 64;
+const MAX_UNMATCHED_FLOW_SAMPLES: usize = 64;
 
-pub(super) struct Enforcement {
+pub(super) struct PolicyEnforcer {
     firewall: Firewall,
     /// The traffic policy that the firewall currently enforces.
     installed_plan: Option<TrafficPlan>,
@@ -75,7 +76,7 @@ pub(super) struct Enforcement {
     pub(super) device_gone: Option<NetworkError>,
 }
 
-impl Enforcement {
+impl PolicyEnforcer {
     /// Creates the enforcer. The firewall rules for `plan` should already be installed.
     pub(super) fn new(
         firewall: Firewall,
@@ -122,12 +123,12 @@ impl Enforcement {
         let example = |(source, destination): &(_, _)| format!("{source} to {destination}");
         FirewallReport {
             installed: self.installed_plan.is_some(),
-            closed: member.is_closed(),
-            exposed: member.is_exposed(),
-            exposures: counted(is_exposure),
-            drops: counted(is_drop),
-            bypassed: counted(is_bypass),
-            unmatched: counted(is_unmatched),
+            closed: member.is_failing_closed(),
+            exposed: member.is_failing_open(),
+            exposures: counted(is_fail_open_counter),
+            drops: counted(is_drop_counter),
+            bypassed: counted(is_bypass_counter),
+            unmatched: counted(is_unmatched_source_counter),
             unmatched_examples: self.unmatched.iter().map(example).collect(),
         }
     }
@@ -138,13 +139,13 @@ impl Enforcement {
     }
 
     /// Returns the hosts that sent protected traffic in plaintext, as of the last check.
-    pub(super) fn plaintext_offenders(&self) -> &[Offender] {
-        self.plaintext_sources.recent()
+    pub(super) fn plaintext_senders(&self) -> &[Offender] {
+        self.plaintext_sources.recent_senders()
     }
 
-    fn record_unmatched(&mut self, seen: Vec<(IpAddr, IpAddr)>) {
+    fn record_unmatched_flows(&mut self, seen: Vec<(IpAddr, IpAddr)>) {
         for (source, destination) in seen {
-            if self.unmatched.len() < MAX_UNMATCHED_SAMPLES
+            if self.unmatched.len() < MAX_UNMATCHED_FLOW_SAMPLES
                 && self.unmatched.insert((source, destination))
             {
                 log_event!(&messages::SOURCE_NOT_COVERED, %source, %destination);
@@ -183,7 +184,7 @@ impl Enforcement {
 
     /// Sets the operator's address. The firewall accepts responses from this address after the next
     /// rule update.
-    pub(super) fn set_operator(&mut self, operator: Option<SocketAddr>) {
+    pub(super) fn set_operator_address(&mut self, operator: Option<SocketAddr>) {
         if self.firewall.operator != operator {
             self.firewall.operator = operator;
             self.firewall_stale = true;
@@ -192,14 +193,14 @@ impl Enforcement {
 
     /// Returns whether the firewall update for a new policy can wait. It can if the installed rules
     /// already block everything that the new policy blocks.
-    pub(super) fn can_defer(&self, plan: &TrafficPlan) -> bool {
+    pub(super) fn can_defer_update(&self, plan: &TrafficPlan) -> bool {
         let installed = self.installed_plan.as_ref();
         installed.is_some_and(|installed| installed.can_delay_switch_to(plan))
     }
 
     /// Returns whether the new policy switches any encrypted flow to plaintext.
-    pub(super) fn loosens(&self, plan: &TrafficPlan) -> bool {
-        self.desired_plan.is_loosened_by(plan)
+    pub(super) fn switches_flows_to_plaintext(&self, plan: &TrafficPlan) -> bool {
+        self.desired_plan.may_encrypt_more_than(plan)
     }
 
     /// Reads the firewall counters. If they suggest that the firewall has recorded new source
@@ -219,7 +220,7 @@ impl Enforcement {
         let recorded = |counters: &BTreeMap<String, u64>| -> u64 {
             let recorded = counters
                 .iter()
-                .filter(|(counter, _)| records_sources(counter));
+                .filter(|(counter, _)| has_source_address_tracking(counter));
             recorded.map(|(_, packets)| packets).sum()
         };
         let has_new_sources = recorded(&counted) != recorded(&self.current_counts);
@@ -230,10 +231,10 @@ impl Enforcement {
     /// Lists the installed firewall rules. Returns `false` if they are missing or have been
     /// modified.
     pub(super) fn inspect_firewall(&mut self) -> bool {
-        match self.firewall.inspect() {
+        match self.firewall.read_installed_table() {
             Ok(Some(snapshot)) => {
                 self.current_counts = snapshot.counters;
-                self.record_unmatched(snapshot.unmatched);
+                self.record_unmatched_flows(snapshot.unmatched);
                 self.plaintext_sources
                     .update(clock::now(), &snapshot.plaintext_sources);
                 match &self.listing {
@@ -253,19 +254,20 @@ impl Enforcement {
             }
             Ok(None) => false,
             Err(error) => {
-                self.report_unverified(&error);
+                self.report_verification_failure(&error);
                 true
             }
         }
     }
 
     /// Makes the member unready until a full check of the rules succeeds.
-    fn report_unverified(&mut self, error: &dyn std::fmt::Display) {
+    fn report_verification_failure(&mut self, error: &dyn std::fmt::Display) {
         if !std::mem::replace(&mut self.unverified, true) {
             tracing::warn!(%error, "cannot verify the firewall rules");
         }
         let reason = format!("cannot verify the firewall rules: {error}");
-        self.health.block(UNVERIFIED_BLOCKER, reason);
+        self.health
+            .block_readiness(FIREWALL_VERIFIED_READINESS_CHECK, reason);
     }
 
     /// Replaces the firewall rules if the traffic policy or the multicast rekey addresses changed.
@@ -287,7 +289,7 @@ impl Enforcement {
     pub(super) fn restore_firewall(&mut self, change: Option<RulesetChange>) {
         if change != Some(RulesetChange::NatChainAdded) {
             if self.restore_count >= MAX_RESTORES_PER_CHECK {
-                return self.report_unverified(&"another program keeps changing them");
+                return self.report_verification_failure(&"another program keeps changing them");
             }
             if change == Some(RulesetChange::Removed) || !self.inspect_firewall() {
                 self.restore_count += 1;
@@ -308,7 +310,7 @@ impl Enforcement {
                 self.firewall_stale |= self.firewall.host_has_nat != has_nat;
                 self.firewall.host_has_nat = has_nat;
             }
-            Err(error) => self.report_unverified(&error),
+            Err(error) => self.report_verification_failure(&error),
         }
     }
 
@@ -328,11 +330,13 @@ impl Enforcement {
             }
             stacked
                 .pop()
-                .map_or(network.check_in_use(), |it| Err(it.into()))
+                .map_or(network.check_has_address_or_route(), |it| Err(it.into()))
         });
         match checked {
-            Ok(()) => self.health.unblock(INTERFACES_BLOCKER),
-            Err(error) => self.health.block(INTERFACES_BLOCKER, error.to_string()),
+            Ok(()) => self.health.unblock_readiness(INTERFACES_READINESS_CHECK),
+            Err(error) => self
+                .health
+                .block_readiness(INTERFACES_READINESS_CHECK, error.to_string()),
         }
     }
 
@@ -346,12 +350,13 @@ impl Enforcement {
                 self.firewall_stale = false;
                 self.listing = None;
                 self.installed_plan = Some(self.desired_plan.clone());
-                self.health.unblock(FIREWALL_BLOCKER);
+                self.health.unblock_readiness(FIREWALL_READINESS_CHECK);
                 tracing::info!(closed = self.desired_plan.closed, "firewall rules active");
             }
             Err(error) => {
                 log_event!(&messages::FIREWALL_FAILED, %error);
-                self.health.block(FIREWALL_BLOCKER, error.to_string());
+                self.health
+                    .block_readiness(FIREWALL_READINESS_CHECK, error.to_string());
             }
         }
     }
@@ -362,10 +367,11 @@ impl Enforcement {
         let applied = network.apply(plan, self.tun).await;
         self.routes_applied = applied.is_ok();
         match applied {
-            Ok(()) => self.health.unblock(ROUTES_BLOCKER),
+            Ok(()) => self.health.unblock_readiness(ROUTES_READINESS_CHECK),
             Err(error) => {
                 log_event!(&messages::ROUTES_FAILED, %error);
-                self.health.block(ROUTES_BLOCKER, error.to_string());
+                self.health
+                    .block_readiness(ROUTES_READINESS_CHECK, error.to_string());
                 if matches!(error, NetworkError::DeviceGone(_)) {
                     self.device_gone = Some(error);
                 }
@@ -390,7 +396,8 @@ impl Enforcement {
             self.restore_firewall(None);
         }
         if !self.unverified {
-            self.health.unblock(UNVERIFIED_BLOCKER);
+            self.health
+                .unblock_readiness(FIREWALL_VERIFIED_READINESS_CHECK);
         }
         if self.installed_plan.as_ref() != Some(&self.desired_plan) {
             self.install_firewall();

@@ -29,26 +29,31 @@ impl EventLog {
         let left_out = match &event.kind {
             MemberEventKind::RekeyRejected { label, .. } => {
                 let limiter = self.rekey_rejections.entry((event.group_id, *label));
-                limiter.or_default().admit(now)
+                limiter.or_default().try_acquire(now)
             }
             _ => Some(0),
         };
         let Some(left_out) = left_out else {
             return messages::for_event(&event.kind).count();
         };
-        self.trace(now, event);
+        self.trace_event(now, event);
         log_member_event(event, left_out);
     }
 
     /// Counts a datagram that could not be sent, and logs one per second at most.
-    pub(super) fn send_failed(&self, now: Instant, remote: SocketAddr, error: &std::io::Error) {
-        match self.send_failures.admit(now) {
+    pub(super) fn record_send_failure(
+        &self,
+        now: Instant,
+        remote: SocketAddr,
+        error: &std::io::Error,
+    ) {
+        match self.send_failures.try_acquire(now) {
             Some(left_out) => log_event!(&messages::SEND_FAILED, %remote, %error, left_out),
             None => messages::SEND_FAILED.count(),
         }
     }
 
-    fn trace(&mut self, now: Instant, event: &MemberEvent) {
+    fn trace_event(&mut self, now: Instant, event: &MemberEvent) {
         let group = event.group_id;
         match &event.kind {
             MemberEventKind::RegistrationStarted { reason, .. } => {
@@ -60,16 +65,16 @@ impl EventLog {
                 policy_revision,
                 ..
             } => self.trace_registration(now, group, *key_server, |span| {
-                span.set("getvpn.result", "registered");
-                span.set("getvpn.key_server.identity", identity.clone());
+                span.set_attribute("getvpn.result", "registered");
+                span.set_attribute("getvpn.key_server.identity", identity.clone());
                 if let Some(revision) = policy_revision {
-                    span.set("getvpn.policy_revision", revision.to_string());
+                    span.set_attribute("getvpn.policy_revision", revision.to_string());
                 }
             }),
             MemberEventKind::RegistrationFailed { key_server, cause } => {
                 self.trace_registration(now, group, *key_server, |span| {
-                    span.set("getvpn.result", "failed");
-                    span.fail(cause.clone());
+                    span.set_attribute("getvpn.result", "failed");
+                    span.set_error(cause.clone());
                 });
             }
             MemberEventKind::RekeyAccepted {
@@ -82,17 +87,17 @@ impl EventLog {
                 let created_at = now.checked_sub(*age).unwrap_or(now);
                 traces::record("rekey", created_at, |span| {
                     let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
-                    span.set("getvpn.group_id", i64::from(group));
-                    span.set("getvpn.result", "accepted");
-                    span.set("getvpn.message_id", i64::from(*message_id));
-                    span.set("getvpn.spis", spis.join(","));
-                    span.set("getvpn.new_rekey_sa", *new_rekey_sa);
+                    span.set_attribute("getvpn.group_id", i64::from(group));
+                    span.set_attribute("getvpn.result", "accepted");
+                    span.set_attribute("getvpn.message_id", i64::from(*message_id));
+                    span.set_attribute("getvpn.spis", spis.join(","));
+                    span.set_attribute("getvpn.new_rekey_sa", *new_rekey_sa);
                 });
             }
             MemberEventKind::RekeyRejected { label, .. } => traces::record("rekey", now, |span| {
-                span.set("getvpn.group_id", i64::from(group));
-                span.set("getvpn.result", *label);
-                span.fail(*label);
+                span.set_attribute("getvpn.group_id", i64::from(group));
+                span.set_attribute("getvpn.result", *label);
+                span.set_error(*label);
             }),
             _ => {}
         }
@@ -111,10 +116,10 @@ impl EventLog {
         // the key server.
         let started_at = attempt.map_or(now, |(started_at, _)| started_at);
         traces::record("registration", started_at, |span| {
-            span.set("getvpn.group_id", i64::from(group));
-            span.set("getvpn.key_server", key_server.to_string());
+            span.set_attribute("getvpn.group_id", i64::from(group));
+            span.set_attribute("getvpn.key_server", key_server.to_string());
             if let Some((_, reason)) = attempt {
-                span.set("getvpn.reason", reason.label());
+                span.set_attribute("getvpn.reason", reason.label());
             }
             describe(span);
         });

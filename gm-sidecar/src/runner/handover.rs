@@ -21,7 +21,7 @@ use runtime::entropy;
 
 use super::{Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
-use crate::network::RoutingSlots;
+use crate::network::RoutingIdsInUse;
 
 /// Timeout for the new process to register during a handover.
 ///
@@ -39,7 +39,7 @@ pub(super) struct Predecessor(UnixStream);
 pub struct HandoverState {
     pub(super) predecessor: Predecessor,
     pub(super) fds: DatapathFds,
-    pub(super) routes: RoutingSlots,
+    pub(super) routes: RoutingIdsInUse,
 }
 
 impl HandoverState {
@@ -54,7 +54,7 @@ impl HandoverState {
         let fds = DatapathFds::receive(&stream, mark)?;
         let mut line = String::new();
         BufReader::new(&stream).read_line(&mut line)?;
-        if fds.queues() != queues {
+        if fds.queue_count() != queues {
             drop(fds);
             stream.shutdown(Shutdown::Write)?;
             return stream.read_to_end(&mut Vec::new()).map(|_| None);
@@ -73,7 +73,7 @@ impl HandoverState {
 pub struct Handover {
     pub(super) successor: UnixStream,
     pub(super) data_path: Handle,
-    pub(super) routes: RoutingSlots,
+    pub(super) routes: RoutingIdsInUse,
 }
 
 impl Handover {
@@ -117,7 +117,7 @@ impl Runner {
         self.install_data_plane();
         self.data_path.activate();
         let _ = predecessor.0.shutdown(Shutdown::Write);
-        self.enforce().await;
+        self.apply_policy_and_keys().await;
         tracing::info!(has_keys, "took over from the previous process");
     }
 

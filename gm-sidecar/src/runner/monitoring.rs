@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use gm_core::DropReason;
-use gm_core::member::SealedTotals;
+use gm_core::member::SaUsage;
 use nix::time::{ClockId, clock_gettime};
 use runtime::clock;
 use runtime::entropy;
@@ -17,9 +17,9 @@ use crate::{await_or_pending, messages};
 /// Interval for refreshing multicast memberships, counters and the status report.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ticks between polls of the firewall counters and the local source address.
-const POLL_TICKS: u64 = 5;
+const POLL_INTERVAL_TICKS: u64 = 5;
 /// Number of ticks between full checks, which catch changes that produced no netlink event.
-const FULL_CHECK_TICKS: u64 = 300;
+const FULL_CHECK_INTERVAL_TICKS: u64 = 300;
 
 /// Threshold for IV exhaustion. The member replaces its Sender-ID when any SA has fewer IVs left
 /// than this.
@@ -86,7 +86,7 @@ impl Runner {
                     self.kernel_events.rules = None;
                 });
                 self.enforcement.restore_firewall(change.ok());
-                self.update_tables();
+                self.sync_nftables_tables();
             }
             KernelEvent::Network(result) => {
                 if let Err(error) = result {
@@ -121,13 +121,13 @@ impl Runner {
         }
         self.enforcement.multicast.update();
         if let Some(address) = &self.operator {
-            self.enforcement.set_operator(*address.borrow());
+            self.enforcement.set_operator_address(*address.borrow());
         }
-        if ticks.is_multiple_of(POLL_TICKS) {
-            let full_check =
-                !self.kernel_events.is_fully_subscribed() || ticks.is_multiple_of(FULL_CHECK_TICKS);
+        if ticks.is_multiple_of(POLL_INTERVAL_TICKS) {
+            let full_check = !self.kernel_events.is_fully_subscribed()
+                || ticks.is_multiple_of(FULL_CHECK_INTERVAL_TICKS);
             self.enforcement.verify_firewall(full_check);
-            self.update_tables();
+            self.sync_nftables_tables();
             if full_check || !self.enforcement.routes_applied {
                 self.check_network().await;
             }
@@ -135,7 +135,7 @@ impl Runner {
             // while it is renewed.
             self.check_source_address().await;
         }
-        self.observe_packets();
+        self.process_packet_counters();
         self.latest.set(self.report());
     }
 
@@ -155,7 +155,7 @@ impl Runner {
     }
 
     /// Passes the data path's counters to the state machine and logs new drops.
-    fn observe_packets(&mut self) {
+    fn process_packet_counters(&mut self) {
         let statistics = self.data_path.sa_statistics();
         let nearly_exhausted: Vec<_> = statistics
             .iter()
@@ -168,7 +168,7 @@ impl Runner {
             .collect();
         let now = clock::now();
         let counters = self.data_path.counters();
-        for (reason, packets) in self.drop_log.take_due(now, &counters.drops) {
+        for (reason, packets) in self.drop_log.take_drops_to_log(now, &counters.drops) {
             let reason = reason.label();
             runtime::log_event!(&messages::PACKETS_DROPPED, reason, packets);
         }
@@ -177,7 +177,7 @@ impl Runner {
             .iter()
             .find(|(reason, _)| *reason == DropReason::OutsideTimeWindow)
             .map_or(0, |(_, count)| *count);
-        self.member.observe_packets(
+        self.member.check_clock_skew(
             now,
             outside_window,
             counters.totals.received_packets,
@@ -186,7 +186,7 @@ impl Runner {
         let sealed: Vec<_> = statistics
             .iter()
             .map(|statistics| {
-                let sealed = SealedTotals {
+                let sealed = SaUsage {
                     packets: statistics.totals.sent_packets,
                     bytes: statistics.totals.sent_bytes,
                 };
@@ -194,7 +194,7 @@ impl Runner {
             })
             .collect();
         for membership in self.member.memberships_mut() {
-            membership.observe_sealed(now, &sealed);
+            membership.check_volume_limits(now, &sealed);
             membership.handle_sender_id_exhausted(now, &nearly_exhausted);
         }
     }

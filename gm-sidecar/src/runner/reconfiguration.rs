@@ -9,10 +9,10 @@ use crate::config::Config;
 use crate::network_policies;
 
 /// Name of the readiness check that fails if the NetworkPolicy rules cannot be installed.
-const NETWORK_POLICIES_BLOCKER: &str = "network_policies";
+const NETWORK_POLICIES_READINESS_CHECK: &str = "network_policies";
 /// Name of the readiness check that fails if the member must restart to protect newly configured
 /// interfaces.
-const RESTART_BLOCKER: &str = "restart";
+const RESTART_READINESS_CHECK: &str = "restart";
 
 impl Runner {
     /// Applies the settings that can change at run time, and warns about changes that need a
@@ -45,15 +45,15 @@ impl Runner {
         {
             let reason =
                 "the configuration names new interfaces; restart the member to protect them";
-            self.health.block(RESTART_BLOCKER, reason);
+            self.health.block_readiness(RESTART_READINESS_CHECK, reason);
         } else {
-            self.health.unblock(RESTART_BLOCKER);
+            self.health.unblock_readiness(RESTART_READINESS_CHECK);
         }
         // Keep the current member name and TUN device, because they cannot change at run time.
         config.name.clone_from(&self.config.name);
         config.tun_device.clone_from(&self.config.tun_device);
         self.data_path
-            .set_multicast_copies(config.multicast_copies());
+            .set_multicast_replication(config.multicast_replication());
         let changed = self.member.reconfigure(
             settings,
             config.failure_mode,
@@ -74,17 +74,17 @@ impl Runner {
             "new configuration active"
         );
         if services_changed {
-            self.tables.configure(&config);
+            self.tables.load_configured_services(&config);
         }
         self.config = config;
-        self.update_tables();
+        self.sync_nftables_tables();
         self.join_rekey_groups();
     }
 
     /// Reinstalls any outdated or missing nftables tables for member addresses, Services and
     /// NetworkPolicies.
-    pub(super) fn update_tables(&mut self) {
-        self.tables.verify();
+    pub(super) fn sync_nftables_tables(&mut self) {
+        self.tables.restore_if_needed();
         let MemberConfig {
             name,
             tun_device,
@@ -97,12 +97,13 @@ impl Runner {
             match network_policies::install(name, tun_device, network_policies.as_ref()) {
                 Ok(()) => {
                     self.policies_outdated = false;
-                    self.health.unblock(NETWORK_POLICIES_BLOCKER);
+                    self.health
+                        .unblock_readiness(NETWORK_POLICIES_READINESS_CHECK);
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot update the NetworkPolicy rules; retrying");
                     self.health
-                        .block(NETWORK_POLICIES_BLOCKER, error.to_string());
+                        .block_readiness(NETWORK_POLICIES_READINESS_CHECK, error.to_string());
                 }
             }
         }

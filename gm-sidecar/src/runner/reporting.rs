@@ -3,24 +3,24 @@
 use runtime::clock;
 
 use super::Runner;
-use crate::control::access_list::access_list;
+use crate::control::access_list::build_access_list_report;
 use crate::control::offenders;
 use crate::control::report::{
-    DeviceReport, Report, fill_packet_counts, packet_report, replay_windows,
+    DeviceReport, Report, fill_packet_counts, packet_report, replay_window_report,
 };
 
 impl Runner {
     pub(super) fn report(&self) -> Report {
         let counters = self.data_path.counters();
         let statistics = self.data_path.sa_statistics();
-        let mut offenders = self.data_path.offenders();
-        offenders.extend_from_slice(self.enforcement.plaintext_offenders());
-        let ready = self.health.ready();
+        let mut offenders = self.data_path.replay_offenders();
+        offenders.extend_from_slice(self.enforcement.plaintext_senders());
+        let ready = self.health.check_readiness();
         let now = clock::now();
         let mut groups = self.member.status(now);
         for group in &mut groups {
             fill_packet_counts(&mut group.traffic_keys, &statistics);
-            group.last_offenders = offenders::for_group(group.group_id, &offenders, now);
+            group.last_offenders = offenders::build_group_report(group.group_id, &offenders, now);
         }
         Report {
             name: self.config.name.clone(),
@@ -42,8 +42,8 @@ impl Runner {
                 .filter(|(_, count)| *count > 0)
                 .map(|(reason, count)| (reason.label().to_owned(), *count))
                 .collect(),
-            replay_windows: replay_windows(self.data_path.replay_windows()),
-            access_list: access_list(&self.member.traffic_plan()),
+            replay_windows: replay_window_report(self.data_path.replay_window_usage()),
+            access_list: build_access_list_report(&self.member.traffic_plan()),
             groups,
         }
     }

@@ -14,7 +14,7 @@ use runtime::shutdown::{Shutdown, Trigger};
 use tokio::sync::mpsc;
 
 use super::drops::DropLogLimiter;
-use super::enforcement::Enforcement;
+use super::enforcement::PolicyEnforcer;
 use super::event_log::EventLog;
 use super::monitoring::KernelEvents;
 use super::{Handover, RunOptions, Runner, RunnerInputs};
@@ -67,7 +67,7 @@ pub async fn install_initial_firewall(
     };
     let plan = TrafficPlan::before_registration(closed, config.plaintext_before_registration());
     if closed {
-        let result = install_firewall_checked(&firewall, &plan).await;
+        let result = check_interfaces_and_install_firewall(&firewall, &plan).await;
         if let Err(RunError::Firewall(_)) = &result {
             block_with_routes(config, &plan).await;
         }
@@ -77,7 +77,7 @@ pub async fn install_initial_firewall(
         // not remove them.
         check_interfaces(&config.interfaces).await?;
     } else {
-        install_firewall_checked(&firewall, &plan).await?;
+        check_interfaces_and_install_firewall(&firewall, &plan).await?;
     }
     Ok((firewall, plan))
 }
@@ -101,7 +101,7 @@ async fn block_with_routes(config: &Config, plan: &TrafficPlan) {
 
 /// Validates the interfaces and installs the rules for `plan`. Errors: Returns a [`RunError`]. If
 /// an interface cannot be protected, first calls [`ensure_fallback_rules`].
-pub(crate) async fn install_firewall_checked(
+pub(crate) async fn check_interfaces_and_install_firewall(
     firewall: &Firewall,
     plan: &TrafficPlan,
 ) -> Result<(), RunError> {
@@ -163,7 +163,7 @@ pub async fn run(
     trigger: Trigger,
     shutdown: Shutdown,
 ) -> Result<Option<Handover>, RunError> {
-    let settings = credentials::group_settings(&config)?;
+    let settings = credentials::load_group_settings(&config)?;
     for (group, error) in
         credentials::certificate_warnings(&settings, runtime::clock::since_epoch().as_secs())
     {
@@ -174,7 +174,7 @@ pub async fn run(
     let key_servers = config.key_servers();
     let mut ike = IkeSockets::bind(config.ike.port, config.network.mark, &key_servers)?;
     let health = Health::new();
-    health.block("keys", "not registered yet");
+    health.block_readiness("keys", "not registered yet");
     inputs.tables.start(&config, health.clone())?;
     let (device, policies) = (&config.tun_device, config.network_policies.as_ref());
     network_policies::install(&config.name, device, policies)?;
@@ -190,19 +190,19 @@ pub async fn run(
         warn_about_other_tunnels(&config.tun_device).await;
     }
     let control = control::bind(&config.control_socket()).map_err(RunError::Endpoint)?;
-    if let Err(error) = privileges::drop_unneeded() {
+    if let Err(error) = privileges::drop_unneeded_capabilities() {
         tracing::warn!(%error, "continuing with more privileges than needed");
     }
     let data_path = start_data_path(&config, &network, fds).await?;
     if firewall.restrict_mark_to_ports.is_some() {
-        raw_sockets::block_frames_to_device(&firewall);
+        raw_sockets::block_raw_frames_on_tun(&firewall);
     }
-    if let Some(datagrams) = data_path.ike_datagrams() {
+    if let Some(datagrams) = data_path.take_ike_receiver() {
         ike.share_esp_port(datagrams, data_path.ike_sender());
     }
-    let unknown_spis = data_path.unknown_spi_events();
+    let unknown_spis = data_path.take_unknown_spi_receiver();
 
-    let registry = Arc::new(metrics::registry(inputs.latest.clone()));
+    let registry = Arc::new(metrics::build_registry(inputs.latest.clone()));
     let (commands, queue) = mpsc::channel(COMMAND_QUEUE_LEN);
     let endpoint = control::serve(
         control,
@@ -228,13 +228,13 @@ pub async fn run(
         config.plaintext_before_registration(),
         now,
     )
-    .with_roster(inputs.operator.is_some())
-    .open_until(options.open_until);
+    .with_member_to_member_rules(inputs.operator.is_some())
+    .with_fail_open_deadline(options.open_until);
     let interfaces = network.interface_indices().await?;
     let without_multicast = network.interfaces_without_multicast().await?;
     let kernel_events = KernelEvents::subscribe(&firewall.member);
     let tun = data_path.tun_index();
-    let mut enforcement = Enforcement::new(firewall, plan, &interfaces, tun, health.clone());
+    let mut enforcement = PolicyEnforcer::new(firewall, plan, &interfaces, tun, health.clone());
     enforcement.set_ike_ports(ike.ports());
     enforcement.set_key_servers(&key_servers);
     let mut runner = Runner {
@@ -269,7 +269,7 @@ pub async fn run(
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => Ok(Some(Handover {
             successor,
-            routes: runner.network.slots(),
+            routes: runner.network.routing_ids_in_use(),
             data_path: runner.data_path,
         })),
         None => runner
@@ -336,7 +336,7 @@ async fn start_data_path(
     }
     .map_err(RunError::DataPath)?;
     network.limit_gso_size(data_path.tun_index()).await;
-    data_path.set_multicast_copies(config.multicast_copies());
+    data_path.set_multicast_replication(config.multicast_replication());
     Ok(data_path)
 }
 

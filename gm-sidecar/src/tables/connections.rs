@@ -8,24 +8,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::services::ServiceProtocol;
-use gm_core::feed::{Change, Target};
+use gm_core::feed::{DnatChange, ServiceFrontend};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::netfilter::conntrack::{self, ConntrackTuple};
 
 /// Deletes the conntrack entries that `changes` have made stale.
-pub(super) fn delete_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
+pub(super) fn delete_stale(changes: &[DnatChange], nodes: &BTreeSet<IpAddr>) {
     let relevant = changes
         .iter()
         .filter(|it| it.before.is_none() || it.keep_flows.is_some());
-    let changes: BTreeMap<Target, &Change> = relevant.map(|it| (it.target, it)).collect();
+    let changes: BTreeMap<ServiceFrontend, &DnatChange> =
+        relevant.map(|it| (it.target, it)).collect();
     if changes.is_empty() {
         return;
     }
     let is_stale = |original: &ConntrackTuple, reply: &ConntrackTuple| {
         let address = original.destination?;
-        let target = Target {
+        let target = ServiceFrontend {
             family: Family::from_address(address),
             address: Some(address),
             protocol: match original.protocol? {
@@ -35,7 +36,7 @@ pub(super) fn delete_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
             },
             port: original.destination_port?,
         };
-        let node_port = Target {
+        let node_port = ServiceFrontend {
             address: None,
             ..target
         };

@@ -15,11 +15,11 @@ use crds::v1alpha1::ExposureReason::{self, Exception, Migrating, NoRule, Outside
 use crds::v1alpha1::FlowDirection::{self, Inbound, Outbound};
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
-use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, TrafficPlan};
 use gm_core::spd::Selector;
 
 use crate::firewall::{ND_AND_MLD_TYPES, family_keywords, selector_match, transport_match};
-use crate::netfilter::elements::Writer;
+use crate::netfilter::elements::SetElementClient;
 
 /// Maximum number of elements in each flow set.
 const SET_CAPACITY: usize = 512;
@@ -50,7 +50,7 @@ fn chain_name(direction: FlowDirection, reason: ExposureReason) -> String {
     format!("{direction:?}_{reason:?}").to_lowercase()
 }
 
-pub(super) fn sets() -> String {
+pub(super) fn render_sets() -> String {
     let seconds = FLOW_TIMEOUT.as_secs();
     let options =
         format!("size {SET_CAPACITY}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
@@ -77,7 +77,7 @@ fn peer_field(direction: FlowDirection) -> &'static str {
     }
 }
 
-pub(super) fn chains(rules: &RuleInputs) -> String {
+pub(super) fn render_chains(rules: &RuleInputs) -> String {
     let mut text = "chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n".to_owned();
     for (direction, reason) in flow_categories() {
         let (name, peer) = (chain_name(direction, reason), peer_field(direction));
@@ -135,25 +135,25 @@ pub(super) fn chains(rules: &RuleInputs) -> String {
              meta l4proto tcp ct state new,established goto classify_{name}\n\
              meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
              ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n}}",
-            classify(plan, direction)
+            render_classification_rules(plan, direction)
         );
     }
     text
 }
 
 /// Renders the nftables rules that classify plaintext client packets by `ExposureReason`.
-fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
+fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> String {
     let (mut exceptions, mut outsiders, mut members) =
         (String::new(), String::new(), String::new());
     for entry in &plan.entries {
         let selector = match (entry.origin, direction) {
-            (Origin::Local, Inbound) => entry.selector.mirrored(),
+            (Origin::Local, Inbound) => entry.selector.reversed(),
             _ => entry.selector.clone(),
         };
         let reason = match entry.treatment {
-            Treatment::Plaintext if is_for_replies(&selector) => continue,
-            Treatment::Plaintext => Exception,
-            Treatment::Protect { .. } => Migrating,
+            FlowAction::Plaintext if is_for_replies(&selector) => continue,
+            FlowAction::Plaintext => Exception,
+            FlowAction::Protect { .. } => Migrating,
         };
         let chain = chain_name(direction, reason);
         if selector.is_between_members() {
@@ -191,7 +191,7 @@ fn is_for_replies(selector: &Selector) -> bool {
 
 /// Reader for the flow sets of a table. All returned times are seconds since the last packet.
 pub(super) struct FlowReader<'a> {
-    pub(super) netlink: &'a mut Writer,
+    pub(super) netlink: &'a mut SetElementClient,
     pub(super) table: &'a str,
 }
 

@@ -5,9 +5,9 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{Problem, Report};
+use crds::feed::{MigrationProblem, Report};
 use crds::v1alpha1::MigrationStep;
-use gm_core::feed::{Probes, add_flows};
+use gm_core::feed::{ProbeTracker, report_unencrypted_flows};
 use runtime::clock;
 use tokio::time::MissedTickBehavior;
 
@@ -16,23 +16,23 @@ use super::probes::ProbeSocket;
 use super::{State, Tables};
 use crate::agent_api::{self, Request};
 use crate::await_or_pending;
-use crate::netfilter::tcp_conntrack::Connection;
+use crate::netfilter::tcp_conntrack::TcpTuple;
 use crate::open_connections::{self, TcpSockets};
 
 /// Interval between probes, and between reports during a migration.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for reading the recorded plaintext flows when no migration is in progress, in ticks. A
 /// new flow triggers a report to the operator.
-const READ_TICKS: u32 = 5;
+const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 /// Maximum time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Monitor {
-    probes: Probes,
+    probes: ProbeTracker,
     /// Open connections to Services that the node still DNATs and whose endpoints are unknown.
-    not_adopted: Vec<Connection>,
+    not_adopted: Vec<TcpTuple>,
     observes_since: Option<Instant>,
     /// The latest report and its creation time.
     report: Option<(Report, Instant)>,
@@ -40,7 +40,7 @@ pub(super) struct Monitor {
 
 impl Tables {
     /// Returns the current report if it is newer than `last`, and updates `last`.
-    pub(crate) fn report_after(&self, last: &mut Option<Instant>) -> Option<Report> {
+    pub(crate) fn poll_new_report(&self, last: &mut Option<Instant>) -> Option<Report> {
         let state = self.state();
         let (report, created_at) = state.monitor.report.as_ref()?;
         (last.replace(*created_at) != Some(*created_at)).then(|| report.clone())
@@ -66,7 +66,7 @@ impl Tables {
         let mut steps = state
             .replicas
             .values()
-            .map(|it| it.items()?.steps.get(own?));
+            .map(|it| it.group_state()?.steps.get(own?));
         own.is_some() && steps.all(|it| it == Some(&MigrationStep::InboundOnly))
     }
 
@@ -77,14 +77,14 @@ impl Tables {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut socket, mut ticks) = (None::<ProbeSocket>, 0_u32);
         loop {
-            let is_member = |address| self.state().step_with(address).is_some();
+            let is_member = |address| self.state().effective_migration_step(address).is_some();
             tokio::select! {
                 response = await_or_pending(socket.as_mut().map(|it| it.next_response(is_member))) => match response {
                     Ok(peer) => self.state().monitor.probes.handle_response(peer),
                     Err(_) => socket = None,
                 },
                 _ = ticker.tick() => {
-                    if !self.state().exchanges_probes() {
+                    if !self.state().should_exchange_probes() {
                         socket = None;
                     } else if socket.is_none() {
                         // If the bind fails, retry on the next tick. The previous member process
@@ -92,7 +92,7 @@ impl Tables {
                         let bound = ProbeSocket::bind().await;
                         socket = bound.inspect_err(|error| tracing::debug!(%error, "cannot open the socket for probes")).ok();
                     }
-                    self.state().handle_tick(socket.as_ref(), ticks.is_multiple_of(READ_TICKS));
+                    self.state().handle_tick(socket.as_ref(), ticks.is_multiple_of(FLOW_POLL_INTERVAL_TICKS));
                     self.changed.notify_waiters();
                     ticks = ticks.wrapping_add(1);
                 }
@@ -104,7 +104,7 @@ impl Tables {
 impl State {
     /// Returns whether to exchange probes with other members. This pod must be able to encrypt, and
     /// at least one member must still be migrating.
-    fn exchanges_probes(&self) -> bool {
+    fn should_exchange_probes(&self) -> bool {
         self.can_send
             && self
                 .kernel
@@ -112,7 +112,7 @@ impl State {
                 .is_some_and(|it| !it.roster.steps.is_empty())
     }
 
-    fn step_of(&self, address: &IpAddr) -> MigrationStep {
+    fn migration_step_of(&self, address: &IpAddr) -> MigrationStep {
         let listed = self
             .kernel
             .as_ref()
@@ -120,21 +120,24 @@ impl State {
         listed.copied().unwrap_or_default()
     }
 
-    fn own_step(&self) -> MigrationStep {
+    fn own_migration_step(&self) -> MigrationStep {
         let own = self.settings.iter().flat_map(|it| &it.addresses);
-        own.map(|it| self.step_of(it)).min().unwrap_or_default()
+        own.map(|it| self.migration_step_of(it))
+            .min()
+            .unwrap_or_default()
     }
 
     /// Returns the lower of this pod's migration step and the peer's step. Returns `None` if the
     /// peer is not a member.
-    fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
+    fn effective_migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let mut active = self
             .roster_groups
             .iter()
             .filter_map(|id| self.replicas.get(id));
-        active
-            .any(|it| it.contains(address))
-            .then(|| self.step_of(&address).min(self.own_step()))
+        active.any(|it| it.contains(address)).then(|| {
+            self.migration_step_of(&address)
+                .min(self.own_migration_step())
+        })
     }
 
     fn reader(&mut self) -> io::Result<FlowReader<'_>> {
@@ -152,7 +155,7 @@ impl State {
     fn handle_tick(&mut self, socket: Option<&ProbeSocket>, is_due: bool) {
         let is_migrating = self.settings.as_ref().is_some_and(|it| it.is_migrating);
         if !is_migrating {
-            self.monitor.probes = Probes::default();
+            self.monitor.probes = ProbeTracker::default();
         } else if let Ok(peers) = self.peers() {
             self.monitor.probes.start_round(&peers);
             if let Some(socket) = socket {
@@ -161,8 +164,8 @@ impl State {
                     .for_each(|peer| socket.send_request(*peer, self.mtu));
             }
         }
-        if is_due && self.exchanges_probes() && !self.monitor.not_adopted.is_empty() {
-            self.adopt_connections();
+        if is_due && self.should_exchange_probes() && !self.monitor.not_adopted.is_empty() {
+            self.take_over_node_nat();
         }
         if is_due || is_migrating {
             self.update_report(is_migrating);
@@ -172,7 +175,7 @@ impl State {
     /// Returns the members to probe: those that the pod has exchanged packets with or has an open
     /// connection to.
     fn peers(&mut self) -> io::Result<BTreeSet<IpAddr>> {
-        if self.own_step() == MigrationStep::Bidirectional {
+        if self.own_migration_step() == MigrationStep::Bidirectional {
             return Ok(BTreeSet::new());
         }
         let mut peers = BTreeSet::from_iter(self.reader()?.peers()?);
@@ -188,14 +191,14 @@ impl State {
                     .map(|it| it.ip()),
             );
         }
-        peers.retain(|it| self.step_with(*it).is_some());
+        peers.retain(|it| self.effective_migration_step(*it).is_some());
         Ok(peers)
     }
 
     /// Asks the node agent to update the conntrack entries of the pod's open connections. Call this
     /// after Services or migration steps change.
-    pub(super) fn adopt_connections(&mut self) {
-        match self.try_adopt() {
+    pub(super) fn take_over_node_nat(&mut self) {
+        match self.try_take_over_node_nat() {
             Ok(not_adopted) => self.monitor.not_adopted = not_adopted,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the pod's open connections; they may be reset")
@@ -203,20 +206,19 @@ impl State {
         }
     }
 
-    fn try_adopt(&self) -> io::Result<Vec<Connection>> {
+    fn try_take_over_node_nat(&self) -> io::Result<Vec<TcpTuple>> {
         let Some(kernel) = self.kernel.as_ref().filter(|it| it.is_tracking) else {
             return Ok(Vec::new());
         };
         let open = TcpSockets::list()?.open;
-        let is_to_service =
-            |it: &Connection| kernel.services.tcp_endpoints(it.destination).is_some();
-        let is_with_member = |it: &Connection| {
+        let is_to_service = |it: &TcpTuple| kernel.services.tcp_endpoints(it.destination).is_some();
+        let is_with_member = |it: &TcpTuple| {
             self.replicas
                 .values()
                 .any(|group| group.contains(it.destination.ip()))
         };
         let untranslated =
-            open_connections::filter_without_nat(open.iter().copied().filter(is_to_service))?;
+            open_connections::connections_without_nat(open.iter().copied().filter(is_to_service))?;
         let is_needed = open
             .iter()
             .any(|it| is_to_service(it) || is_with_member(it));
@@ -262,17 +264,19 @@ impl State {
             denies_outsiders: self.settings.as_ref().is_some_and(|it| it.denies_outsiders),
             ..Report::default()
         };
-        let step = self.own_step();
+        let step = self.own_migration_step();
         self.monitor.probes.set_step(step);
-        self.monitor.probes.add_to(&mut report);
-        add_flows(&mut report, flows, |peer| self.step_with(peer));
+        self.monitor.probes.add_to_report(&mut report);
+        report_unencrypted_flows(&mut report, flows, |peer| {
+            self.effective_migration_step(peer)
+        });
         let mut reported_peers = BTreeSet::new();
-        for Connection {
+        for TcpTuple {
             source,
             destination,
         } in &self.monitor.not_adopted
         {
-            let problem = Problem::NotAdopted {
+            let problem = MigrationProblem::NotAdopted {
                 port: source.port(),
                 service: *destination,
             };
@@ -281,14 +285,14 @@ impl State {
                 .as_ref()
                 .and_then(|it| it.services.tcp_endpoints(*destination));
             for peer in endpoints.unwrap_or_default().iter().map(|it| it.ip()) {
-                if self.step_with(peer) == Some(MigrationStep::InboundOnly)
+                if self.effective_migration_step(peer) == Some(MigrationStep::InboundOnly)
                     && reported_peers.insert(peer)
                 {
                     report.problems.push((peer, problem));
                 }
             }
         }
-        report.problems.truncate(Report::MAX_ITEMS);
+        report.problems.truncate(Report::MAX_LIST_LEN);
         Ok(report)
     }
 }

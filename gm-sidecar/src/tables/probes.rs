@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use gm_core::feed::HELLO_PORT;
 
-const REQUEST: u8 = 1;
-const RESPONSE: u8 = 2;
+const PROBE_TYPE_REQUEST: u8 = 1;
+const PROBE_TYPE_RESPONSE: u8 = 2;
 
 /// Dual-stack UDP socket for probes.
 pub(super) struct ProbeSocket {
@@ -34,7 +34,7 @@ impl ProbeSocket {
 
     pub(super) fn send_request(&self, peer: IpAddr, mtu: usize) {
         let headers = if peer.is_ipv4() { 28 } else { 48 };
-        self.send(REQUEST, mtu.saturating_sub(headers), peer);
+        self.send(PROBE_TYPE_REQUEST, mtu.saturating_sub(headers), peer);
     }
 
     fn send(&self, kind: u8, length: usize, peer: IpAddr) {
@@ -55,8 +55,10 @@ impl ProbeSocket {
             let (length, source) = self.socket.recv_buf_from(&mut self.buffer).await?;
             let peer = source.ip().to_canonical();
             match self.buffer.first() {
-                Some(&REQUEST) if is_member(peer) => self.send(RESPONSE, length, peer),
-                Some(&RESPONSE) => return Ok(peer),
+                Some(&PROBE_TYPE_REQUEST) if is_member(peer) => {
+                    self.send(PROBE_TYPE_RESPONSE, length, peer)
+                }
+                Some(&PROBE_TYPE_RESPONSE) => return Ok(peer),
                 _ => {}
             }
         }

@@ -1,8 +1,8 @@
 //! Sets an fwmark on packets to and from group members. The list of member addresses is called the
 //! roster.
 //!
-//! Routing and firewall rules match member-to-member traffic by [`ROSTER_MARK`] instead of by
-//! address. When a pod starts or stops, each member therefore updates only one nftables set
+//! Routing and firewall rules match member-to-member traffic by [`MEMBER_TRAFFIC_MARK`] instead of
+//! by address. When a pod starts or stops, each member therefore updates only one nftables set
 //! element.
 //!
 //! A packet is not marked while the migration step of its sender or receiver allows plaintext.
@@ -12,23 +12,23 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use crds::v1alpha1::MigrationStep;
-use gm_core::feed::{Changes, HELLO_PORT, LEARNED_TIMEOUT, Replica};
+use gm_core::feed::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, ReplicaChanges};
 use gm_core::ip::Family;
 
 use super::flows::{self, RuleInputs};
 use crate::firewall::{
-    FirewallError, ND_AND_MLD_TYPES, ROSTER_MARK, TableFamily, commit, family_keywords, has_table,
-    remove_table, selector_match,
+    FirewallError, MEMBER_TRAFFIC_MARK, ND_AND_MLD_TYPES, TableFamily, apply_nft_script,
+    family_keywords, has_table, remove_table, selector_match,
 };
-use crate::netfilter::elements::{Batch, Writer};
+use crate::netfilter::elements::{Batch, SetElementClient};
 
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
-const MAX_LEARNED: usize = 16_384;
+const MAX_LEARNED_ADDRESSES: usize = 16_384;
 
 /// Name of the nftables set of members that still send plaintext (migration step `InboundOnly`).
 /// `ACCEPTS_PLAINTEXT_SET` holds these members and those at `InboundOptional`.
-const SENDS_PLAIN: &str = "sends_plain";
-const ACCEPTS_PLAIN: &str = "accepts_plain";
+const SENDS_PLAINTEXT_SET: &str = "sends_plain";
+const ACCEPTS_PLAINTEXT_SET: &str = "accepts_plain";
 
 pub(super) fn table_name(member: &str) -> String {
     format!("getvpn_{member}_roster")
@@ -64,12 +64,12 @@ impl RosterTable {
     /// step changed.
     pub(super) fn update(
         &mut self,
-        writer: &mut Writer,
-        active: &[&Replica],
-        changes: &Changes,
+        writer: &mut SetElementClient,
+        active: &[&GroupReplica],
+        changes: &ReplicaChanges,
     ) -> Result<bool, FirewallError> {
         let is_current = std::mem::take(&mut self.is_current) && !changes.everything;
-        let old_steps = std::mem::replace(&mut self.steps, Replica::steps(active));
+        let old_steps = std::mem::replace(&mut self.steps, GroupReplica::migrating_members(active));
         if active.is_empty() {
             self.rules = None;
             if !is_current {
@@ -79,12 +79,12 @@ impl RosterTable {
             let mut batch = Batch::default();
             for &address in &changes.members {
                 let is_member = active.iter().any(|it| it.contains(address));
-                batch.set_address("members", address, is_member);
+                batch.add_or_remove_address("members", address, is_member);
                 if !is_member {
-                    batch.set_address("learned", address, false);
+                    batch.add_or_remove_address("learned", address, false);
                 }
             }
-            change_steps(&mut batch, &old_steps, &self.steps);
+            update_migration_step_sets(&mut batch, &old_steps, &self.steps);
             if !is_current || writer.commit(&self.name, batch).is_err() {
                 self.install(active)?;
             }
@@ -95,21 +95,21 @@ impl RosterTable {
 
     /// Rewrites the nftables sets of member addresses. Also rewrites the chains if `self.rules` is
     /// set. Keeps the addresses and flows that the kernel learned from traffic.
-    fn install(&self, active: &[&Replica]) -> Result<(), FirewallError> {
-        let (table, seconds) = (&self.name, LEARNED_TIMEOUT.as_secs());
-        let (mut sets, mut commands) = (flows::sets(), String::new());
+    fn install(&self, active: &[&GroupReplica]) -> Result<(), FirewallError> {
+        let (table, seconds) = (&self.name, LEARNED_MEMBER_TIMEOUT.as_secs());
+        let (mut sets, mut commands) = (flows::render_sets(), String::new());
         for (_, version) in [Family::V4, Family::V6].map(family_keywords) {
             let _ = writeln!(
                 sets,
-                "set learned_{version} {{ type {version}_addr; size {MAX_LEARNED}; flags dynamic,timeout; timeout {seconds}s; }}"
+                "set learned_{version} {{ type {version}_addr; size {MAX_LEARNED_ADDRESSES}; flags dynamic,timeout; timeout {seconds}s; }}"
             );
-            for set in ["members", SENDS_PLAIN, ACCEPTS_PLAIN] {
+            for set in ["members", SENDS_PLAINTEXT_SET, ACCEPTS_PLAINTEXT_SET] {
                 let _ = writeln!(sets, "set {set}_{version} {{ type {version}_addr; }}");
                 let _ = writeln!(commands, "flush set inet {table} {set}_{version}");
             }
         }
         if let Some(rules) = &self.rules {
-            let chains = chains(rules) + &flows::chains(rules);
+            let chains = render_chains(rules) + &flows::render_chains(rules);
             let _ = writeln!(
                 commands,
                 "flush table inet {table}\ntable inet {table} {{\n{chains}}}"
@@ -117,17 +117,17 @@ impl RosterTable {
         }
         let mut batch = Batch::default();
         for address in active.iter().flat_map(|it| it.members()) {
-            batch.set_address("members", address, true);
+            batch.add_or_remove_address("members", address, true);
         }
-        change_steps(&mut batch, &BTreeMap::new(), &self.steps);
-        commit(&format!(
+        update_migration_step_sets(&mut batch, &BTreeMap::new(), &self.steps);
+        apply_nft_script(&format!(
             "table inet {table} {{\n{sets}}}\n{commands}{}",
-            batch.commands(table)
+            batch.into_nft_commands(table)
         ))
     }
 }
 
-fn change_steps(
+fn update_migration_step_sets(
     batch: &mut Batch,
     old: &BTreeMap<IpAddr, MigrationStep>,
     new: &BTreeMap<IpAddr, MigrationStep>,
@@ -138,13 +138,13 @@ fn change_steps(
         .chain(new.keys())
     {
         for (set, highest) in [
-            (SENDS_PLAIN, MigrationStep::InboundOnly),
-            (ACCEPTS_PLAIN, MigrationStep::InboundOptional),
+            (SENDS_PLAINTEXT_SET, MigrationStep::InboundOnly),
+            (ACCEPTS_PLAINTEXT_SET, MigrationStep::InboundOptional),
         ] {
             let [before, after] =
                 [old, new].map(|it| it.get(address).is_some_and(|step| *step <= highest));
             if before != after {
-                batch.set_address(set, *address, after);
+                batch.add_or_remove_address(set, *address, after);
             }
         }
     }
@@ -155,31 +155,36 @@ fn change_steps(
 ///
 /// `own_field` and `peer_field` are `saddr` or `daddr`. A packet stays unmarked if its source or
 /// destination is in `plaintext_set`.
-fn mark_rules(chains: &mut String, own: &str, peer: &str, plain: &str) -> String {
+fn render_marking_rules(
+    chains: &mut String,
+    own_field: &str,
+    peer_field: &str,
+    plaintext_set: &str,
+) -> String {
     let (mark, mut rules) = (
-        format!("meta mark set {ROSTER_MARK:#x} accept"),
+        format!("meta mark set {MEMBER_TRAFFIC_MARK:#x} accept"),
         String::new(),
     );
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             chains,
-            "chain mark_{peer}_{version} {{\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
-             {ip} saddr != @{ACCEPTS_PLAIN}_{version} {ip} daddr != @{ACCEPTS_PLAIN}_{version} {mark}\n\
+            "chain mark_{peer_field}_{version} {{\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
+             {ip} saddr != @{ACCEPTS_PLAINTEXT_SET}_{version} {ip} daddr != @{ACCEPTS_PLAINTEXT_SET}_{version} {mark}\n\
              udp dport {HELLO_PORT} {mark}\n\
-             {ip} {own} @{ACCEPTS_PLAIN}_{version} update @peers_{version} {{ {ip} {peer} }}\n\
-             {ip} saddr != @{plain}_{version} {ip} daddr != @{plain}_{version} {mark}\n}}"
+             {ip} {own_field} @{ACCEPTS_PLAINTEXT_SET}_{version} update @peers_{version} {{ {ip} {peer_field} }}\n\
+             {ip} saddr != @{plaintext_set}_{version} {ip} daddr != @{plaintext_set}_{version} {mark}\n}}"
         );
         for set in ["members", "learned"] {
             let _ = writeln!(
                 rules,
-                "{ip} {peer} @{set}_{version} goto mark_{peer}_{version}"
+                "{ip} {peer_field} @{set}_{version} goto mark_{peer_field}_{version}"
             );
         }
     }
     rules
 }
 
-fn chains(
+fn render_chains(
     RuleInputs {
         plan,
         device,
@@ -197,7 +202,7 @@ fn chains(
         for field in ["saddr", "daddr"] {
             let _ = writeln!(
                 hellos,
-                "udp length != 8 {is_member} {ip} {field} @{ACCEPTS_PLAIN}_{version} meta mark set {ROSTER_MARK:#x} accept"
+                "udp length != 8 {is_member} {ip} {field} @{ACCEPTS_PLAINTEXT_SET}_{version} meta mark set {MEMBER_TRAFFIC_MARK:#x} accept"
             );
         }
         let _ = writeln!(hellos, "{is_member} drop\nudp length 8 {update}");
@@ -207,12 +212,15 @@ fn chains(
     // Do not learn addresses from packets that match a network-based rule, because their source may
     // be a host behind a gateway.
     let mut by_networks = String::new();
-    for selector in plan.protected().filter(|it| !it.is_between_members()) {
+    for selector in plan
+        .protected_selectors()
+        .filter(|it| !it.is_between_members())
+    {
         let _ = writeln!(by_networks, "{} accept", selector_match(selector));
     }
     let mut marking = String::new();
-    let outbound = mark_rules(&mut marking, "saddr", "daddr", SENDS_PLAIN);
-    let inbound = mark_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAIN);
+    let outbound = render_marking_rules(&mut marking, "saddr", "daddr", SENDS_PLAINTEXT_SET);
+    let inbound = render_marking_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAINTEXT_SET);
     // Mark outbound packets in two chains. The `route` chain runs after Service DNAT. The `leaving`
     // chain runs just before the firewall. It marks forwarded packets and restores marks that other
     // rules overwrote.

@@ -13,17 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{Items, Settings};
-use gm_core::feed::{Change, Changes, Target, Translations};
+use crds::feed::{FeedState, SubscriptionSettings};
+use gm_core::feed::{DnatChange, DnatTable, ReplicaChanges, ServiceFrontend};
 use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::connections;
 use crate::firewall::{
-    FirewallError, TableFamily, commit, delete_table_commands, family_keywords, has_table,
-    remove_table,
+    FirewallError, TableFamily, apply_nft_script, delete_table_commands, family_keywords,
+    has_table, remove_table,
 };
-use crate::netfilter::elements::{Batch, Field, Value, Writer};
+use crate::netfilter::elements::{Batch, Field, SetElementClient, Value};
 
 /// Maximum number of attempts to draw a valid random endpoint index. Each attempt succeeds more
 /// than half the time, so this limit skews load balancing by less than 0.1%.
@@ -31,7 +31,7 @@ const MAX_PICK_ATTEMPTS: usize = 10;
 
 /// Minimum endpoint capacity of the load-balancing chains, as a power of two. With room for 16
 /// endpoints, most Services can grow without new rules.
-const MIN_LEVEL: u32 = 4;
+const MIN_ENDPOINT_CAPACITY_LOG2: u32 = 4;
 
 /// Kind of Service address: `(IP version, is_node_port)`. Each kind has its own nftables maps and
 /// chains.
@@ -49,7 +49,7 @@ struct RuleInputs {
 pub(super) struct ServiceTable {
     name: String,
     mark: u32,
-    translations: Translations,
+    translations: DnatTable,
     nodes: BTreeSet<IpAddr>,
     passthrough: BTreeSet<IpAddr>,
     rules: RuleInputs,
@@ -68,7 +68,7 @@ impl ServiceTable {
         Self {
             name: table_name(member),
             mark,
-            translations: Translations::new(seed),
+            translations: DnatTable::new(seed),
             nodes: BTreeSet::new(),
             passthrough: BTreeSet::new(),
             rules: RuleInputs::default(),
@@ -77,7 +77,7 @@ impl ServiceTable {
     }
 
     /// Marks the table as outdated if another process has removed it.
-    pub(super) fn verify(&mut self) {
+    pub(super) fn invalidate_if_missing(&mut self) {
         self.is_current &=
             self.rules == RuleInputs::default() || has_table(TableFamily::Inet, &self.name);
     }
@@ -86,10 +86,10 @@ impl ServiceTable {
     /// After an error, the next call rewrites the whole table.
     pub(super) fn update(
         &mut self,
-        writer: &mut Writer,
-        sources: &[&Items],
-        settings: &Settings,
-        changes: &Changes,
+        writer: &mut SetElementClient,
+        sources: &[&FeedState],
+        settings: &SubscriptionSettings,
+        changes: &ReplicaChanges,
     ) -> Result<bool, FirewallError> {
         let mut batch = Batch::default();
         let before = self.rules.clone();
@@ -101,7 +101,7 @@ impl ServiceTable {
             let has_changed = |key: &str| changes.everything || changes.ports.contains(key);
             changed = self.translations.update(sources, settings, has_changed);
         }
-        for Change {
+        for DnatChange {
             target,
             before,
             after,
@@ -109,8 +109,12 @@ impl ServiceTable {
         } in &changed
         {
             if let Some(endpoints) = after {
-                let known = self.rules.levels.entry(kind(*target)).or_insert(MIN_LEVEL);
-                *known = level(endpoints).max(*known);
+                let known = self
+                    .rules
+                    .levels
+                    .entry(target_kind(*target))
+                    .or_insert(MIN_ENDPOINT_CAPACITY_LOG2);
+                *known = endpoint_capacity_log2(endpoints).max(*known);
             }
             replace_endpoints(&mut batch, *target, before.as_deref(), after.as_deref());
         }
@@ -130,7 +134,7 @@ impl ServiceTable {
         self.translations.tcp_endpoints(address, &self.nodes)
     }
 
-    fn update_addresses(&mut self, sources: &[&Items], batch: &mut Batch) {
+    fn update_addresses(&mut self, sources: &[&FeedState], batch: &mut Batch) {
         let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
         let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
         // Let the node handle a Service's DNAT only if no group has a member among the endpoints.
@@ -145,7 +149,7 @@ impl ServiceTable {
             ),
         ] {
             for address in old.symmetric_difference(&new) {
-                batch.set_address(set, *address, new.contains(address));
+                batch.add_or_remove_address(set, *address, new.contains(address));
             }
             *old = new;
         }
@@ -161,15 +165,18 @@ impl ServiceTable {
         let mut batch = Batch::default();
         for (set, addresses) in [("nodes", &self.nodes), ("passed", &self.passthrough)] {
             for address in addresses {
-                batch.set_address(set, *address, true);
+                batch.add_or_remove_address(set, *address, true);
             }
         }
         for (target, endpoints) in self.translations.iter() {
             replace_endpoints(&mut batch, target, None, Some(endpoints));
         }
         let (name, rules) = (&self.name, self.rules.render(self.mark));
-        let (reset, elements) = (delete_table_commands("inet", name), batch.commands(name));
-        commit(&format!(
+        let (reset, elements) = (
+            delete_table_commands("inet", name),
+            batch.into_nft_commands(name),
+        );
+        apply_nft_script(&format!(
             "{reset}table inet {name} {{\n{rules}}}\n{elements}"
         ))
     }
@@ -185,7 +192,10 @@ impl RuleInputs {
         text.push_str("chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n");
         let mut lookups = String::new();
         for (&(family, is_node_port), &levels) in &self.levels {
-            let ((ip, version), kind) = (family_keywords(family), prefix((family, is_node_port)));
+            let ((ip, version), kind) = (
+                family_keywords(family),
+                map_and_chain_prefix((family, is_node_port)),
+            );
             let (condition, key) = match is_node_port {
                 true => (format!("{ip} daddr @nodes_{version} "), String::new()),
                 false => (String::new(), format!("{ip} daddr . ")),
@@ -239,28 +249,28 @@ impl RuleInputs {
     }
 }
 
-fn kind(target: Target) -> TargetKind {
+fn target_kind(target: ServiceFrontend) -> TargetKind {
     (target.family, target.address.is_none())
 }
 
 /// Returns the prefix for nftables map and chain names, such as `service_ipv4`.
-fn prefix((family, is_node_port): TargetKind) -> String {
+fn map_and_chain_prefix((family, is_node_port): TargetKind) -> String {
     let scope = if is_node_port { "node" } else { "service" };
     format!("{scope}_{}", family_keywords(family).1)
 }
 
-fn level(endpoints: &[SocketAddr]) -> u32 {
+fn endpoint_capacity_log2(endpoints: &[SocketAddr]) -> u32 {
     endpoints.len().next_power_of_two().ilog2()
 }
 
 /// Adds the nftables map updates that replace a Service port's endpoints to `batch`.
 fn replace_endpoints(
     batch: &mut Batch,
-    target: Target,
+    target: ServiceFrontend,
     before: Option<&[SocketAddr]>,
     after: Option<&[SocketAddr]>,
 ) {
-    let kind = prefix(kind(target));
+    let kind = map_and_chain_prefix(target_kind(target));
     let number = target.protocol.number();
     let key = |index: Option<u32>| {
         let address = target.address.map(Field::Address).into_iter();
@@ -269,7 +279,7 @@ fn replace_endpoints(
     };
     let chain = |endpoints: &[SocketAddr]| match endpoints {
         [] => "refuse".to_owned(),
-        _ => format!("{kind}_pick_{}", level(endpoints)),
+        _ => format!("{kind}_pick_{}", endpoint_capacity_log2(endpoints)),
     };
     let (old_chain, new_chain) = (before.map(chain), after.map(chain));
     if old_chain != new_chain {

@@ -5,15 +5,15 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use crds::feed::{Flow, Frontend, Group, Port, Update};
+use crds::feed::{Flow, Frontend, PortMapping, SubscribedGroup, Update};
 use crds::policy::MEMBERS;
 use crds::services::ServiceProtocol::{self, Tcp, Udp};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
-use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
-use crate::firewall::{commit, list};
+use crate::firewall::{apply_nft_script, run_nft_list};
 use crate::test_support::test_netns::{in_new_netns, ip};
 
 const GROUP: u32 = 7;
@@ -31,11 +31,11 @@ groups:
 struct TestPod {
     tables: Tables,
     health: Health,
-    items: Items,
+    items: FeedState,
 }
 
 impl TestPod {
-    fn start(items: Items) -> Self {
+    fn start(items: FeedState) -> Self {
         for command in [
             "link set lo up",
             "address add 10.244.0.99/24 dev lo",
@@ -44,16 +44,16 @@ impl TestPod {
             ip(command);
         }
         let (tables, health) = (Tables::default(), Health::new());
-        let groups = vec![Group {
+        let groups = vec![SubscribedGroup {
             group_id: GROUP,
             name: "shop/wan".to_owned(),
         }];
-        tables.set_feed_settings(Some(Settings {
+        tables.set_feed_settings(Some(SubscriptionSettings {
             groups,
-            ..Settings::default()
+            ..SubscriptionSettings::default()
         }));
         tables
-            .handle(GROUP, Response::Snapshot(items.clone()))
+            .handle_operator_update(GROUP, Response::Snapshot(items.clone()))
             .expect("handled");
         let config = Config::parse(CONFIG, Path::new("gm.yaml")).expect("a configuration");
         tables.start(&config, health.clone()).expect("installed");
@@ -64,11 +64,15 @@ impl TestPod {
         }
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut Items)) {
+    fn change(&mut self, change: impl FnOnce(&mut FeedState)) {
         let old = self.items.clone();
         change(&mut self.items);
         let update = Response::Update(Update::between(&old, &self.items));
-        assert!(self.tables.handle(GROUP, update).expect("written"));
+        assert!(
+            self.tables
+                .handle_operator_update(GROUP, update)
+                .expect("written")
+        );
     }
 
     /// Sets the endpoints for port 53 of `frontend`. Each endpoint is given as the last byte of its
@@ -79,7 +83,7 @@ impl TestPod {
         frontend: Option<&str>,
         endpoints: &[u8],
     ) {
-        let port = Port {
+        let port = PortMapping {
             frontends: [Frontend::new(protocol, frontend.map(address), 53)].into(),
             endpoints: endpoints
                 .iter()
@@ -101,11 +105,11 @@ fn member_to_member_plan() -> TrafficPlan {
     let mut plan = TrafficPlan::default();
     plan.entries.push(PlanEntry {
         origin: Origin::Group(GROUP),
-        treatment: Treatment::Protect {
+        treatment: FlowAction::Protect {
             outbound: true,
             inbound: true,
         },
-        selector: Selector::between(any, any),
+        selector: Selector::from_address_ranges(any, any),
     });
     plan
 }
@@ -131,7 +135,7 @@ fn distribution(listener: &TcpListener, to: &str) -> BTreeMap<SocketAddr, usize>
 
 /// Returns the table's handle, which changes when the table is replaced.
 fn table_handle() -> String {
-    let output = crate::firewall::nft(
+    let output = crate::firewall::run_nft(
         &["-a", "list", "table", "inet", &services::table_name("pod")],
         "",
     );
@@ -143,7 +147,7 @@ fn table_handle() -> String {
 #[ignore = "needs root"]
 fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
     in_new_netns(|| {
-        let mut pod = TestPod::start(Items::default());
+        let mut pod = TestPod::start(FeedState::default());
         let listener = TcpListener::bind(("0.0.0.0", 5300)).expect("a server");
         pod.change(|items| items.nodes = [address("192.0.2.1")].into());
         pod.set_endpoints(Tcp, None, &[9]);
@@ -172,13 +176,13 @@ fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
         let refused = TcpStream::connect(("10.96.0.7", 53)).expect_err("no endpoints");
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
 
-        commit("flush ruleset").expect("flushed");
-        pod.tables.verify();
+        apply_nft_script("flush ruleset").expect("flushed");
+        pod.tables.restore_if_needed();
         assert_eq!(
             distribution(&listener, "192.0.2.1"),
             [(endpoint(9), 400)].into()
         );
-        assert_eq!(pod.health.ready(), Ok(()));
+        assert_eq!(pod.health.check_readiness(), Ok(()));
     });
 }
 
@@ -186,7 +190,7 @@ fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
 #[ignore = "needs root"]
 fn endpoint_removal_moves_udp_flow_and_keeps_tcp_connection() {
     in_new_netns(|| {
-        let mut pod = TestPod::start(Items::default());
+        let mut pod = TestPod::start(FeedState::default());
         let [removed, replacement] = [3, 4].map(|last| {
             let server = UdpSocket::bind(endpoint(last)).expect("a server");
             server
@@ -221,9 +225,9 @@ fn endpoint_removal_moves_udp_flow_and_keeps_tcp_connection() {
 #[ignore = "needs root"]
 fn packets_to_a_cluster_ip_are_dropped_until_its_service_is_known() {
     in_new_netns(|| {
-        let mut pod = TestPod::start(Items {
+        let mut pod = TestPod::start(FeedState {
             service_networks: ["10.96.0.0/16".parse().expect("a network")].into(),
-            ..Items::default()
+            ..FeedState::default()
         });
         let client = UdpSocket::bind(("10.244.0.99", 0)).expect("a client");
         let sent = || ["10.96.0.7", "10.96.0.8"].map(|to| client.send_to(b"", (to, 53)).is_ok());
@@ -241,35 +245,41 @@ fn packets_to_a_cluster_ip_are_dropped_until_its_service_is_known() {
 #[ignore = "needs root"]
 fn roster_is_installed_only_while_a_rule_needs_it() {
     in_new_netns(|| {
-        let mut pod = TestPod::start(Items {
+        let mut pod = TestPod::start(FeedState {
             members: ["10.1.0.1", "fd00::1"].map(address).into(),
-            ..Items::default()
+            ..FeedState::default()
         });
         let mut plan = member_to_member_plan();
         let listed = || {
-            let text = list(&["table", "inet", &roster::table_name("pod")]).unwrap_or_default();
+            let text =
+                run_nft_list(&["table", "inet", &roster::table_name("pod")]).unwrap_or_default();
             ["10.1.0.1", "10.1.0.2", "fd00::1"].map(|it| text.contains(it))
         };
         assert_eq!(listed(), [false; 3]);
         // A running pod that joins a group allows plaintext until it has a policy.
-        pod.tables.finish_plan_update(&TrafficPlan::default(), 1400);
+        pod.tables
+            .finish_policy_update(&TrafficPlan::default(), 1400);
         assert!(pod.tables.install_rosters(&plan, Vec::new()));
         assert_eq!(listed(), [true, false, true]);
         assert!(!pod.tables.state().can_send, "hellos would be unencrypted");
-        pod.health.ready().expect_err("the pod is not admitted yet");
+        pod.health
+            .check_readiness()
+            .expect_err("the pod is not admitted yet");
         let admitted = Response::Admitted {
             pod: String::new(),
             behind: Vec::new(),
         };
-        pod.tables.handle(GROUP, admitted).expect("handled");
-        assert_eq!(pod.health.ready(), Ok(()));
+        pod.tables
+            .handle_operator_update(GROUP, admitted)
+            .expect("handled");
+        assert_eq!(pod.health.check_readiness(), Ok(()));
 
         pod.change(|items| items.members = ["10.1.0.2", "fd00::1"].map(address).into());
         assert_eq!(listed(), [false, true, true]);
         // A snapshot from a new leader may be incomplete, so it must not remove members
         // immediately.
         pod.tables
-            .handle(GROUP, Response::Snapshot(Items::default()))
+            .handle_operator_update(GROUP, Response::Snapshot(FeedState::default()))
             .expect("handled");
         assert_eq!(listed(), [false, true, true]);
 
@@ -278,7 +288,8 @@ fn roster_is_installed_only_while_a_rule_needs_it() {
             !pod.tables.install_rosters(&plan, Vec::new()),
             "this group has no feed"
         );
-        pod.tables.finish_plan_update(&TrafficPlan::default(), 1400);
+        pod.tables
+            .finish_policy_update(&TrafficPlan::default(), 1400);
         assert_eq!(listed(), [false; 3]);
     });
 }
@@ -288,10 +299,10 @@ fn roster_is_installed_only_while_a_rule_needs_it() {
 fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
     in_new_netns(|| {
         let member = address("10.1.0.1");
-        let pod = TestPod::start(Items {
+        let pod = TestPod::start(FeedState {
             members: [member].into(),
             steps: [(member, MigrationStep::InboundOnly)].into(),
-            ..Items::default()
+            ..FeedState::default()
         });
         ip("link add eth0 up arp off type veth peer other");
         ip("address add 10.1.0.9/24 dev eth0");
@@ -305,7 +316,7 @@ fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
                 client.send_to(b"", (to, port)).expect("sent");
             }
             pod.tables.state().update_report(true);
-            pod.tables.report_after(&mut None).expect("a report")
+            pod.tables.poll_new_report(&mut None).expect("a report")
         };
         let report = send(member, 7..8);
         let flow = Flow {

@@ -26,7 +26,7 @@ pub(crate) async fn start(directory: &Path, router: Router) -> String {
     let own = CertificateParams::new(vec!["operator.test".to_owned()]).expect("a name");
     let own = own.signed_by(&key, &issuer).expect("signed");
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let tls = ServerConfig::builder_with_provider(runtime::tls::provider())
+    let tls = ServerConfig::builder_with_provider(runtime::tls::crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("a version")
         .with_no_client_auth()
@@ -50,7 +50,7 @@ pub(crate) async fn start(directory: &Path, router: Router) -> String {
     };
     tokio::spawn(async move {
         let (_sender, tls) = watch::channel(Arc::new(tls));
-        let (_trigger, shutdown) = Shutdown::manual();
+        let (_trigger, shutdown) = Shutdown::without_signal_handlers();
         https::serve(endpoint, listener, tls, router, shutdown).await;
     });
     runtime::tls::fingerprint(certificate.der())

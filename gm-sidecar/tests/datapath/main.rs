@@ -119,7 +119,7 @@ fn delivers_datagrams_larger_than_path_mtu() {
 #[ignore = "needs root"]
 fn rejects_replayed_packet() {
     let pair = start_pair(PairOptions {
-        anti_replay: AntiReplay::COUNTER,
+        anti_replay: AntiReplay::COUNTER_BASED,
         ..PairOptions::default()
     });
     let capture = Capture::start(&pair.left);
@@ -139,7 +139,7 @@ fn rejects_replayed_packet() {
     let offenders: Vec<_> = pair
         .right
         .handle
-        .offenders()
+        .replay_offenders()
         .iter()
         .map(|offender| {
             (
@@ -226,7 +226,7 @@ fn an_unknown_spi_is_reported_once_a_second_at_most() {
     let mut events = pair
         .right
         .handle
-        .unknown_spi_events()
+        .take_unknown_spi_receiver()
         .expect("not taken yet");
     pair.right.clear_data_plane();
     let start = Instant::now();

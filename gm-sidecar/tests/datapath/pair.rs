@@ -14,7 +14,7 @@ use gm_core::data_plane::{
 use gm_core::esp::Encapsulation;
 use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
-use gm_core::sad::Queues;
+use gm_core::sad::QueueCount;
 use gm_core::spd::{Action, AddressRange, Rule, Selector};
 use gm_sidecar::datapath::{self, Config, Handle};
 use nix::sched::{CloneFlags, setns};
@@ -33,7 +33,7 @@ pub(crate) struct PairOptions {
     pub(crate) encapsulation: Encapsulation,
     pub(crate) anti_replay: AntiReplay,
     pub(crate) link_mtu: u16,
-    pub(crate) queues: Queues,
+    pub(crate) queues: QueueCount,
 }
 
 impl Default for PairOptions {
@@ -43,7 +43,7 @@ impl Default for PairOptions {
             // Use a generous time window, because a busy machine may delay packets.
             anti_replay: AntiReplay::with_time_window(TIMEOUT),
             link_mtu: 1500,
-            queues: Queues::ONE,
+            queues: QueueCount::ONE,
         }
     }
 }

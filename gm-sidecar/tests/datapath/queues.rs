@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
-use gm_core::sad::Queues;
+use gm_core::sad::QueueCount;
 use test_support::wait_until;
 
 use super::pair::{Pair, PairOptions, TIMEOUT, start_pair};
@@ -19,7 +19,7 @@ fn four_queues(encapsulation: Encapsulation) -> Pair {
         // Disable anti-replay, so that a packet received by two queues would show up as a
         // duplicate.
         anti_replay: AntiReplay::NONE,
-        queues: Queues::new(4).expect("a power of two"),
+        queues: QueueCount::new(4).expect("a power of two"),
         ..PairOptions::default()
     })
 }

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 
-use gm_sidecar::ike::{IkeSockets, RekeyGroup};
+use gm_sidecar::ike::{IkeSockets, RekeyMulticastGroup};
 use test_support::wait_until;
 
 use super::namespace::{ChildGuard, Namespace};
@@ -59,7 +59,7 @@ fn joins_source_specific_group_and_ignores_other_senders() {
         let (group, key_server, other, fields) = family;
         let file = tempfile::NamedTempFile::new().expect("temporary file");
         let _capture = capture(&namespace, &file);
-        let rekey_group = RekeyGroup {
+        let rekey_group = RekeyMulticastGroup {
             address: SocketAddr::new(address(group), 848),
             sources: [address(key_server)].into(),
         };

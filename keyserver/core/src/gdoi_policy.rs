@@ -30,7 +30,7 @@ pub struct GdoiPayloads {
 }
 
 /// Returns the hash algorithm and encoding that `policy` specifies for rekey signatures.
-fn signature_form(policy: &GdoiPolicy) -> SignatureFormat {
+fn signature_format(policy: &GdoiPolicy) -> SignatureFormat {
     SignatureFormat {
         hash: match policy.signature_hash {
             GdoiSignatureHash::Sha256 => HashAlgorithm::Sha256,
@@ -59,8 +59,8 @@ fn esp_transform(encryption: EspEncryption) -> EspTransform {
 }
 
 /// Returns the signer for GDOI rekeys under `policy`, or `None` if `key` is not an RSA key.
-pub fn signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> Option<SigningKey> {
-    SigningKey::from_der(key.private_key.as_bytes(), signature_form(policy)).ok()
+pub fn load_rekey_signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> Option<SigningKey> {
+    SigningKey::from_der(key.private_key.as_bytes(), signature_format(policy)).ok()
 }
 
 /// Derives the SPI of the GDOI KEK from the SPI of the G-IKEv2 Rekey SA.
@@ -87,17 +87,20 @@ impl GdoiPayloads {
         time: LogTime,
     ) -> Option<()> {
         let gdoi = group.registration.gdoi.as_ref()?;
-        let signer = signer(signing_key, gdoi)?;
+        let signer = load_rekey_signer(signing_key, gdoi)?;
         let (address, port) = group_policy::rekey_destination(group);
         let family = if address.is_ipv4() { 4 } else { 6 };
         self.policy.kek = Some(KekPolicy {
             // Leave the source address unspecified, because it changes after a failover.
-            source: Endpoint::single(wire_policy::unspecified_address(family), GIKEV2_PORT),
-            destination: Endpoint::single(address, port),
+            source: Endpoint::from_single_address(
+                wire_policy::unspecified_address(family),
+                GIKEV2_PORT,
+            ),
+            destination: Endpoint::from_single_address(address, port),
             spi: kek_spi(sa.spi),
             key_length: AesKeyLength::Aes256,
             lifetime_seconds: ceil_lifetime_seconds(sa.ends.millis_since(time)),
-            signature_hash: signer.format().hash,
+            signature_hash: signer.signature_format().hash,
             signature_key_bits: u16::try_from(signer.signature_length() * 8).ok(),
             ack_requested: gdoi.acknowledgements,
             ignored_attributes: Vec::new(),
@@ -118,7 +121,7 @@ impl GdoiPayloads {
         time: LogTime,
     ) {
         let policy = &entry.association.policy;
-        let (source, destination) = wire_policy::selectors(policy, entry.family);
+        let (source, destination) = wire_policy::build_traffic_selectors(policy, entry.family);
         let endpoint = |selector: &TrafficSelector| Endpoint {
             addresses: selector.addresses,
             port: Some(selector.ports.start)
@@ -163,7 +166,7 @@ impl GdoiPayloads {
 
 /// Builds the policy and keys, without Sender-IDs, for a GDOI member that registers at `time`.
 /// Returns `None` if the group has no KEK yet.
-pub fn registration_payloads(group: &Group, time: LogTime) -> Option<GdoiPayloads> {
+pub fn build_registration_payloads(group: &Group, time: LogTime) -> Option<GdoiPayloads> {
     let (sa, signing_key) = (group.rekey_sa.as_ref()?, group.signing_key.as_ref()?);
     let policy = &group.policy;
     let mut payloads = GdoiPayloads::default();

@@ -11,12 +11,12 @@ use gikev2::wire::{
 
 use crate::log_time::LogTime;
 use crate::state::rekey_sa::RekeySa;
-use crate::state::traffic_key::{Association, Associations, TrafficKey};
+use crate::state::traffic_key::{GroupSa, GroupSaTable, TrafficKey};
 use crate::wire_policy;
 
 /// Key wrap algorithm of all Rekey SAs. IKE SAs use the same algorithm. Its 256-bit key is at least
 /// as long as the key of any supported cipher (RFC 9838 §3.1).
-const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
+const KEY_WRAP_ALGORITHM: KeyWrapId = KeyWrapId::KW_5649_256;
 
 /// UDP port of G-IKEv2.
 pub(crate) const GIKEV2_PORT: u16 = 848;
@@ -27,7 +27,7 @@ const IPPROTO_UDP: u8 = 17;
 #[derive(Clone, Copy)]
 pub struct TrafficKeyEntry<'a> {
     /// The security association that the key belongs to.
-    pub association: &'a Association,
+    pub association: &'a GroupSa,
     /// IP version: 4 or 6.
     pub family: u8,
     pub key: &'a TrafficKey,
@@ -36,12 +36,12 @@ pub struct TrafficKeyEntry<'a> {
 /// Returns the traffic keys that a member needs at `time`. For each active SA, these are the
 /// current key and any keys that activate later.
 pub fn current_and_staged_keys(
-    associations: &Associations,
+    associations: &GroupSaTable,
     time: LogTime,
 ) -> Vec<TrafficKeyEntry<'_>> {
     let mut keys = Vec::new();
     for (association, family, chain) in associations.chains().filter(|(it, ..)| !it.removed) {
-        let current = chain.current(time).map(|key| key.number);
+        let current = chain.active_key(time).map(|key| key.number);
         for key in chain.keys() {
             if Some(key.number) == current || (key.activates > time && key.retired.is_none()) {
                 keys.push(TrafficKeyEntry {
@@ -56,10 +56,10 @@ pub fn current_and_staged_keys(
 }
 
 /// Builds the GSA policy of a traffic key at `time`.
-pub fn data_policy(entry: &TrafficKeyEntry<'_>, time: LogTime) -> SaPolicy {
+pub fn build_data_sa_policy(entry: &TrafficKeyEntry<'_>, time: LogTime) -> SaPolicy {
     let policy = &entry.association.policy;
-    let (source, destination) = wire_policy::selectors(policy, entry.family);
-    let transforms = wire_policy::data_transforms(policy.encryption).to_vec();
+    let (source, destination) = wire_policy::build_traffic_selectors(policy, entry.family);
+    let transforms = wire_policy::build_data_sa_transforms(policy.encryption).to_vec();
     let mut data = DataSaPolicy::esp(entry.key.spi.into(), source, destination, transforms);
     data.lifetime_seconds = Some(ceil_lifetime_seconds(
         entry.key.expires_at().millis_since(time),
@@ -82,7 +82,7 @@ pub fn data_policy(entry: &TrafficKeyEntry<'_>, time: LogTime) -> SaPolicy {
 pub(crate) fn rekey_transforms() -> [Transform; 2] {
     [
         Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-        Transform::key_wrap(KEY_WRAP),
+        Transform::key_wrap(KEY_WRAP_ALGORITHM),
     ]
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn rekey_destination(group: &GroupPolicy) -> (IpAddr, u16) {
 ///
 /// `signature` is the rekey signature algorithm, as a DER AlgorithmIdentifier. Pass it for a
 /// registration response, and pass `None` for a rekey (RFC 9838 §4.4.2.1.1).
-pub fn rekey_policy(
+pub fn build_rekey_sa_policy(
     sa: &RekeySa,
     group: &GroupPolicy,
     time: LogTime,
@@ -143,7 +143,7 @@ pub struct GroupWideParams<'a> {
     pub revision: u64,
     /// Whether this GSA payload is sent by unicast or multicast, if it is part of a rekey.
     pub transport: &'a RekeyTransport,
-    pub associations: &'a Associations,
+    pub associations: &'a GroupSaTable,
     pub pseudotime_ms: u64,
     /// Whether the recipient is assigned Sender-IDs. True only when a sender registers.
     pub assigns_sender_ids: bool,
@@ -154,9 +154,9 @@ pub struct GroupWideParams<'a> {
 }
 
 /// Builds the group-wide policy of a GSA payload.
-pub fn group_wide_policy(params: &GroupWideParams<'_>) -> GroupWidePolicy {
+pub fn build_group_wide_policy(params: &GroupWideParams<'_>) -> GroupWidePolicy {
     let policy = params.policy;
-    let span_ms = wire_policy::rekey_span_ms(&policy.rekey, params.transport);
+    let span_ms = wire_policy::max_rekey_age_ms(&policy.rekey, params.transport);
     GroupWidePolicy {
         activation_delay_seconds: Some(ceil_seconds_u16(policy.activation_delay_ms)),
         deactivation_delay_seconds: Some(ceil_seconds_u16(policy.deactivation_delay_ms)),
@@ -166,7 +166,7 @@ pub fn group_wide_policy(params: &GroupWideParams<'_>) -> GroupWidePolicy {
         pseudotime_ms: Some(params.pseudotime_ms),
         access_list: params
             .include_access_list
-            .then(|| wire_policy::access_list(policy, params.associations)),
+            .then(|| wire_policy::build_access_list(policy, params.associations)),
         direction: params
             .include_access_list
             .then_some(match policy.direction {
@@ -181,7 +181,7 @@ pub fn group_wide_policy(params: &GroupWideParams<'_>) -> GroupWidePolicy {
 }
 
 /// Builds a GSA payload from SA policies and a group-wide policy.
-pub fn gsa_payload(
+pub fn build_gsa_payload(
     policies: Vec<SaPolicy>,
     group_wide: GroupWidePolicy,
 ) -> GroupSecurityAssociation {
@@ -221,7 +221,7 @@ mod tests {
         ];
         let mut transforms: Vec<Transform> = ciphers
             .into_iter()
-            .flat_map(wire_policy::data_transforms)
+            .flat_map(wire_policy::build_data_sa_transforms)
             .collect();
         let sa = RekeySa {
             spi: crate::state::spi::RekeySaSpi([1; 16]),
@@ -234,7 +234,7 @@ mod tests {
             "name": "voice", "groupId": 7, "securityAssociations": [],
         }))
         .expect("a policy");
-        let policy = rekey_policy(&sa, &group, LogTime::ZERO, None);
+        let policy = build_rekey_sa_policy(&sa, &group, LogTime::ZERO, None);
         transforms.extend_from_slice(policy.transforms());
         let wrap = policy
             .transforms()

@@ -94,7 +94,7 @@ impl MemberIdentity {
             ("KeyID", None) if !value.is_empty() => {
                 Identification::new(IdType::KEY_ID, value.as_bytes())
             }
-            ("Address", _) => Identification::address(value.parse().ok()?),
+            ("Address", _) => Identification::from_ip_address(value.parse().ok()?),
             ("DistinguishedName", Some(bytes)) => Identification::distinguished_name(&bytes),
             _ => return None,
         };
@@ -113,7 +113,7 @@ impl MemberIdentity {
 
     /// Encodes a certificate's expiry time as a pseudo-identity, so that it can be stored with the
     /// certificate's names. `not_after` is in UNIX seconds.
-    pub fn certificate_expiry_marker(not_after: i64) -> Self {
+    pub fn from_certificate_expiry(not_after: i64) -> Self {
         let seconds = u64::try_from(not_after).unwrap_or(0);
         Self {
             id_type: ID_TYPE_CERTIFICATE_EXPIRY,
@@ -131,7 +131,7 @@ impl MemberIdentity {
     }
 
     /// Creates the pseudo-identity that flags a member as registered over GDOI.
-    pub(crate) fn gdoi_marker() -> Self {
+    pub(crate) fn new_gdoi_flag() -> Self {
         Self {
             id_type: ID_TYPE_GDOI,
             bytes: Vec::new(),
@@ -141,39 +141,41 @@ impl MemberIdentity {
 
     /// Creates the pseudo-identity that flags a member as GDOI-capable. Such a member might know
     /// the GDOI KEK from an earlier GDOI registration.
-    pub(crate) fn gdoi_capable_marker() -> Self {
+    pub(crate) fn new_gdoi_capable_flag() -> Self {
         Self {
             id_type: ID_TYPE_GDOI_CAPABLE,
-            ..Self::gdoi_marker()
+            ..Self::new_gdoi_flag()
         }
     }
 
     /// Returns the certificate's names, excluding `self`. Appends a pseudo-identity that holds the
     /// certificate's expiry time.
-    pub(crate) fn other_names_and_expiry(
+    pub(crate) fn other_certificate_names_and_expiry(
         &self,
         certificate: Option<&PeerCertificate>,
     ) -> Vec<Self> {
-        let names = certificate.into_iter().flat_map(Self::all_in_certificate);
-        let expiry = certificate.map(|it| Self::certificate_expiry_marker(it.not_after()));
+        let names = certificate
+            .into_iter()
+            .flat_map(Self::identities_in_certificate);
+        let expiry = certificate.map(|it| Self::from_certificate_expiry(it.not_after()));
         names.filter(|name| name != self).chain(expiry).collect()
     }
 
     /// Returns whether this is the pseudo-identity that flags a GDOI member
     /// ([`Self::new_gdoi_flag`]).
-    pub(crate) fn is_gdoi_marker(&self) -> bool {
+    pub(crate) fn is_gdoi_flag(&self) -> bool {
         self.id_type == ID_TYPE_GDOI
     }
 
     /// Returns every identity that the holder of `certificate` may claim (RFC 4945 §3.1). An empty
     /// subject is skipped.
-    pub fn all_in_certificate(certificate: &PeerCertificate) -> impl Iterator<Item = Self> {
+    pub fn identities_in_certificate(certificate: &PeerCertificate) -> impl Iterator<Item = Self> {
         let subject = Some(certificate.subject()).filter(|subject| !subject.is_empty());
         let subject = subject.map(|subject| {
             let name = Identification::distinguished_name(certificate.subject_der());
             Self::new(&name, Some(subject))
         });
-        let alt_names = certificate.names().iter();
+        let alt_names = certificate.subject_alt_names().iter();
         subject
             .into_iter()
             .chain(alt_names.map(|name| Self::new(name, None)))
@@ -274,8 +276,8 @@ mod tests {
             Identification::fqdn("M-1.member"),
             Identification::new(IdType::KEY_ID, b"m-1"),
             Identification::new(IdType::KEY_ID, &[0, 27, 255]),
-            Identification::address([192, 0, 2, 1].into()),
-            Identification::address("2001:db8::1".parse().expect("an address")),
+            Identification::from_ip_address([192, 0, 2, 1].into()),
+            Identification::from_ip_address("2001:db8::1".parse().expect("an address")),
             Identification::distinguished_name(&[0x30, 3, 1, 2, 3]),
         ];
         for identification in identities {
@@ -306,7 +308,7 @@ mod tests {
 
     #[test]
     fn certificate_expiry_marker_has_no_identity_kind() {
-        let end = MemberIdentity::certificate_expiry_marker(1_782_864_000);
+        let end = MemberIdentity::from_certificate_expiry(1_782_864_000);
         assert_eq!(
             (end.certificate_expiry_ms(), end.kind()),
             (Some(1_782_864_000_000), None)

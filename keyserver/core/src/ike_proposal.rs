@@ -5,7 +5,7 @@ use gikev2::crypto::prf::Prf;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 
 /// Converts an IKE proposal from a group policy to the `gikev2` type.
-pub(crate) fn ike_proposal(proposal: policy::IkeProposal) -> IkeProposal {
+pub(crate) fn convert_ike_proposal(proposal: policy::IkeProposal) -> IkeProposal {
     let policy::IkeProposal {
         encryption: IkeEncryption::Aes256Gcm,
         prf,
@@ -49,12 +49,12 @@ mod tests {
             })
         });
         let texts: Vec<(String, String)> = all
-            .map(|it| (it.to_string(), ike_proposal(it).to_string()))
+            .map(|it| (it.to_string(), convert_ike_proposal(it).to_string()))
             .collect();
         assert_eq!(texts.len(), IkeProposal::all().count());
         assert!(texts.iter().all(|(policy, protocol)| policy == protocol));
         let defaults = RegistrationPolicy::default().proposals;
-        let defaults: Vec<IkeProposal> = defaults.into_iter().map(ike_proposal).collect();
+        let defaults: Vec<IkeProposal> = defaults.into_iter().map(convert_ike_proposal).collect();
         assert_eq!(
             defaults,
             IkeProposal::DEFAULT,

@@ -73,8 +73,8 @@ pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option
 }
 
 /// Returns whether a set of nodes is large enough to overlap every Raft majority.
-pub const fn intersects_every_majority(witnesses: usize, voters: usize) -> bool {
-    witnesses * 2 >= voters
+pub const fn intersects_every_majority(set_size: usize, voters: usize) -> bool {
+    set_size * 2 >= voters
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! [`state::State`]. Every change that must persist is emitted as a
 //! [`Command`](state::command::Command) for Raft to commit. Messages that depend on a command are
 //! sent only after the committed command has been passed to
-//! [`server::KeyServer::handle_committed`].
+//! [`server::KeyServer::apply_committed_command`].
 //!
 //! * [`state::command`] and [`outcome`] define the replicated commands and their results.
 //! * [`state`] is the state machine that applies the commands.

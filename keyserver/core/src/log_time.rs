@@ -101,7 +101,7 @@ impl LogClock {
 
     /// Converts a replicated timestamp to a local `Instant`. Returns `now` for a timestamp in the
     /// past.
-    pub fn instant_of(&self, now: Instant, at: LogTime) -> Instant {
+    pub fn local_instant_for(&self, now: Instant, at: LogTime) -> Instant {
         now + Duration::from_millis(at.millis_since(self.read(now)))
     }
 
@@ -115,7 +115,7 @@ impl LogClock {
     /// [`TICK_INTERVAL`] until the next command.
     ///
     /// Other commands never move the clock back, because a network partition may have delayed them.
-    pub fn observe(
+    pub fn update_from_command(
         &mut self,
         now: Instant,
         applied: LogTime,
@@ -169,7 +169,7 @@ impl LogClock {
     ///
     /// The result is based on Raft command timestamps. This keeps a wrong local wall clock from
     /// advancing the whole cluster's time.
-    pub fn follower_time(&self, now: Instant) -> LogTime {
+    pub fn read_as_secondary(&self, now: Instant) -> LogTime {
         if self.synced_to_primary {
             self.read(now)
         } else {
@@ -198,7 +198,7 @@ mod tests {
             clock.read(start + Duration::from_millis(70)),
             LogTime(5_070)
         );
-        clock.observe(
+        clock.update_from_command(
             start + Duration::from_millis(70),
             LogTime(9_000),
             false,
@@ -209,7 +209,7 @@ mod tests {
             LogTime(9_000)
         );
         assert_eq!(
-            clock.instant_of(start, LogTime(9_100)),
+            clock.local_instant_for(start, LogTime(9_100)),
             start + Duration::from_millis(100)
         );
     }
@@ -220,19 +220,19 @@ mod tests {
         let mut clock = LogClock::new(start, 3_700_000, LogTime(100_000), 100_000);
         clock.handle_primary_change();
         assert_eq!(clock.read(start), LogTime(3_700_000));
-        assert_eq!(clock.follower_time(start), LogTime(100_000));
-        clock.observe(start, LogTime(101_000), true, None);
+        assert_eq!(clock.read_as_secondary(start), LogTime(100_000));
+        clock.update_from_command(start, LogTime(101_000), true, None);
         let later = start + Duration::from_secs(7);
         assert_eq!(clock.read(later), LogTime(108_000));
-        assert_eq!(clock.follower_time(later), LogTime(108_000));
+        assert_eq!(clock.read_as_secondary(later), LogTime(108_000));
         // The new primary's time is behind this key server's extrapolated time.
         clock.handle_primary_change();
         assert_eq!(
-            clock.follower_time(later),
+            clock.read_as_secondary(later),
             LogTime(108_000),
             "no command from the new primary has been applied yet"
         );
-        clock.observe(later, LogTime(107_500), true, None);
+        clock.update_from_command(later, LogTime(107_500), true, None);
         assert_eq!(clock.read(later), LogTime(107_500));
     }
 
@@ -242,7 +242,7 @@ mod tests {
         let estimate_for_age = |age| {
             let mut clock = LogClock::new(start, 0, LogTime(1_000), 0);
             clock.handle_primary_change();
-            clock.observe(start, LogTime(50_000), true, age);
+            clock.update_from_command(start, LogTime(50_000), true, age);
             clock.read(start)
         };
         assert_eq!(estimate_for_age(Some(4_000)), LogTime(54_000));
@@ -258,15 +258,15 @@ mod tests {
         // ahead before the last command was written.
         let mut clock = LogClock::new(start, 3_760_000, LogTime(90_000), 90_000);
         for (old, age) in [(91_000, 3_669_000), (100_000, 60_000)] {
-            clock.observe(start, LogTime(old), false, Some(age));
+            clock.update_from_command(start, LogTime(old), false, Some(age));
         }
         assert_eq!(clock.read(start), LogTime(160_000));
         clock.handle_primary_change();
         // After a one-minute partition from the primary, the key server receives all missed
         // commands at once.
-        clock.observe(start, LogTime(160_000), true, None);
+        clock.update_from_command(start, LogTime(160_000), true, None);
         for late in [161_000, 200_000, 215_000] {
-            clock.observe(start + minute, LogTime(late), true, None);
+            clock.update_from_command(start + minute, LogTime(late), true, None);
         }
         assert_eq!(clock.read(start + minute), LogTime(220_000));
     }

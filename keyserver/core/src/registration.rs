@@ -10,14 +10,15 @@ use crds::policy::{
 };
 use gikev2::crypto::PeerCertificate;
 use gikev2::responder::{
-    Grant, GrantKeys, RegistrationRejection, RegistrationRequest, RekeyKey, RekeyKeyGrant,
+    RegistrationRejection, RegistrationRequest, RegistrationResponse, RegistrationResponseKeys,
+    RekeySaKeyMaterial, RekeySaSpiAndKey,
 };
 use gikev2::wire::{Proposal, ProtocolId, Transform};
 
 use crate::audit::RejectionCause;
 use crate::group_policy::{self, GroupWideParams};
 use crate::identity::MemberIdentity;
-use crate::ike_proposal::ike_proposal;
+use crate::ike_proposal::convert_ike_proposal;
 use crate::keying_material;
 use crate::log_time::LogTime;
 use crate::outcome::{CommandError, Outcome};
@@ -41,7 +42,7 @@ pub fn authorise(
         return Err(RejectionCause::Protocol);
     }
     let mut accepted = group.policy.registration.proposals.iter();
-    if !accepted.any(|proposal| ike_proposal(*proposal) == request.proposal) {
+    if !accepted.any(|proposal| convert_ike_proposal(*proposal) == request.proposal) {
         // Reject an IKE proposal that only another group on this key server accepts. Weaker
         // algorithms of that group must not give access to this group.
         return Err(RejectionCause::Proposal);
@@ -124,10 +125,10 @@ fn check_access(
     }
     // Check every name in the certificate, so that a member evicted under one name cannot rejoin
     // under another.
-    let evicted = group.members.evicted();
+    let evicted = group.members.evicted_identities();
     let mut names = certificate
         .into_iter()
-        .flat_map(MemberIdentity::all_in_certificate);
+        .flat_map(MemberIdentity::identities_in_certificate);
     if evicted.contains(identity) || names.any(|name| evicted.contains(&name)) {
         return Err(RejectionCause::Evicted);
     }
@@ -161,7 +162,7 @@ pub fn to_wire_rejection(cause: RejectionCause) -> RegistrationRejection {
 }
 
 /// Extracts the registration ID or the rejection cause from the outcome of a `Register` command.
-pub(crate) fn id_from_outcome(outcome: &Outcome) -> Result<u64, RejectionCause> {
+pub(crate) fn registration_id_from_outcome(outcome: &Outcome) -> Result<u64, RejectionCause> {
     match outcome {
         Outcome::Registered {
             registration_id, ..
@@ -192,7 +193,11 @@ fn to_rejection_cause(error: CommandError) -> RejectionCause {
 /// remaining lifetimes.
 ///
 /// Returns `None` if the registration or the group's keys no longer exist.
-pub fn build_grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant> {
+pub fn build_registration_response(
+    group: &Group,
+    registration_id: u64,
+    time: LogTime,
+) -> Option<RegistrationResponse> {
     let member = group
         .members
         .get(registration_id)
@@ -202,13 +207,14 @@ pub fn build_grant(group: &Group, registration_id: u64, time: LogTime) -> Option
     let algorithm = signing::algorithm_identifier(signing_key.algorithm);
     let keys = keying_material::gikev2_keys(&rekey_sa.keying_material);
     let tree = group.tree.tree();
-    let path = tree.registration_keys(member.leaf, &keys).ok()?;
-    let mut grant = build_traffic_grant(group, member.sender_ids.clone(), time);
-    let policy = group_policy::rekey_policy(rekey_sa, &group.policy, time, Some(&algorithm));
+    let path = tree.build_registration_keys(member.leaf, &keys).ok()?;
+    let mut grant = build_response_without_rekey_sa(group, member.sender_ids.clone(), time);
+    let policy =
+        group_policy::build_rekey_sa_policy(rekey_sa, &group.policy, time, Some(&algorithm));
     grant.gsa.policies.insert(0, policy);
-    grant.keys.rekey = Some(RekeyKeyGrant {
+    grant.keys.rekey = Some(RekeySaSpiAndKey {
         spi: rekey_sa.spi.into(),
-        key: RekeyKey::Wrapped(path.sa_key),
+        key: RekeySaKeyMaterial::Wrapped(path.sa_key),
     });
     grant.keys.plain_wrap_keys = vec![(path.leaf_key_id, path.leaf_key)];
     grant.keys.wrap_keys = path.wrap_keys;
@@ -219,13 +225,17 @@ pub fn build_grant(group: &Group, registration_id: u64, time: LogTime) -> Option
 
 /// Builds a registration response with the policy and traffic keys at `time`, but without a Rekey
 /// SA. The registration ID is 0, which means unassigned.
-pub(crate) fn build_traffic_grant(group: &Group, sender_ids: Vec<u32>, time: LogTime) -> Grant {
+pub(crate) fn build_response_without_rekey_sa(
+    group: &Group,
+    sender_ids: Vec<u32>,
+    time: LogTime,
+) -> RegistrationResponse {
     let keys = group_policy::current_and_staged_keys(&group.associations, time);
     let policies = keys
         .iter()
-        .map(|entry| group_policy::data_policy(entry, time))
+        .map(|entry| group_policy::build_data_sa_policy(entry, time))
         .collect();
-    let group_wide = group_policy::group_wide_policy(&GroupWideParams {
+    let group_wide = group_policy::build_group_wide_policy(&GroupWideParams {
         policy: &group.policy,
         revision: group.policy_revision,
         transport: &group.policy.rekey.transport,
@@ -235,15 +245,15 @@ pub(crate) fn build_traffic_grant(group: &Group, sender_ids: Vec<u32>, time: Log
         include_access_list: true,
         next_signing_key: group.announced_signing_key(),
     });
-    Grant {
-        gsa: group_policy::gsa_payload(policies, group_wide),
-        keys: GrantKeys {
+    RegistrationResponse {
+        gsa: group_policy::build_gsa_payload(policies, group_wide),
+        keys: RegistrationResponseKeys {
             data: keys
                 .iter()
                 .map(|entry| (entry.key.spi.into(), entry.key.keying_material.to_secret()))
                 .collect(),
             sender_ids,
-            ..GrantKeys::default()
+            ..RegistrationResponseKeys::default()
         },
         registration_id: 0,
     }
@@ -282,21 +292,22 @@ fn supports_policy(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
         };
         let supports_ciphers = policy.security_associations.iter().all(|association| {
             proposals_for(ProtocolId::ESP)
-                .any(|proposal| can_encrypt(proposal, association.encryption))
+                .any(|proposal| supports_esp_cipher(proposal, association.encryption))
         });
         // Accept any rekey algorithms if the member sent no GIKE_UPDATE proposal.
         let mut rekey = proposals_for(ProtocolId::GIKE_UPDATE).peekable();
         supports_ciphers
-            && (rekey.peek().is_none() || rekey.any(|it| can_rekey(it, policy.rekey.signature)))
+            && (rekey.peek().is_none()
+                || rekey.any(|it| supports_rekey_algorithms(it, policy.rekey.signature)))
     })
 }
 
-fn can_encrypt(proposal: &Proposal, encryption: EspEncryption) -> bool {
-    let [cipher, sequence_numbers] = wire_policy::data_transforms(encryption);
+fn supports_esp_cipher(proposal: &Proposal, encryption: EspEncryption) -> bool {
+    let [cipher, sequence_numbers] = wire_policy::build_data_sa_transforms(encryption);
     has_transform(proposal, &cipher) && allows_transform(proposal, &sequence_numbers)
 }
 
-fn can_rekey(proposal: &Proposal, signature: SignatureAlgorithm) -> bool {
+fn supports_rekey_algorithms(proposal: &Proposal, signature: SignatureAlgorithm) -> bool {
     let signature = signing::algorithm_identifier(signature);
     let [cipher, key_wrap] = group_policy::rekey_transforms();
     has_transform(proposal, &key_wrap)

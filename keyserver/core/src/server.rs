@@ -3,7 +3,7 @@
 //! The caller passes events to the `handle_*` methods and collects output from the `poll_*`
 //! methods. A message that depends on a key, an SPI, a Sender-ID or a Message ID is only sent after
 //! the command that assigns the value is committed. Registration responses and rekeys are therefore
-//! only produced during or after [`KeyServer::handle_committed`].
+//! only produced during or after [`KeyServer::apply_committed_command`].
 
 mod acknowledgements;
 mod admin;
@@ -40,12 +40,12 @@ pub use self::raft_proposals::Proposal;
 use self::admin::AdminRequests;
 use self::certificates::CertificateExpiries;
 use self::gdoi::GdoiServer;
-use self::ike::Registrations;
-use self::key_changes::GroupWork;
+use self::ike::LocalRegistrationState;
+use self::key_changes::GroupRekeyProgress;
 use self::key_reset::KeyReset;
 use self::lost_evictions::LostEvictions;
 use self::raft_proposals::ProposalQueue;
-use self::time::{ClockResyncs, UnixClock};
+use self::time::{PendingPseudotimeResyncs, UnixClock};
 use self::timers::GroupTimers;
 use self::without_quorum::DegradedMode;
 use crate::audit::AuditEvent;
@@ -79,11 +79,11 @@ pub struct KeyServer {
     state: State,
     clock: LogClock,
     unix_clock: UnixClock,
-    clock_resyncs: ClockResyncs,
+    clock_resyncs: PendingPseudotimeResyncs,
     role: Role,
     term: u64,
     /// Whether the local state is confirmed to be up to date, rather than restored from a stale
-    /// snapshot. See [`Self::is_current`].
+    /// snapshot. See [`Self::is_state_up_to_date`].
     state_is_current: bool,
     reset: Option<KeyReset>,
     lost_evictions: LostEvictions,
@@ -98,10 +98,10 @@ pub struct KeyServer {
     /// first role update are ignored.
     last_proposer: Option<String>,
     proposals: ProposalQueue,
-    registrations: Registrations,
+    registrations: LocalRegistrationState,
     degraded: DegradedMode,
     admin_requests: AdminRequests,
-    work: BTreeMap<u32, GroupWork>,
+    work: BTreeMap<u32, GroupRekeyProgress>,
     timers: GroupTimers,
     acknowledged_at: BTreeMap<u64, u64>,
     certificate_expiries: CertificateExpiries,
@@ -136,9 +136,9 @@ impl KeyServer {
             },
             responder: Responder::new(config.responder, now, entropy),
             gdoi: None,
-            clock: LogClock::new(now, unix_ms, state.time(), state.unix_ms()),
+            clock: LogClock::new(now, unix_ms, state.time(), state.last_command_unix_ms()),
             unix_clock: UnixClock::new(now, unix_ms),
-            clock_resyncs: ClockResyncs::default(),
+            clock_resyncs: PendingPseudotimeResyncs::default(),
             state,
             role: Role::NoQuorum,
             term: 0,
@@ -151,7 +151,7 @@ impl KeyServer {
             last_own_command_at: now,
             last_proposer: None,
             proposals: ProposalQueue::default(),
-            registrations: Registrations::default(),
+            registrations: LocalRegistrationState::default(),
             degraded: DegradedMode::new(now),
             admin_requests: AdminRequests::default(),
             work: BTreeMap::new(),
@@ -169,7 +169,7 @@ impl KeyServer {
         &self.state
     }
 
-    /// Returns the role that was last passed to `handle_role`.
+    /// Returns the role that was last passed to `handle_role_update`.
     pub fn role(&self) -> &Role {
         &self.role
     }
@@ -192,14 +192,14 @@ impl KeyServer {
     ) {
         self.unix_clock = UnixClock::new(now, unix_ms);
         if self.handle_acknowledgement(now, local, remote, datagram) {
-            self.advance(now, entropy);
+            self.run_pending_work(now, entropy);
             return;
         }
         if self.handle_time_query(now, local, remote, datagram) {
             return;
         }
         if self.handle_gdoi_datagram(now, local, remote, datagram, entropy) {
-            self.advance(now, entropy);
+            self.run_pending_work(now, entropy);
             return;
         }
         self.responder
@@ -215,7 +215,7 @@ impl KeyServer {
         self.expire_registrations(now, entropy);
         self.proposals.handle_timeout(now);
         self.report_lost_quorum(now);
-        self.advance(now, entropy);
+        self.run_pending_work(now, entropy);
     }
 
     /// Returns the next datagram to send.
@@ -245,7 +245,7 @@ impl KeyServer {
             self.registrations
                 .poll_timeout()
                 .map(|due| (due, "registration")),
-            self.next_change_time(now).map(|due| (due, "rekey")),
+            self.earliest_key_change_time(now).map(|due| (due, "rekey")),
             self.next_delivery_time().map(|due| (due, "delivery")),
             self.degraded.poll_timeout().map(|due| (due, "quorum")),
             certificates.map(|due| (due, "certificates")),
@@ -258,15 +258,15 @@ impl KeyServer {
     }
 
     /// Runs all pending work that the last event may have unblocked.
-    fn advance(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.confirm_state(now, entropy);
+    fn run_pending_work(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        self.request_state_confirmation(now, entropy);
         if !self.is_clock_synced() {
             return;
         }
         if self.role == Role::Primary {
-            self.continue_reset(now, entropy);
+            self.continue_key_reset(now, entropy);
         }
-        let mut groups = self.timers.take_due(now, &self.state);
+        let mut groups = self.timers.take_due_groups(now, &self.state);
         if self.reset.is_some() {
             groups.clear();
         }
@@ -278,7 +278,7 @@ impl KeyServer {
         self.remove_expired_members(now, entropy);
         self.start_changes(now, &groups, entropy);
         self.deliver_rekeys(now, entropy);
-        self.tick_if_idle(now, entropy);
+        self.propose_tick_if_idle(now, entropy);
     }
 
     /// Returns the name of a group, or its ID as a string if the group does not exist.

@@ -91,12 +91,12 @@ impl State {
 
     /// Returns the wall-clock timestamp of the latest command, in UNIX milliseconds. The timestamp
     /// comes from the key server that proposed the command.
-    pub fn unix_ms(&self) -> u64 {
+    pub fn last_command_unix_ms(&self) -> u64 {
         self.unix_ms
     }
 
     /// Returns the allocator for data SA SPIs.
-    pub fn spis(&self) -> &SpiAllocator {
+    pub fn spi_allocator(&self) -> &SpiAllocator {
         &self.spis
     }
 
@@ -155,7 +155,7 @@ impl State {
             self.unix_ms = command.unix_ms;
         }
         let outcome = self.apply_action(&command.action, command.time);
-        self.prune(command.action.group_id());
+        self.remove_expired_keys(command.action.group_id());
         self.recent.prune(self.time);
         if !matches!(command.action, Action::Tick) {
             self.recent.insert(self.time, command.key, outcome.clone());
@@ -165,14 +165,17 @@ impl State {
 
     /// Removes expired traffic keys. Checks all groups if the cached earliest expiry time has
     /// passed. Otherwise checks only the group that was just changed.
-    fn prune(&mut self, changed: Option<u32>) {
+    fn remove_expired_keys(&mut self, changed: Option<u32>) {
         let time = self.time;
         let cached = self.first_end.0.filter(|expiry| *expiry > time);
         let expiry = if let Some(expiry) = cached {
             let group = changed.and_then(|id| self.groups.get_mut(&id));
-            group.map_or(expiry, |group| group.prune(time).min(expiry))
+            group.map_or(expiry, |group| group.remove_expired_keys(time).min(expiry))
         } else {
-            let expiries = self.groups.values_mut().map(|group| group.prune(time));
+            let expiries = self
+                .groups
+                .values_mut()
+                .map(|group| group.remove_expired_keys(time));
             expiries.min().unwrap_or(LogTime::NEVER)
         };
         self.first_end = NextExpiryCache(Some(expiry));
@@ -206,7 +209,7 @@ impl State {
                 Some(group),
             ) => group.remove_members(registration_ids),
             (Action::Admit { identity, .. }, Some(group)) => group.members.readmit(identity),
-            (Action::Rekey(rekey), _) => return self.rekey(rekey, &context),
+            (Action::Rekey(rekey), _) => return self.check_and_apply_rekey(rekey, &context),
             (Action::Delivered { number, silent, .. }, Some(group)) => {
                 group.mark_delivered(*number, silent)
             }
@@ -235,14 +238,15 @@ impl State {
         }
     }
 
-    fn rekey(&mut self, rekey: &Rekey, context: &ApplyContext) -> Outcome {
+    fn check_and_apply_rekey(&mut self, rekey: &Rekey, context: &ApplyContext) -> Outcome {
         let Some(group) = self.groups.get(&rekey.group_id) else {
             return Outcome::Refused(CommandError::GroupNotFound);
         };
         if let Err(outcome) = group.check_rekey(rekey) {
             return outcome;
         }
-        if !rekey.traffic_keys.is_empty() && rekey.expected.spis_allocated != self.spis.allocated()
+        if !rekey.traffic_keys.is_empty()
+            && rekey.expected.spis_allocated != self.spis.allocation_counter()
         {
             return Outcome::Superseded;
         }

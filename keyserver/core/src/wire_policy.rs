@@ -13,11 +13,11 @@ use gikev2::wire::{
 };
 use ipnet::IpNet;
 
-use crate::state::traffic_key::{Associations, permit_rules};
+use crate::state::traffic_key::{GroupSaTable, permit_rules};
 
 /// Returns the cipher and sequence number transforms of a data SA. Sequence numbers have the
 /// "unspecified" type because several senders share the SA (RFC 9838 §2.6).
-pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
+pub fn build_data_sa_transforms(encryption: EspEncryption) -> [Transform; 2] {
     let cipher = match encryption {
         EspEncryption::Aes256Gcm => Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
         EspEncryption::Aes128Gcm => Transform::encryption(EncryptionId::AES_GCM_16, Some(128)),
@@ -43,7 +43,7 @@ pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
 ///
 /// A single Permit rule is converted directly. Several rules are merged into ranges that cover all
 /// of them. The access list carries the exact rules.
-pub fn selectors(
+pub fn build_traffic_selectors(
     policy: &SecurityAssociationPolicy,
     family: u8,
 ) -> (TrafficSelector, TrafficSelector) {
@@ -51,8 +51,8 @@ pub fn selectors(
     if let [rule] = permits.as_slice() {
         let protocol = rule.protocol.unwrap_or(0);
         return (
-            selector(protocol, &rule.source, &rule.source_ports),
-            selector(protocol, &rule.destination, &rule.destination_ports),
+            build_selector_for_network(protocol, &rule.source, &rule.source_ports),
+            build_selector_for_network(protocol, &rule.destination, &rule.destination_ports),
         );
     }
     let covering_selector = |networks: &mut dyn Iterator<Item = &IpNet>| {
@@ -80,7 +80,7 @@ pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
 
 /// Builds the ordered access list, which tells members what to encrypt and what to send in
 /// plaintext. Skips a Permit rule if its SA is not in `associations`.
-pub fn access_list(policy: &GroupPolicy, associations: &Associations) -> AccessList {
+pub fn build_access_list(policy: &GroupPolicy, associations: &GroupSaTable) -> AccessList {
     let mut ordered: Vec<_> = policy.security_associations.iter().collect();
     ordered.sort_by_key(|association| association.order);
     let mut entries = Vec::new();
@@ -94,14 +94,17 @@ pub fn access_list(policy: &GroupPolicy, associations: &Associations) -> AccessL
                 (Action::Permit, Some(association)) => AccessAction::Permit { association },
                 (Action::Permit, None) => continue,
             };
-            entries.extend(access_entries(rule, action));
+            entries.extend(build_access_list_entries(rule, action));
         }
     }
     AccessList { entries }
 }
 
 /// Returns one access list entry for each pair of source and destination port ranges in `rule`.
-fn access_entries(rule: &Rule, action: AccessAction) -> impl Iterator<Item = AccessEntry> + '_ {
+fn build_access_list_entries(
+    rule: &Rule,
+    action: AccessAction,
+) -> impl Iterator<Item = AccessEntry> + '_ {
     port_ranges(&rule.source_ports)
         .into_iter()
         .flat_map(move |source_ports| {
@@ -128,7 +131,11 @@ fn port_ranges(ports: &[(u16, u16)]) -> Vec<PortRange> {
         .collect()
 }
 
-fn selector(protocol: u8, network: &IpNet, ports: &[(u16, u16)]) -> TrafficSelector {
+fn build_selector_for_network(
+    protocol: u8,
+    network: &IpNet,
+    ports: &[(u16, u16)],
+) -> TrafficSelector {
     let start = ports.iter().map(|(start, _)| *start).min();
     let end = ports.iter().map(|(_, end)| *end).max();
     let covering = start.zip(end).map(|(start, end)| PortRange { start, end });
@@ -164,7 +171,7 @@ pub fn unspecified_address(family: u8) -> IpAddr {
 
 /// Returns the maximum age of a rekey that is still being sent, in milliseconds. This is twice the
 /// total retransmission time, because a new primary restarts the delivery.
-pub fn rekey_span_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
+pub fn max_rekey_age_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
     let retransmissions = u32::from(policy.retransmit_attempts);
     let delivery_ms = match transport {
         RekeyTransport::Unicast => {
@@ -218,7 +225,7 @@ mod tests {
                 rule(Action::Permit, "10.1.0.0/16", &[(5, 9), (20, 30)]),
             ],
         );
-        let (source, destination) = selectors(&single, 4);
+        let (source, destination) = build_traffic_selectors(&single, 4);
         assert_eq!(
             source.addresses,
             AddressRange::from_network("10.1.0.0/16".parse().expect("a network"))
@@ -236,7 +243,7 @@ mod tests {
                 rule(Action::Permit, "10.4.0.0/16", &[]),
             ],
         );
-        let (source, _) = selectors(&several, 4);
+        let (source, _) = build_traffic_selectors(&several, 4);
         assert_eq!(source.protocol, 0);
         assert_eq!(source.addresses.start().to_string(), "10.1.0.0");
         assert_eq!(source.addresses.end().to_string(), "10.4.255.255");
@@ -249,7 +256,7 @@ mod tests {
             EspEncryption::Aes128Gcm,
             EspEncryption::ChaCha20Poly1305,
         ] {
-            let numbers: Vec<u16> = data_transforms(encryption)
+            let numbers: Vec<u16> = build_data_sa_transforms(encryption)
                 .iter()
                 .filter(|it| it.transform_type == gikev2::wire::TransformType::SEQUENCE_NUMBERS)
                 .map(|it| it.id)
@@ -268,14 +275,17 @@ mod tests {
                 rule(Action::Permit, "fd00::/16", &[]),
             ],
         );
-        assert!(selectors(&both, 4).0.addresses.is_ipv4());
-        assert!(!selectors(&both, 6).0.addresses.is_ipv4());
+        assert!(build_traffic_selectors(&both, 4).0.addresses.is_ipv4());
+        assert!(!build_traffic_selectors(&both, 6).0.addresses.is_ipv4());
     }
 
     #[test]
     fn each_pair_of_port_ranges_is_an_entry() {
         let mut several = rule(Action::Permit, "10.1.0.0/16", &[(1, 2), (3, 4)]);
         several.source_ports = vec![(10, 20), (30, 40), (50, 60)];
-        assert_eq!(access_entries(&several, AccessAction::Deny).count(), 6);
+        assert_eq!(
+            build_access_list_entries(&several, AccessAction::Deny).count(),
+            6
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::{Json, Path, State};
 use crds::admin::error::{ErrorBody, ErrorCode};
 
-use super::response::{ApiError, ApiResult, api_error};
+use super::response::{ApiError, ApiResult, build_api_error};
 use crate::raft::{RemovalError, Role};
 use crate::runner::RunnerHandle;
 
@@ -18,7 +18,7 @@ pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> ApiResult<(
     links
         .transfer_leadership()
         .await
-        .ok_or_else(no_successor_error)?;
+        .ok_or_else(leadership_transfer_error)?;
     Ok(Json(()))
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn remove_peer(
         // primary.
         RemovalError::IsLeader(_) => {
             let next = links.transfer_leadership().await;
-            let next = next.ok_or_else(no_successor_error)?;
+            let next = next.ok_or_else(leadership_transfer_error)?;
             let message = format!(
                 "{name} was the leader and transferred leadership to {}; send the removal request there",
                 next.name
@@ -65,10 +65,10 @@ pub(super) async fn remove_peer(
         RemovalError::NotFound(_) => ErrorCode::PeerNotFound,
         RemovalError::Unfinished(_) => ErrorCode::Unknown,
     };
-    Err(api_error(code, error.to_string()))
+    Err(build_api_error(code, error.to_string()))
 }
 
-fn no_successor_error() -> ApiError {
+fn leadership_transfer_error() -> ApiError {
     let message = "no other key server could take over; this one stays primary";
-    api_error(ErrorCode::NoQuorum, message)
+    build_api_error(ErrorCode::NoQuorum, message)
 }

@@ -25,7 +25,7 @@ impl From<ErrorBody> for ApiError {
     }
 }
 
-pub(super) fn api_error(code: ErrorCode, message: impl Into<String>) -> ApiError {
+pub(super) fn build_api_error(code: ErrorCode, message: impl Into<String>) -> ApiError {
     ApiError(ErrorBody {
         code,
         message: message.into(),
@@ -39,5 +39,5 @@ pub(super) type JsonBody<T> = Result<Json<T>, JsonRejection>;
 
 pub(super) fn extract_body<T>(body: JsonBody<T>) -> Result<T, ApiError> {
     body.map(|Json(body)| body)
-        .map_err(|error| api_error(ErrorCode::BadRequest, error.body_text()))
+        .map_err(|error| build_api_error(ErrorCode::BadRequest, error.body_text()))
 }

@@ -16,7 +16,7 @@ use crds::admin::status::{EvictedIdentity, GroupStatus, MemberRow, ServerStatus}
 use crds::policy::{GroupPolicy, ValidatedPolicy};
 use keyserver_core::server::{AdminRequest, AdminResponse, KeyServer};
 
-use super::response::{ApiError, ApiResult, JsonBody, api_error, extract_body};
+use super::response::{ApiError, ApiResult, JsonBody, build_api_error, extract_body};
 use super::trail::{authorize_and_audit, with_audit_object};
 use super::{peers, signing_keys};
 use crate::config::AccessRules;
@@ -26,30 +26,36 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// Builds the admin API router. Only clients that `access` identifies as administrators may make
 /// changes or export keys.
-pub fn router(runner: RunnerHandle, access: AccessRules) -> Router {
+pub fn build_router(runner: RunnerHandle, access: AccessRules) -> Router {
     let name = "{name}";
-    let group_methods = put(put_group).get(group).delete(delete_group);
+    let group_methods = put(put_group).get(get_group_status).delete(delete_group);
     Router::new()
-        .route(path::STATUS, get(status))
+        .route(path::STATUS, get(get_server_status))
         .route(path::STEP_DOWN, post(peers::step_down))
         .route(&path::peer(name), delete(peers::remove_peer))
-        .route(path::GROUPS, get(groups))
+        .route(path::GROUPS, get(list_groups))
         .route(&path::group(name), group_methods)
-        .route(&path::policy(name), get(policy))
-        .route(&path::members(name), get(members))
-        .route(&path::rekey(name), post(rekey))
-        .route(&path::evict(name), post(evict))
-        .route(&path::evict_together(name), post(evict_together))
+        .route(&path::policy(name), get(get_group_policy))
+        .route(&path::members(name), get(list_members))
+        .route(&path::rekey(name), post(trigger_rekey))
+        .route(&path::evict(name), post(evict_member))
+        .route(&path::evict_together(name), post(evict_member_batch))
         .route(&path::evicted(name), get(list_evicted))
-        .route(&path::admit(name), post(admit))
-        .route(&path::departed(name), post(remove_departed))
-        .route(&path::signing_key_export(name), post(signing_keys::export))
-        .route(&path::signing_key_import(name), post(signing_keys::import))
+        .route(&path::admit(name), post(readmit_member))
+        .route(&path::departed(name), post(remove_departed_members))
+        .route(
+            &path::signing_key_export(name),
+            post(signing_keys::export_signing_key),
+        )
+        .route(
+            &path::signing_key_import(name),
+            post(signing_keys::import_signing_key),
+        )
         .route(
             &path::signing_key_rotation(name),
-            post(signing_keys::rotate),
+            post(signing_keys::rotate_signing_key),
         )
-        .fallback(|| async { api_error(ErrorCode::BadRequest, "there is no such path") })
+        .fallback(|| async { build_api_error(ErrorCode::BadRequest, "there is no such path") })
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(middleware::from_fn_with_state(
             Arc::new(access),
@@ -65,7 +71,7 @@ async fn query_group<T: Send + 'static>(
 ) -> ApiResult<T> {
     let found = runner.call(move |runner, _| {
         let missing = || {
-            api_error(
+            build_api_error(
                 ErrorCode::GroupNotFound,
                 format!("there is no group `{name}`"),
             )
@@ -83,19 +89,19 @@ async fn submit_change(runner: &RunnerHandle, request: AdminRequest) -> ApiResul
 async fn submit_rekey(runner: &RunnerHandle, request: AdminRequest) -> ApiResult<RekeyAccepted> {
     match runner.submit(request).await? {
         AdminResponse::Rekeyed(accepted) => Ok(Json(accepted)),
-        AdminResponse::Done => Err(api_error(
+        AdminResponse::Done => Err(build_api_error(
             ErrorCode::GroupNotFound,
             "the group was deleted while the request was in progress",
         )),
     }
 }
 
-async fn status(State(runner): State<RunnerHandle>) -> ApiResult<ServerStatus> {
+async fn get_server_status(State(runner): State<RunnerHandle>) -> ApiResult<ServerStatus> {
     let status = runner.call(|runner, links| runner.status(links));
     Ok(Json(status.await?))
 }
 
-async fn groups(State(runner): State<RunnerHandle>) -> ApiResult<Vec<String>> {
+async fn list_groups(State(runner): State<RunnerHandle>) -> ApiResult<Vec<String>> {
     let names = runner.call(|runner, _| runner.core.group_names());
     Ok(Json(names.await?))
 }
@@ -110,19 +116,19 @@ async fn put_group(
         let policy_name = policy.name;
         let message =
             format!("name: the policy is for group `{policy_name}`, but the path names `{name}`");
-        return Err(api_error(ErrorCode::BadRequest, message));
+        return Err(build_api_error(ErrorCode::BadRequest, message));
     }
     let policy = ValidatedPolicy::try_from(policy).map_err(|errors| {
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        api_error(ErrorCode::InvalidPolicy, errors.join("; "))
+        build_api_error(ErrorCode::InvalidPolicy, errors.join("; "))
     })?;
     runner
         .submit(AdminRequest::PutGroup(Box::new(policy)))
         .await?;
-    group(State(runner), Path(name)).await
+    get_group_status(State(runner), Path(name)).await
 }
 
-async fn group(
+async fn get_group_status(
     State(runner): State<RunnerHandle>,
     Path(name): Path<String>,
 ) -> ApiResult<GroupStatus> {
@@ -130,7 +136,7 @@ async fn group(
     query_group(&runner, name, status).await
 }
 
-async fn policy(
+async fn get_group_policy(
     State(runner): State<RunnerHandle>,
     Path(name): Path<String>,
 ) -> ApiResult<GroupPolicy> {
@@ -144,7 +150,7 @@ async fn delete_group(
     submit_change(&runner, AdminRequest::DeleteGroup { group }).await
 }
 
-async fn members(
+async fn list_members(
     State(runner): State<RunnerHandle>,
     Path(name): Path<String>,
 ) -> ApiResult<Vec<MemberRow>> {
@@ -158,7 +164,7 @@ async fn list_evicted(
     query_group(&runner, name, KeyServer::evicted_identities).await
 }
 
-async fn rekey(
+async fn trigger_rekey(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<RekeyRequest>,
@@ -176,7 +182,7 @@ async fn rekey(
     ))
 }
 
-async fn evict(
+async fn evict_member(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<EvictRequest>,
@@ -190,7 +196,7 @@ async fn evict(
     ))
 }
 
-async fn evict_together(
+async fn evict_member_batch(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<EvictTogetherRequest>,
@@ -199,7 +205,7 @@ async fn evict_together(
     let limit = EvictTogetherRequest::MAX_OTHERS;
     if others.len() > limit {
         let message = format!("`others` may name at most {limit} members; send several requests");
-        return Err(api_error(ErrorCode::BadRequest, message));
+        return Err(build_api_error(ErrorCode::BadRequest, message));
     }
     let object = [std::slice::from_ref(&member), &others].concat().join(", ");
     let request = AdminRequest::EvictTogether {
@@ -213,7 +219,7 @@ async fn evict_together(
     ))
 }
 
-async fn admit(
+async fn readmit_member(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<AdmitRequest>,
@@ -227,7 +233,7 @@ async fn admit(
     ))
 }
 
-async fn remove_departed(
+async fn remove_departed_members(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<DepartedRequest>,

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 /// Connection limits of the admin API. They can be low because requests are short and the wait for
 /// a Raft commit is bounded.
-pub const ENDPOINT: Endpoint = Endpoint {
+pub const CONNECTION_LIMITS: Endpoint = Endpoint {
     name: "admin",
     max_connections: 64,
     idle_timeout: DEFAULT_IDLE_TIMEOUT,
@@ -20,16 +20,16 @@ pub const ENDPOINT: Endpoint = Endpoint {
 #[error(
     "cannot bind admin.listen {address}: {cause}; the address is in use or does not belong to this host"
 )]
-pub struct AdminError {
+pub struct AdminBindError {
     address: SocketAddr,
     cause: String,
 }
 
 /// Listens on `address`.
-pub async fn bind(address: SocketAddr) -> Result<TcpListener, AdminError> {
+pub async fn bind(address: SocketAddr) -> Result<TcpListener, AdminBindError> {
     TcpListener::bind(address)
         .await
-        .map_err(|error| AdminError {
+        .map_err(|error| AdminBindError {
             address,
             cause: error.to_string(),
         })

@@ -13,12 +13,12 @@ use keyserver_core::server::AdminRequest;
 use keyserver_core::state::signing_key::{algorithm_name, fingerprint};
 use zeroize::Zeroizing;
 
-use super::response::{ApiError, ApiResult, JsonBody, api_error, extract_body};
+use super::response::{ApiError, ApiResult, JsonBody, build_api_error, extract_body};
 use super::trail::with_audit_object;
 use crate::runner::RunnerHandle;
 use crate::signing_key::{self, SigningKeyError, SigningKeyMaterial};
 
-pub(super) async fn export(
+pub(super) async fn export_signing_key(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<SigningKeyExportRequest>,
@@ -26,13 +26,13 @@ pub(super) async fn export(
     let passphrase = Zeroizing::new(extract_body(request)?.passphrase);
     let key = runner.call(move |runner, _| {
         let key = runner.core.signing_key(&group);
-        let key = key.ok_or_else(|| missing_key_error(&group))?;
+        let key = key.ok_or_else(|| missing_signing_key_error(&group))?;
         let private_key = Zeroizing::new(key.private_key.as_bytes().to_vec());
         Ok::<_, ApiError>((private_key, key.label.clone(), fingerprint(&key.public_key)))
     });
     let (private_key, label, fingerprint) = key.await??;
     let encrypted = run_blocking(move || signing_key::export(&private_key, &passphrase));
-    let encrypted_pem = encrypted.await?.map_err(invalid_key_error)?;
+    let encrypted_pem = encrypted.await?.map_err(invalid_signing_key_error)?;
     Ok(Json(SigningKeyExport {
         label,
         encrypted_pem,
@@ -40,7 +40,7 @@ pub(super) async fn export(
     }))
 }
 
-pub(super) async fn import(
+pub(super) async fn import_signing_key(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<SigningKeyImportRequest>,
@@ -53,12 +53,12 @@ pub(super) async fn import(
     let decrypted = run_blocking(move || signing_key::import(&request.encrypted_pem, &passphrase));
     let result = match decrypted.await? {
         Ok(key) => install_key(&runner, group, label, overwrite, key).await,
-        Err(error) => Err(invalid_key_error(error)),
+        Err(error) => Err(invalid_signing_key_error(error)),
     };
     Ok(with_audit_object(object, result))
 }
 
-pub(super) async fn rotate(
+pub(super) async fn rotate_signing_key(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
     request: JsonBody<SigningKeyRotationRequest>,
@@ -67,11 +67,11 @@ pub(super) async fn rotate(
     let object = label.clone().unwrap_or_default();
     Ok(with_audit_object(
         object,
-        rotate_key(&runner, group, label).await,
+        generate_and_install_key(&runner, group, label).await,
     ))
 }
 
-async fn rotate_key(
+async fn generate_and_install_key(
     runner: &RunnerHandle,
     group: String,
     label: Option<String>,
@@ -79,14 +79,14 @@ async fn rotate_key(
     let name = group.clone();
     let current = runner.call(move |runner, links| {
         links.check_primary()?;
-        let (core, missing) = (&runner.core, || missing_key_error(&name));
+        let (core, missing) = (&runner.core, || missing_signing_key_error(&name));
         let algorithm = core.policy(&name).ok_or_else(missing)?.rekey.signature;
         let current = core.signing_key(&name).ok_or_else(missing)?;
         Ok::<_, ApiError>((algorithm, current.label.clone()))
     });
     let (algorithm, current) = current.await??;
     let key = run_blocking(move || signing_key::generate(algorithm)).await?;
-    let key = key.map_err(|error| api_error(ErrorCode::Unknown, error.to_string()))?;
+    let key = key.map_err(|error| build_api_error(ErrorCode::Unknown, error.to_string()))?;
     let label = label.unwrap_or_else(|| next_label(&current));
     install_key(runner, group, label, false, key).await
 }
@@ -117,16 +117,16 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SigningKeyError> + Send + 'static,
 ) -> Result<Result<T, SigningKeyError>, ApiError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| api_error(ErrorCode::Internal, error.to_string()))
+    done.map_err(|error| build_api_error(ErrorCode::Internal, error.to_string()))
 }
 
-fn invalid_key_error(error: SigningKeyError) -> ApiError {
-    api_error(ErrorCode::InvalidSigningKey, error.to_string())
+fn invalid_signing_key_error(error: SigningKeyError) -> ApiError {
+    build_api_error(ErrorCode::InvalidSigningKey, error.to_string())
 }
 
-fn missing_key_error(group: &str) -> ApiError {
+fn missing_signing_key_error(group: &str) -> ApiError {
     let message = format!("group `{group}` does not exist or has no signing key yet");
-    api_error(ErrorCode::GroupNotFound, message)
+    build_api_error(ErrorCode::GroupNotFound, message)
 }
 
 /// Returns the label with its numeric suffix incremented: `wan`, `wan-2`, `wan-3`.

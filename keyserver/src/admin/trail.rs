@@ -12,7 +12,7 @@ use gikev2::crypto::certificate;
 use runtime::https::Caller;
 use runtime::log_event;
 
-use super::response::api_error;
+use super::response::build_api_error;
 use crate::config::AccessRules;
 use crate::messages;
 
@@ -46,13 +46,13 @@ pub(super) async fn authorize_and_audit(
     let caller = request.extensions().get::<Caller>().cloned();
     let subject = caller
         .as_ref()
-        .and_then(|caller| certificate::subject(caller.certificate.as_ref()?).ok());
+        .and_then(|caller| certificate::parse_subject(caller.certificate.as_ref()?).ok());
     let request_line = format!("{} {}", request.method(), request.uri().path());
     // Use a separate task so that the request is logged even if the client disconnects before the
     // response.
     let task = tokio::spawn(async move {
         let response = match denial_reason(&access, subject.as_deref()) {
-            Some(reason) => api_error(ErrorCode::Forbidden, reason).into_response(),
+            Some(reason) => build_api_error(ErrorCode::Forbidden, reason).into_response(),
             None => next.run(request).await,
         };
         log_request(
@@ -64,7 +64,7 @@ pub(super) async fn authorize_and_audit(
         response
     });
     task.await.unwrap_or_else(|error| {
-        api_error(ErrorCode::Internal, format!("the request failed: {error}")).into_response()
+        build_api_error(ErrorCode::Internal, format!("the request failed: {error}")).into_response()
     })
 }
 

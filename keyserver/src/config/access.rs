@@ -24,18 +24,22 @@ impl AccessRules {
         if self
             .readers
             .iter()
-            .any(|reader| matches_loosely(reader, subject))
+            .any(|reader| matches_ignoring_case_and_order(reader, subject))
         {
             return false;
         }
         match self.administrators.as_slice() {
-            [] => !attributes(subject).iter().any(|it| it == READERS_OU),
-            listed => listed.iter().any(|pattern| matches(pattern, subject)),
+            [] => !split_subject_attributes(subject)
+                .iter()
+                .any(|it| it == READERS_OU),
+            listed => listed
+                .iter()
+                .any(|pattern| subject_matches(pattern, subject)),
         }
     }
 }
 
-fn matches(pattern: &str, subject: &str) -> bool {
+fn subject_matches(pattern: &str, subject: &str) -> bool {
     let kind = IdentityKind::DistinguishedName;
     let value = pattern.to_owned();
     IdentityPattern { kind, value }.matches(kind, subject)
@@ -43,9 +47,16 @@ fn matches(pattern: &str, subject: &str) -> bool {
 
 /// Returns whether a certificate subject matches `pattern`, ignoring case and attribute order. The
 /// order is ignored because OpenSSL and RFC 4514 list attributes in opposite orders.
-fn matches_loosely(pattern: &str, subject: &str) -> bool {
-    let (expected, mut actual) = (attributes(pattern), attributes(subject));
-    let is_present = |expected: &String| actual.iter().any(|actual| matches(expected, actual));
+fn matches_ignoring_case_and_order(pattern: &str, subject: &str) -> bool {
+    let (expected, mut actual) = (
+        split_subject_attributes(pattern),
+        split_subject_attributes(subject),
+    );
+    let is_present = |expected: &String| {
+        actual
+            .iter()
+            .any(|actual| subject_matches(expected, actual))
+    };
     if expected.len() == actual.len() && expected.iter().all(is_present) {
         return true;
     }
@@ -54,12 +65,14 @@ fn matches_loosely(pattern: &str, subject: &str) -> bool {
     let forwards = actual.join(",");
     actual.reverse();
     let loose = expected.join(",");
-    matches(pattern, subject) || matches(&loose, &forwards) || matches(&loose, &actual.join(","))
+    subject_matches(pattern, subject)
+        || subject_matches(&loose, &forwards)
+        || subject_matches(&loose, &actual.join(","))
 }
 
 /// Splits a certificate subject into lower-case `type=value` strings. Splitting at `,` and `+` is
 /// safe, because values contain these characters only in escaped form.
-fn attributes(subject: &str) -> Vec<String> {
+fn split_subject_attributes(subject: &str) -> Vec<String> {
     let separator: &[char] = if subject.starts_with('/') {
         &['/']
     } else {

@@ -17,7 +17,7 @@ const MIN_CONNECTION_LIFETIME_SECS: u64 = 60;
 /// A validation error: the field path and the message.
 pub(super) type FieldError = (String, String);
 
-fn field_error<T>(field: impl Into<String>, message: impl Into<String>) -> Result<T, FieldError> {
+fn reject_field<T>(field: impl Into<String>, message: impl Into<String>) -> Result<T, FieldError> {
     Err((field.into(), message.into()))
 }
 
@@ -33,7 +33,7 @@ pub(super) struct ResolvedSettings {
 
 /// Validates the deserialized configuration, and fills in missing values from environment
 /// variables.
-pub(super) fn resolve(
+pub(super) fn resolve_settings(
     file: &KeyServerConfig,
     environment: &Environment,
 ) -> Result<ResolvedSettings, FieldError> {
@@ -42,29 +42,29 @@ pub(super) fn resolve(
         (None, Some(name)) => ("name (from GETVPN_NAME)", name.clone()),
         (None, None) => {
             let message = "is absent and GETVPN_NAME is not set; set one of them";
-            return field_error("name", message);
+            return reject_field("name", message);
         }
     };
     check_name(field, &name)?;
     let addresses = match (&file.ike.addresses, &environment.addresses) {
         (Some(addresses), _) => addresses.clone(),
-        (None, Some(text)) => environment_addresses(text)?,
+        (None, Some(text)) => parse_env_addresses(text)?,
         (None, None) => {
             let message = "is absent and GETVPN_ADDRESSES is not set; set one of them";
-            return field_error("ike.addresses", message);
+            return reject_field("ike.addresses", message);
         }
     };
     if addresses.is_empty() {
         let message = "is empty; name at least one address of this host";
-        return field_error("ike.addresses", message);
+        return reject_field("ike.addresses", message);
     }
     if file.ike.port == 0 || file.ike.port == file.ike.nat_traversal_port {
         let message = "must be non-zero and differ from natTraversalPort; the standard port is 848";
-        return field_error("ike.port", message);
+        return reject_field("ike.port", message);
     }
     if file.ike.nat_traversal_port == 0 {
         let message = "must not be 0; the standard port is 4500";
-        return field_error("ike.natTraversalPort", message);
+        return reject_field("ike.natTraversalPort", message);
     }
     let kinds = [
         IdentityKind::Fqdn,
@@ -73,14 +73,14 @@ pub(super) fn resolve(
     ];
     if !kinds.contains(&file.identity.kind) || file.identity.value.is_empty() {
         let message = "must be an FQDN, a KeyID or a DistinguishedName with a value";
-        return field_error("identity", message);
+        return reject_field("identity", message);
     }
     if file.authentication.pre_shared_keys_file.is_none()
         && file.authentication.certificate.is_none()
     {
         let message =
             "sets neither preSharedKeysFile nor certificate; members need one of them to register";
-        return field_error("authentication", message);
+        return reject_field("authentication", message);
     }
     for (field, patterns) in [
         ("admin.readers", &file.admin.readers),
@@ -90,19 +90,21 @@ pub(super) fn resolve(
             let message = format!(
                 "`{pattern}` is not a certificate subject; use a pattern such as `{READERS}`"
             );
-            return field_error(field, message);
+            return reject_field(field, message);
         }
     }
-    let initial_members = initial_members(&file.cooperative)?;
+    let initial_members = resolve_initial_members(&file.cooperative)?;
     let own = initial_members.iter().find(|member| member.name == name);
     let advertised_address = match (own, &file.cooperative.domain) {
         (Some(own), _) => own.address.clone(),
-        (None, Some(domain)) => qualified_address(&name, domain, file.cooperative.listen.port()),
+        (None, Some(domain)) => {
+            format_fqdn_with_port(&name, domain, file.cooperative.listen.port())
+        }
         (None, None) => {
             let message = format!(
                 "does not name this key server itself (`{name}`), and cooperative.domain is not set; add it, or set the domain"
             );
-            return field_error("cooperative.initialMembers", message);
+            return reject_field("cooperative.initialMembers", message);
         }
     };
     let priority = file
@@ -120,7 +122,7 @@ pub(super) fn resolve(
     })
 }
 
-fn environment_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
+fn parse_env_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
     text.split(',')
         .map(str::trim)
         .filter(|part| !part.is_empty())
@@ -129,13 +131,15 @@ fn environment_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
                 let message = format!(
                     "`{part}` is not an IP address; separate multiple addresses with commas"
                 );
-                field_error("ike.addresses (from GETVPN_ADDRESSES)", message)
+                reject_field("ike.addresses (from GETVPN_ADDRESSES)", message)
             })
         })
         .collect()
 }
 
-fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>, FieldError> {
+fn resolve_initial_members(
+    cooperative: &CooperativeConfig,
+) -> Result<Vec<InitialMember>, FieldError> {
     let field = "cooperative.domain";
     if let Some(domain) = &cooperative.domain
         && (domain.is_empty() || domain.len() > 189 || domain.split('.').any(str::is_empty))
@@ -143,12 +147,12 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
         let message = format!(
             "`{domain}` is not a valid domain name; use a name such as `g-ks.namespace.svc`"
         );
-        return field_error(field, message);
+        return reject_field(field, message);
     }
     let members = &cooperative.initial_members;
     if members.is_empty() || members.len() > 8 {
         let message = "must name 1 to 8 key servers";
-        return field_error("cooperative.initialMembers", message);
+        return reject_field("cooperative.initialMembers", message);
     }
     let mut resolved: Vec<InitialMember> = Vec::with_capacity(members.len());
     for (index, member) in members.iter().enumerate() {
@@ -158,11 +162,11 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
         let address = match (&member.address, &cooperative.domain) {
             (Some(address), _) => address.clone(),
             (None, Some(domain)) => {
-                qualified_address(&member.name, domain, cooperative.listen.port())
+                format_fqdn_with_port(&member.name, domain, cooperative.listen.port())
             }
             (None, None) => {
                 let message = "is absent and cooperative.domain is not set; set one of them";
-                return field_error(format!("{field}.address"), message);
+                return reject_field(format!("{field}.address"), message);
             }
         };
         let port = address
@@ -170,15 +174,15 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
             .and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_none_or(|port| port == 0) {
             let message = format!("`{address}` is not host:port");
-            return field_error(format!("{field}.address"), message);
+            return reject_field(format!("{field}.address"), message);
         }
         if resolved.iter().any(|other| other.name == member.name) {
             let message = format!("`{}` is used twice", member.name);
-            return field_error(format!("{field}.name"), message);
+            return reject_field(format!("{field}.name"), message);
         }
         if resolved.iter().any(|other| other.address == address) {
             let message = format!("`{address}` is used twice");
-            return field_error(format!("{field}.address"), message);
+            return reject_field(format!("{field}.address"), message);
         }
         resolved.push(InitialMember {
             name: member.name.clone(),
@@ -189,7 +193,7 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
     Ok(resolved)
 }
 
-fn qualified_address(name: &str, domain: &str, port: u16) -> String {
+fn format_fqdn_with_port(name: &str, domain: &str, port: u16) -> String {
     format!("{name}.{domain}:{port}")
 }
 
@@ -200,7 +204,7 @@ fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
     if name.is_empty() || name.len() > 63 || !has_valid_chars {
         let message =
             format!("`{name}` is not a valid name; use 1 to 63 lower-case letters, digits and `-`");
-        return field_error(field, message);
+        return reject_field(field, message);
     }
     Ok(())
 }
@@ -209,7 +213,7 @@ fn check_priority(field: &str, priority: u8) -> Result<(), FieldError> {
     if (1..=100).contains(&priority) {
         return Ok(());
     }
-    field_error(field, format!("{priority} is not between 1 and 100"))
+    reject_field(field, format!("{priority} is not between 1 and 100"))
 }
 
 fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
@@ -224,14 +228,14 @@ fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
         let message = format!(
             "heartbeat {heartbeat} ms, election {minimum} to {maximum} ms: the heartbeat must be at least 10 ms, the minimum election timeout at least twice the heartbeat, and the maximum greater than the minimum and at most 60000 ms"
         );
-        return field_error("timing", message);
+        return reject_field("timing", message);
     }
     let lifetime = timing.connection_lifetime_seconds;
     if !(MIN_CONNECTION_LIFETIME_SECS..=MAX_CONNECTION_LIFETIME_SECONDS).contains(&lifetime) {
         let message = format!(
             "{lifetime} is not between {MIN_CONNECTION_LIFETIME_SECS} and {MAX_CONNECTION_LIFETIME_SECONDS}"
         );
-        return field_error("timing.connectionLifetimeSeconds", message);
+        return reject_field("timing.connectionLifetimeSeconds", message);
     }
     Ok(())
 }

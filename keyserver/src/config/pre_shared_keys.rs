@@ -6,7 +6,7 @@ use crds::identity::IdentityPattern;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use super::{ConfigError, parse, read};
+use super::{ConfigError, parse, read_config_file};
 
 pub struct PreSharedKey {
     pub identity: IdentityPattern,
@@ -22,8 +22,8 @@ struct PreSharedKeyEntry {
 }
 
 /// Reads the pre-shared keys from `path`. A returned [`ConfigError`] never contains a key.
-pub fn pre_shared_keys(path: &Path) -> Result<Vec<PreSharedKey>, ConfigError> {
-    let text = read(path)?;
+pub fn load_pre_shared_keys(path: &Path) -> Result<Vec<PreSharedKey>, ConfigError> {
+    let text = read_config_file(path)?;
     let entries: Vec<PreSharedKeyEntry> = parse(&text, path)?;
     let mut keys = Vec::with_capacity(entries.len());
     for (index, entry) in entries.into_iter().enumerate() {

@@ -88,8 +88,8 @@ fn replicas_share_one_file_and_differ_by_environment() {
         third.cooperative.advertised_address,
         "g-ks-2.g-ks.ns.svc:9443"
     );
-    assert!(!third.roster().contains("g-ks-2"));
-    assert_eq!(third.roster().bootstrap_node(), "g-ks-0");
+    assert!(!third.configured_key_servers().contains("g-ks-2"));
+    assert_eq!(third.configured_key_servers().bootstrap_node(), "g-ks-0");
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn rejects_weak_or_malformed_psk_without_leaking_it() {
             format!("- {{ identity: {{ type: FQDN, value: m-1.member }}, key: \"{key}\" }}\n"),
         )
         .expect("written");
-        let Err(error) = pre_shared_keys(&path) else {
+        let Err(error) = load_pre_shared_keys(&path) else {
             panic!("{key} was accepted");
         };
         assert!(
@@ -264,7 +264,7 @@ fn rejects_weak_or_malformed_psk_without_leaking_it() {
         ),
     )
     .expect("written");
-    let keys = pre_shared_keys(&path)
+    let keys = load_pre_shared_keys(&path)
         .map_err(|error| error.to_string())
         .expect("valid");
     assert_eq!(keys[0].key.as_slice(), [10; 16]);

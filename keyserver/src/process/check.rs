@@ -14,14 +14,14 @@ use crate::volume::DiskSpace;
 
 /// Validates the configuration and credentials without side effects, and returns a human-readable
 /// summary. Fails on the first problem that would keep the key server from working.
-pub fn check(path: &Path) -> Result<String, ProcessError> {
+pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
     let config = Config::load(path, &Environment::from_env())?;
     SealingKey::from_file(&config.sealing_key_file)?;
     let credentials = Credentials::load(&config)?;
     let unix_time = clock::since_epoch().as_secs();
     let mut warnings = ike::check_certificate(&config, &credentials.ike.gikev2, unix_time)?;
-    warnings.extend(check_tls(&config)?);
-    let secrets = secret_files(&config);
+    warnings.extend(check_tls_files(&config)?);
+    let secrets = secret_file_paths(&config);
     warnings.extend(
         secrets
             .iter()
@@ -46,7 +46,7 @@ pub fn check(path: &Path) -> Result<String, ProcessError> {
 
 /// Validates the TLS files, and returns a warning if other key servers would reject this key
 /// server's certificate.
-fn check_tls(config: &Config) -> Result<Option<String>, ProcessError> {
+fn check_tls_files(config: &Config) -> Result<Option<String>, ProcessError> {
     let verify = |field, files, address: &str| {
         tls::check_own_certificate(files, host_name(address))
             .map_err(|source| ProcessError::Tls { field, source })
@@ -67,7 +67,7 @@ fn check_tls(config: &Config) -> Result<Option<String>, ProcessError> {
 }
 
 /// Returns the paths of the key files, which other users must not be able to read.
-fn secret_files(config: &Config) -> Vec<PathBuf> {
+fn secret_file_paths(config: &Config) -> Vec<PathBuf> {
     let authentication = &config.authentication;
     let mut files = vec![
         config.sealing_key_file.clone(),

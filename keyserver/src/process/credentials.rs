@@ -42,13 +42,13 @@ fn load_peer_tls(
     };
     let files = &config.cooperative.tls;
     Ok((
-        tls::server(files).map_err(to_error)?,
-        tls::client(files).map_err(to_error)?,
+        tls::build_server_config(files).map_err(to_error)?,
+        tls::build_client_config(files).map_err(to_error)?,
     ))
 }
 
 fn load_admin_tls(config: &Config) -> Result<rustls::ServerConfig, ProcessError> {
-    tls::server(&config.admin.tls).map_err(|source| ProcessError::Tls {
+    tls::build_server_config(&config.admin.tls).map_err(|source| ProcessError::Tls {
         field: "admin.tls",
         source,
     })
@@ -89,7 +89,7 @@ impl CredentialSource {
         certificate_metrics: &CertificateMetrics,
         load: impl FnOnce() -> Result<T, ProcessError>,
     ) -> Option<T> {
-        if !self.watched.changed() && self.last_error.is_none() {
+        if !self.watched.check_for_changes() && self.last_error.is_none() {
             return None;
         }
         match load() {

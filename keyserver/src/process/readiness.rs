@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use crate::raft::Role;
 
 /// Updates readiness on every role change until Raft stops.
-pub(super) async fn watch(
+pub(super) async fn update_on_role_change(
     health: Health,
     mut role: watch::Receiver<Role>,
     mut wait_reason: watch::Receiver<Option<String>>,
@@ -18,8 +18,8 @@ pub(super) async fn watch(
             wait_reason.borrow_and_update().clone(),
         );
         match blocker {
-            Some(reason) => health.block("group", reason),
-            None => health.unblock("group"),
+            Some(reason) => health.block_readiness("group", reason),
+            None => health.unblock_readiness("group"),
         }
         tokio::select! {
             changed = role.changed() => if changed.is_err() { return; },

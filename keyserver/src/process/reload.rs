@@ -7,7 +7,7 @@ use runtime::file_watcher::{FileWatcher, POLL_INTERVAL};
 use tokio::sync::watch;
 
 use crate::config::{Config, Environment};
-use crate::raft::Roster;
+use crate::raft::ConfiguredKeyServers;
 use crate::shared::send_if_changed;
 
 /// Reloads the configuration file whenever it changes, and publishes the key server list and the
@@ -18,20 +18,20 @@ pub(super) async fn watch_config(
     environment: Environment,
     mut watched: FileWatcher,
     running: Config,
-    roster: watch::Sender<Roster>,
+    configured_servers: watch::Sender<ConfiguredKeyServers>,
     renew_before: watch::Sender<u64>,
 ) {
     let mut last_error: Option<String> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !watched.changed() && last_error.is_none() {
+        if !watched.check_for_changes() && last_error.is_none() {
             continue;
         }
         match Config::load(&path, &environment) {
             Ok(config) => {
                 last_error = None;
                 send_if_changed(&renew_before, config.certificate_renew_before_seconds());
-                apply_config(config, &running, &roster);
+                apply_config(config, &running, &configured_servers);
             }
             Err(error) => {
                 let message = error.to_string();
@@ -47,8 +47,12 @@ pub(super) async fn watch_config(
     }
 }
 
-fn apply_config(config: Config, running: &Config, roster: &watch::Sender<Roster>) {
-    if send_if_changed(roster, config.roster()) {
+fn apply_config(
+    config: Config,
+    running: &Config,
+    configured_servers: &watch::Sender<ConfiguredKeyServers>,
+) {
+    if send_if_changed(configured_servers, config.configured_key_servers()) {
         tracing::info!(
             key_servers = config.key_server_names(),
             priority = config.priority,

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 
 use super::configured_servers::InitialMember;
-use super::membership::{HELLO_TIMEOUT, MembershipManager};
-use super::membership_changes::desired_voters;
+use super::membership::{MembershipManager, PEER_PROBE_TIMEOUT};
+use super::membership_changes::desired_voter_count;
 use super::state_machine::Application;
 use super::transport::{CallError, HelloResponse};
-use crate::raft_types::{Incarnation, KeyServerNode, NodeId};
+use crate::raft_types::{KeyServerNode, NodeId, RaftClusterId};
 
 /// The action that a key server with an empty Raft log takes.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,14 +29,14 @@ enum BootstrapDecision {
 impl<A: Application> MembershipManager<A> {
     /// Bootstraps the cluster if this key server is the bootstrap node and no cluster exists yet.
     pub(super) async fn try_bootstrap(&mut self) {
-        self.update_introduction(true);
+        self.update_advertised_node_info(true);
         let peers = &self.handle.peers;
-        peers.retain(&self.roster.peer_addresses());
-        let others: Vec<InitialMember> = self.roster.peers().cloned().collect();
+        peers.retain_connections(&self.configured_servers.peer_addresses());
+        let others: Vec<InitialMember> = self.configured_servers.peers().cloned().collect();
         let responses = join_all(
             others
                 .iter()
-                .map(|it| peers.hello(&it.address, HELLO_TIMEOUT)),
+                .map(|it| peers.query_identity(&it.address, PEER_PROBE_TIMEOUT)),
         )
         .await;
         if let Some(incarnation) = self
@@ -49,33 +49,36 @@ impl<A: Application> MembershipManager<A> {
             )));
             return;
         }
-        let own_name = &self.roster.local_node.name;
-        let bootstrap_node = self.roster.bootstrap_node();
+        let own_name = &self.configured_servers.local_node.name;
+        let bootstrap_node = self.configured_servers.bootstrap_node();
         match decide_bootstrap(own_name, bootstrap_node, others.iter().zip(responses)) {
             BootstrapDecision::Wait(message) => self.set_wait_reason(Some(message)),
             BootstrapDecision::Initialize(mut members) => {
-                members.push((self.handle.store.node_id(), self.roster.local_node.clone()));
-                self.initialise(members).await;
+                members.push((
+                    self.handle.store.node_id(),
+                    self.configured_servers.local_node.clone(),
+                ));
+                self.initialize_cluster(members).await;
             }
         }
     }
 
-    async fn initialise(&mut self, mut members: Vec<(NodeId, KeyServerNode)>) {
+    async fn initialize_cluster(&mut self, mut members: Vec<(NodeId, KeyServerNode)>) {
         let stored = self.handle.store.identity().incarnation;
-        let incarnation = stored.unwrap_or_else(|| Incarnation(runtime::entropy::bytes()));
-        if let Err(error) = self.handle.store.set_incarnation(incarnation).await {
+        let incarnation = stored.unwrap_or_else(|| RaftClusterId(runtime::entropy::bytes()));
+        if let Err(error) = self.handle.store.set_cluster_id(incarnation).await {
             tracing::warn!(%error, "cannot store the Raft cluster ID");
             return;
         }
         // Choose the initial voters in configuration order. The leader adds the remaining key
         // servers later.
         let order = |node: &KeyServerNode| {
-            let mut configured = self.roster.initial_members.iter();
+            let mut configured = self.configured_servers.initial_members.iter();
             configured.position(|member| member.name == node.name)
         };
         let count = members.len();
         members.sort_by_key(|(_, node)| order(node));
-        members.truncate(desired_voters(count));
+        members.truncate(desired_voter_count(count));
         let voters: BTreeMap<NodeId, KeyServerNode> = members.into_iter().collect();
         match self.handle.raft.initialize(voters).await {
             Ok(()) => {
@@ -200,7 +203,7 @@ mod tests {
 
     #[test]
     fn waits_to_join_when_any_peer_belongs_to_a_cluster() {
-        for (initialised, incarnation) in [(true, None), (false, Some(Incarnation([1; 16])))] {
+        for (initialised, incarnation) in [(true, None), (false, Some(RaftClusterId([1; 16])))] {
             let belongs = empty_peer(2, "ks-2").map(|hello| HelloResponse {
                 initialised,
                 incarnation,

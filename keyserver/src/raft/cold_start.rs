@@ -18,7 +18,7 @@ use crate::messages;
 use crate::raft_types::{LogId, Vote};
 
 /// Time to wait for an unresponsive voter, as a multiple of the maximum election timeout.
-const SILENT_VOTER_TIMEOUT_FACTOR: u32 = 3;
+const UNRESPONSIVE_VOTER_TIMEOUT_FACTOR: u32 = 3;
 
 /// Summary of the other key servers' responses to a pre-vote.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ struct PreVoteSummary {
 
 /// Keeps elections disabled after startup until no other voter can have a newer Raft log, or until
 /// the wait times out. Returns once a leader is known.
-pub(super) async fn control_elections<A: Application>(handle: RaftHandle<A>) {
+pub(super) async fn delay_elections_after_startup<A: Application>(handle: RaftHandle<A>) {
     let RaftHandle { raft, timing, .. } = &handle;
     let started = runtime::clock::now();
     let mut term_raised = false;
@@ -50,7 +50,7 @@ pub(super) async fn control_elections<A: Application>(handle: RaftHandle<A>) {
             } => timing.voter_replacement,
             PreVoteSummary {
                 voter_silent: true, ..
-            } => timing.election_maximum * SILENT_VOTER_TIMEOUT_FACTOR,
+            } => timing.election_maximum * UNRESPONSIVE_VOTER_TIMEOUT_FACTOR,
             _ => Duration::ZERO,
         };
         let allowed = survey.electable && waited >= timeout;

@@ -17,14 +17,14 @@ pub struct InitialMember {
 
 /// The key servers according to the current configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Roster {
+pub struct ConfiguredKeyServers {
     /// Node information that this key server advertises to its peers.
     pub local_node: KeyServerNode,
     /// Key servers that bootstrap the cluster, in configuration order.
     pub initial_members: Vec<InitialMember>,
 }
 
-impl Roster {
+impl ConfiguredKeyServers {
     /// Returns the name of the key server that bootstraps the cluster, or an empty string if no key
     /// server is configured.
     pub fn bootstrap_node(&self) -> &str {
@@ -99,13 +99,13 @@ impl Roster {
 mod tests {
     use super::*;
 
-    fn roster(name: &str, address: &str) -> Roster {
+    fn roster(name: &str, address: &str) -> ConfiguredKeyServers {
         let member = |name: &str, address: &str| InitialMember {
             name: name.to_owned(),
             address: address.to_owned(),
             priority: 100,
         };
-        Roster {
+        ConfiguredKeyServers {
             local_node: KeyServerNode {
                 name: name.to_owned(),
                 raft_address: address.to_owned(),

@@ -11,26 +11,26 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::cold_start::control_elections;
-use super::configured_servers::Roster;
-use super::election::Witnesses;
+use super::cold_start::delay_elections_after_startup;
+use super::configured_servers::ConfiguredKeyServers;
+use super::election::VoteTracker;
 use super::handles::{RaftHandle, Timing};
-use super::leader_priority::watch_elections;
+use super::leader_priority::enforce_leader_priority;
 use super::listener::serve;
 use super::membership::MembershipManager;
 use super::role::Role;
 use super::role_watcher::watch_role;
 use super::rpc_server::RaftService;
 use super::state_machine::{Application, StateMachine};
-use super::transport::{Network, Peers};
+use super::transport::{Network, PeerPool};
 use crate::raft::state_machine::Raft;
-use crate::raft_types::SigningKeys;
+use crate::raft_types::SigningKeyFingerprints;
 use crate::storage::Store;
 
 /// Number of new log entries that triggers a snapshot.
-const SNAPSHOT_ENTRIES: u64 = 1000;
+const SNAPSHOT_THRESHOLD_ENTRIES: u64 = 1000;
 /// Log growth that triggers a snapshot regardless of the number of entries, in bytes.
-const SNAPSHOT_BYTES: usize = 16 << 20;
+const SNAPSHOT_THRESHOLD_BYTES: usize = 16 << 20;
 /// Interval for checking whether the log has grown by more than `SNAPSHOT_THRESHOLD_BYTES`.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of log entries retained after a snapshot, so that slightly lagging followers can catch up
@@ -41,11 +41,11 @@ const RETAINED_LOG_ENTRIES: u64 = 500;
 pub struct ConsensusSettings {
     /// The configured key servers, and this node's own name, addresses and priority. Updated when
     /// the configuration is reloaded.
-    pub roster: watch::Receiver<Roster>,
+    pub configured_servers: watch::Receiver<ConfiguredKeyServers>,
     /// Listen address for Raft connections.
     pub listen: SocketAddr,
     /// The current rekey signing keys in this node's replicated state.
-    pub signing_keys: watch::Receiver<SigningKeys>,
+    pub signing_keys: watch::Receiver<SigningKeyFingerprints>,
     /// Current TLS configuration for incoming connections.
     pub server_tls: watch::Receiver<Arc<ServerConfig>>,
     /// Current TLS configuration for outgoing connections.
@@ -99,16 +99,16 @@ impl<A: Application> Consensus<A> {
         let is_cold_start = store.last_log_id().is_some();
         let config = Config {
             enable_elect: !is_cold_start,
-            ..openraft_config(&timing)?
+            ..build_openraft_config(&timing)?
         };
-        let peers = Peers::new(
+        let peers = PeerPool::new(
             store.clone(),
             settings.client_tls,
             settings.connections_renewed,
         );
         let (leader_contact_tx, leader_contact) = watch::channel(None);
         let node_id = store.node_id();
-        let witnesses = Witnesses::default();
+        let witnesses = VoteTracker::default();
         let network = Network::new(
             peers.clone(),
             node_id,
@@ -127,7 +127,7 @@ impl<A: Application> Consensus<A> {
             peers,
             role,
             leader_contact,
-            roster: settings.roster,
+            configured_servers: settings.configured_servers,
             foreign_peers: Arc::default(),
             wait_reason: watch::Sender::new(None),
             diverged: watch::Sender::new(false),
@@ -146,9 +146,9 @@ impl<A: Application> Consensus<A> {
         let mut tasks = JoinSet::new();
         tasks.spawn(watch_role(handle.clone(), role_tx));
         if is_cold_start {
-            tasks.spawn(control_elections(handle.clone()));
+            tasks.spawn(delay_elections_after_startup(handle.clone()));
         }
-        tasks.spawn(watch_elections(handle.clone()));
+        tasks.spawn(enforce_leader_priority(handle.clone()));
         tasks.spawn(serve(listener, settings.server_tls, service, lifetime));
         tasks
             .spawn(MembershipManager::new(handle.clone(), settings.signing_keys, removal_rx).run());
@@ -171,14 +171,15 @@ impl<A: Application> Consensus<A> {
 async fn limit_log_size<A: Application>(RaftHandle { raft, store, .. }: RaftHandle<A>) {
     loop {
         tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL).await;
-        if store.bytes_since_snapshot() > SNAPSHOT_BYTES && raft.trigger().snapshot().await.is_err()
+        if store.bytes_since_snapshot() > SNAPSHOT_THRESHOLD_BYTES
+            && raft.trigger().snapshot().await.is_err()
         {
             return;
         }
     }
 }
 
-fn openraft_config(timing: &Timing) -> Result<Config, ConsensusError> {
+fn build_openraft_config(timing: &Timing) -> Result<Config, ConsensusError> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let election_maximum = milliseconds(timing.election_maximum);
     Config {
@@ -188,9 +189,9 @@ fn openraft_config(timing: &Timing) -> Result<Config, ConsensusError> {
         election_timeout_max: election_maximum,
         install_snapshot_timeout: 30_000,
         max_payload_entries: 64,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_THRESHOLD_ENTRIES),
         max_in_snapshot_log_to_keep: RETAINED_LOG_ENTRIES,
-        replication_lag_threshold: SNAPSHOT_ENTRIES + RETAINED_LOG_ENTRIES,
+        replication_lag_threshold: SNAPSHOT_THRESHOLD_ENTRIES + RETAINED_LOG_ENTRIES,
         backoff: "50ms 100ms 200ms ..500ms".to_owned(),
         // Enable pre-vote, so that a node cannot disrupt the leader with elections that it would
         // lose.
@@ -215,7 +216,7 @@ mod tests {
 
     #[test]
     fn safety_options_are_enabled() {
-        let config = openraft_config(&Timing::default()).expect("the defaults are valid");
+        let config = build_openraft_config(&Timing::default()).expect("the defaults are valid");
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
         assert!(config.quorum_loss_probe_interval >= Some(2 * config.election_timeout_max));
@@ -228,7 +229,7 @@ mod tests {
             ..Timing::default()
         };
         assert!(matches!(
-            openraft_config(&timing),
+            build_openraft_config(&timing),
             Err(ConsensusError::Timing(_))
         ));
     }

@@ -10,7 +10,7 @@ use crate::raft_types::{NodeId, Types};
 
 /// The vote responses from this node's last election. Clones share the state.
 #[derive(Clone, Default)]
-pub struct Witnesses(pub(super) watch::Sender<Election>);
+pub struct VoteTracker(pub(super) watch::Sender<Election>);
 
 #[derive(Default)]
 pub(super) struct Election {
@@ -23,7 +23,7 @@ pub(super) struct Election {
     pub(super) transfer: Option<(NodeId, u64)>,
 }
 
-impl Witnesses {
+impl VoteTracker {
     /// Records a voter's response to this node's vote request. `response` is `None` if the voter
     /// did not respond.
     pub(super) fn record(&self, term: u64, voter: NodeId, response: Option<&VoteResponse<Types>>) {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use runtime::lock;
 
-use crate::raft_types::{Incarnation, SigningKeys};
+use crate::raft_types::{RaftClusterId, SigningKeyFingerprints};
 
 /// How long a rejected peer is tracked after its last message. Peers retry about twice a second.
 const ENTRY_TTL: Duration = Duration::from_secs(30);
@@ -25,9 +25,9 @@ pub struct ForeignPeer {
     pub address: String,
     /// ID of the peer's Raft cluster. `None` if the peer was rejected for not being in the
     /// configuration.
-    pub incarnation: Option<Incarnation>,
+    pub incarnation: Option<RaftClusterId>,
     /// The rekey signing keys in the peer's state.
-    pub signing_keys: SigningKeys,
+    pub signing_keys: SigningKeyFingerprints,
 }
 
 /// Recently rejected key servers.
@@ -42,7 +42,7 @@ impl ForeignPeers {
     /// cluster ID than before.
     pub(super) fn record(&self, now: Instant, foreign_peer: ForeignPeer) -> bool {
         let mut rejected = lock(&self.rejected);
-        rejected.retain(|_, (at, _)| is_fresh(now, *at));
+        rejected.retain(|_, (at, _)| is_within_ttl(now, *at));
         let known = rejected
             .get(&foreign_peer.name)
             .is_some_and(|(_, known)| known.incarnation == foreign_peer.incarnation);
@@ -53,16 +53,16 @@ impl ForeignPeers {
     }
 
     /// Returns the recently rejected peers, sorted by name.
-    pub fn recent(&self, now: Instant) -> Vec<ForeignPeer> {
+    pub fn recently_rejected_peers(&self, now: Instant) -> Vec<ForeignPeer> {
         let rejected = lock(&self.rejected);
-        let recent = rejected.values().filter(|(at, _)| is_fresh(now, *at));
+        let recent = rejected.values().filter(|(at, _)| is_within_ttl(now, *at));
         recent
             .map(|(_, foreign_peer)| foreign_peer.clone())
             .collect()
     }
 }
 
-fn is_fresh(now: Instant, at: Instant) -> bool {
+fn is_within_ttl(now: Instant, at: Instant) -> bool {
     now.saturating_duration_since(at) < ENTRY_TTL
 }
 
@@ -74,8 +74,8 @@ mod tests {
         ForeignPeer {
             name: name.to_owned(),
             address: format!("{name}.ks:9443"),
-            incarnation: Some(Incarnation([incarnation; 16])),
-            signing_keys: SigningKeys::new(),
+            incarnation: Some(RaftClusterId([incarnation; 16])),
+            signing_keys: SigningKeyFingerprints::new(),
         }
     }
 
@@ -89,11 +89,17 @@ mod tests {
             foreign_peers.record(later, foreign_peer("ks-2", 2)),
             "another volume"
         );
-        assert_eq!(foreign_peers.recent(later), [foreign_peer("ks-2", 2)]);
-        assert_eq!(foreign_peers.recent(later + ENTRY_TTL), []);
+        assert_eq!(
+            foreign_peers.recently_rejected_peers(later),
+            [foreign_peer("ks-2", 2)]
+        );
+        assert_eq!(foreign_peers.recently_rejected_peers(later + ENTRY_TTL), []);
         for number in 0..MAX_ENTRIES + 5 {
             foreign_peers.record(later, foreign_peer(&format!("ks-{number}"), 1));
         }
-        assert_eq!(foreign_peers.recent(later).len(), MAX_ENTRIES);
+        assert_eq!(
+            foreign_peers.recently_rejected_peers(later).len(),
+            MAX_ENTRIES
+        );
     }
 }

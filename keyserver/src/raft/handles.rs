@@ -6,14 +6,14 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{mpsc, watch};
 
-use super::configured_servers::Roster;
-use super::election::Witnesses;
+use super::configured_servers::ConfiguredKeyServers;
+use super::election::VoteTracker;
 use super::foreign_peers::ForeignPeers;
 use super::join_requests::JoinRequests;
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::state_machine::Application;
-use super::transport::{LeaderContact, Peers};
+use super::transport::{LeaderContact, PeerPool};
 use crate::raft::state_machine::Raft;
 use crate::raft_types::{KeyServerNode, NodeId};
 use crate::storage::Store;
@@ -57,11 +57,11 @@ impl Default for Timing {
 pub struct RaftHandle<A: Application> {
     pub raft: Raft<A>,
     pub store: Store,
-    pub peers: Peers,
+    pub peers: PeerPool,
     pub role: watch::Receiver<Role>,
     /// Sender and time of the last message received from a leader.
     pub leader_contact: watch::Receiver<Option<LeaderContact>>,
-    pub roster: watch::Receiver<Roster>,
+    pub configured_servers: watch::Receiver<ConfiguredKeyServers>,
     /// Key servers that were rejected because they belong to another cluster or are not configured.
     pub foreign_peers: Arc<ForeignPeers>,
     /// Human-readable reason why this key server has no primary, if known.
@@ -70,7 +70,7 @@ pub struct RaftHandle<A: Application> {
     /// node must discard its log.
     pub diverged: watch::Sender<bool>,
     pub(super) application: A,
-    pub(super) witnesses: Witnesses,
+    pub(super) witnesses: VoteTracker,
     pub(super) join_requests: Arc<JoinRequests>,
     pub(super) removals: mpsc::Sender<RemovalRequest>,
     pub(super) timing: Timing,

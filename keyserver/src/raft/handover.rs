@@ -5,7 +5,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
 use super::handles::RaftHandle;
-use super::leader_priority::leader_candidates;
+use super::leader_priority::list_leader_candidates;
 use super::state_machine::Application;
 use crate::raft_types::{KeyServerNode, Metrics, NodeId};
 
@@ -24,7 +24,7 @@ impl<A: Application> RaftHandle<A> {
             // Promote the learner first if this node is the only voter, as in a cluster of two key
             // servers. A learner cannot become leader.
             let needs_vote = metrics.membership_config.voter_ids().eq([metrics.id]);
-            let mut servers = leader_candidates(&metrics, timeout);
+            let mut servers = list_leader_candidates(&metrics, timeout);
             for server in &mut servers {
                 server.voter |= needs_vote;
             }
@@ -33,11 +33,11 @@ impl<A: Application> RaftHandle<A> {
                 needs_vote,
             )
         };
-        let transfer = self.transfer_to(id, needs_vote);
+        let transfer = self.transfer_leadership_to(id, needs_vote);
         tokio::time::timeout(timeout, transfer).await.ok()?
     }
 
-    async fn transfer_to(&self, id: NodeId, needs_vote: bool) -> Option<KeyServerNode> {
+    async fn transfer_leadership_to(&self, id: NodeId, needs_vote: bool) -> Option<KeyServerNode> {
         if needs_vote {
             let voters = ChangeMembers::ReplaceAllVoters([id].into());
             if let Err(error) = self.raft.change_membership(voters, true).await {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use runtime::lock;
 
-use crate::raft_types::{Incarnation, KeyServerNode};
+use crate::raft_types::{KeyServerNode, RaftClusterId};
 
 /// How long a join request is kept. A joining key server repeats its request about twice a second.
 const REQUEST_TTL: Duration = Duration::from_secs(10);
@@ -31,33 +31,33 @@ struct Inner {
     requests: BTreeMap<String, (Instant, String)>,
     /// Time and cluster ID of the last message from an existing Raft cluster. Recorded only while
     /// this key server's data directory is empty.
-    existing_cluster: Option<(Instant, Incarnation)>,
+    existing_cluster: Option<(Instant, RaftClusterId)>,
 }
 
 impl JoinRequests {
     /// Records a join request received from `node` at `now`.
     pub(crate) fn record(&self, now: Instant, node: KeyServerNode) {
         let mut inner = lock(&self.inner);
-        inner.requests.retain(|_, (at, _)| is_fresh(now, *at));
+        inner.requests.retain(|_, (at, _)| is_within_ttl(now, *at));
         if inner.requests.len() < MAX_REQUESTS || inner.requests.contains_key(&node.raft_address) {
             inner.requests.insert(node.raft_address, (now, node.name));
         }
     }
 
     /// Returns the addresses and names of the key servers that recently requested to join.
-    pub(crate) fn recent(&self, now: Instant) -> Vec<(String, String)> {
+    pub(crate) fn recent_requesters(&self, now: Instant) -> Vec<(String, String)> {
         let inner = lock(&self.inner);
         let recent = inner
             .requests
             .iter()
-            .filter(|(_, (at, _))| is_fresh(now, *at));
+            .filter(|(_, (at, _))| is_within_ttl(now, *at));
         recent
             .map(|(address, (_, name))| (address.clone(), name.clone()))
             .collect()
     }
 
     /// Records that a node of an existing Raft cluster has contacted this key server.
-    pub(crate) fn record_existing_cluster(&self, now: Instant, incarnation: Incarnation) {
+    pub(crate) fn record_existing_cluster(&self, now: Instant, incarnation: RaftClusterId) {
         lock(&self.inner).existing_cluster = Some((now, incarnation));
     }
 
@@ -65,13 +65,13 @@ impl JoinRequests {
     ///
     /// The record expires. Otherwise it would block a new bootstrap after all of the old cluster's
     /// volumes were deleted.
-    pub(crate) fn existing_cluster(&self, now: Instant) -> Option<Incarnation> {
+    pub(crate) fn existing_cluster(&self, now: Instant) -> Option<RaftClusterId> {
         let (at, incarnation) = lock(&self.inner).existing_cluster?;
         (now.saturating_duration_since(at) < EXISTING_CLUSTER_TTL).then_some(incarnation)
     }
 }
 
-fn is_fresh(now: Instant, at: Instant) -> bool {
+fn is_within_ttl(now: Instant, at: Instant) -> bool {
     now.saturating_duration_since(at) < REQUEST_TTL
 }
 
@@ -94,10 +94,10 @@ mod tests {
         for number in 0..MAX_REQUESTS + 5 {
             join_requests.record(start, node(number));
         }
-        assert_eq!(join_requests.recent(start).len(), MAX_REQUESTS);
+        assert_eq!(join_requests.recent_requesters(start).len(), MAX_REQUESTS);
         join_requests.record(start + REQUEST_TTL, node(0));
         assert_eq!(
-            join_requests.recent(start + REQUEST_TTL),
+            join_requests.recent_requesters(start + REQUEST_TTL),
             [("ks-0.ks:9443".to_owned(), "ks-0".to_owned())]
         );
     }
@@ -107,7 +107,7 @@ mod tests {
         let join_requests = JoinRequests::default();
         let start = runtime::clock::now();
         assert_eq!(join_requests.existing_cluster(start), None);
-        let incarnation = Incarnation([7; 16]);
+        let incarnation = RaftClusterId([7; 16]);
         join_requests.record_existing_cluster(start, incarnation);
         let last = start + EXISTING_CLUSTER_TTL;
         assert_eq!(

@@ -18,12 +18,12 @@ const MAX_CANDIDATE_LAG: u64 = 10;
 /// Startup grace period, as a multiple of the maximum election timeout. During this period, the
 /// first leader waits for a key server with a higher priority. Key servers that start together may
 /// come up seconds apart.
-const STARTUP_GRACE_FACTOR: u32 = 5;
+const STARTUP_GRACE_PERIOD_FACTOR: u32 = 5;
 
 /// Builds the list of leadership candidates from the leader's `metrics`. A node that has not
 /// responded within `timeout` does not count as caught up. Returns an empty list if this node is
 /// not the leader.
-pub(super) fn leader_candidates(metrics: &Metrics, timeout: Duration) -> Vec<LeaderCandidate> {
+pub(super) fn list_leader_candidates(metrics: &Metrics, timeout: Duration) -> Vec<LeaderCandidate> {
     if metrics.replication.is_none() || metrics.heartbeat.is_none() {
         return Vec::new();
     }
@@ -47,7 +47,7 @@ fn tie_break_address(node: &KeyServerNode) -> std::net::IpAddr {
 
 /// Enforces the leader priorities until Raft stops. Whenever this node wins an election, checks
 /// whether another node should lead instead.
-pub(super) async fn watch_elections<A: Application>(handle: RaftHandle<A>) {
+pub(super) async fn enforce_leader_priority<A: Application>(handle: RaftHandle<A>) {
     let mut metrics = handle.raft.metrics();
     let mut handled_term = None;
     loop {
@@ -81,7 +81,7 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
         // that case it handed over deliberately.
         Some(contact) if elected_at.duration_since(contact.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
-        None => timing.election_maximum * STARTUP_GRACE_FACTOR,
+        None => timing.election_maximum * STARTUP_GRACE_PERIOD_FACTOR,
     };
     let mut metrics = raft.metrics();
     loop {
@@ -90,7 +90,7 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
             if !metrics.state.is_leader() || metrics.current_term != term {
                 return;
             }
-            let mut servers = leader_candidates(&metrics, timing.election_maximum);
+            let mut servers = list_leader_candidates(&metrics, timing.election_maximum);
             // Do not hand leadership back to the leader that just failed, even if it recovers
             // quickly.
             servers

@@ -96,7 +96,12 @@ pub(super) async fn serve<A: Application>(
         // Make room for the new handshake. This always succeeds, because any pending handshake can
         // be aborted.
         handshake_limiter.admit(peer.ip());
-        let task = handshakes.spawn(handshake(stream, peer, tls.clone(), service.clone()));
+        let task = handshakes.spawn(accept_tls_connection(
+            stream,
+            peer,
+            tls.clone(),
+            service.clone(),
+        ));
         handshake_limiter.register(peer.ip(), Arc::default(), task);
     }
 }
@@ -133,13 +138,16 @@ fn spawn_connection<A: Application>(
 /// Counts a failed peer authentication, and logs at most one failure per second.
 fn record_auth_failure<A: Application>(service: &RaftService<A>, peer: SocketAddr, error: &str) {
     service.peers_rejected.inc();
-    match service.rejection_log_limiter.admit(runtime::clock::now()) {
+    match service
+        .rejection_log_limiter
+        .try_acquire(runtime::clock::now())
+    {
         Some(left_out) => log_event!(&messages::PEER_UNAUTHORIZED, %peer, error, left_out),
         None => messages::PEER_UNAUTHORIZED.count(),
     }
 }
 
-async fn handshake<A: Application>(
+async fn accept_tls_connection<A: Application>(
     stream: TcpStream,
     peer: SocketAddr,
     mut tls: watch::Receiver<Arc<ServerConfig>>,
@@ -223,7 +231,7 @@ async fn serve_connection<A: Application>(
         }
         None
     };
-    let expiry = wait_for_expiry(
+    let expiry = wait_for_connection_expiry(
         lifetime,
         CREDENTIAL_GRACE_PERIOD,
         certificate_expiry,
@@ -251,7 +259,7 @@ async fn serve_connection<A: Application>(
 /// `request_renewal` asks the peer to reconnect. It runs well before `lifetime` ends, or as soon as
 /// the local credentials change. It does not run for an expiring peer certificate, because a peer
 /// with a new certificate reconnects by itself.
-async fn wait_for_expiry<T>(
+async fn wait_for_connection_expiry<T>(
     lifetime: Duration,
     grace_period: Duration,
     certificate_expiry: Instant,
@@ -303,7 +311,7 @@ mod tests {
         }
         let mut requested = None;
         let request_renewal = async { requested = Some(started.elapsed()) };
-        let closed = wait_for_expiry(
+        let closed = wait_for_connection_expiry(
             lifetime,
             SHORT,
             started + certificate,

@@ -13,28 +13,28 @@ use openraft::async_runtime::WatchReceiver;
 use runtime::log_event;
 use tokio::sync::{mpsc, watch};
 
-use super::configured_servers::Roster;
+use super::configured_servers::ConfiguredKeyServers;
 use super::handles::RaftHandle;
 use super::membership_changes::{self, ClusterView, MembershipStep, RemovalBlocker};
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::state_machine::Application;
-use super::transport::{CallError, HelloResponse, Introduction, PeerRejection};
+use super::transport::{AdvertisedNodeInfo, CallError, HelloResponse, PeerRejection};
 use crate::messages;
 use crate::raft_types::{
-    KeyServerNode, Membership, NodeId, RetiredNode, SigningKeys, retired_nodes,
+    KeyServerNode, Membership, NodeId, RemovedNode, SigningKeyFingerprints, iter_removed_nodes,
 };
 
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_millis(1000);
+pub(super) const PEER_PROBE_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Maximum replication lag, in log entries, at which a node counts as caught up.
 const MAX_REPLICATION_LAG: u64 = 100;
 
 pub(super) struct MembershipManager<A: Application> {
     pub(super) handle: RaftHandle<A>,
     /// The configured key servers. This copy is refreshed at the start of each reconciliation.
-    pub(super) roster: Roster,
-    signing_keys: watch::Receiver<SigningKeys>,
+    pub(super) configured_servers: ConfiguredKeyServers,
+    signing_keys: watch::Receiver<SigningKeyFingerprints>,
     removals: mpsc::Receiver<RemovalRequest>,
     pending_removals: VecDeque<RemovalRequest>,
     unreachable_since: BTreeMap<NodeId, Instant>,
@@ -43,13 +43,13 @@ pub(super) struct MembershipManager<A: Application> {
 impl<A: Application> MembershipManager<A> {
     pub(super) fn new(
         handle: RaftHandle<A>,
-        signing_keys: watch::Receiver<SigningKeys>,
+        signing_keys: watch::Receiver<SigningKeyFingerprints>,
         removals: mpsc::Receiver<RemovalRequest>,
     ) -> Self {
-        let roster = handle.roster.borrow().clone();
+        let configured_servers = handle.configured_servers.borrow().clone();
         Self {
             handle,
-            roster,
+            configured_servers,
             signing_keys,
             removals,
             pending_removals: VecDeque::new(),
@@ -60,7 +60,7 @@ impl<A: Application> MembershipManager<A> {
     /// Reconciles the membership periodically until Raft stops.
     pub(super) async fn run(mut self) {
         loop {
-            self.roster = self.handle.roster.borrow().clone();
+            self.configured_servers = self.handle.configured_servers.borrow().clone();
             let run_again = match self.handle.raft.is_initialized().await {
                 Err(_) => return,
                 Ok(false) => {
@@ -86,7 +86,7 @@ impl<A: Application> MembershipManager<A> {
     /// Reconciles the membership of an initialized cluster once. Returns whether to reconcile again
     /// immediately.
     async fn reconcile(&mut self) -> bool {
-        self.update_introduction(false);
+        self.update_advertised_node_info(false);
         let role = self.handle.role.borrow().clone();
         if matches!(role, Role::Primary { .. }) {
             self.set_wait_reason(None);
@@ -98,7 +98,9 @@ impl<A: Application> MembershipManager<A> {
         }
         if matches!(role, Role::Replica { primary: Some(_) }) {
             self.set_wait_reason(None);
-            self.handle.peers.retain(&self.peer_addresses(false));
+            self.handle
+                .peers
+                .retain_connections(&self.peer_addresses(false));
         } else {
             self.diagnose_missing_primary().await;
         }
@@ -107,12 +109,14 @@ impl<A: Application> MembershipManager<A> {
 
     /// Updates the details that this node sends about itself when it probes its peers. If
     /// `wants_to_join` is set, each probe also asks to join the cluster.
-    pub(super) fn update_introduction(&self, wants_to_join: bool) {
-        self.handle.peers.set_introduction(Introduction {
-            node: self.roster.local_node.clone(),
-            newcomer: wants_to_join,
-            signing_keys: self.signing_keys.borrow().clone(),
-        });
+    pub(super) fn update_advertised_node_info(&self, wants_to_join: bool) {
+        self.handle
+            .peers
+            .set_advertised_node_info(AdvertisedNodeInfo {
+                node: self.configured_servers.local_node.clone(),
+                newcomer: wants_to_join,
+                signing_keys: self.signing_keys.borrow().clone(),
+            });
     }
 
     pub(super) fn set_wait_reason(&self, what: Option<String>) {
@@ -132,21 +136,25 @@ impl<A: Application> MembershipManager<A> {
     /// if `include_joining` is set.
     fn peer_addresses(&self, include_joining: bool) -> BTreeSet<String> {
         let membership = self.membership();
-        let mut addresses = self.roster.peer_addresses();
+        let mut addresses = self.configured_servers.peer_addresses();
         let nodes = membership.nodes();
         addresses.extend(nodes.map(|(_, node)| node.raft_address.clone()));
         if include_joining {
-            let removed: BTreeSet<&str> = retired_nodes(&membership)
+            let removed: BTreeSet<&str> = iter_removed_nodes(&membership)
                 .map(|retired| retired.name.as_str())
                 .collect();
             // Skip join requests from removed key servers, unless the configuration lists those
             // servers.
-            let recent = self.handle.join_requests.recent(runtime::clock::now());
+            let recent = self
+                .handle
+                .join_requests
+                .recent_requesters(runtime::clock::now());
             addresses.extend(recent.into_iter().filter_map(|(address, name)| {
-                (self.roster.contains(&name) || !removed.contains(name.as_str())).then_some(address)
+                (self.configured_servers.contains(&name) || !removed.contains(name.as_str()))
+                    .then_some(address)
             }));
         }
-        addresses.remove(&self.roster.local_node.raft_address);
+        addresses.remove(&self.configured_servers.local_node.raft_address);
         addresses
     }
 
@@ -157,8 +165,13 @@ impl<A: Application> MembershipManager<A> {
         addresses: &BTreeSet<String>,
     ) -> Vec<Result<HelloResponse, CallError>> {
         let peers = &self.handle.peers;
-        peers.retain(addresses);
-        join_all(addresses.iter().map(|it| peers.hello(it, HELLO_TIMEOUT))).await
+        peers.retain_connections(addresses);
+        join_all(
+            addresses
+                .iter()
+                .map(|it| peers.query_identity(it, PEER_PROBE_TIMEOUT)),
+        )
+        .await
     }
 
     /// Probes the peers to determine why there is no primary, and publishes the reason.
@@ -200,16 +213,16 @@ impl<A: Application> MembershipManager<A> {
             .collect();
         responses.push(HelloResponse {
             node_id: self.handle.store.node_id(),
-            node: self.roster.local_node.clone(),
+            node: self.configured_servers.local_node.clone(),
             incarnation: own_incarnation,
             initialised: true,
-            founder: self.roster.bootstrap_node().to_owned(),
+            founder: self.configured_servers.bootstrap_node().to_owned(),
         });
-        let view = self.build_view(&membership, responses);
+        let view = self.build_cluster_view(&membership, responses);
         if !self.pending_removals.is_empty() {
             return self.advance_removal(&view).await;
         }
-        if let Some(step) = membership_changes::next_step(&view) {
+        if let Some(step) = membership_changes::next_membership_change(&view) {
             self.apply_step(step, &view).await;
         }
         false
@@ -222,7 +235,10 @@ impl<A: Application> MembershipManager<A> {
             *id == hello.node_id || node.name == hello.node.name
         };
         let node = &hello.node;
-        membership.nodes().any(known) || self.roster.allows_peer(&node.name, &node.raft_address)
+        membership.nodes().any(known)
+            || self
+                .configured_servers
+                .allows_peer(&node.name, &node.raft_address)
     }
 
     /// Performs one step of the oldest pending removal. Returns whether more work remains.
@@ -233,7 +249,7 @@ impl<A: Application> MembershipManager<A> {
         if removal.reply.is_closed() {
             return !self.pending_removals.is_empty();
         }
-        let result = match membership_changes::removal_step(view, &removal.name) {
+        let result = match membership_changes::next_removal_step(view, &removal.name) {
             Ok(None) if removal.started => Ok(()),
             Ok(None) => Err(RemovalError::NotFound(removal.name)),
             Err(RemovalBlocker::IsLeader) => Err(RemovalError::IsLeader(removal.name)),
@@ -260,7 +276,7 @@ impl<A: Application> MembershipManager<A> {
             .clone()
     }
 
-    fn build_view(
+    fn build_cluster_view(
         &mut self,
         membership: &Membership,
         responses: Vec<HelloResponse>,
@@ -326,7 +342,7 @@ impl<A: Application> MembershipManager<A> {
                 change(ChangeMembers::SetNodes([(id, node)].into())).await
             }
             MembershipStep::Retire(retired) => {
-                change(ChangeMembers::SetNodes(nodes_with_retired_list(
+                change(ChangeMembers::SetNodes(build_removed_nodes_update(
                     view, retired,
                 )))
                 .await
@@ -343,9 +359,9 @@ impl<A: Application> MembershipManager<A> {
 
 /// Builds node metadata updates that store the list of removed nodes on the leader and clear it on
 /// all other nodes.
-fn nodes_with_retired_list(
+fn build_removed_nodes_update(
     view: &ClusterView,
-    retired: Vec<RetiredNode>,
+    retired: Vec<RemovedNode>,
 ) -> BTreeMap<NodeId, KeyServerNode> {
     let mut changed = view.nodes.clone();
     changed.retain(|id, node| *id == view.own_id || !node.retired.is_empty());

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::transport::HelloResponse;
-use crate::raft_types::{KeyServerNode, NodeId, RetiredNode};
+use crate::raft_types::{KeyServerNode, NodeId, RemovedNode};
 
 /// Maximum number of key servers in a cluster.
 pub(super) const MAX_KEY_SERVERS: usize = 8;
 /// Maximum length of the list of removed nodes. The oldest entries are dropped first.
-const MAX_RETIRED: usize = 64;
+const MAX_REMOVED_NODE_RECORDS: usize = 64;
 
 /// The leader's view of the cluster, from which membership changes are planned.
 #[derive(Clone, Debug, Default)]
@@ -45,12 +45,12 @@ impl ClusterView {
     }
 
     /// Returns all nodes that an administrator removed, oldest first.
-    fn retired(&self) -> Vec<RetiredNode> {
+    fn removed_nodes(&self) -> Vec<RemovedNode> {
         // Merge all lists of removed nodes. Start with this node's list, because it is the most
         // complete and is already ordered.
         let own = self.nodes.get(&self.own_id).into_iter();
         let others = self.nodes.iter().filter(|(id, _)| **id != self.own_id);
-        let mut all: Vec<RetiredNode> = Vec::new();
+        let mut all: Vec<RemovedNode> = Vec::new();
         for retired in own
             .chain(others.map(|(_, node)| node))
             .flat_map(|node| &node.retired)
@@ -62,20 +62,20 @@ impl ClusterView {
         all
     }
 
-    fn is_retired(&self, id: NodeId) -> bool {
+    fn is_removed_node(&self, id: NodeId) -> bool {
         self.nodes
             .values()
             .flat_map(|node| &node.retired)
             .any(|retired| retired.node_id == id)
     }
 
-    fn names(&self) -> BTreeSet<&str> {
+    fn node_names(&self) -> BTreeSet<&str> {
         self.nodes.values().map(|node| node.name.as_str()).collect()
     }
 
     /// Returns the nodes that responded to the latest probe. Returns `None` unless a majority of
     /// the voters responded.
-    fn responding_if_quorum(&self) -> Option<BTreeSet<NodeId>> {
+    fn reachable_nodes_if_quorum(&self) -> Option<BTreeSet<NodeId>> {
         let responding: BTreeSet<NodeId> =
             self.responses.iter().map(|hello| hello.node_id).collect();
         let voting = self.voters.intersection(&responding).count();
@@ -105,7 +105,7 @@ pub enum MembershipStep {
     UpdateNode(NodeId, KeyServerNode),
     /// Store the list of removed nodes in the leader's Raft metadata. Clear the list in the
     /// metadata of all other nodes.
-    Retire(Vec<RetiredNode>),
+    Retire(Vec<RemovedNode>),
 }
 
 /// The reason a node removal cannot proceed.
@@ -118,7 +118,7 @@ pub enum RemovalBlocker {
 }
 
 /// Returns how many voters a cluster of the given size should have.
-pub const fn desired_voters(members: usize) -> usize {
+pub const fn desired_voter_count(members: usize) -> usize {
     match members {
         0..=2 => 1,
         3..=4 => 3,
@@ -127,12 +127,12 @@ pub const fn desired_voters(members: usize) -> usize {
 }
 
 /// Returns the next membership change, if any is needed and the current voters can commit it.
-pub fn next_step(view: &ClusterView) -> Option<MembershipStep> {
-    let responding = view.responding_if_quorum()?;
+pub fn next_membership_change(view: &ClusterView) -> Option<MembershipStep> {
+    let responding = view.reachable_nodes_if_quorum()?;
     if view.joint {
         return Some(MembershipStep::FinishJoint);
     }
-    plan_retired_list_move(view)
+    plan_removed_nodes_update(view)
         .or_else(|| plan_join(view, &responding))
         .or_else(|| plan_node_update(view))
         .or_else(|| plan_promotion(view, &responding))
@@ -141,12 +141,12 @@ pub fn next_step(view: &ClusterView) -> Option<MembershipStep> {
 
 /// Returns the next membership change needed to remove the named key server. Returns `None` once
 /// the removal is complete.
-pub fn removal_step(
+pub fn next_removal_step(
     view: &ClusterView,
     name: &str,
 ) -> Result<Option<MembershipStep>, RemovalBlocker> {
     let responding = view
-        .responding_if_quorum()
+        .reachable_nodes_if_quorum()
         .ok_or(RemovalBlocker::NoMajority)?;
     if view.joint {
         return Ok(Some(MembershipStep::FinishJoint));
@@ -158,26 +158,28 @@ pub fn removal_step(
         return Err(RemovalBlocker::IsLeader);
     }
     if view.voters.contains(&id) {
-        return Ok(Some(MembershipStep::SetVoters(voters_without(
+        return Ok(Some(MembershipStep::SetVoters(choose_voters_excluding(
             view,
             &responding,
             name,
         ))));
     }
-    if !view.is_retired(id) {
-        let mut retired = view.retired();
-        retired.push(RetiredNode {
+    if !view.is_removed_node(id) {
+        let mut retired = view.removed_nodes();
+        retired.push(RemovedNode {
             node_id: id,
             name: name.to_owned(),
         });
-        return Ok(Some(MembershipStep::Retire(keep_newest(retired))));
+        return Ok(Some(MembershipStep::Retire(truncate_removed_nodes(
+            retired,
+        ))));
     }
     Ok(Some(MembershipStep::Remove(id)))
 }
 
 /// Chooses a new voter set without the named key server. The set has an odd size and always
 /// includes the leader. Reachable voters are preferred.
-fn voters_without(
+fn choose_voters_excluding(
     view: &ClusterView,
     responding: &BTreeSet<NodeId>,
     name: &str,
@@ -196,7 +198,7 @@ fn voters_without(
     let learners = ready_learners(view, responding);
     candidates.extend(learners.into_iter().filter(is_retained));
     let possible = candidates.len() + 1;
-    let desired = desired_voters(view.names().len().saturating_sub(1));
+    let desired = desired_voter_count(view.node_names().len().saturating_sub(1));
     let size = [5, 3, 1]
         .into_iter()
         .find(|size| *size <= possible.min(desired))
@@ -208,15 +210,15 @@ fn voters_without(
 
 /// Returns the change that moves the list of removed nodes into the leader's Raft metadata. A list
 /// in another node's metadata would be lost if that node were removed.
-fn plan_retired_list_move(view: &ClusterView) -> Option<MembershipStep> {
+fn plan_removed_nodes_update(view: &ClusterView) -> Option<MembershipStep> {
     view.nodes
         .iter()
         .any(|(id, node)| *id != view.own_id && !node.retired.is_empty())
-        .then(|| MembershipStep::Retire(keep_newest(view.retired())))
+        .then(|| MembershipStep::Retire(truncate_removed_nodes(view.removed_nodes())))
 }
 
-fn keep_newest(mut retired: Vec<RetiredNode>) -> Vec<RetiredNode> {
-    let surplus = retired.len().saturating_sub(MAX_RETIRED);
+fn truncate_removed_nodes(mut retired: Vec<RemovedNode>) -> Vec<RemovedNode> {
+    let surplus = retired.len().saturating_sub(MAX_REMOVED_NODE_RECORDS);
     retired.split_off(surplus)
 }
 
@@ -236,9 +238,9 @@ fn plan_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<Member
             continue;
         }
         if !view.nodes.contains_key(&hello.node_id) {
-            let names = view.names();
+            let names = view.node_names();
             let full = names.len() >= MAX_KEY_SERVERS && !names.contains(hello.node.name.as_str());
-            if view.is_retired(hello.node_id) || full {
+            if view.is_removed_node(hello.node_id) || full {
                 continue;
             }
             return Some(MembershipStep::AddLearner(
@@ -267,20 +269,22 @@ fn plan_node_update(view: &ClusterView) -> Option<MembershipStep> {
         let known = view.nodes.get(&hello.node_id)?;
         // Update the node's metadata if it changed. A new Raft address is safe to store, because
         // the node has just responded there.
-        (!known.eq_ignoring_retired(&hello.node) && known.name == hello.node.name).then(|| {
-            let node = KeyServerNode {
-                retired: known.retired.clone(),
-                ..hello.node.clone()
-            };
-            MembershipStep::UpdateNode(hello.node_id, node)
-        })
+        (!known.eq_ignoring_removed_nodes(&hello.node) && known.name == hello.node.name).then(
+            || {
+                let node = KeyServerNode {
+                    retired: known.retired.clone(),
+                    ..hello.node.clone()
+                };
+                MembershipStep::UpdateNode(hello.node_id, node)
+            },
+        )
     })
 }
 
 fn plan_promotion(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<MembershipStep> {
-    let names = view.names();
+    let names = view.node_names();
     let ready = ready_learners(view, responding);
-    let possible = desired_voters(names.len()).min(view.voters.len() + ready.len());
+    let possible = desired_voter_count(names.len()).min(view.voters.len() + ready.len());
     let size = [5, 3].into_iter().find(|size| *size <= possible)?;
     if size <= view.voters.len() {
         return None;

@@ -8,7 +8,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use super::handles::RaftHandle;
 use super::state_machine::Application;
 use super::transport::{
-    AppliedCommand, CallError, Channel, PeerRequest, PeerResponse, ProposalFailure,
+    AppliedCommand, CallError, PeerRequest, PeerResponse, ProposalFailure, TrafficClass,
 };
 use crate::raft_types::CommandBytes;
 
@@ -56,7 +56,8 @@ impl<A: Application> RaftHandle<A> {
     ) -> Option<Result<AppliedCommand, ProposeError>> {
         let unknown = |reason: &str| Err(ProposalFailure::Unknown(reason.to_owned()));
         let result = if self.raft.is_leader() {
-            let written = tokio::time::timeout(remaining, self.write_if_accepted(command)).await;
+            let written =
+                tokio::time::timeout(remaining, self.propose_locally_if_primary(command)).await;
             written.unwrap_or_else(|_| unknown("timed out waiting for a majority"))
         } else {
             let (leader, node) = self
@@ -65,7 +66,7 @@ impl<A: Application> RaftHandle<A> {
             let (address, request) = (&node.raft_address, PeerRequest::Propose(command));
             match self
                 .peers
-                .call(address, Channel::Proposals, leader, request, remaining)
+                .call(address, TrafficClass::Proposals, leader, request, remaining)
                 .await
             {
                 Ok(PeerResponse::Propose(result)) => result,
@@ -83,7 +84,7 @@ impl<A: Application> RaftHandle<A> {
 
     /// Proposes a command on behalf of a secondary. Fails with `NotLeader` until this node is ready
     /// to act as the primary.
-    pub(super) async fn write_if_accepted(
+    pub(super) async fn propose_locally_if_primary(
         &self,
         command: CommandBytes,
     ) -> Result<AppliedCommand, ProposalFailure> {
@@ -91,11 +92,11 @@ impl<A: Application> RaftHandle<A> {
         if !self.application.accepts_commands(term) {
             return Err(ProposalFailure::NotLeader);
         }
-        self.write(command).await
+        self.propose_locally(command).await
     }
 
     /// Proposes `command` on this node and waits for the result without a timeout.
-    pub(crate) async fn write(
+    pub(crate) async fn propose_locally(
         &self,
         command: CommandBytes,
     ) -> Result<AppliedCommand, ProposalFailure> {

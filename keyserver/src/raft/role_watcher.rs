@@ -46,8 +46,10 @@ pub(super) async fn watch_role<A: Application>(
                 confirmed = None;
                 if let Some(index) = confirm_leadership(raft, lease).await {
                     let witnessed = match last_confirmed_term.replace(term) {
-                        Some(last) if last == term => handle.is_followed_by_witnesses(term).await,
-                        _ => handle.is_elected_by_witnesses(term).await,
+                        Some(last) if last == term => {
+                            handle.is_followed_by_up_to_date_voters(term).await
+                        }
+                        _ => handle.is_elected_by_up_to_date_voters(term).await,
                     };
                     confirmed = Some((term, index, witnessed));
                 }

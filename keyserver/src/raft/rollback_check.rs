@@ -18,13 +18,13 @@ use openraft::raft::VoteRequest;
 use super::election::Election;
 use super::handles::RaftHandle;
 use super::state_machine::Application;
-use super::transport::{Channel, PeerRequest, PeerResponse};
+use super::transport::{PeerRequest, PeerResponse, TrafficClass};
 use crate::raft_types::{NodeId, StoredMembership, Vote};
 
 impl<A: Application> RaftHandle<A> {
     /// Returns whether enough up-to-date voters elected this node in `term` to rule out a state
     /// rollback. Waits briefly for late votes.
-    pub(super) async fn is_elected_by_witnesses(&self, term: u64) -> bool {
+    pub(super) async fn is_elected_by_up_to_date_voters(&self, term: u64) -> bool {
         let voters = self.voter_sets();
         let own_id = self.store.node_id();
         let enough = |election: &Election| {
@@ -34,7 +34,7 @@ impl<A: Application> RaftHandle<A> {
             let transfer = election.transfer;
             transfer.is_some_and(|(from, from_term)| {
                 from_term.checked_add(1) == Some(term) && is_witness(from)
-            }) || self.has_witnesses(&voters, is_witness)
+            }) || self.has_enough_up_to_date_voters(&voters, is_witness)
         };
         let complete = |election: &Election| {
             let mut others = voters.iter().flatten().filter(|id| **id != own_id);
@@ -51,7 +51,7 @@ impl<A: Application> RaftHandle<A> {
     ///
     /// The voters may have elected another leader in the meantime. A voter that was restored from a
     /// snapshot might not remember that election.
-    pub(super) async fn is_followed_by_witnesses(&self, term: u64) -> bool {
+    pub(super) async fn is_followed_by_up_to_date_voters(&self, term: u64) -> bool {
         let own_id = self.store.node_id();
         // Send a vote request only to read each peer's current vote. A follower rejects the request
         // and changes no state.
@@ -65,7 +65,7 @@ impl<A: Application> RaftHandle<A> {
             (follows && response.last_log_id.is_some()).then_some(id)
         });
         let witnesses: Vec<NodeId> = witnesses.collect();
-        self.has_witnesses(&self.voter_sets(), |id| witnesses.contains(&id))
+        self.has_enough_up_to_date_voters(&self.voter_sets(), |id| witnesses.contains(&id))
     }
 
     /// Sends a request to all nodes in `membership` except this one. A node's response is `None` if
@@ -78,9 +78,13 @@ impl<A: Application> RaftHandle<A> {
         let (own_id, timeout) = (self.store.node_id(), self.timing.election_minimum);
         let others = membership.nodes().filter(|(id, _)| **id != own_id);
         let calls = others.map(async |(&id, node)| {
-            let call =
-                self.peers
-                    .call(&node.raft_address, Channel::Control, id, request(), timeout);
+            let call = self.peers.call(
+                &node.raft_address,
+                TrafficClass::Control,
+                id,
+                request(),
+                timeout,
+            );
             (id, call.await.ok())
         });
         join_all(calls).await
@@ -95,7 +99,7 @@ impl<A: Application> RaftHandle<A> {
         self.membership().get_joint_config().clone()
     }
 
-    fn has_witnesses(
+    fn has_enough_up_to_date_voters(
         &self,
         sets: &[BTreeSet<NodeId>],
         is_witness: impl Fn(NodeId) -> bool,

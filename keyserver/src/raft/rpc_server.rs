@@ -15,14 +15,16 @@ use zeroize::Zeroizing;
 
 use super::transport::LeaderContact;
 use super::transport::frame::{
-    ANY_NODE, Body, Frame, HelloResponse, Introduction, PeerRejection, PeerRequest, PeerResponse,
-    SnapshotChunk,
+    ANY_NODE, AdvertisedNodeInfo, Body, Frame, HelloResponse, PeerRejection, PeerRequest,
+    PeerResponse, SnapshotChunk,
 };
 use crate::messages;
 use crate::raft::RaftHandle;
 use crate::raft::foreign_peers::ForeignPeer;
 use crate::raft::state_machine::Application;
-use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotBytes, Types, retired_nodes};
+use crate::raft_types::{
+    NodeId, RaftClusterId, Snapshot, SnapshotBytes, Types, iter_removed_nodes,
+};
 
 const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
@@ -66,8 +68,8 @@ impl<A: Application> RaftService<A> {
     /// or reports a different cluster ID than before.
     fn record_foreign_peer(
         &self,
-        foreign: &Introduction,
-        incarnation: Option<Incarnation>,
+        foreign: &AdvertisedNodeInfo,
+        incarnation: Option<RaftClusterId>,
     ) -> bool {
         let foreign_peer = ForeignPeer {
             name: foreign.node.name.clone(),
@@ -81,13 +83,13 @@ impl<A: Application> RaftService<A> {
     }
 
     /// Records a join request if the configuration allows the sender to join.
-    fn handle_join_request(&self, joining: Introduction) {
+    fn handle_join_request(&self, joining: AdvertisedNodeInfo) {
         let (name, address) = (&joining.node.name, &joining.node.raft_address);
         let (address_allowed, peer_allowed) = {
-            let roster = self.handle.roster.borrow();
+            let configured_servers = self.handle.configured_servers.borrow();
             (
-                roster.allows_address(name, address),
-                roster.allows_peer(name, address),
+                configured_servers.allows_address(name, address),
+                configured_servers.allows_peer(name, address),
             )
         };
         if address_allowed {
@@ -108,7 +110,11 @@ impl<A: Application> RaftService<A> {
         let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
         if let Some(node) = metrics.membership_config.get_node(&sender) {
-            let counter = self.handle.peers.traffic().for_peer(&node.raft_address);
+            let counter = self
+                .handle
+                .peers
+                .traffic_counters()
+                .get_or_create_counter(&node.raft_address);
             counter.record_received(received);
             counter.record_sent(sent);
         }
@@ -155,7 +161,7 @@ impl<A: Application> RaftService<A> {
             if let Some(joining) = introduction.filter(|it| it.newcomer) {
                 self.handle_join_request(*joining);
             }
-            return Ok(PeerResponse::Hello(self.hello().await?));
+            return Ok(PeerResponse::Hello(self.build_hello_response().await?));
         }
         if frame.target != ANY_NODE && frame.target != identity.node_id {
             return Err(PeerRejection::OtherNode(identity.node_id));
@@ -163,7 +169,7 @@ impl<A: Application> RaftService<A> {
         let incarnation = frame.incarnation.ok_or(PeerRejection::NoIncarnation)?;
         // Adopt the sender's cluster ID if this node has none yet. This is safe, because the
         // transport has already authenticated the sender.
-        let adopted = self.handle.store.set_incarnation(incarnation).await;
+        let adopted = self.handle.store.set_cluster_id(incarnation).await;
         adopted.map_err(|error| PeerRejection::Store(error.to_string()))?;
         self.dispatch(frame.sender, *request).await
     }
@@ -175,15 +181,18 @@ impl<A: Application> RaftService<A> {
     ) -> Result<PeerResponse, PeerRejection> {
         let raft = &self.handle.raft;
         Ok(match request {
-            PeerRequest::Hello(_) => PeerResponse::Hello(self.hello().await?),
+            PeerRequest::Hello(_) => PeerResponse::Hello(self.build_hello_response().await?),
             PeerRequest::Append(request) => {
-                if self.contradicts_committed(&request) {
+                if self.conflicts_with_committed_log(&request) {
                     self.handle.diverged.send_replace(true);
-                    return Err(stopped_error(
+                    return Err(raft_stopped_error(
                         "the Raft log has diverged and will be discarded",
                     ));
                 }
-                let reply = raft.append_entries(request).await.map_err(stopped_error)?;
+                let reply = raft
+                    .append_entries(request)
+                    .await
+                    .map_err(raft_stopped_error)?;
                 if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
                     let at = runtime::clock::now();
                     self.leader_contact
@@ -193,22 +202,22 @@ impl<A: Application> RaftService<A> {
             }
             PeerRequest::Vote(vote) => {
                 let is_witness = self.handle.application.is_current();
-                let mut response = raft.vote(vote).await.map_err(stopped_error)?;
+                let mut response = raft.vote(vote).await.map_err(raft_stopped_error)?;
                 response.last_log_id = response.last_log_id.filter(|_| is_witness);
                 PeerResponse::Vote(response)
             }
             PeerRequest::PreVote(vote) => {
-                PeerResponse::PreVote(raft.pre_vote(vote).await.map_err(stopped_error)?)
+                PeerResponse::PreVote(raft.pre_vote(vote).await.map_err(raft_stopped_error)?)
             }
             PeerRequest::TransferLeader(request) => {
                 let term = request.from_leader().leader_id.term;
                 self.handle.witnesses.record_transfer(sender, term);
                 let reply = raft.handle_transfer_leader(request).await;
-                PeerResponse::TransferLeader(reply.map_err(stopped_error)?)
+                PeerResponse::TransferLeader(reply.map_err(raft_stopped_error)?)
             }
             PeerRequest::Snapshot(chunk) => self.receive_snapshot_chunk(sender, chunk).await?,
             PeerRequest::Propose(command) => {
-                PeerResponse::Propose(self.handle.write_if_accepted(command).await)
+                PeerResponse::Propose(self.handle.propose_locally_if_primary(command).await)
             }
         })
     }
@@ -219,8 +228,8 @@ impl<A: Application> RaftService<A> {
     ///
     /// A conflict is possible only if the leader was elected by key servers that were restored from
     /// snapshots.
-    fn contradicts_committed(&self, request: &AppendEntriesRequest<Types>) -> bool {
-        let Some(committed) = self.handle.store.committed() else {
+    fn conflicts_with_committed_log(&self, request: &AppendEntriesRequest<Types>) -> bool {
+        let Some(committed) = self.handle.store.committed_log_id() else {
             return false;
         };
         let entries = request.entries.iter().map(|entry| entry.log_id);
@@ -235,16 +244,16 @@ impl<A: Application> RaftService<A> {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         membership.get_node(&sender).is_none()
-            && retired_nodes(membership).any(|retired| retired.node_id == sender)
+            && iter_removed_nodes(membership).any(|retired| retired.node_id == sender)
     }
 
-    async fn hello(&self) -> Result<HelloResponse, PeerRejection> {
+    async fn build_hello_response(&self) -> Result<HelloResponse, PeerRejection> {
         let identity = self.handle.store.identity();
         let (node, founder) = {
-            let roster = self.handle.roster.borrow();
+            let configured_servers = self.handle.configured_servers.borrow();
             (
-                roster.local_node.clone(),
-                roster.bootstrap_node().to_owned(),
+                configured_servers.local_node.clone(),
+                configured_servers.bootstrap_node().to_owned(),
             )
         };
         Ok(HelloResponse {
@@ -257,7 +266,7 @@ impl<A: Application> RaftService<A> {
                 .raft
                 .is_initialized()
                 .await
-                .map_err(stopped_error)?,
+                .map_err(raft_stopped_error)?,
         })
     }
 
@@ -297,11 +306,11 @@ impl<A: Application> RaftService<A> {
             .install_full_snapshot(chunk.vote, snapshot)
             .await;
         Ok(PeerResponse::Snapshot(Some(
-            installed.map_err(stopped_error)?,
+            installed.map_err(raft_stopped_error)?,
         )))
     }
 }
 
-fn stopped_error(error: impl std::fmt::Display) -> PeerRejection {
+fn raft_stopped_error(error: impl std::fmt::Display) -> PeerRejection {
     PeerRejection::Stopped(error.to_string())
 }

@@ -146,7 +146,7 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         Ok(self
             .store
-            .snapshot()?
+            .read_snapshot()?
             .map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }

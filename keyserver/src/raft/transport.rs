@@ -13,10 +13,12 @@ mod resolver;
 mod stats;
 
 pub use connection::CallError;
-pub use frame::{AppliedCommand, HelloResponse, Introduction, PeerRejection, ProposalFailure};
+pub use frame::{
+    AdvertisedNodeInfo, AppliedCommand, HelloResponse, PeerRejection, ProposalFailure,
+};
 pub(crate) use frame::{PeerRequest, PeerResponse};
 pub use network::{Client, Network};
-pub use peers::Peers;
-pub(crate) use persistent_connection::Channel;
+pub use peers::PeerPool;
+pub(crate) use persistent_connection::TrafficClass;
 pub use pre_vote_log::LeaderContact;
 pub use stats::{TrafficCounters, TrafficStats};

@@ -50,7 +50,7 @@ impl RunnerHandle {
 
     /// Submits a change and waits until it is committed or rejected.
     pub(crate) async fn submit(&self, request: AdminRequest) -> ChangeResult {
-        let committed = self.call(|runner, handle| runner.start_change(handle, request));
+        let committed = self.call(|runner, handle| runner.start_admin_request(handle, request));
         committed.await?.await.map_err(|_| shutting_down_error())?
     }
 }
@@ -85,7 +85,7 @@ impl RaftHandle {
 }
 
 impl Runner {
-    fn start_change(
+    fn start_admin_request(
         &mut self,
         handle: &RaftHandle,
         request: AdminRequest,

@@ -63,7 +63,7 @@ impl Application for RunnerApplication {
             ApplicationError::Command { index, cause }
         })?;
         let applied = self.run(move |core| {
-            core.handle_committed(runtime::clock::now(), index, &command, &mut entropy::fill)
+            core.apply_committed_command(runtime::clock::now(), index, &command, &mut entropy::fill)
         });
         let outcome = applied.await?.encode().unwrap_or_default();
         Ok(OutcomeBytes::new(outcome))
@@ -87,8 +87,9 @@ impl Application for RunnerApplication {
         index: u64,
         snapshot: SnapshotBytes,
     ) -> Result<(), ApplicationError> {
-        let restored =
-            self.run(move |core| core.restore(runtime::clock::now(), index, snapshot.as_slice()));
+        let restored = self.run(move |core| {
+            core.restore_snapshot(runtime::clock::now(), index, snapshot.as_slice())
+        });
         restored.await?.map_err(snapshot_error)
     }
 }

@@ -84,7 +84,7 @@ impl AuditLog {
 
     /// Records `event`. Returns a request if the event requires a new signing key.
     pub(super) fn record(&mut self, now: Instant, event: AuditEvent) -> Option<SigningKeyRequest> {
-        let message = messages::for_event(&event);
+        let message = messages::message_for_audit_event(&event);
         match event {
             AuditEvent::Registered {
                 group,
@@ -95,9 +95,9 @@ impl AuditLog {
                 gdoi,
             } => {
                 self.finish_registration(now, &remote, RegistrationResult::Granted, |span| {
-                    span.set("getvpn.group", group.clone());
-                    span.set("getvpn.identity", identity.clone());
-                    span.set("getvpn.registration", format!("{registration_id:016x}"));
+                    span.set_attribute("getvpn.group", group.clone());
+                    span.set_attribute("getvpn.identity", identity.clone());
+                    span.set_attribute("getvpn.registration", format!("{registration_id:016x}"));
                 });
                 let protocol = gdoi.then_some("GDOI");
                 log_event!(message, group, identity, registration = format!("{registration_id:016x}"), %remote, ?sender_ids, protocol);
@@ -109,8 +109,8 @@ impl AuditLog {
                 sender_ids,
             } => {
                 self.finish_registration(now, &remote, RegistrationResult::WithoutQuorum, |span| {
-                    span.set("getvpn.group", group.clone());
-                    span.set("getvpn.identity", identity.clone());
+                    span.set_attribute("getvpn.group", group.clone());
+                    span.set_attribute("getvpn.identity", identity.clone());
                 });
                 log_event!(message, group, identity, %remote, ?sender_ids);
             }
@@ -138,10 +138,10 @@ impl AuditLog {
                 cause,
             } => {
                 self.finish_registration(now, &remote, RegistrationResult::Rejected, |span| {
-                    span.set("getvpn.group", group.clone());
-                    span.set("getvpn.identity", identity.clone());
-                    span.set("getvpn.cause", cause.code());
-                    span.fail(cause.to_string());
+                    span.set_attribute("getvpn.group", group.clone());
+                    span.set_attribute("getvpn.identity", identity.clone());
+                    span.set_attribute("getvpn.cause", cause.code());
+                    span.set_error(cause.to_string());
                 });
                 self.count_rejection(cause.code());
                 log_event!(message, group, identity, %remote, cause = cause.code());
@@ -260,9 +260,9 @@ impl AuditLog {
             AuditEvent::PlanFailed { group, error } => {
                 self.metrics.count_rekey(RekeyResult::Failed);
                 traces::record("rekey", now, |span| {
-                    span.set("getvpn.group", group.clone());
-                    span.set("getvpn.result", RekeyResult::Failed.label());
-                    span.fail(error.to_string());
+                    span.set_attribute("getvpn.group", group.clone());
+                    span.set_attribute("getvpn.result", RekeyResult::Failed.label());
+                    span.set_error(error.to_string());
                 });
                 log_event!(message, group, %error);
             }
@@ -296,12 +296,12 @@ impl AuditLog {
         let cause = runtime::error_chain(reason);
         if message.severity == Severity::Debug {
             log_event!(message, %remote, identity, cause);
-        } else if let Some(left_out) = self.rejection_log_limiter.admit(now) {
+        } else if let Some(left_out) = self.rejection_log_limiter.try_acquire(now) {
             log_event!(message, %remote, identity, cause, left_out);
             self.trace_registration(now, &remote, RegistrationResult::Rejected, |span| {
-                span.set("getvpn.identity", identity.unwrap_or_default());
-                span.set("getvpn.cause", label);
-                span.fail(cause);
+                span.set_attribute("getvpn.identity", identity.unwrap_or_default());
+                span.set_attribute("getvpn.cause", label);
+                span.set_error(cause);
             });
         } else {
             message.count();
@@ -342,8 +342,8 @@ impl AuditLog {
         // member reuses its IKE SA to register for another group.
         let started = started.or(proposed).unwrap_or(now);
         traces::record("registration", started, |span| {
-            span.set("getvpn.remote", remote.to_string());
-            span.set("getvpn.result", result.label());
+            span.set_attribute("getvpn.remote", remote.to_string());
+            span.set_attribute("getvpn.result", result.label());
             if let Some(proposed) = proposed {
                 span.record_child("commit", proposed, now);
             }
@@ -367,13 +367,13 @@ impl AuditLog {
         };
         traces::record("rekey", rekey.proposed_at.unwrap_or(committed), |span| {
             let (group, message_id) = key;
-            span.set("getvpn.group", group);
-            span.set("getvpn.message_id", i64::from(message_id));
-            span.set("getvpn.reason", rekey.reason.as_str());
-            span.set("getvpn.result", result.label());
-            span.set("getvpn.datagrams", saturating_i64(rekey.datagrams));
-            span.set("getvpn.addressed", i64::from(addressed));
-            span.set("getvpn.silent", i64::from(silent));
+            span.set_attribute("getvpn.group", group);
+            span.set_attribute("getvpn.message_id", i64::from(message_id));
+            span.set_attribute("getvpn.reason", rekey.reason.as_str());
+            span.set_attribute("getvpn.result", result.label());
+            span.set_attribute("getvpn.datagrams", saturating_i64(rekey.datagrams));
+            span.set_attribute("getvpn.addressed", i64::from(addressed));
+            span.set_attribute("getvpn.silent", i64::from(silent));
             if let Some(proposed) = rekey.proposed_at {
                 span.record_child("commit", proposed, committed);
             }

@@ -11,7 +11,7 @@ use crate::raft::state_machine::Raft;
 use crate::raft::transport::TrafficStats;
 use crate::raft::{ForeignPeer, Role};
 use crate::raft_types::{
-    KeyServerNode, Metrics, NodeId, SigningKeys, StoredMembership, replication_lag,
+    KeyServerNode, Metrics, NodeId, SigningKeyFingerprints, StoredMembership, replication_lag,
     responded_within,
 };
 
@@ -20,7 +20,7 @@ use crate::raft_types::{
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the current Raft term and the number of log entries not yet applied.
-pub(super) fn term_and_apply_lag(raft: &Raft<RunnerApplication>) -> (u64, u64) {
+pub(super) fn read_term_and_unapplied_count(raft: &Raft<RunnerApplication>) -> (u64, u64) {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let applied = metrics.last_applied.map_or(0, |id| id.index());
@@ -51,7 +51,10 @@ fn is_reachable(metrics: &Metrics, id: NodeId) -> bool {
 pub(super) fn peer_traffic(handle: &RaftHandle) -> Vec<(String, TrafficStats)> {
     let metrics = handle.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let (nodes, traffic) = (metrics.membership_config.nodes(), handle.peers.traffic());
+    let (nodes, traffic) = (
+        metrics.membership_config.nodes(),
+        handle.peers.traffic_counters(),
+    );
     nodes
         .filter(|(id, _)| **id != metrics.id)
         .map(|(_, node)| (node.name.clone(), traffic.stats(&node.raft_address)))
@@ -92,7 +95,7 @@ impl Runner {
         let is_primary = role == ServerRole::Primary;
         let cluster_id = handle.store.identity().incarnation;
         let peer = |(&id, node): (&NodeId, &KeyServerNode)| {
-            let stats = handle.peers.traffic().stats(&node.raft_address);
+            let stats = handle.peers.traffic_counters().stats(&node.raft_address);
             let lag = if id == metrics.id {
                 0
             } else {
@@ -125,7 +128,7 @@ impl Runner {
             term: metrics.current_term,
             applied_index: metrics.last_applied.map_or(0, |id| id.index()),
             peers,
-            refused_peers: rejected_peers(&self.core, handle, members, now),
+            refused_peers: list_rejected_peers(&self.core, handle, members, now),
             groups: self.group_statuses(now),
             uptime_seconds: now.duration_since(self.started).as_secs(),
             volume,
@@ -138,22 +141,26 @@ impl Runner {
 ///
 /// The caller passes in the membership, because the caller has already borrowed the Raft metrics. A
 /// second borrow would deadlock with a concurrent metrics update.
-fn rejected_peers(
+fn list_rejected_peers(
     core: &KeyServer,
     handle: &RaftHandle,
     members: &StoredMembership,
     now: Instant,
 ) -> Vec<RefusedPeer> {
     let own = core.signing_key_fingerprints();
-    let rejected = handle.foreign_peers.recent(now).into_iter();
+    let rejected = handle
+        .foreign_peers
+        .recently_rejected_peers(now)
+        .into_iter();
     let rejected = rejected.map(|foreign_peer| RefusedPeer {
-        reason: rejection_reason(&foreign_peer, &own),
+        reason: describe_rejection(&foreign_peer, &own),
         name: foreign_peer.name,
         address: foreign_peer.address,
     });
-    let roster = handle.roster.borrow();
+    let configured_servers = handle.configured_servers.borrow();
     let members = members.nodes().map(|(_, node)| node);
-    let unconfigured = members.filter(|node| !roster.allows_peer(&node.name, &node.raft_address));
+    let unconfigured =
+        members.filter(|node| !configured_servers.allows_peer(&node.name, &node.raft_address));
     let unconfigured = unconfigured.map(|node| RefusedPeer {
         name: node.name.clone(),
         address: node.raft_address.clone(),
@@ -165,7 +172,7 @@ fn rejected_peers(
 /// Describes why a key server was rejected: it is not in the configuration, or it belongs to
 /// another Raft cluster. For another cluster, also lists the groups whose signing keys differ from
 /// the local keys.
-fn rejection_reason(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
+fn describe_rejection(foreign_peer: &ForeignPeer, own: &SigningKeyFingerprints) -> String {
     let Some(incarnation) = foreign_peer.incarnation else {
         return "the configuration names no such key server".to_owned();
     };
@@ -189,7 +196,7 @@ fn rejection_reason(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_types::Incarnation;
+    use crate::raft_types::RaftClusterId;
 
     #[test]
     fn rejection_reason_lists_differing_signing_keys() {
@@ -201,21 +208,21 @@ mod tests {
         let foreign_peer = ForeignPeer {
             name: "ks-2".to_owned(),
             address: "ks-2.ks:9443".to_owned(),
-            incarnation: Some(Incarnation([7; 16])),
+            incarnation: Some(RaftClusterId([7; 16])),
             signing_keys: keys("sha256:bb"),
         };
-        let reason = rejection_reason(&foreign_peer, &keys("sha256:aa"));
+        let reason = describe_rejection(&foreign_peer, &keys("sha256:aa"));
         assert!(
             reason
                 .ends_with("; it signs rekeys of `voice` with sha256:bb, this one with sha256:aa"),
             "{reason}"
         );
-        assert!(!rejection_reason(&foreign_peer, &keys("sha256:bb")).contains("signs"));
+        assert!(!describe_rejection(&foreign_peer, &keys("sha256:bb")).contains("signs"));
         let unconfigured = ForeignPeer {
             incarnation: None,
             ..foreign_peer
         };
-        let reason = rejection_reason(&unconfigured, &keys("sha256:aa"));
+        let reason = describe_rejection(&unconfigured, &keys("sha256:aa"));
         assert_eq!(reason, "the configuration names no such key server");
     }
 }

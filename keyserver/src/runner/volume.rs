@@ -25,7 +25,7 @@ impl VolumeMonitor {
     }
 
     /// Updates the disk space metrics. Logs one warning each time the free space becomes low.
-    pub(super) fn check(&mut self, metrics: &Metrics) {
+    pub(super) fn check_free_space(&mut self, metrics: &Metrics) {
         let Ok(room) = DiskSpace::for_directory(&self.directory) else {
             return;
         };

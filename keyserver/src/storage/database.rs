@@ -7,7 +7,7 @@ use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use zeroize::Zeroizing;
 
 use super::db_error::{
-    DbError, corrupt_error, disk_error, environment_error, foreign_file_error, run_db_operation,
+    DbError, corrupt_error, disk_error, file_setup_error, run_db_operation, unrecognized_file_error,
 };
 use super::error::StorageError;
 use super::format::{
@@ -77,7 +77,7 @@ impl StoreFile {
         sealing_key: SealingKey,
     ) -> Result<(Self, RecoveredState), StorageError> {
         std::fs::create_dir_all(directory)
-            .map_err(|error| environment_error(directory, "create the data directory", &error))?;
+            .map_err(|error| file_setup_error(directory, "create the data directory", &error))?;
         let lock = DirectoryLock::try_acquire(directory)?;
         let path = directory.join(STORE_FILE_NAME);
         let exists = path.try_exists();
@@ -85,7 +85,7 @@ impl StoreFile {
             create(directory, &path, &sealing_key)?;
         }
         if std::fs::metadata(&path).is_ok_and(|data| data.len() == 0) {
-            return Err(foreign_file_error(&path, "the file is empty"));
+            return Err(unrecognized_file_error(&path, "the file is empty"));
         }
         let database = open_database(&path)?;
         Self::from_database(database, path, sealing_key, lock)
@@ -125,7 +125,7 @@ impl StoreFile {
     }
 
     /// Reads the log entries with indexes in `first..=last`.
-    pub(super) fn entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
+    pub(super) fn read_entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
         run_db_operation(&self.path, "reading the log", || {
             let transaction = self.database.begin_read()?;
             let table = transaction.open_table(LOG_TABLE)?;
@@ -138,7 +138,9 @@ impl StoreFile {
         })
     }
 
-    pub(super) fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotBytes)>, StorageError> {
+    pub(super) fn read_snapshot(
+        &self,
+    ) -> Result<Option<(SnapshotMeta, SnapshotBytes)>, StorageError> {
         run_db_operation(&self.path, "reading the snapshot", || {
             let transaction = self.database.begin_read()?;
             let table = transaction.open_table(SNAPSHOT_TABLE)?;
@@ -149,10 +151,10 @@ impl StoreFile {
                 .get(SNAPSHOT_DATA_RECORD)?
                 .ok_or_else(|| self.corrupt_error("the snapshot has no contents"))?;
             let meta =
-                self.open_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta.value())?;
+                self.decrypt_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta.value())?;
             let meta = raft_layout::decode(&meta).map_err(|error| self.corrupt_error(error))?;
             let mut data =
-                self.open_record("snapshot", SNAPSHOT_DATA_RECORD.as_bytes(), data.value())?;
+                self.decrypt_record("snapshot", SNAPSHOT_DATA_RECORD.as_bytes(), data.value())?;
             let data = SnapshotBytes::new(std::mem::take(&mut *data));
             Ok(Some((meta, data)))
         })
@@ -171,11 +173,11 @@ impl StoreFile {
             for change in changes {
                 match change {
                     Change::Entry { index, record } => {
-                        let sealed = self.seal_record("log", &index.to_be_bytes(), record);
+                        let sealed = self.encrypt_record("log", &index.to_be_bytes(), record);
                         log.insert(index, sealed.as_slice())?;
                     }
                     Change::State { name, record } => {
-                        let sealed = self.seal_record("state", name.as_bytes(), record);
+                        let sealed = self.encrypt_record("state", name.as_bytes(), record);
                         state.insert(name, sealed.as_slice())?;
                     }
                     Change::TruncateFrom { index } => log.retain_in(*index.., |_, _| false)?,
@@ -183,9 +185,9 @@ impl StoreFile {
                     Change::Snapshot { meta, data } => {
                         let mut snapshot = transaction.open_table(SNAPSHOT_TABLE)?;
                         let sealed =
-                            self.seal_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta);
+                            self.encrypt_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta);
                         snapshot.insert(SNAPSHOT_META_RECORD, sealed.as_slice())?;
-                        let sealed = self.seal_record(
+                        let sealed = self.encrypt_record(
                             "snapshot",
                             SNAPSHOT_DATA_RECORD.as_bytes(),
                             data.as_slice(),
@@ -219,7 +221,7 @@ impl StoreFile {
             let Some(sealed) = state.get(name)? else {
                 return Ok(None);
             };
-            Ok(Some(self.open_record(
+            Ok(Some(self.decrypt_record(
                 "state",
                 name.as_bytes(),
                 sealed.value(),
@@ -261,12 +263,12 @@ impl StoreFile {
             recovered.last = Some(entry.log_id);
         }
         drop((log, state, transaction));
-        self.snapshot()?;
+        self.read_snapshot()?;
         Ok(recovered)
     }
 
     fn decode_entry(&self, index: u64, sealed: &[u8]) -> Result<Entry, StorageError> {
-        let record = self.open_record("log", &index.to_be_bytes(), sealed)?;
+        let record = self.decrypt_record("log", &index.to_be_bytes(), sealed)?;
         let entry: Entry =
             raft_layout::decode(&record).map_err(|error| self.corrupt_error(error))?;
         if entry.log_id.index() == index {
@@ -276,14 +278,14 @@ impl StoreFile {
         }
     }
 
-    fn seal_record(&self, table: &str, key: &[u8], plaintext: &[u8]) -> Vec<u8> {
+    fn encrypt_record(&self, table: &str, key: &[u8], plaintext: &[u8]) -> Vec<u8> {
         self.sealing_key.seal(
-            &format::associated_data(self.identity.node_id, table, key),
+            &format::build_associated_data(self.identity.node_id, table, key),
             plaintext,
         )
     }
 
-    fn open_record(
+    fn decrypt_record(
         &self,
         table: &str,
         key: &[u8],
@@ -291,7 +293,7 @@ impl StoreFile {
     ) -> Result<Zeroizing<Vec<u8>>, StorageError> {
         self.sealing_key
             .open(
-                &format::associated_data(self.identity.node_id, table, key),
+                &format::build_associated_data(self.identity.node_id, table, key),
                 sealed,
             )
             .map_err(|_| {

@@ -36,7 +36,7 @@ pub(super) fn run_db_operation<T>(
 ) -> Result<T, StorageError> {
     match catch_unwind(AssertUnwindSafe(operation)) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(DbError::Redb(error))) => Err(classify(path, action, error)),
+        Ok(Err(DbError::Redb(error))) => Err(convert_redb_error(path, action, error)),
         Ok(Err(DbError::Storage(error))) => Err(error),
         Err(panic) => Err(corrupt_error(path, &panic_message(&*panic))),
     }
@@ -50,7 +50,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "unreadable structure".to_owned())
 }
 
-pub(super) fn foreign_file_error(path: &Path, what: &str) -> StorageError {
+pub(super) fn unrecognized_file_error(path: &Path, what: &str) -> StorageError {
     StorageError::Foreign {
         path: path.to_owned(),
         what: what.to_owned(),
@@ -64,7 +64,7 @@ pub(super) fn corrupt_error(path: &Path, what: &str) -> StorageError {
     }
 }
 
-pub(super) fn environment_error(
+pub(super) fn file_setup_error(
     path: &Path,
     action: &'static str,
     error: &io::Error,
@@ -90,7 +90,7 @@ pub(super) fn disk_error(path: &Path, action: &'static str, error: &io::Error) -
     }
 }
 
-fn classify(path: &Path, action: &'static str, error: redb::Error) -> StorageError {
+fn convert_redb_error(path: &Path, action: &'static str, error: redb::Error) -> StorageError {
     match error {
         redb::Error::Io(error) => disk_error(path, action, &error),
         redb::Error::Corrupted(what) => corrupt_error(path, &what),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use runtime::exit;
 
-use crate::raft_types::Incarnation;
+use crate::raft_types::RaftClusterId;
 
 /// An error opening, reading or writing the store.
 ///
@@ -50,8 +50,8 @@ pub enum StorageError {
     ForeignIncarnation {
         path: PathBuf,
         /// Cluster ID stored in the file.
-        stored: Incarnation,
-        offered: Incarnation,
+        stored: RaftClusterId,
+        offered: RaftClusterId,
     },
     /// The stored data is corrupt.
     #[error("{}: the store is damaged: {what}; restart this key server with an empty dataDirectory to recover the state from the other key servers", path.display())]
@@ -92,12 +92,12 @@ impl StorageError {
     /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Locked { .. } => exit::LOCKED,
+            Self::Locked { .. } => exit::DATA_DIR_LOCKED,
             Self::Foreign { .. } | Self::NewerFormat { .. } | Self::ForeignIncarnation { .. } => {
-                exit::FOREIGN_DATA
+                exit::DATA_OWNER_MISMATCH
             }
-            Self::WrongSealingKey { .. } | Self::Corrupt { .. } => exit::CORRUPT,
-            Self::DiskFull { .. } | Self::Disk { .. } => exit::DISK,
+            Self::WrongSealingKey { .. } | Self::Corrupt { .. } => exit::DATA_CORRUPT,
+            Self::DiskFull { .. } | Self::Disk { .. } => exit::DISK_WRITE_FAILED,
             Self::Environment { .. } | Self::SealingKey { .. } => exit::USAGE,
         }
     }

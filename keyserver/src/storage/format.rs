@@ -2,8 +2,8 @@
 
 use redb::TableDefinition;
 
-use super::sealing::{SealingKeyId, checksum};
-use crate::raft_types::{Incarnation, NodeId};
+use super::sealing::{SealingKeyId, compute_header_checksum};
+use crate::raft_types::{NodeId, RaftClusterId};
 
 /// Version of the on-disk format. It covers both the table layout and the encoding of Raft types in
 /// `raft_layout`.
@@ -38,7 +38,7 @@ pub struct NodeIdentity {
     /// Random node ID, generated when the store is created.
     pub node_id: NodeId,
     /// ID of the Raft cluster, or `None` until the node joins a cluster.
-    pub incarnation: Option<Incarnation>,
+    pub incarnation: Option<RaftClusterId>,
 }
 
 /// The contents of the store's plaintext header.
@@ -66,7 +66,7 @@ impl Header {
         out.push(u8::from(self.identity.incarnation.is_some()));
         out.extend_from_slice(&self.identity.incarnation.map_or([0; 16], |it| it.0));
         out.extend_from_slice(&self.sealing_key);
-        let sum = checksum(&out);
+        let sum = compute_header_checksum(&out);
         out.extend_from_slice(&sum);
         out
     }
@@ -88,7 +88,7 @@ impl Header {
         }
         let body = bytes.len().checked_sub(8).ok_or(HeaderError::Damaged)?;
         let (covered, sum) = bytes.split_at_checked(body).ok_or(HeaderError::Damaged)?;
-        if format == 0 || bytes.len() != HEADER_LENGTH || checksum(covered) != sum {
+        if format == 0 || bytes.len() != HEADER_LENGTH || compute_header_checksum(covered) != sum {
             return Err(HeaderError::Damaged);
         }
         let (node_id, rest) = rest.split_first_chunk::<8>().ok_or(HeaderError::Damaged)?;
@@ -98,7 +98,7 @@ impl Header {
         Ok(Self {
             identity: NodeIdentity {
                 node_id: NodeId::from_be_bytes(*node_id),
-                incarnation: (*present == 1).then_some(Incarnation(*incarnation)),
+                incarnation: (*present == 1).then_some(RaftClusterId(*incarnation)),
             },
             sealing_key: *sealing_key,
         })
@@ -107,7 +107,7 @@ impl Header {
 
 /// Builds the AEAD associated data for a record: the node ID, the table name and the record's
 /// database key.
-pub(super) fn associated_data(node_id: NodeId, table: &str, key: &[u8]) -> Vec<u8> {
+pub(super) fn build_associated_data(node_id: NodeId, table: &str, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(9 + table.len() + key.len());
     out.extend_from_slice(&node_id.to_be_bytes());
     out.extend_from_slice(table.as_bytes());
@@ -124,7 +124,7 @@ mod tests {
         Header {
             identity: NodeIdentity {
                 node_id: 0x0102_0304_0506_0708,
-                incarnation: Some(Incarnation([9; 16])),
+                incarnation: Some(RaftClusterId([9; 16])),
             },
             sealing_key: [3; 8],
         }

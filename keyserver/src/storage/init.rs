@@ -6,7 +6,7 @@ use std::path::Path;
 use redb::{Database, ReadableDatabase, TableError};
 
 use super::db_error::{
-    DbError, corrupt_error, disk_error, environment_error, foreign_file_error, run_db_operation,
+    DbError, corrupt_error, disk_error, file_setup_error, run_db_operation, unrecognized_file_error,
 };
 use super::error::StorageError;
 use super::format::{
@@ -28,7 +28,7 @@ pub(super) fn create(
     if let Err(error) = std::fs::remove_file(&temporary)
         && error.kind() != io::ErrorKind::NotFound
     {
-        return Err(environment_error(
+        return Err(file_setup_error(
             &temporary,
             "remove an unfinished store",
             &error,
@@ -39,7 +39,7 @@ pub(super) fn create(
         incarnation: None,
     };
     run_db_operation(&temporary, "creating the store", || {
-        let database = builder().create(&temporary)?;
+        let database = create_redb_builder().create(&temporary)?;
         let mut transaction = database.begin_write()?;
         transaction.set_quick_repair(true);
         write_header(
@@ -55,14 +55,14 @@ pub(super) fn create(
         Ok(())
     })?;
     std::fs::rename(&temporary, path)
-        .map_err(|error| environment_error(&temporary, "move the new store into place", &error))?;
+        .map_err(|error| file_setup_error(&temporary, "move the new store into place", &error))?;
     std::fs::File::open(directory)
         .and_then(|directory| directory.sync_all())
         .map_err(|error| disk_error(directory, "syncing the data directory", &error))
 }
 
 /// Returns the redb builder with the settings used for every store.
-pub(super) fn builder() -> redb::Builder {
+pub(super) fn create_redb_builder() -> redb::Builder {
     let mut builder = redb::Builder::new();
     builder
         .set_cache_size(CACHE_BYTES)
@@ -72,18 +72,22 @@ pub(super) fn builder() -> redb::Builder {
 
 pub(super) fn open_database(path: &Path) -> Result<Database, StorageError> {
     run_db_operation(path, "opening the store", || {
-        builder().open(path).map_err(|error| match error {
-            redb::DatabaseError::Storage(redb::StorageError::Io(error))
-                if error.kind() == io::ErrorKind::InvalidData =>
-            {
-                foreign_file_error(path, &error.to_string()).into()
-            }
-            redb::DatabaseError::DatabaseAlreadyOpen => DbError::Storage(StorageError::Locked {
-                path: path.to_owned(),
-                holder: "(unknown)".to_owned(),
-            }),
-            other => other.into(),
-        })
+        create_redb_builder()
+            .open(path)
+            .map_err(|error| match error {
+                redb::DatabaseError::Storage(redb::StorageError::Io(error))
+                    if error.kind() == io::ErrorKind::InvalidData =>
+                {
+                    unrecognized_file_error(path, &error.to_string()).into()
+                }
+                redb::DatabaseError::DatabaseAlreadyOpen => {
+                    DbError::Storage(StorageError::Locked {
+                        path: path.to_owned(),
+                        holder: "(unknown)".to_owned(),
+                    })
+                }
+                other => other.into(),
+            })
     })
 }
 
@@ -94,7 +98,7 @@ pub(super) fn read_header(
 ) -> Result<Header, StorageError> {
     run_db_operation(path, "reading the header", || {
         let missing_header =
-            || foreign_file_error(path, "a redb file without a key server's header");
+            || unrecognized_file_error(path, "a redb file without a key server's header");
         let transaction = database.begin_read()?;
         let table = match transaction.open_table(HEADER_TABLE) {
             Err(TableError::TableDoesNotExist(_) | TableError::TableTypeMismatch { .. }) => {
@@ -105,14 +109,14 @@ pub(super) fn read_header(
         let plain = table.get(PLAIN_HEADER_RECORD)?.ok_or_else(missing_header)?;
         let header = Header::parse(plain.value()).map_err(|error| match error {
             HeaderError::BadMagic => {
-                foreign_file_error(path, "the header has the wrong magic number")
+                unrecognized_file_error(path, "the header has the wrong magic number")
             }
             HeaderError::Newer(found) => StorageError::NewerFormat {
                 path: path.to_owned(),
                 found,
                 known: FORMAT_VERSION,
             },
-            HeaderError::Older(found) => foreign_file_error(
+            HeaderError::Older(found) => unrecognized_file_error(
                 path,
                 &format!("a store in format {found}, which only an unreleased version wrote"),
             ),
@@ -128,7 +132,7 @@ pub(super) fn read_header(
         let sealed = table
             .get(SEALED_HEADER_RECORD)?
             .ok_or_else(|| corrupt_error(path, "the sealed header is missing"))?;
-        let context = format::associated_data(
+        let context = format::build_associated_data(
             header.identity.node_id,
             "header",
             SEALED_HEADER_RECORD.as_bytes(),
@@ -151,7 +155,7 @@ pub(super) fn write_header(
     }
     .encode();
     let context =
-        format::associated_data(identity.node_id, "header", SEALED_HEADER_RECORD.as_bytes());
+        format::build_associated_data(identity.node_id, "header", SEALED_HEADER_RECORD.as_bytes());
     table.insert(PLAIN_HEADER_RECORD, plain.as_slice())?;
     table.insert(
         SEALED_HEADER_RECORD,

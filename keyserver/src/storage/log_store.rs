@@ -30,7 +30,7 @@ impl RaftLogReader<Types> for Store {
             Bound::Excluded(index) => index - 1,
             Bound::Unbounded => u64::MAX,
         };
-        Ok(self.entries(first, last)?)
+        Ok(self.read_entries(first, last)?)
     }
 
     async fn limited_get_log_entries(
@@ -72,7 +72,7 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.committed())
+        Ok(self.committed_log_id())
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>

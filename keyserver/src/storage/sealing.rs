@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::error::StorageError;
 
-const VERSION: u8 = 1;
+const RECORD_FORMAT_VERSION: u8 = 1;
 const SALT_LEN: usize = 32;
 const TAG_LEN: usize = 16;
 const DATA_KEY_LABEL: &[u8] = b"getvpn record data key 1";
@@ -36,7 +36,7 @@ pub struct SealingKey {
 /// encrypted with a different key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the record failed authentication")]
-pub struct OpenError;
+pub struct DecryptError;
 
 impl SealingKey {
     /// Creates a key from 32 uniformly random bytes.
@@ -83,7 +83,7 @@ impl SealingKey {
     pub fn seal(&self, context: &[u8], plaintext: &[u8]) -> Vec<u8> {
         let salt: [u8; SALT_LEN] = runtime::entropy::bytes();
         let sealed = self
-            .cipher(&salt)
+            .derive_record_cipher(&salt)
             .encrypt(
                 &Nonce::default(),
                 Payload {
@@ -93,7 +93,7 @@ impl SealingKey {
             )
             .expect("AES-GCM accepts every length below 64 GiB");
         let mut out = Vec::with_capacity(1 + SALT_LEN + sealed.len());
-        out.push(VERSION);
+        out.push(RECORD_FORMAT_VERSION);
         out.extend_from_slice(&salt);
         out.extend_from_slice(&sealed);
         out
@@ -101,13 +101,13 @@ impl SealingKey {
 
     /// Decrypts the output of [`SealingKey::seal`]. Fails with [`DecryptError`] if the data was
     /// modified or `context` differs.
-    pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-        let (version, rest) = sealed.split_first().ok_or(OpenError)?;
-        let (salt, sealed) = rest.split_first_chunk::<SALT_LEN>().ok_or(OpenError)?;
-        if *version != VERSION || sealed.len() < TAG_LEN {
-            return Err(OpenError);
+    pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, DecryptError> {
+        let (version, rest) = sealed.split_first().ok_or(DecryptError)?;
+        let (salt, sealed) = rest.split_first_chunk::<SALT_LEN>().ok_or(DecryptError)?;
+        if *version != RECORD_FORMAT_VERSION || sealed.len() < TAG_LEN {
+            return Err(DecryptError);
         }
-        self.cipher(salt)
+        self.derive_record_cipher(salt)
             .decrypt(
                 &Nonce::default(),
                 Payload {
@@ -116,10 +116,10 @@ impl SealingKey {
                 },
             )
             .map(Zeroizing::new)
-            .map_err(|_| OpenError)
+            .map_err(|_| DecryptError)
     }
 
-    fn cipher(&self, salt: &[u8; SALT_LEN]) -> Aes256Gcm {
+    fn derive_record_cipher(&self, salt: &[u8; SALT_LEN]) -> Aes256Gcm {
         let tag = self.hmac(&[DATA_KEY_LABEL, salt]);
         Aes256Gcm::new_from_slice(tag.as_ref()).expect("HMAC-SHA-256 gives 32 bytes")
     }
@@ -136,7 +136,7 @@ impl SealingKey {
 
 /// Computes the checksum of the store's plaintext header: the first 8 bytes of its SHA-256 digest.
 /// The checksum helps to distinguish a corrupt store from an unrelated file.
-pub(super) fn checksum(bytes: &[u8]) -> [u8; 8] {
+pub(super) fn compute_header_checksum(bytes: &[u8]) -> [u8; 8] {
     let digest = digest::digest(&digest::SHA256, bytes);
     let mut out = [0; 8];
     out.copy_from_slice(digest.as_ref().split_at(8).0);
@@ -172,21 +172,25 @@ mod tests {
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(key().open(b"log 5", &damaged), Err(OpenError), "bit {bit}");
+            assert_eq!(
+                key().open(b"log 5", &damaged),
+                Err(DecryptError),
+                "bit {bit}"
+            );
         }
     }
 
     #[test]
     fn rejects_record_with_different_context() {
         let sealed = key().seal(b"log 5", b"a command");
-        assert_eq!(key().open(b"log 6", &sealed), Err(OpenError));
+        assert_eq!(key().open(b"log 6", &sealed), Err(DecryptError));
     }
 
     #[test]
     fn different_key_fails_to_open_and_has_different_id() {
         let other = SealingKey::new([8; 32]);
         let sealed = key().seal(b"c", b"plain");
-        assert_eq!(other.open(b"c", &sealed), Err(OpenError));
+        assert_eq!(other.open(b"c", &sealed), Err(DecryptError));
         assert_ne!(other.id(), key().id());
     }
 
@@ -194,7 +198,7 @@ mod tests {
     fn rejects_truncated_records() {
         let sealed = key().seal(b"c", b"plain");
         for length in 0..sealed.len() {
-            assert_eq!(key().open(b"c", &sealed[..length]), Err(OpenError));
+            assert_eq!(key().open(b"c", &sealed[..length]), Err(DecryptError));
         }
     }
 

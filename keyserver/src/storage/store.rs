@@ -16,23 +16,23 @@ use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
 use super::database::{Change, RecoveredState, StoreFile};
-use super::db_error::{corrupt_error, environment_error};
+use super::db_error::{corrupt_error, file_setup_error};
 use super::error::StorageError;
 use super::format::{EVICTIONS_RECORD, NodeIdentity, PURGED_RECORD, VOTE_RECORD};
 use super::sealing::SealingKey;
 use super::writer::{self, Completion, Operation};
 use crate::raft_layout;
 use crate::raft_types::{
-    Entry, Incarnation, LogId, NodeId, SnapshotBytes, SnapshotMeta, Types, Vote,
+    Entry, LogId, NodeId, RaftClusterId, SnapshotBytes, SnapshotMeta, Types, Vote,
 };
 
 /// A cloneable handle to the open store. The file is closed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Store {
-    shared: Arc<Shared>,
+    shared: Arc<StoreInner>,
 }
 
-struct Shared {
+struct StoreInner {
     file: Arc<StoreFile>,
     cache: Arc<Mutex<CachedState>>,
     /// Queue of the writer thread. `None` only while the store is being dropped.
@@ -85,10 +85,10 @@ impl Store {
             snapshot: None,
             bytes_since_snapshot: 0,
         };
-        let writer_handle = writer::start(file.clone())
-            .map_err(|error| environment_error(file.path(), "start the writer thread", &error))?;
+        let writer_handle = writer::spawn(file.clone())
+            .map_err(|error| file_setup_error(file.path(), "start the writer thread", &error))?;
         Ok(Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(StoreInner {
                 file,
                 cache: Arc::new(Mutex::new(cache)),
                 queue: Some(writer_handle.queue),
@@ -101,7 +101,7 @@ impl Store {
 
     /// Returns the node ID and cluster ID of this store.
     pub fn identity(&self) -> NodeIdentity {
-        self.cache().identity
+        self.lock_cache().identity
     }
 
     /// Returns the Raft node ID stored in this data directory.
@@ -118,7 +118,7 @@ impl Store {
     /// Persists the ID of the Raft cluster that this store belongs to. Does nothing if the same ID
     /// is already set. Fails with [`StorageError::ForeignIncarnation`] if a different ID is set, or
     /// with a write error.
-    pub async fn set_incarnation(&self, incarnation: Incarnation) -> Result<(), StorageError> {
+    pub async fn set_cluster_id(&self, incarnation: RaftClusterId) -> Result<(), StorageError> {
         let identity = self.identity();
         match identity.incarnation {
             Some(stored) if stored == incarnation => return Ok(()),
@@ -136,14 +136,14 @@ impl Store {
             ..identity
         };
         self.write(vec![Change::Identity(identity)]).await?;
-        self.cache().identity = identity;
+        self.lock_cache().identity = identity;
         Ok(())
     }
 
     /// Reads the latest snapshot. Fails with [`StorageError`] if it cannot be read or fails
     /// authentication.
-    pub fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotBytes)>, StorageError> {
-        self.shared.file.snapshot()
+    pub fn read_snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotBytes)>, StorageError> {
+        self.shared.file.read_snapshot()
     }
 
     /// Durably replaces the stored snapshot. Does nothing if the given snapshot is older.
@@ -156,7 +156,7 @@ impl Store {
         data: SnapshotBytes,
     ) -> Result<(), StorageError> {
         let written = {
-            let mut cache = self.cache();
+            let mut cache = self.lock_cache();
             if meta.last_log_id < cache.snapshot {
                 return Ok(());
             }
@@ -166,18 +166,18 @@ impl Store {
             self.enqueue(vec![Change::Snapshot { meta, data }])
         };
         self.wait_until_durable(written).await?;
-        self.cache().bytes_since_snapshot = 0;
+        self.lock_cache().bytes_since_snapshot = 0;
         Ok(())
     }
 
     /// Returns the number of bytes appended to the log since this process last stored a snapshot.
     pub fn bytes_since_snapshot(&self) -> usize {
-        self.cache().bytes_since_snapshot
+        self.lock_cache().bytes_since_snapshot
     }
 
     /// Returns the ID of the last entry of the log.
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
-        self.cache().last
+        self.lock_cache().last
     }
 
     /// Discards the log and the snapshot, and stores `evictions` in the same transaction. The node
@@ -188,7 +188,7 @@ impl Store {
         // Issue an empty write first, to flush the committed log ID that the writer thread has
         // buffered. Otherwise that ID would be stored in the transaction that discards the log.
         self.write(Vec::new()).await?;
-        let changes = vec![Change::DiscardLog, self.evictions_record(evictions)?];
+        let changes = vec![Change::DiscardLog, self.encode_evictions_record(evictions)?];
         self.write(changes).await
     }
 
@@ -199,10 +199,10 @@ impl Store {
 
     /// Removes the evictions that [`Self::discard_log`] stored.
     pub(crate) async fn clear_saved_evictions(&self) -> Result<(), StorageError> {
-        self.write(vec![self.evictions_record(&[])?]).await
+        self.write(vec![self.encode_evictions_record(&[])?]).await
     }
 
-    fn evictions_record(&self, evictions: &[Eviction]) -> Result<Change, StorageError> {
+    fn encode_evictions_record(&self, evictions: &[Eviction]) -> Result<Change, StorageError> {
         let record = postcard::to_stdvec(evictions);
         let record =
             record.map_err(|error| corrupt_error(self.shared.file.path(), &error.to_string()))?;
@@ -213,17 +213,17 @@ impl Store {
     }
 
     pub(super) fn vote(&self) -> Option<Vote> {
-        self.cache().vote
+        self.lock_cache().vote
     }
 
     /// Returns the ID of the last entry that is known to be committed.
-    pub(crate) fn committed(&self) -> Option<LogId> {
-        self.cache().committed
+    pub(crate) fn committed_log_id(&self) -> Option<LogId> {
+        self.lock_cache().committed
     }
 
     /// Returns the IDs of the last purged entry and the last log entry.
     pub(super) fn log_bounds(&self) -> (Option<LogId>, Option<LogId>) {
-        let cache = self.cache();
+        let cache = self.lock_cache();
         (cache.purged, cache.last)
     }
 
@@ -234,14 +234,14 @@ impl Store {
             record,
         }])
         .await?;
-        self.cache().vote = Some(*vote);
+        self.lock_cache().vote = Some(*vote);
         Ok(())
     }
 
     pub(super) fn save_committed(&self, committed: Option<LogId>) {
-        self.cache().committed = committed;
+        self.lock_cache().committed = committed;
         if let Some(committed) = committed {
-            self.send(Operation::Committed(raft_layout::encode(&committed)));
+            self.send_to_writer(Operation::Committed(raft_layout::encode(&committed)));
         }
     }
 
@@ -249,7 +249,7 @@ impl Store {
     /// durable.
     pub(super) fn append(&self, entries: Vec<Entry>, callback: IOFlushed<Types>) {
         let mut changes = Vec::with_capacity(entries.len());
-        let mut cache = self.cache();
+        let mut cache = self.lock_cache();
         cache.append_sequence += 1;
         let append = cache.append_sequence;
         let indexes: Vec<u64> = entries.iter().map(|entry| entry.log_id.index()).collect();
@@ -275,25 +275,29 @@ impl Store {
                 }
             }
         });
-        self.send(Operation::Write {
+        self.send_to_writer(Operation::Write {
             changes,
             done: Completion::Appended(callback, release),
         });
     }
 
     pub(super) async fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        if self.cache().last.is_none_or(|last| last.index() < index) {
+        if self
+            .lock_cache()
+            .last
+            .is_none_or(|last| last.index() < index)
+        {
             return Ok(());
         }
         let previous = match index.checked_sub(1) {
             None => None,
-            Some(previous) => match self.entries(previous, previous)?.pop() {
+            Some(previous) => match self.read_entries(previous, previous)?.pop() {
                 Some(entry) => Some(entry.log_id),
-                None => self.cache().purged,
+                None => self.lock_cache().purged,
             },
         };
         {
-            let mut cache = self.cache();
+            let mut cache = self.lock_cache();
             cache.pending.split_off(&index);
             cache.last = previous;
         }
@@ -311,18 +315,18 @@ impl Store {
             Change::PurgeThrough { index },
         ])
         .await?;
-        let mut cache = self.cache();
+        let mut cache = self.lock_cache();
         cache.purged = cache.purged.max(Some(through));
         cache.last = cache.last.max(Some(through));
         Ok(())
     }
 
     /// Reads the log entries with indexes `first..=last`. Indexes outside the log are skipped.
-    pub(super) fn entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
+    pub(super) fn read_entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
         // Read the unflushed entries from memory first, then read the file. This order misses
         // nothing, because an entry leaves memory only after it is in the file.
         let (first, last, mut recent) = {
-            let cache = self.cache();
+            let cache = self.lock_cache();
             let Some(newest) = cache.last.map(|id| id.index()) else {
                 return Ok(Vec::new());
             };
@@ -341,11 +345,11 @@ impl Store {
         let entries = match recent.first().map(|entry| entry.log_id.index()) {
             Some(index) if index == first => recent,
             Some(index) => {
-                let mut entries = self.shared.file.entries(first, index - 1)?;
+                let mut entries = self.shared.file.read_entries(first, index - 1)?;
                 entries.append(&mut recent);
                 entries
             }
-            None => self.shared.file.entries(first, last)?,
+            None => self.shared.file.read_entries(first, last)?,
         };
         let start = entries.first().map_or(first, |entry| entry.log_id.index());
         for (entry, expected) in entries.iter().zip(start..) {
@@ -364,7 +368,7 @@ impl Store {
     /// Queues `changes` for the writer thread, which applies them in order.
     fn enqueue(&self, changes: Vec<Change>) -> oneshot::Receiver<Result<(), StorageError>> {
         let (sender, receiver) = oneshot::channel();
-        self.send(Operation::Write {
+        self.send_to_writer(Operation::Write {
             changes,
             done: Completion::Reply(sender),
         });
@@ -386,7 +390,7 @@ impl Store {
         }
     }
 
-    fn send(&self, operation: Operation) {
+    fn send_to_writer(&self, operation: Operation) {
         // Ignore a send error, which occurs only if the writer thread has panicked. The caller then
         // sees a closed response channel.
         if let Some(queue) = &self.shared.queue {
@@ -394,12 +398,12 @@ impl Store {
         }
     }
 
-    fn cache(&self) -> MutexGuard<'_, CachedState> {
+    fn lock_cache(&self) -> MutexGuard<'_, CachedState> {
         lock(&self.shared.cache)
     }
 }
 
-impl Drop for Shared {
+impl Drop for StoreInner {
     fn drop(&mut self) {
         drop(self.queue.take());
         if let Some(thread) = self.thread.take() {

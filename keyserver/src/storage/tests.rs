@@ -16,12 +16,12 @@ use super::database::StoreFile;
 use super::db_error::run_db_operation;
 use super::error::StorageError;
 use super::format::NodeIdentity;
-use super::init::builder;
+use super::init::create_redb_builder;
 use super::lock::DirectoryLock;
-use super::sealing::{SealingKey, checksum};
+use super::sealing::{SealingKey, compute_header_checksum};
 use super::store::Store;
 use crate::raft_types::{
-    CommandBytes, CommittedLeaderId, Entry, Incarnation, LogId, SnapshotBytes, SnapshotMeta, Vote,
+    CommandBytes, CommittedLeaderId, Entry, LogId, RaftClusterId, SnapshotBytes, SnapshotMeta, Vote,
 };
 
 /// An operation that redb performs on its storage backend.
@@ -140,7 +140,7 @@ fn open(disk: &RecordingDisk, directory: &Path) -> Result<Store, StorageError> {
     let lock = DirectoryLock::try_acquire(directory)?;
     let path = directory.join("memory");
     let database = run_db_operation(&path, "opening the store", || {
-        builder()
+        create_redb_builder()
             .create_with_backend(disk.clone())
             .map_err(Into::into)
     })?;
@@ -164,10 +164,10 @@ impl Contents {
         Self {
             identity: store.identity(),
             vote: store.vote(),
-            committed: store.committed(),
+            committed: store.committed_log_id(),
             bounds: store.log_bounds(),
-            entries: store.entries(0, u64::MAX).expect("readable entries"),
-            snapshot: store.snapshot().expect("a readable snapshot"),
+            entries: store.read_entries(0, u64::MAX).expect("readable entries"),
+            snapshot: store.read_snapshot().expect("a readable snapshot"),
         }
     }
 }
@@ -216,7 +216,7 @@ async fn store_is_durable_and_atomic_after_power_loss_at_any_point() {
     let entries = (0..12).map(|index| entry(3, index, 40));
     store.blocking_append(entries).await.expect("entries");
     checkpoint(&store);
-    let adopted = store.set_incarnation(Incarnation([5; 16])).await;
+    let adopted = store.set_cluster_id(RaftClusterId([5; 16])).await;
     adopted.expect("an incarnation");
     checkpoint(&store);
     // The committed log ID is persisted with the next write.
@@ -258,7 +258,7 @@ async fn store_is_durable_and_atomic_after_power_loss_at_any_point() {
             for operation in &surviving {
                 operation.apply(&mut contents);
             }
-            if !tried.insert((known, checksum(&contents))) {
+            if !tried.insert((known, compute_header_checksum(&contents))) {
                 continue;
             }
             let scenario = format!(

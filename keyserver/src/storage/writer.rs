@@ -19,7 +19,7 @@ use super::error::StorageError;
 use super::format::COMMITTED_RECORD;
 use crate::raft_types::Types;
 
-const MAX_BATCH_SIZE: usize = 64;
+const MAX_WRITES_PER_BATCH: usize = 64;
 
 /// The notification to deliver once a write is durable.
 pub(super) enum Completion {
@@ -50,7 +50,7 @@ pub(super) struct WriterHandle {
 }
 
 /// Spawns the writer thread for `file`.
-pub(super) fn start(file: Arc<StoreFile>) -> std::io::Result<WriterHandle> {
+pub(super) fn spawn(file: Arc<StoreFile>) -> std::io::Result<WriterHandle> {
     let (queue, receiver) = std::sync::mpsc::channel();
     let (failure_sender, failure) = watch::channel(None);
     let writer = Writer {
@@ -84,7 +84,7 @@ impl Writer {
                 Ok(operation) => self.add_to_batch(operation, &mut changes, &mut completions),
                 Err(RecvError) => disconnected = true,
             }
-            while !disconnected && completions.len() < MAX_BATCH_SIZE {
+            while !disconnected && completions.len() < MAX_WRITES_PER_BATCH {
                 match operations.try_recv() {
                     Ok(operation) => self.add_to_batch(operation, &mut changes, &mut completions),
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,

@@ -33,7 +33,7 @@ fn check(configuration: &Path, chain: &[&str], key: &KeyPair, trust: &str) -> St
     file("ike.pem", &chain.concat());
     file("ike.key", &key.serialize_pem());
     file("ike-ca.pem", trust);
-    match keyserver::process::check(configuration) {
+    match keyserver::process::check_configuration(configuration) {
         Ok(summary) => summary,
         Err(error) => format!("refused: {error}"),
     }

@@ -12,7 +12,7 @@ use crate::support::cluster::{
 use crate::support::open;
 use futures::future::select_all;
 use keyserver::raft::Timing;
-use keyserver::raft::transport::Peers;
+use keyserver::raft::transport::PeerPool;
 use openraft::async_runtime::WatchReceiver;
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::AsyncReadExt as _;
@@ -232,7 +232,9 @@ async fn one_host_cannot_exhaust_connection_slots() {
     let home = tempfile::tempdir().expect("a directory");
     let store = open(home.path()).expect("a store");
     let credentials = constant_watch(client_tls(&cluster.issue("ks-1")));
-    let peers = Peers::new(store, credentials, Counter::default());
-    let hello = peers.hello(&address.to_string(), TEST_TIMEOUT).await;
+    let peers = PeerPool::new(store, credentials, Counter::default());
+    let hello = peers
+        .query_identity(&address.to_string(), TEST_TIMEOUT)
+        .await;
     assert_eq!(hello.expect("an answer").node.name, "ks-0");
 }

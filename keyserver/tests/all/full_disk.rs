@@ -77,7 +77,7 @@ async fn key_server_exits_on_full_disk_without_losing_data() {
             .get(0, "/metrics")
             .contains("getvpn_keyserver_volume_free_octets ")
     );
-    let checked = keyserver::process::check(&servers.config_path(0)).expect("usable");
+    let checked = keyserver::process::check_configuration(&servers.config_path(0)).expect("usable");
     assert!(
         checked.contains("of 8.0 MiB are free; free up space"),
         "{checked}"
@@ -99,7 +99,10 @@ async fn key_server_exits_on_full_disk_without_losing_data() {
         }
     }
     let status = servers.wait_for_exit(0).await;
-    assert_eq!(status.code(), Some(i32::from(runtime::exit::DISK)));
+    assert_eq!(
+        status.code(),
+        Some(i32::from(runtime::exit::DISK_WRITE_FAILED))
+    );
     println!(
         "{}",
         servers

@@ -286,7 +286,7 @@ async fn startup_errors_have_specific_messages_and_exit_codes() {
     let key = servers.home().join("sealing.key");
     std::fs::write(&key, "0e".repeat(32)).expect("written");
     let (status, stderr) = servers.run_to_exit(0, &[]);
-    assert_eq!(status.code(), Some(i32::from(runtime::exit::CORRUPT)));
+    assert_eq!(status.code(), Some(i32::from(runtime::exit::DATA_CORRUPT)));
     assert!(stderr.contains("encrypted with key"), "{stderr}");
 
     std::fs::write(&key, "0d".repeat(32)).expect("written");
@@ -296,7 +296,10 @@ async fn startup_errors_have_specific_messages_and_exit_codes() {
     )
     .expect("written");
     let (status, stderr) = servers.run_to_exit(0, &[]);
-    assert_eq!(status.code(), Some(i32::from(runtime::exit::FOREIGN_DATA)));
+    assert_eq!(
+        status.code(),
+        Some(i32::from(runtime::exit::DATA_OWNER_MISMATCH))
+    );
     assert!(stderr.contains("not a key server store"), "{stderr}");
 
     let path = servers.config_path(0);

@@ -50,7 +50,9 @@ impl Router {
             }
             let now = runtime::clock::now();
             match initiator.poll_event() {
-                Some(Event::Policy(_)) => assert!(initiator.accept(now, 1, &mut entropy::fill)),
+                Some(Event::Policy(_)) => {
+                    assert!(initiator.accept_policy(now, 1, &mut entropy::fill))
+                }
                 Some(Event::Registered(registration)) => return *registration,
                 Some(other) => panic!("{other:?}"),
                 None => {
@@ -78,7 +80,7 @@ impl Router {
         loop {
             let (bytes, remote) = self.receive(deadline).await.expect("a rekey in time");
             let now = runtime::clock::now();
-            match receiver.handle(now, &bytes).expect("a rekey") {
+            match receiver.handle_message(now, &bytes).expect("a rekey") {
                 PushOutcome::Accepted(accepted) => {
                     let acknowledgement = accepted
                         .acknowledgement
@@ -124,7 +126,12 @@ async fn router_receives_keys_before_and_after_restart() {
     )
     .expect("written");
     let router = Router::new().await;
-    let config = || Config::new(Secret::from_slice(&[14; 32]), Identification::group(7));
+    let config = || {
+        Config::new(
+            Secret::from_slice(&[14; 32]),
+            Identification::from_group_id(7),
+        )
+    };
     let registration = router.register(config(), servers.ike_address(0)).await;
     let spis = registration.keys.teks.iter();
     let spis: Vec<String> = spis.map(|key| key.spi.to_string()).collect();
@@ -191,7 +198,7 @@ async fn router_registers_by_certificate_and_is_listed_as_gdoi_member() {
     wait_for_keys(&client, "voice").await;
 
     let own = ca.credentials("r-1.example", CENTURY);
-    let mut config = Config::with_certificate(own, pki::NOW, Identification::group(7));
+    let mut config = Config::with_certificate(own, pki::NOW, Identification::from_group_id(7));
     config.key_server_identities = vec![Identification::fqdn(NAME)];
     Router::new()
         .await

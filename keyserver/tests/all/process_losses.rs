@@ -256,7 +256,7 @@ async fn signing_key_rotation_rejects_untrusted_client_and_reaches_offline_peer(
     let elsewhere = tempfile::tempdir().expect("temporary directory");
     let mut files = TestCa::new(elsewhere.path()).issue("stranger");
     files.trust = servers.home().join("tls/ca.pem");
-    let tls = runtime::tls::client(&files).expect("client credentials");
+    let tls = runtime::tls::build_client_config(&files).expect("client credentials");
     let addresses = vec![servers.admin_address(0).to_string()];
     let untrusted = Client::new(addresses, Arc::new(tls)).with_timeout(Duration::from_secs(5));
     match untrusted.rotate_signing_key("voice", &request).await {

@@ -11,9 +11,9 @@ use crate::support::cluster::{
 use crate::support::commands::{commands, propose_commands};
 use crate::support::{assert_faster_than, open};
 use futures::future::join_all;
-use keyserver::raft::transport::{CallError, PeerRejection, Peers};
+use keyserver::raft::transport::{CallError, PeerPool, PeerRejection};
 use keyserver::raft::{ProposeError, Role, Timing};
-use keyserver::raft_types::{CommandBytes, Incarnation};
+use keyserver::raft_types::{CommandBytes, RaftClusterId};
 use prometheus_client::metrics::counter::Counter;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +139,7 @@ async fn a_key_server_that_was_far_behind_gets_a_snapshot() {
     cluster.wait_until_applied(&expected).await;
     // Catching up required a snapshot. The replica applies the snapshot before storing it, so poll.
     wait_until("it has stored the snapshot", || {
-        let snapshot = cluster.node(2).consensus.handle.store.snapshot();
+        let snapshot = cluster.node(2).consensus.handle.store.read_snapshot();
         snapshot.expect("readable").map(drop)
     })
     .await;
@@ -261,16 +261,16 @@ async fn rejects_node_from_another_cluster() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let store = open(directory.path()).expect("the store opens");
     store
-        .set_incarnation(Incarnation([66; 16]))
+        .set_cluster_id(RaftClusterId([66; 16]))
         .await
         .expect("adopted");
     let files = cluster.issue("stranger");
-    let tls = Arc::new(runtime::tls::client(&files).expect("client credentials"));
-    let peers = Peers::new(store, constant_watch(tls), Counter::default());
+    let tls = Arc::new(runtime::tls::build_client_config(&files).expect("client credentials"));
+    let peers = PeerPool::new(store, constant_watch(tls), Counter::default());
     let address = cluster.addresses[0].to_string();
     let deadline = runtime::clock::now() + TEST_TIMEOUT;
     let error = loop {
-        match peers.hello(&address, TEST_TIMEOUT).await {
+        match peers.query_identity(&address, TEST_TIMEOUT).await {
             // On a busy machine the first connection may take too long.
             Err(error @ (CallError::Unreachable(_) | CallError::Closed(_))) => {
                 assert!(runtime::clock::now() < deadline, "{error}");
@@ -307,12 +307,12 @@ async fn rejects_client_certificate_from_another_ca() {
     let mut files = TestCa::new(directory.path()).issue("intruder");
     // Make the client trust the cluster's CA, so that only the server's verification can fail.
     files.trust = cluster.issue("unused").trust;
-    let tls = Arc::new(runtime::tls::client(&files).expect("client credentials"));
+    let tls = Arc::new(runtime::tls::build_client_config(&files).expect("client credentials"));
     let store = open(&directory.path().join("store")).expect("opens");
-    let peers = Peers::new(store, constant_watch(tls), Counter::default());
+    let peers = PeerPool::new(store, constant_watch(tls), Counter::default());
     for _ in 0..3 {
         let error = peers
-            .hello(&cluster.addresses[1].to_string(), Duration::from_secs(2))
+            .query_identity(&cluster.addresses[1].to_string(), Duration::from_secs(2))
             .await
             .expect_err("the certificate is from another CA");
         assert!(
@@ -333,11 +333,11 @@ async fn rejects_administrator_certificate_on_raft_port() {
     cluster.wait_for_primary().await;
     let directory = tempfile::tempdir().expect("temporary directory");
     let files = cluster.issue_for_client("administrator");
-    let tls = Arc::new(runtime::tls::client(&files).expect("client credentials"));
+    let tls = Arc::new(runtime::tls::build_client_config(&files).expect("client credentials"));
     let store = open(directory.path()).expect("the store opens");
-    let peers = Peers::new(store, constant_watch(tls), Counter::default());
+    let peers = PeerPool::new(store, constant_watch(tls), Counter::default());
     let error = peers
-        .hello(&cluster.addresses[0].to_string(), Duration::from_secs(2))
+        .query_identity(&cluster.addresses[0].to_string(), Duration::from_secs(2))
         .await
         .expect_err("the certificate is client-only");
     assert!(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::support::{Journal, entry, log_id, open, populated_store};
 use keyserver::raft::state_machine::StateMachine;
-use keyserver::raft_types::{Incarnation, SnapshotBytes, SnapshotMeta, Types, Vote};
+use keyserver::raft_types::{RaftClusterId, SnapshotBytes, SnapshotMeta, Types, Vote};
 use keyserver::storage::{SealingKey, StorageError, Store};
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -46,7 +46,7 @@ async fn reopening_recovers_all_acknowledged_writes() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let store = populated_store(directory.path()).await;
     store
-        .set_incarnation(Incarnation([5; 16]))
+        .set_cluster_id(RaftClusterId([5; 16]))
         .await
         .expect("adopted");
     let identity = store.identity();
@@ -54,7 +54,7 @@ async fn reopening_recovers_all_acknowledged_writes() {
 
     let mut store = open(directory.path()).expect("opens again");
     assert_eq!(store.identity(), identity);
-    assert_eq!(store.identity().incarnation, Some(Incarnation([5; 16])));
+    assert_eq!(store.identity().incarnation, Some(RaftClusterId([5; 16])));
     assert_eq!(
         store.read_vote().await.expect("vote"),
         Some(Vote::new_committed(3, 1))
@@ -72,7 +72,7 @@ async fn reopening_recovers_all_acknowledged_writes() {
         .collect();
     assert_eq!(entries, expected);
     let (meta, data) = store
-        .snapshot()
+        .read_snapshot()
         .expect("readable")
         .expect("a snapshot exists");
     assert_eq!(meta.last_log_id, Some(log_id(3, 5)));
@@ -92,7 +92,7 @@ async fn older_snapshot_does_not_replace_newer_snapshot() {
         let data = SnapshotBytes::new(b"another state".to_vec());
         store.save_snapshot(&meta, data).await.expect("no error");
         let (stored, _) = store
-            .snapshot()
+            .read_snapshot()
             .expect("readable")
             .expect("a snapshot exists");
         assert_eq!(stored.last_log_id, Some(log_id(3, 9)));
@@ -118,7 +118,7 @@ async fn wrong_sealing_key_is_distinguished_from_corruption() {
         matches!(error, StorageError::WrongSealingKey { .. }),
         "{error}"
     );
-    assert_eq!(error.exit_code(), runtime::exit::CORRUPT);
+    assert_eq!(error.exit_code(), runtime::exit::DATA_CORRUPT);
     open(directory.path()).expect("the right key still opens it");
 }
 
@@ -133,7 +133,7 @@ async fn unrecognized_file_is_rejected_and_left_unchanged() {
         fs::write(store_path(directory.path()), &foreign).expect("written");
         let error = unwrap_error(open(directory.path()));
         assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
-        assert_eq!(error.exit_code(), runtime::exit::FOREIGN_DATA);
+        assert_eq!(error.exit_code(), runtime::exit::DATA_OWNER_MISMATCH);
         assert_eq!(
             fs::read(store_path(directory.path())).expect("readable"),
             foreign
@@ -181,15 +181,15 @@ async fn incarnation_cannot_be_changed() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let store = populated_store(directory.path()).await;
     store
-        .set_incarnation(Incarnation([5; 16]))
+        .set_cluster_id(RaftClusterId([5; 16]))
         .await
         .expect("the first");
     store
-        .set_incarnation(Incarnation([5; 16]))
+        .set_cluster_id(RaftClusterId([5; 16]))
         .await
         .expect("the same");
     let error = store
-        .set_incarnation(Incarnation([6; 16]))
+        .set_cluster_id(RaftClusterId([6; 16]))
         .await
         .expect_err("another");
     assert!(

@@ -57,7 +57,7 @@ fn store_reports_full_disk_without_losing_data() {
         );
         assert_eq!(
             failure.map(|error| error.exit_code()),
-            Some(runtime::exit::DISK)
+            Some(runtime::exit::DISK_WRITE_FAILED)
         );
         drop(store);
         assert!(acknowledged > 5);

@@ -94,7 +94,7 @@ async fn registrations_and_rekeys_are_traced_with_child_spans_and_reasons() {
 async fn start_tls_proxy(collector: &Collector, files: &TlsFiles) -> String {
     let certificate = CertificateDer::from_pem_file(&files.certificate).expect("a certificate");
     let key = PrivateKeyDer::from_pem_file(&files.key).expect("a key");
-    let config = ServerConfig::builder_with_provider(runtime::tls::provider())
+    let config = ServerConfig::builder_with_provider(runtime::tls::crypto_provider())
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()

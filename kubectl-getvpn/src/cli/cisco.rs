@@ -9,7 +9,11 @@ pub struct CommandEquivalent {
     pub note: &'static str,
 }
 
-const fn row(cisco: &'static str, getvpn: &'static str, note: &'static str) -> CommandEquivalent {
+const fn map_command(
+    cisco: &'static str,
+    getvpn: &'static str,
+    note: &'static str,
+) -> CommandEquivalent {
     CommandEquivalent {
         cisco,
         getvpn,
@@ -18,115 +22,115 @@ const fn row(cisco: &'static str, getvpn: &'static str, note: &'static str) -> C
 }
 
 /// Equivalents of the Cisco GET VPN commands, ordered by purpose.
-pub const EQUIVALENTS: &[CommandEquivalent] = &[
-    row(
+pub const COMMAND_EQUIVALENTS: &[CommandEquivalent] = &[
+    map_command(
         "show crypto gdoi",
         "kubectl getvpn status wan",
         "Overview of the group; `groups`, `members` and `sa` show details.",
     ),
-    row("show crypto gdoi ks", "kubectl getvpn groups wan", ""),
-    row(
+    map_command("show crypto gdoi ks", "kubectl getvpn groups wan", ""),
+    map_command(
         "show crypto gdoi ks policy",
         "kubectl getvpn sa wan",
         "Keys are never shown.",
     ),
-    row(
+    map_command(
         "show crypto gdoi ks acl",
         "kubectl getvpn encrypt-status web-0",
         "Shows the policy that the member enforces, local entries first.",
     ),
-    row(
+    map_command(
         "show crypto gdoi ks members",
         "kubectl getvpn members wan -o wide",
         "Includes each member's unacknowledged rekeys.",
     ),
-    row(
+    map_command(
         "show crypto gdoi ks coop",
         "kubectl getvpn keyservers wan -o wide",
         "Roles come from Raft, so the term and commit index replace the COOP timers. `SENT` and `RECEIVED` count messages between key servers; `-o yaml` shows messages and bytes per peer.",
     ),
-    row(
+    map_command(
         "show crypto gdoi ks coop version",
         "kubectl getvpn keyservers wan -o wide",
         "",
     ),
-    row(
+    map_command(
         "show crypto gdoi ks identifier",
         "kubectl getvpn groups wan -o wide",
         "Sender-IDs used and remaining in this epoch.",
     ),
-    row(
+    map_command(
         "show crypto gdoi gm",
         "kubectl getvpn encrypt-status web-0",
         "",
     ),
-    row(
+    map_command(
         "show crypto gdoi gm rekey detail",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "",
     ),
-    row(
+    map_command(
         "show crypto gdoi gm identifier detail",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "The member's Sender-ID is in `senderID`.",
     ),
-    row(
+    map_command(
         "show crypto gdoi rekey sa",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "The key encryption key is never shown. Its remaining lifetime is in `rekeySaRemainingSeconds`.",
     ),
-    row(
+    map_command(
         "show crypto gdoi ipsec sa",
         "kubectl getvpn encrypt-status web-0 -o wide",
         "",
     ),
-    row(
+    map_command(
         "show crypto gkm gm replay",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "Dropped packets by reason: `replayed`, `outside_time_window`. Their most recent senders: `lastOffenders`.",
     ),
-    row(
+    map_command(
         "show crypto gdoi feature",
         "kubectl getvpn members wan -o wide",
         "Shows member versions. A group condition reports features that a member lacks.",
     ),
-    row(
+    map_command(
         "crypto gdoi ks rekey",
         "kubectl getvpn rekey wan --dry-run",
         "Omit `--dry-run` to send the rekey.",
     ),
-    row(
+    map_command(
         "crypto gdoi ks rekey replace-now",
         "kubectl getvpn rekey wan --replace",
         "",
     ),
-    row(
+    map_command(
         "clear crypto gdoi",
         "kubectl getvpn reregister web-0 --fresh",
         "Applies to one member. Without `--fresh`, the member keeps its keys until it has new ones.",
     ),
-    row(
+    map_command(
         "clear crypto gdoi ks members",
         "kubectl getvpn reregister --group wan",
         "Re-registers all pods of the group, a few at a time. On each gateway and VM: `gm-sidecar reregister --config /etc/getvpn/gm.yaml`. Members keep their keys until they have new ones; `rekey --replace` invalidates all old keys, and `evict` removes a member.",
     ),
-    row(
+    map_command(
         "crypto key generate rsa",
         "kubectl getvpn rsa rotate wan",
         "The first key is generated automatically.",
     ),
-    row(
+    map_command(
         "show crypto key mypubkey rsa",
         "kubectl getvpn rsa show wan",
         "",
     ),
-    row("crypto key export rsa", "kubectl getvpn rsa export wan", ""),
-    row(
+    map_command("crypto key export rsa", "kubectl getvpn rsa export wan", ""),
+    map_command(
         "crypto key import rsa",
         "kubectl getvpn rsa import wan --file wan.pem --label wan-2",
         "Reusing the current key's label (initially the group name) requires `--overwrite`.",
     ),
-    row(
+    map_command(
         "debug crypto gdoi",
         "kubectl getvpn logs wan",
         "[Events and messages](messages.md) explains the `code` of each line. Set the log level with `keyServers.logLevel` on the group, `sidecar.logLevel` on a GroupMember, or the `GETVPN_LOG` variable on gateways and VMs. `kubectl getvpn sysdump` writes a support bundle.",
@@ -143,7 +147,7 @@ mod tests {
     // GET VPN row 235
     #[test]
     fn every_cisco_command_has_an_equivalent_that_parses() {
-        for CommandEquivalent { cisco, getvpn, .. } in EQUIVALENTS {
+        for CommandEquivalent { cisco, getvpn, .. } in COMMAND_EQUIVALENTS {
             let args = getvpn.split(' ').skip(1);
             let parsed = Arguments::try_parse_from(args);
             assert!(parsed.is_ok(), "{cisco}: `{getvpn}`: {:?}", parsed.err());
@@ -170,7 +174,9 @@ mod tests {
             "debug crypto gdoi",
         ] {
             assert!(
-                EQUIVALENTS.iter().any(|known| known.cisco == cisco_command),
+                COMMAND_EQUIVALENTS
+                    .iter()
+                    .any(|known| known.cisco == cisco_command),
                 "{cisco_command}: no equivalent command"
             );
         }

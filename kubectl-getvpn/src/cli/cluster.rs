@@ -15,7 +15,7 @@ use crate::cluster::protection::Placement;
 #[derive(Args, Debug)]
 pub struct ListArgs {
     /// Group name; all groups by default
-    #[arg(value_parser = object_reference::group)]
+    #[arg(value_parser = object_reference::parse_group)]
     pub group: Option<String>,
     /// Watch for changes until interrupted
     #[arg(short, long)]
@@ -73,7 +73,7 @@ pub enum ClusterCommand {
     #[command(after_help = "Example:\n  kubectl getvpn migration -n shop")]
     Migration {
         /// Group name; optional if the namespace defines or belongs to only one group
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: Option<String>,
         /// Retry the migration wherever it was rolled back
         #[arg(long)]
@@ -93,7 +93,7 @@ pub enum ClusterCommand {
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {
         /// Group name; optional if the namespace defines or belongs to only one group
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: Option<String>,
     },
     /// List groups
@@ -116,7 +116,7 @@ pub enum ClusterCommand {
     #[command(visible_aliases = ["gm", "member-list"])]
     Members {
         /// Group name; all groups by default
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: Option<String>,
         /// List evicted members instead
         #[arg(long)]
@@ -135,7 +135,7 @@ pub enum ClusterCommand {
     )]
     Rekey {
         /// Group name
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: String,
         /// Also replace the staged (next) keys and delete all old keys, as Cisco's `replace-now`
         /// does
@@ -153,7 +153,7 @@ pub enum ClusterCommand {
     #[command(after_help = "Example:\n  kubectl getvpn evict wan FQDN:web-0.shop.member.getvpn")]
     Evict {
         /// Group name
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: String,
         /// Identity or registration ID, as listed by `members -o wide`. If the member is not
         /// registered, include the identity type, such as `FQDN:`
@@ -163,7 +163,7 @@ pub enum ClusterCommand {
     #[command(after_help = "Example:\n  kubectl getvpn admit wan FQDN:web-0.shop.member.getvpn")]
     Admit {
         /// Group name
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: String,
         /// Member identity, as listed by `members --evicted`
         member: String,
@@ -179,7 +179,7 @@ pub enum ClusterCommand {
         #[arg(required_unless_present = "group", conflicts_with = "group")]
         pod: Option<String>,
         /// Re-register every pod of this group instead of a single pod
-        #[arg(long, value_parser = object_reference::group)]
+        #[arg(long, value_parser = object_reference::parse_group)]
         group: Option<String>,
         /// Only list the pods that would re-register
         #[arg(long)]
@@ -201,7 +201,7 @@ pub enum ClusterCommand {
     )]
     ConnectivityTest {
         /// Group name; optional if the namespace defines or belongs to only one group
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: Option<String>,
         /// Maximum number of members to test. Members are picked from each namespace in turn
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(2..=64))]
@@ -260,7 +260,7 @@ pub enum RsaCommand {
     /// Show the signing key's label, algorithm and fingerprint
     Show {
         /// Group name
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: String,
     },
     /// Export the signing key, encrypted with a passphrase. Reads the passphrase from a prompt or
@@ -268,7 +268,7 @@ pub enum RsaCommand {
     #[command(after_help = "Example:\n  kubectl getvpn rsa export wan > wan-signing-key.pem")]
     Export {
         /// Group name
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: String,
     },
     /// Rotate the signing key. The old key is used until every member has the new key, and is then
@@ -276,7 +276,7 @@ pub enum RsaCommand {
     #[command(after_help = "Example:\n  kubectl getvpn rsa rotate wan")]
     Rotate {
         /// Group name
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: String,
         /// Label of the new key; by default the current label with its number incremented
         #[arg(long)]
@@ -288,7 +288,7 @@ pub enum RsaCommand {
     )]
     Import {
         /// Group name
-        #[arg(value_parser = object_reference::group)]
+        #[arg(value_parser = object_reference::parse_group)]
         group: String,
         /// PEM file of an encrypted PKCS#8 key
         #[arg(short, long)]
@@ -312,7 +312,7 @@ pub enum MemberCommand {
     )]
     Config {
         /// GroupMember name
-        #[arg(value_parser = object_reference::group_member)]
+        #[arg(value_parser = object_reference::parse_group_member)]
         name: String,
     },
     /// Request or renew the certificate of a gateway or VM. Run this command on the gateway or VM
@@ -322,7 +322,7 @@ pub enum MemberCommand {
     )]
     Certificate {
         /// GroupMember name
-        #[arg(value_parser = object_reference::group_member)]
+        #[arg(value_parser = object_reference::parse_group_member)]
         name: String,
         /// Directory for the member's key and certificates
         #[arg(long, default_value = CONFIG_DIRECTORY)]

@@ -13,8 +13,8 @@ use clap_complete::Shell;
 pub const KUBECTL_COMPLETION_SCRIPT: &str = "#!/bin/sh\n# kubectl runs this to complete `kubectl getvpn`.\nexec kubectl-getvpn completion kubectl -- \"$@\"\n";
 
 /// Cobra `ShellCompDirective` values that enable or disable the shell's file name completion.
-const DIRECTIVE_DEFAULT: u8 = 0;
-const DIRECTIVE_NO_FILE_COMPLETION: u8 = 4;
+const SHELL_DIRECTIVE_DEFAULT: u8 = 0;
+const SHELL_DIRECTIVE_NO_FILE_COMPLETION: u8 = 4;
 
 /// The tool that completions are generated for.
 #[derive(Clone, Copy, Debug)]
@@ -78,9 +78,9 @@ impl Candidates {
         self.lines.extend(names);
         self.lines.retain(|line| line.starts_with(&self.prefix));
         let directive = if self.complete_files {
-            DIRECTIVE_DEFAULT
+            SHELL_DIRECTIVE_DEFAULT
         } else {
-            DIRECTIVE_NO_FILE_COMPLETION
+            SHELL_DIRECTIVE_NO_FILE_COMPLETION
         };
         self.lines.push(format!(":{directive}"));
         self.lines.join("\n") + "\n"
@@ -100,7 +100,7 @@ fn object_kind_for(command: &Command, argument: &Arg) -> Option<ObjectKind> {
 }
 
 /// Returns the completion candidates for the last of `words`.
-pub fn candidates(mut root: Command, words: &[String]) -> Candidates {
+pub fn find_candidates(mut root: Command, words: &[String]) -> Candidates {
     // Build the clap command so that every subcommand inherits the global options.
     root.build();
     let (last, before) = words.split_last().unzip();

@@ -8,15 +8,17 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::is_finished;
-use operator_core::node_context::node_sources;
-use operator_core::services::{ALL_NETWORKS, PodLocation, ServiceCandidate, candidates};
+use operator_core::node_context::node_source_addresses;
+use operator_core::services::{
+    ALL_NETWORKS, PodLocation, ServiceCandidate, find_services_for_dnat,
+};
 use serde_json::{Value, json};
 
 use super::connection::Connection;
 use super::error::ClusterError;
 
 /// Returns `NAMESPACE/NAME`.
-pub fn full_name(object: &impl ResourceExt) -> String {
+pub fn namespaced_name(object: &impl ResourceExt) -> String {
     format!(
         "{}/{}",
         object.namespace().unwrap_or_default(),
@@ -42,13 +44,13 @@ pub async fn find_pod_by_ip(
 /// lookup.
 async fn find_address_owner(connection: &Connection, address: IpAddr) -> Option<String> {
     if let Some(pod) = find_pod_by_ip(connection, address).await.ok()? {
-        return Some(format!("pod {}", full_name(&pod)));
+        return Some(format!("pod {}", namespaced_name(&pod)));
     }
     let nodes = Api::<Node>::all(connection.client.clone());
     let nodes = nodes.list(&ListParams::default()).await.ok()?;
     let node = nodes
         .iter()
-        .find(|it| node_sources(it, &|_| false).contains(&address))?;
+        .find(|it| node_source_addresses(it, &|_| false).contains(&address))?;
     Some(format!("node {}", node.name_any()))
 }
 
@@ -61,7 +63,7 @@ pub async fn resolve_pod_names(connection: &Connection, message: &str) -> String
             Ok(address) => find_pod_by_ip(connection, address).await.ok().flatten(),
             Err(_) => None,
         };
-        parts.push(pod.map_or_else(|| part.to_owned(), |it| full_name(&it)));
+        parts.push(pod.map_or_else(|| part.to_owned(), |it| namespaced_name(&it)));
     }
     parts.join("`")
 }
@@ -105,7 +107,13 @@ pub async fn list_services(connection: &Connection) -> Result<Vec<ServiceCandida
     let services: Vec<Service> = namespaced.list(None, "list Services").await?;
     let slices: Vec<EndpointSlice> = namespaced.list(None, "list EndpointSlices").await?;
     let (services, slices) = (Vec::from_iter(&services), Vec::from_iter(&slices));
-    Ok(candidates(&services, &slices, &[], &[], &ALL_NETWORKS))
+    Ok(find_services_for_dnat(
+        &services,
+        &slices,
+        &[],
+        &[],
+        &ALL_NETWORKS,
+    ))
 }
 
 /// Returns the location (node) of a pod, which determines the Service endpoints that the pod uses.

@@ -37,7 +37,7 @@ pub struct ClusterArguments {
 /// Parses a kubectl-style duration: plain seconds, or numbers with units such as `1m30s`. Zero
 /// means no limit.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
+    const MAX_DURATION: Duration = Duration::from_secs(365 * 86_400);
     // Reject negative and very large numbers first, because they make kube's duration parser panic.
     let in_range = text.len() <= 64
         && !text.contains('-')
@@ -51,8 +51,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     };
     let parsed = in_range.then(|| format!("{text}{unit}").parse::<kube::core::Duration>());
     match parsed.and_then(Result::ok).map(Duration::from) {
-        Some(Duration::ZERO) => Ok(NO_LIMIT),
-        Some(duration) => Ok(duration.min(NO_LIMIT)),
+        Some(Duration::ZERO) => Ok(MAX_DURATION),
+        Some(duration) => Ok(duration.min(MAX_DURATION)),
         None => Err(
             "must be a number of seconds, or a duration such as 500ms, 10s, 1m30s or 2h".to_owned(),
         ),

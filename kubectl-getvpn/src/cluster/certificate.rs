@@ -33,7 +33,7 @@ const PEM_CERTIFICATE_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 /// operator's approval message.
 ///
 /// Fails with [`ClusterError::Certificate`] if the operator denies the request or does not respond.
-pub async fn renew(
+pub async fn request_or_renew(
     connection: &Connection,
     member: &str,
     directory: &Path,
@@ -46,7 +46,8 @@ pub async fn renew(
     let identity = pod::identity(member, &connection.namespace);
     let request = build_csr(&key, identity).map_err(|error| failed(error.to_string()))?;
     let status = submit_csr(connection, member, request).await?;
-    let (certificate, message) = issuance_result(status.unwrap_or_default()).map_err(failed)?;
+    let (certificate, message) =
+        extract_issued_certificates(status.unwrap_or_default()).map_err(failed)?;
     let (chain, trust) = split_chain_and_ca(&certificate).ok_or_else(|| {
         failed(
             "the response must contain both a member certificate and a CA certificate".to_owned(),
@@ -61,7 +62,7 @@ pub async fn renew(
 
 /// Loads the private key at `path`, or generates it if the file does not exist.
 fn load_or_generate_key(path: &Path) -> Result<KeyPair, ClusterError> {
-    let failed = |action| ClusterError::file(action, path);
+    let failed = |action| ClusterError::wrap_io_error(action, path);
     let unusable = |error: rcgen::Error| failed("use")(std::io::Error::other(error));
     match text::read(path) {
         Ok(pem) => return KeyPair::from_pem(&pem).map_err(unusable),
@@ -103,9 +104,9 @@ async fn submit_csr(
     let created = requests
         .create(&PostParams::default(), &object)
         .await
-        .map_err(ClusterError::api("create a certificate request"))?;
+        .map_err(ClusterError::wrap_api_error("create a certificate request"))?;
     let name = created.name_any();
-    let failed = || ClusterError::api(format!("watch certificate request {name}"));
+    let failed = || ClusterError::wrap_api_error(format!("watch certificate request {name}"));
     let parameters = WatchParams::default()
         .fields(&format!("metadata.name={name}"))
         .timeout(ISSUANCE_TIMEOUT_SECONDS);
@@ -137,7 +138,9 @@ fn rejection_reason(status: &CertificateSigningRequestStatus) -> Option<String> 
 }
 
 /// Returns the issued certificates and the approval message, or the reason why issuance failed.
-fn issuance_result(status: CertificateSigningRequestStatus) -> Result<(String, String), String> {
+fn extract_issued_certificates(
+    status: CertificateSigningRequestStatus,
+) -> Result<(String, String), String> {
     if let Some(rejection) = rejection_reason(&status) {
         return Err(rejection);
     }
@@ -168,7 +171,7 @@ fn write_atomically(path: &Path, text: &str) -> Result<(), ClusterError> {
     let new = path.with_extension("new");
     fs::write(&new, text)
         .and_then(|()| fs::rename(&new, path))
-        .map_err(ClusterError::file("write", path))
+        .map_err(ClusterError::wrap_io_error("write", path))
 }
 
 #[cfg(test)]
@@ -228,7 +231,7 @@ mod tests {
         let bundle = format!("{leaf}{ca}");
         let issued = status("Approved", Some(&bundle));
         assert!(is_finished(&issued));
-        let (certificates, message) = issuance_result(issued).expect("issued");
+        let (certificates, message) = extract_issued_certificates(issued).expect("issued");
         assert_eq!(message, "in words");
         assert_eq!(
             split_chain_and_ca(&certificates),
@@ -238,7 +241,7 @@ mod tests {
         for kind in ["Denied", "Failed"] {
             assert!(is_finished(&status(kind, None)));
             assert_eq!(
-                issuance_result(status(kind, None)),
+                extract_issued_certificates(status(kind, None)),
                 Err("Why: in words".to_owned())
             );
         }

@@ -86,7 +86,7 @@ impl Connection {
 
     /// Returns an API handle for listing: cluster-wide with `--all-namespaces`, otherwise
     /// namespaced.
-    pub fn list_api<K: NamespacedResource>(&self) -> Api<K> {
+    pub fn api_for_listing<K: NamespacedResource>(&self) -> Api<K> {
         if self.all_namespaces {
             Api::all(self.client.clone())
         } else {
@@ -103,8 +103,10 @@ impl Connection {
     ) -> Result<Vec<K>, ClusterError> {
         let all = ListParams::default;
         let params = labels.map_or_else(all, |labels| all().labels(labels));
-        let listed = self.list_api().list(&params).await;
-        Ok(listed.map_err(ClusterError::api(operation))?.items)
+        let listed = self.api_for_listing().list(&params).await;
+        Ok(listed
+            .map_err(ClusterError::wrap_api_error(operation))?
+            .items)
     }
 
     /// Lists objects in all namespaces. If RBAC forbids a cluster-wide list, lists only the current
@@ -114,11 +116,18 @@ impl Connection {
         parameters: &ListParams,
         operation: &str,
     ) -> Result<Vec<K>, ClusterError> {
-        let listed = match self.with_all_namespaces().list_api().list(parameters).await {
+        let listed = match self
+            .with_all_namespaces()
+            .api_for_listing()
+            .list(parameters)
+            .await
+        {
             Err(error) if is_forbidden(&error) => self.namespaced_api().list(parameters).await,
             result => result,
         };
-        Ok(listed.map_err(ClusterError::api(operation))?.items)
+        Ok(listed
+            .map_err(ClusterError::wrap_api_error(operation))?
+            .items)
     }
 
     /// Returns a copy of this connection scoped to `namespace`.
@@ -198,6 +207,8 @@ where
         .await
     {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        result => result.map(drop).map_err(ClusterError::api(operation)),
+        result => result
+            .map(drop)
+            .map_err(ClusterError::wrap_api_error(operation)),
     }
 }

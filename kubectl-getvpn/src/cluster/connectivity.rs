@@ -67,7 +67,7 @@ impl ProbeOutcome {
     ///
     /// Only the forward probe determines success. The larger plaintext packet count is kept,
     /// because both ends can see the same packet.
-    fn merge_reverse(self, other: Self) -> Self {
+    fn merge_reverse_probe(self, other: Self) -> Self {
         let error = self.error.map(|error| match other.error {
             Some(other) => format!("{error}; {other}"),
             None => error,
@@ -95,7 +95,7 @@ pub struct CounterDelta {
 }
 
 /// Computes the counter increases between two status snapshots of a member.
-pub fn counter_delta(pod: &str, before: &Value, after: &Value) -> CounterDelta {
+pub fn compute_counter_delta(pod: &str, before: &Value, after: &Value) -> CounterDelta {
     let count = |value: &Value| value.as_u64().unwrap_or(0);
     // Compute how much each counter in the JSON object at `pointer` grew. Omit unchanged counters.
     let increases = |pointer: &str| -> BTreeMap<String, u64> {
@@ -148,12 +148,13 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
     let Some(flow) = flow else {
         return probe;
     };
-    let forward = run_reach(connection, from, flow);
+    let forward = exec_probe_in_pod(connection, from, flow);
     let outcome = if flow.protocol == UDP {
         // Send UDP probes from both ends at the same time, because the kernel sends no UDP reply on
         // its own.
-        let (outcome, reverse) = tokio::join!(forward, run_reach(connection, to, flow.reversed()));
-        outcome.merge_reverse(reverse)
+        let (outcome, reverse) =
+            tokio::join!(forward, exec_probe_in_pod(connection, to, flow.reversed()));
+        outcome.merge_reverse_probe(reverse)
     } else {
         forward.await
     };
@@ -164,7 +165,7 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
     probe
 }
 
-async fn run_reach(connection: &Connection, pod: &str, flow: Flow) -> ProbeOutcome {
+async fn exec_probe_in_pod(connection: &Connection, pod: &str, flow: Flow) -> ProbeOutcome {
     let address = flow.destination.to_string();
     let (from, to) = flow.ports.unwrap_or_default();
     let (from, to) = (from.to_string(), to.to_string());
@@ -254,7 +255,7 @@ mod tests {
 
     #[test]
     fn counter_delta_includes_only_increases() {
-        let difference = counter_delta("a", &state(10, 1, 2), &state(14, 1, 5));
+        let difference = compute_counter_delta("a", &state(10, 1, 2), &state(14, 1, 5));
         assert_eq!((difference.encrypted, difference.decrypted), (4, 4));
         assert_eq!(difference.clear_dropped, 0);
         assert_eq!(
@@ -300,7 +301,7 @@ mod tests {
             error: None,
             clear: Some(3),
         };
-        assert_eq!(succeeded().merge_reverse(timed_out()), expected);
-        assert_eq!(timed_out().merge_reverse(succeeded()), timed_out());
+        assert_eq!(succeeded().merge_reverse_probe(timed_out()), expected);
+        assert_eq!(timed_out().merge_reverse_probe(succeeded()), timed_out());
     }
 }

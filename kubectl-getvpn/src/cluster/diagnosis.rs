@@ -16,11 +16,11 @@ mod test_support;
 mod tests;
 mod workloads;
 
-use operator_core::key_server::status::KEY_SERVER_MISMATCH;
+use operator_core::key_server::status::REASON_KEY_SERVER_MISMATCH;
 use serde_json::Value;
 
 pub use finding::{Finding, Severity};
-pub use operator::Operators;
+pub use operator::OperatorObjects;
 pub use resource::Resource;
 pub use snapshot::Snapshot;
 
@@ -63,7 +63,12 @@ pub fn diagnose_group(row: &Value, key_servers: Vec<Value>) -> Vec<Finding> {
 fn sort_by_urgency(mut findings: Vec<Finding>) -> Vec<Finding> {
     // List a key mismatch between key servers first, because it can be the cause of any other
     // finding.
-    findings.sort_by_cached_key(|finding| (finding.reason != KEY_SERVER_MISMATCH, finding.clone()));
+    findings.sort_by_cached_key(|finding| {
+        (
+            finding.reason != REASON_KEY_SERVER_MISMATCH,
+            finding.clone(),
+        )
+    });
     findings.dedup();
     findings
 }

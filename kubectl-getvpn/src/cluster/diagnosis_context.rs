@@ -8,11 +8,11 @@ use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{Event, Namespace, Pod};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::selector::NO_MATCHING_PODS;
+use operator_core::group_member::selector::CONDITION_NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
 
 use super::connection::{Connection, NamespacedResource};
-use super::diagnosis::{Operators, Resource, Snapshot};
+use super::diagnosis::{OperatorObjects, Resource, Snapshot};
 use super::error::{ClusterError, is_forbidden};
 use super::system_dump::OPERATOR_SELECTOR;
 
@@ -24,18 +24,21 @@ const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 ///
 /// Returns a note for the user if RBAC hides both the operator's pods and its Leases. Fails on any
 /// other error while listing pods or Leases.
-pub async fn collect(
+pub async fn extend_snapshots(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, Snapshot>,
 ) -> Result<Option<String>, ClusterError> {
     let without_role = ListParams::default()
-        .labels(&format!("!{}", labels::ROLE))
+        .labels(&format!("!{}", labels::ROLE_LABEL))
         .fields("status.phase!=Succeeded,status.phase!=Failed")
         // Read from the API server's watch cache, because there may be many pods.
         .match_any();
-    let pods = connection.list_api::<Pod>();
+    let pods = connection.api_for_listing::<Pod>();
     let pods = pods.list_metadata(&without_role).await;
-    for pod in pods.map_err(ClusterError::api("list pods"))?.items {
+    for pod in pods
+        .map_err(ClusterError::wrap_api_error("list pods"))?
+        .items
+    {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         if let Some(snapshot) = snapshots.get_mut(&namespace) {
             snapshot.other_pods.push(pod.metadata);
@@ -44,12 +47,12 @@ pub async fn collect(
     for (namespace, snapshot) in snapshots.iter_mut() {
         let namespaced = connection.with_namespace(namespace);
         if snapshot.resources.iter().any(has_no_pods) {
-            snapshot.template_labels = pod_template_labels(&namespaced).await;
+            snapshot.template_labels = list_pod_template_labels(&namespaced).await;
         }
-        snapshot.create_failures = pod_creation_failures(&namespaced, snapshot).await;
+        snapshot.create_failures = find_pod_creation_failures(&namespaced, snapshot).await;
     }
-    let lease = format!("metadata.name={}", rbac::LEASE);
-    let operators = Operators {
+    let lease = format!("metadata.name={}", rbac::LEADER_LEASE_NAME);
+    let operators = OperatorObjects {
         pods: list_operator_objects(connection, &ListParams::default().labels(OPERATOR_SELECTOR))
             .await?,
         leases: list_operator_objects(connection, &ListParams::default().fields(&lease)).await?,
@@ -71,8 +74,11 @@ pub async fn mark_labelled_namespaces(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, Snapshot>,
 ) {
-    let labelled =
-        ListParams::default().labels(&format!("{}={}", labels::INJECTION, labels::PROTECT));
+    let labelled = ListParams::default().labels(&format!(
+        "{}={}",
+        labels::NAMESPACE_INJECTION_LABEL,
+        labels::INJECTION_PROTECT
+    ));
     let namespaces = Api::<Namespace>::all(connection.client.clone());
     for namespace in namespaces.list(&labelled).await.into_iter().flatten() {
         let name = namespace.name_any();
@@ -90,12 +96,12 @@ fn has_no_pods(object: &Resource) -> bool {
         .conditions()
         .into_iter()
         .flatten()
-        .any(|condition| condition.type_ == NO_MATCHING_PODS)
+        .any(|condition| condition.type_ == CONDITION_NO_MATCHING_PODS)
 }
 
 /// Returns the pod template labels of a namespace's workloads. Skips workload kinds that cannot be
 /// listed.
-async fn pod_template_labels(connection: &Connection) -> Vec<BTreeMap<String, String>> {
+async fn list_pod_template_labels(connection: &Connection) -> Vec<BTreeMap<String, String>> {
     let params = ListParams::default();
     let mut templates = Vec::new();
     if let Ok(deployments) = connection
@@ -129,7 +135,7 @@ async fn pod_template_labels(connection: &Connection) -> Vec<BTreeMap<String, St
 
 /// Finds key server StatefulSets that have too few pods. Returns pairs of StatefulSet name and
 /// latest `FailedCreate` event message.
-async fn pod_creation_failures(
+async fn find_pod_creation_failures(
     connection: &Connection,
     snapshot: &Snapshot,
 ) -> Vec<(String, String)> {
@@ -147,7 +153,7 @@ async fn pod_creation_failures(
         });
     let mut found = Vec::new();
     for group in groups {
-        let set = names::key_servers(&group.name_any());
+        let set = names::key_server_set_name(&group.name_any());
         let field_selector = format!(
             "involvedObject.kind=StatefulSet,involvedObject.name={set},reason=FailedCreate"
         );
@@ -176,10 +182,10 @@ async fn list_operator_objects<K: NamespacedResource>(
     connection: &Connection,
     params: &ListParams,
 ) -> Result<Option<Vec<K>>, ClusterError> {
-    let failed = ClusterError::api("find the operator");
+    let failed = ClusterError::wrap_api_error("find the operator");
     match connection
         .with_all_namespaces()
-        .list_api()
+        .api_for_listing()
         .list(params)
         .await
     {
@@ -258,7 +264,7 @@ mod tests {
         for forbidden in [true, false] {
             let mut snapshots = BTreeMap::from([("shop".to_owned(), Snapshot::default())]);
             let api = mock_connection(forbidden).await;
-            let note = collect(&api, &mut snapshots)
+            let note = extend_snapshots(&api, &mut snapshots)
                 .await
                 .expect("API requests succeed");
             let snapshot = &snapshots["shop"];

@@ -90,7 +90,7 @@ impl ClusterError {
     }
 
     /// Adds the API server's URL to a transport error. Other errors are returned unchanged.
-    pub fn with_server(self, server: &str) -> Self {
+    pub fn with_server_url(self, server: &str) -> Self {
         match self {
             Self::Api { ref source, .. } if matches!(**source, kube::Error::Service(_)) => {
                 Self::Unreachable {
@@ -103,7 +103,7 @@ impl ClusterError {
     }
 
     /// Returns a closure that wraps a Kubernetes error with the failed operation.
-    pub(crate) fn api(operation: impl Into<String>) -> impl FnOnce(kube::Error) -> Self {
+    pub(crate) fn wrap_api_error(operation: impl Into<String>) -> impl FnOnce(kube::Error) -> Self {
         let operation = operation.into();
         move |source| Self::Api {
             operation,
@@ -112,7 +112,7 @@ impl ClusterError {
     }
 
     /// Returns a closure that wraps an I/O error with the failed action and the path.
-    pub(crate) fn file(
+    pub(crate) fn wrap_io_error(
         action: &'static str,
         path: impl AsRef<Path>,
     ) -> impl Fn(std::io::Error) -> Self {
@@ -124,7 +124,7 @@ impl ClusterError {
     }
 
     /// Wraps an error from the key server admin API, including its cause chain.
-    pub(crate) fn key_servers(group: &str, error: &ClientError) -> Self {
+    pub(crate) fn from_admin_error(group: &str, error: &ClientError) -> Self {
         Self::KeyServers {
             group: group.to_owned(),
             message: runtime::error_chain(error),

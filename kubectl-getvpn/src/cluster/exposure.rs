@@ -10,14 +10,14 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use operator_core::fingerprint;
-use operator_core::group_member::pods::{addresses, is_finished, workload};
+use operator_core::group_member::pods::{addresses, is_finished, owning_workload};
 use operator_core::labels::Labels;
-use operator_core::node_context::node_sources;
+use operator_core::node_context::node_source_addresses;
 use operator_core::services::cluster_addresses;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::addresses::full_name;
+use super::addresses::namespaced_name;
 
 /// Label keys that identify a workload and do not change during a rollout.
 const WORKLOAD_LABEL_KEYS: [&str; 8] = [
@@ -68,7 +68,7 @@ impl PeerIndex {
         };
         for node in nodes {
             add(
-                node_sources(node, &|_| false),
+                node_source_addresses(node, &|_| false),
                 format!("node {}", node.name_any()),
                 None,
             );
@@ -76,7 +76,7 @@ impl PeerIndex {
         for service in services {
             add(
                 cluster_addresses(service),
-                format!("Service {}", full_name(service)),
+                format!("Service {}", namespaced_name(service)),
                 None,
             );
         }
@@ -93,8 +93,10 @@ impl PeerIndex {
             let (namespace, mut labels) =
                 (pod.namespace().unwrap_or_default(), pod.labels().clone());
             labels.retain(|key, _| WORKLOAD_LABEL_KEYS.contains(&key.as_str()));
-            let name = workload(pod)
-                .map_or_else(|| full_name(pod), |(_, name)| format!("{namespace}/{name}"));
+            let name = owning_workload(pod).map_or_else(
+                || namespaced_name(pod),
+                |(_, name)| format!("{namespace}/{name}"),
+            );
             add(
                 addresses(pod),
                 name,
@@ -172,7 +174,7 @@ impl ExposureRow {
 
 /// Builds the `bypassPods` and `bypass` entries that would allow the given inbound flows without
 /// encryption.
-pub fn bypass_entries(rows: &[ExposureRow]) -> BTreeMap<&'static str, Vec<Value>> {
+pub fn build_bypass_entries(rows: &[ExposureRow]) -> BTreeMap<&'static str, Vec<Value>> {
     let mut entries = BTreeMap::<String, (&str, Value, BTreeSet<i32>)>::new();
     for row in rows {
         let (list, peer_entries) = match &row.selector {
@@ -263,7 +265,7 @@ mod tests {
             peers,
             [("2001:db8::", 1), ("edge/nginx", 2), ("edge/nginx", 1)]
         );
-        let lists = bypass_entries(&rows);
+        let lists = build_bypass_entries(&rows);
         let ([pods], [other]) = (&lists["bypassPods"][..], &lists["bypass"][..]) else {
             panic!("{lists:?}")
         };

@@ -63,7 +63,7 @@ pub fn build_config(
     let name = member.metadata.name.as_deref().unwrap_or_default();
     let namespace = member.metadata.namespace.as_deref().unwrap_or("default");
     let spec = &member.spec;
-    let transit = registration_transit_flows(member, key_servers);
+    let transit = registration_bypass_flows(member, key_servers);
     let file = |name: &str| PathBuf::from(format!("{CONFIG_DIRECTORY}/{name}"));
     let authentication = match group.spec.authentication.mode {
         AuthenticationMode::PreSharedKey => AuthenticationConfig::pre_shared_key(file("psk.key")),
@@ -88,17 +88,17 @@ pub fn build_config(
         rekey_sources: None,
     };
     let identity = member_configuration::identity(group, name, namespace);
-    let group = member_configuration::group_config(group, spec, local)?;
+    let group = member_configuration::build_group_config(group, spec, local)?;
     Ok(MemberConfig {
         interfaces: spec.interfaces.clone(),
         control_socket: Some(CONTROL_SOCKET.into()),
-        ..member_configuration::host_config(name, identity, &[spec], &transit, vec![group])?
+        ..member_configuration::build_host_config(name, identity, &[spec], &transit, vec![group])?
     })
 }
 
 /// Returns the bypass flows that let a gateway forward other members' registration traffic. The
 /// flows apply even before the gateway has registered.
-fn registration_transit_flows(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
+fn registration_bypass_flows(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
     let environment = MemberEnvironment {
         key_servers: key_servers.to_vec(),
         ..MemberEnvironment::default()

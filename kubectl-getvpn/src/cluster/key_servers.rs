@@ -25,7 +25,7 @@ use super::port_forward::{PortForward, forward_port};
 /// the API server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Peer {
+struct KeyServerClient {
     name: String,
     client: Client,
     _forward: PortForward,
@@ -35,7 +35,7 @@ struct Peer {
 /// first.
 pub struct KeyServerClients {
     group: String,
-    peers: Vec<Peer>,
+    peers: Vec<KeyServerClient>,
 }
 
 impl KeyServerClients {
@@ -60,17 +60,17 @@ impl KeyServerClients {
         let mut peers = Vec::new();
         for pod in listed.iter().filter(|pod| member::is_pod_running(pod)) {
             let name = pod.name_any();
-            let Some(ordinal) = names::ordinal(&host, &name) else {
+            let Some(ordinal) = names::parse_pod_ordinal(&host, &name) else {
                 continue;
             };
             let forward = forward_port(pods.clone(), &name, ADMIN_PORT).await?;
-            let host_name = names::host(&host, &connection.namespace, ordinal);
+            let host_name = names::key_server_dns_name(&host, &connection.namespace, ordinal);
             let server_name =
                 ServerName::try_from(host_name).map_err(|error| failed(error.to_string()))?;
             let client = Client::new(vec![forward.address.to_string()], tls.clone())
                 .with_server_name(server_name)
                 .with_connect_timeout(CONNECT_TIMEOUT);
-            peers.push(Peer {
+            peers.push(KeyServerClient {
                 name,
                 client,
                 _forward: forward,
@@ -90,10 +90,11 @@ impl KeyServerClients {
     }
 
     /// Queries all key servers and returns each server's name with its status or error.
-    pub async fn statuses(&self) -> Vec<(String, Result<ServerStatus, ClusterError>)> {
+    pub async fn fetch_statuses(&self) -> Vec<(String, Result<ServerStatus, ClusterError>)> {
         let requests = self.peers.iter().map(|peer| async {
             let response = peer.client.status().await;
-            let response = response.map_err(|error| ClusterError::key_servers(&self.group, &error));
+            let response =
+                response.map_err(|error| ClusterError::from_admin_error(&self.group, &error));
             (peer.name.clone(), response)
         });
         futures::future::join_all(requests).await
@@ -112,10 +113,10 @@ impl KeyServerClients {
             match request(&peer.client).await {
                 Ok(response) => return Ok(response),
                 Err(error) if should_try_next_server(&error) => last_error = error,
-                Err(error) => return Err(ClusterError::key_servers(&self.group, &error)),
+                Err(error) => return Err(ClusterError::from_admin_error(&self.group, &error)),
             }
         }
-        Err(ClusterError::key_servers(&self.group, &last_error))
+        Err(ClusterError::from_admin_error(&self.group, &last_error))
     }
 }
 
@@ -140,11 +141,13 @@ pub fn host_group_name(group: &GetVpnGroup) -> String {
 /// Lists a group's key server pods, including pods that are not running. `host` names the group
 /// that owns the key servers.
 pub async fn list_pods(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterError> {
-    let selector = labels::key_servers(host).into_iter().collect();
+    let selector = labels::for_key_server_pods(host).into_iter().collect();
     let listed = pods
         .list(&ListParams::default().labels_from(&selector))
         .await
-        .map_err(ClusterError::api(format!("list the key servers of {host}")))?;
+        .map_err(ClusterError::wrap_api_error(format!(
+            "list the key servers of {host}"
+        )))?;
     Ok(listed.items)
 }
 
@@ -168,7 +171,10 @@ async fn load_tls_config(
     group: &str,
 ) -> Result<Arc<ClientConfig>, ClusterError> {
     let secrets = connection.namespaced_api::<Secret>();
-    let (admin, reader) = (names::admin_secret(group), names::reader_secret(group));
+    let (admin, reader) = (
+        names::admin_secret_name(group),
+        names::reader_secret_name(group),
+    );
     let mut secret_name = format!("{}/{admin}", connection.namespace);
     let mut operation = format!("read the administrator's certificate in Secret {secret_name}");
     let mut found = secrets.get(&admin).await;
@@ -181,7 +187,7 @@ async fn load_tls_config(
             Err(_) => operation.push_str(&format!(" or the read-only certificate in {reader}")),
         }
     }
-    let secret = found.map_err(ClusterError::api(operation))?;
+    let secret = found.map_err(ClusterError::wrap_api_error(operation))?;
     let data = secret.data.unwrap_or_default();
     let unusable = |error: &dyn std::fmt::Display| ClusterError::Credentials {
         name: secret_name.clone(),
@@ -192,10 +198,11 @@ async fn load_tls_config(
         None => Err(unusable(&format!("has no `{key}`"))),
     };
     let certificates =
-        |name| pem::certificates(entry(name)?, name).map_err(|error| unusable(&error));
+        |name| pem::parse_certificates(entry(name)?, name).map_err(|error| unusable(&error));
     let trusted = certificates("ca.crt")?;
     let chain = certificates("tls.crt")?;
-    let key = pem::private_key(entry("tls.key")?, "tls.key").map_err(|error| unusable(&error))?;
+    let key =
+        pem::parse_private_key(entry("tls.key")?, "tls.key").map_err(|error| unusable(&error))?;
     runtime::tls::client_builder(trusted)
         .and_then(|client| client.with_client_auth_cert(chain, key))
         .map(Arc::new)

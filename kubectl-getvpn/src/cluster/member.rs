@@ -5,7 +5,7 @@ use crds::pod::{self, PROGRAM};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{AttachParams, ListParams};
-use operator_core::group_member::pods::has_member_on_node;
+use operator_core::group_member::pods::uses_node_agent;
 use operator_core::labels;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
@@ -25,7 +25,7 @@ pub fn is_pod_running(object: &Pod) -> bool {
 
 /// Returns whether a pod has a running member that can be queried.
 pub fn has_running_member(object: &Pod) -> bool {
-    if has_member_on_node(object) {
+    if uses_node_agent(object) {
         return is_pod_running(object);
     }
     let mut containers = object.status.iter().flat_map(|status| {
@@ -48,7 +48,7 @@ pub fn relative_name(connection: &Connection, object: &impl ResourceExt) -> Stri
 }
 
 /// Returns the path of the sidecar's control socket.
-fn control_socket() -> String {
+fn control_socket_path() -> String {
     format!("{}/{}", pod::STATE_DIRECTORY, pod::CONTROL_SOCKET_FILE)
 }
 
@@ -59,7 +59,7 @@ pub async fn reregister(
     name: &str,
     fresh: bool,
 ) -> Result<(), ClusterError> {
-    let socket = control_socket();
+    let socket = control_socket_path();
     let mut command = vec![PROGRAM, "reregister", "--socket", &socket];
     if fresh {
         command.push("--fresh");
@@ -70,7 +70,7 @@ pub async fn reregister(
 
 /// Returns a member's state from `gm-sidecar status --output json`.
 pub async fn fetch_state(connection: &Connection, name: &str) -> Result<Value, ClusterError> {
-    let socket = control_socket();
+    let socket = control_socket_path();
     let command = [PROGRAM, "status", "--socket", &socket, "--output", "json"];
     let text = exec(connection, name, &command).await?;
     serde_json::from_str(&text).map_err(|error| member_error(connection, name, error.to_string()))
@@ -90,8 +90,8 @@ pub async fn exec(
         .unwrap_or((&connection.namespace, name));
     let connection = &connection.with_namespace(namespace);
     let object = connection.namespaced_api::<Pod>().get_opt(name).await;
-    let object = object.map_err(ClusterError::api(format!("read pod {name}")))?;
-    let Some(object) = object.filter(has_member_on_node) else {
+    let object = object.map_err(ClusterError::wrap_api_error(format!("read pod {name}")))?;
+    let Some(object) = object.filter(uses_node_agent) else {
         return exec_in_container(connection, name, pod::CONTAINER, command).await;
     };
     let (namespace, agent) = find_node_agent(connection, &object).await?;
@@ -116,14 +116,16 @@ pub async fn find_node_agent(
     let node = object.spec.as_ref().and_then(|it| it.node_name.as_deref());
     let node = node.unwrap_or_default();
     let params = ListParams::default()
-        .labels(&format!("{}={}", labels::ROLE, node_member::ROLE))
+        .labels(&format!("{}={}", labels::ROLE_LABEL, node_member::ROLE))
         .fields(&format!("spec.nodeName={node}"));
     let agents = connection
         .with_all_namespaces()
-        .list_api::<Pod>()
+        .api_for_listing::<Pod>()
         .list(&params)
         .await;
-    let agents = agents.map_err(ClusterError::api("find the agent of the pod's node"))?;
+    let agents = agents.map_err(ClusterError::wrap_api_error(
+        "find the agent of the pod's node",
+    ))?;
     let not_terminating = |agent: &&Pod| agent.metadata.deletion_timestamp.is_none();
     let agent = agents.iter().find(not_terminating).ok_or_else(|| {
         let message = format!("there is no agent on node {node} to run this pod's member");
@@ -144,7 +146,7 @@ async fn exec_in_container(
     let mut process = pods
         .exec(name, command.iter().copied(), &parameters)
         .await
-        .map_err(ClusterError::api(format!(
+        .map_err(ClusterError::wrap_api_error(format!(
             "run {} in container {container} of pod {}/{name}",
             command.first().copied().unwrap_or_default(),
             connection.namespace

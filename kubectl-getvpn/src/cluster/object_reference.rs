@@ -42,17 +42,17 @@ fn parse_name<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<
 }
 
 /// Parses a group reference: `NAME` or `getvpngroup/NAME`.
-pub fn group(text: &str) -> Result<String, String> {
+pub fn parse_group(text: &str) -> Result<String, String> {
     parse_name::<GetVpnGroup>(text, "gvg")
 }
 
 /// Parses a GroupMember reference: `NAME` or `groupmember/NAME`.
-pub fn group_member(text: &str) -> Result<String, String> {
+pub fn parse_group_member(text: &str) -> Result<String, String> {
     parse_name::<GroupMember>(text, "gvm")
 }
 
 /// Parses a `service/NAME` reference and returns the Service name.
-pub fn service(text: &str) -> Option<&str> {
+pub fn parse_service(text: &str) -> Option<&str> {
     let (kind, name) = text.split_once('/')?;
     matches_kind::<Service>(kind, "svc").then_some(name)
 }
@@ -138,7 +138,7 @@ pub async fn get_object<K: NamespacedResource>(
     fallback_hint: &str,
 ) -> Result<K, ClusterError> {
     let found = connection.namespaced_api().get_opt(name).await;
-    match found.map_err(ClusterError::api(format!("read {noun} {name}")))? {
+    match found.map_err(ClusterError::wrap_api_error(format!("read {noun} {name}")))? {
         Some(object) => Ok(object),
         None => {
             Err(not_found_error::<K>(connection, name, &ListParams::default(), fallback_hint).await)
@@ -157,14 +157,16 @@ pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, 
     match connection.namespaced_api::<Pod>().get_opt(name).await {
         Ok(Some(_)) => Ok(name.to_owned()),
         Ok(None) => {
-            let getvpn_pods = ListParams::default().labels(labels::ROLE);
+            let getvpn_pods = ListParams::default().labels(labels::ROLE_LABEL);
             let fallback_hint = "`kubectl get pods -A` lists all pods";
             Err(not_found_error::<Pod>(connection, name, &getvpn_pods, fallback_hint).await)
         }
         // Use the name unchecked if reading the pod is forbidden. The user might still have `exec`
         // permission.
         Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
-        Err(error) => Err(ClusterError::api(format!("read pod {name}"))(error)),
+        Err(error) => Err(ClusterError::wrap_api_error(format!("read pod {name}"))(
+            error,
+        )),
     }
 }
 
@@ -192,7 +194,7 @@ async fn resolve_workload_pod(
     let object = objects
         .get(name)
         .await
-        .map_err(ClusterError::api(format!("read {kind}/{name}")))?;
+        .map_err(ClusterError::wrap_api_error(format!("read {kind}/{name}")))?;
     let raw_selector = object.data["spec"]["selector"].clone();
     let selector = if resource.kind == Service::kind(&()) {
         let labels = serde_json::from_value(raw_selector).unwrap_or_default();
@@ -214,7 +216,9 @@ async fn resolve_workload_pod(
     let parameters = ListParams::default().labels_from(&selector.ok_or_else(no_pod_error)?);
     let pods = connection.namespaced_api::<Pod>().list(&parameters).await;
     let mut pods = pods
-        .map_err(ClusterError::api(format!("list the pods of {kind}/{name}")))?
+        .map_err(ClusterError::wrap_api_error(format!(
+            "list the pods of {kind}/{name}"
+        )))?
         .items;
     pods.sort_by_key(|pod| (!member::has_running_member(pod), pod.name_any()));
     let chosen = pods.first().ok_or_else(no_pod_error)?.name_any();
@@ -241,12 +245,12 @@ mod tests {
             "gvg/wan",
             "getvpngroup.getvpn.dev/wan",
         ] {
-            assert_eq!(group(text).as_deref(), Ok("wan"), "{text}");
+            assert_eq!(parse_group(text).as_deref(), Ok("wan"), "{text}");
         }
-        let error = group("pod/wan").expect_err("another kind");
+        let error = parse_group("pod/wan").expect_err("another kind");
         assert!(error.contains("getvpngroup/NAME"), "{error}");
-        assert!(group("getvpngroup.example.com/wan").is_err());
-        assert_eq!(group_member("gvm/edge").as_deref(), Ok("edge"));
+        assert!(parse_group("getvpngroup.example.com/wan").is_err());
+        assert_eq!(parse_group_member("gvm/edge").as_deref(), Ok("edge"));
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub async fn forward_port(
     pod: &str,
     port: u16,
 ) -> Result<PortForward, ClusterError> {
-    let listen_error = ClusterError::file("listen on", "127.0.0.1:0");
+    let listen_error = ClusterError::wrap_io_error("listen on", "127.0.0.1:0");
     let listener = TcpListener::bind(("127.0.0.1", 0))
         .await
         .map_err(&listen_error)?;

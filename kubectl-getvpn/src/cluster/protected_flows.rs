@@ -3,7 +3,7 @@
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
 use operator_core::explain::{Flow, PolicyMatch, explain};
-use operator_core::group_member::coverage::bypass_rules;
+use operator_core::group_member::coverage::bypass_flow_to_deny_rules;
 use operator_core::migration::networks;
 use operator_core::{namespace, policy};
 
@@ -39,8 +39,8 @@ pub async fn load_policy(
     };
     let mut policy = policy::build_for_cluster(validated)
         .map_err(|error| ClusterError::Usage(format!("GetVpnGroup `{group}`: {error}")))?;
-    if let Some(migration) = networks::status(validated.group) {
-        networks::apply(&mut policy, migration.step);
+    if let Some(migration) = networks::migration_status(validated.group) {
+        networks::apply_step_to_policy(&mut policy, migration.step);
     }
     Ok(policy)
 }
@@ -119,7 +119,11 @@ fn effective_policy(
     let mut merged = policy.clone();
     let associations = merged.security_associations.iter_mut();
     if let Some(first) = associations.min_by_key(|association| association.order) {
-        let exceptions = from.bypass.iter().chain(&to.bypass).flat_map(bypass_rules);
+        let exceptions = from
+            .bypass
+            .iter()
+            .chain(&to.bypass)
+            .flat_map(bypass_flow_to_deny_rules);
         let rules = std::mem::take(&mut first.rules);
         first.rules = exceptions.chain(rules).collect();
     }

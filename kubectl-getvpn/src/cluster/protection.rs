@@ -7,13 +7,14 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::protection::{
-    DEFAULT_GROUP, GroupName, ProtectionPlan, check_storage, default_placement, has_dns_label_chars,
+    DEFAULT_GROUP_NAME, GroupName, NamespaceProtection, check_storage, default_placement,
+    has_dns_label_chars,
 };
 
 use super::connection::Connection;
 use super::error::ClusterError;
 
-const OPERATOR_LABELS: &str = "app.kubernetes.io/name=getvpn";
+const OPERATOR_LABEL_SELECTOR: &str = "app.kubernetes.io/name=getvpn";
 const OPERATOR_DEPLOYMENT: &str = "getvpn-operator";
 
 /// Where a pod's encryption runs: in a sidecar or on the node.
@@ -40,7 +41,7 @@ pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namesp
         .get_opt(name)
         .await;
     found
-        .map_err(ClusterError::api("read a namespace"))?
+        .map_err(ClusterError::wrap_api_error("read a namespace"))?
         .ok_or_else(missing)
 }
 
@@ -51,10 +52,10 @@ pub async fn build_plan(
     namespaces: &[String],
     group: Option<GroupName>,
     placement: Option<Placement>,
-) -> Result<ProtectionPlan, ClusterError> {
+) -> Result<NamespaceProtection, ClusterError> {
     let operators: Vec<Deployment> = connection
         .with_all_namespaces()
-        .list(Some(OPERATOR_LABELS), "find the operator")
+        .list(Some(OPERATOR_LABEL_SELECTOR), "find the operator")
         .await?;
     let operator = operators
         .iter()
@@ -73,7 +74,7 @@ pub async fn build_plan(
     let system = operator.namespace().unwrap_or_default();
     let group = group.unwrap_or_else(|| GroupName {
         namespace: system.clone(),
-        name: DEFAULT_GROUP.to_owned(),
+        name: DEFAULT_GROUP_NAME.to_owned(),
     });
     get_namespace(connection, &group.namespace).await?;
     let existing = connection
@@ -81,8 +82,8 @@ pub async fn build_plan(
         .namespaced_api()
         .get_opt(&group.name)
         .await;
-    let plan = ProtectionPlan {
-        existing: existing.map_err(ClusterError::api("read the group"))?,
+    let plan = NamespaceProtection {
+        existing: existing.map_err(ClusterError::wrap_api_error("read the group"))?,
         placement: match placement {
             Some(Placement::Node) => MemberPlacement::Node,
             Some(Placement::Sidecar) => MemberPlacement::Sidecar,
@@ -100,7 +101,7 @@ pub async fn build_plan(
         let classes = classes.list(&ListParams::default()).await;
         problems.extend(check_storage(
             &classes
-                .map_err(ClusterError::api("list StorageClasses"))?
+                .map_err(ClusterError::wrap_api_error("list StorageClasses"))?
                 .items,
         ));
     }
@@ -110,7 +111,7 @@ pub async fn build_plan(
             .with_namespace(name)
             .list(None, "list GroupMembers")
             .await?;
-        problems.extend(plan.check(&object.metadata, &members));
+        problems.extend(plan.check_prerequisites(&object.metadata, &members));
     }
     if !problems.is_empty() {
         return Err(ClusterError::Usage(format!(

@@ -21,7 +21,9 @@ use super::key_servers::KeyServerClients;
 use super::table::{Column, array_items, format_duration};
 use super::{member, object_reference};
 
-pub use key_server_list::{KEY_SERVER_COLUMNS, key_server_rows, key_server_rows_for};
+pub use key_server_list::{
+    KEY_SERVER_COLUMNS, fetch_key_server_rows, fetch_key_server_rows_for_groups,
+};
 
 /// The annotation in which `kubectl apply` stores a copy of the object.
 pub(super) const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -109,13 +111,13 @@ pub async fn list_groups(
 ///
 /// If `name` is given, the row's `groupMembers` field holds the GroupMembers' conditions. If they
 /// cannot be read, `groupMembersError` holds the error.
-pub async fn group_rows(
+pub async fn fetch_group_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
     let groups = list_groups(connection, name).await?;
     let members = match name.and(groups.first()) {
-        Some(group) => Some(group_member_conditions(connection, group).await),
+        Some(group) => Some(fetch_group_member_conditions(connection, group).await),
         None => None,
     };
     Ok(groups
@@ -159,7 +161,7 @@ pub fn strip_for_apply(group: &mut Value) {
 
 /// Wraps `rows` in a Kubernetes `List`. An object that was requested by name is returned unwrapped,
 /// as in `kubectl get`.
-pub fn object_or_list(rows: &[Value], named: bool) -> Value {
+pub fn to_object_or_list(rows: &[Value], named: bool) -> Value {
     match rows {
         [one] if named => one.clone(),
         _ => json!({"apiVersion": "v1", "kind": "List", "items": rows}),
@@ -177,7 +179,7 @@ pub(super) fn remove_fields(object: &mut Value, pointer: &str, names: &[&str]) {
 ///
 /// GroupMembers in other namespaces are named `NAMESPACE/NAME`. If access to such a namespace is
 /// forbidden, prints a note and skips the namespace.
-async fn group_member_conditions(
+async fn fetch_group_member_conditions(
     connection: &Connection,
     group: &GetVpnGroup,
 ) -> kube::Result<Value> {
@@ -213,7 +215,7 @@ async fn group_member_conditions(
 ///
 /// Fails if [`list_groups`] fails. If `name` is given, also fails when no key server responds.
 /// Without `name`, each unreachable group gets a row with the error.
-pub async fn member_rows(
+pub async fn fetch_member_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
@@ -227,7 +229,7 @@ pub async fn member_rows(
 }
 
 /// Returns one row per evicted member.
-pub async fn evicted_rows(
+pub async fn fetch_evicted_member_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
@@ -236,7 +238,7 @@ pub async fn evicted_rows(
 }
 
 /// Returns one row per traffic key, without key material.
-pub async fn key_rows(
+pub async fn fetch_traffic_key_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
@@ -293,15 +295,15 @@ async fn query_rows<T: Serialize>(
 /// Lists a group's member pods, each paired with its GroupMember. Searches all namespaces that use
 /// the group. If access to an additional namespace is forbidden, prints a note and skips that
 /// namespace.
-pub async fn member_pods(
+pub async fn list_member_pods(
     connection: &Connection,
     group: &GetVpnGroup,
 ) -> Result<Vec<(Pod, GroupMember)>, ClusterError> {
     let key = GroupKey::from_group(group);
-    let mut pods = member_pods_in_namespace(&connection.with_current_namespace(), key).await?;
+    let mut pods = list_member_pods_in_namespace(&connection.with_current_namespace(), key).await?;
     let namespaces = group.status.iter().flat_map(|it| &it.namespaces).flatten();
     for namespace in namespaces.filter(|it| *it != key.namespace) {
-        match member_pods_in_namespace(&connection.with_namespace(namespace), key).await {
+        match list_member_pods_in_namespace(&connection.with_namespace(namespace), key).await {
             Err(error) if error.is_forbidden() => {
                 runtime::print_error!("note: skipping namespace {namespace}: {error}");
             }
@@ -311,14 +313,14 @@ pub async fn member_pods(
     Ok(pods)
 }
 
-async fn member_pods_in_namespace(
+async fn list_member_pods_in_namespace(
     connection: &Connection,
     group: GroupKey<'_>,
 ) -> Result<Vec<(Pod, GroupMember)>, ClusterError> {
     let members: Vec<GroupMember> = connection.list(None, "list GroupMembers").await?;
     let selectors = SelectorIndex::new(&members);
     let in_group = |member: &&GroupMember| GroupKey::from_member(member) == group;
-    let selector = format!("{}={}", labels::ROLE, labels::MEMBER);
+    let selector = format!("{}={}", labels::ROLE_LABEL, labels::ROLE_MEMBER);
     let pods = connection.list(Some(&selector), "list pods with a sidecar");
     let with_member = |pod: Pod| {
         let member = group_members_for_pod(&pod, &selectors)

@@ -47,7 +47,7 @@ impl fmt::Display for SigningKeyState {
 /// [`KeyServerClients::fetch_statuses`](super::key_servers::KeyServerClients::fetch_statuses).
 /// Stopped key servers are included too. Their names come from the peer lists of the running
 /// servers.
-pub fn states_by_server(
+pub fn key_states_by_server(
     group: &str,
     fingerprint: &str,
     responses: &[(String, Result<ServerStatus, ClusterError>)],
@@ -116,7 +116,7 @@ mod tests {
             ("ks-3", Err(timeout)),
         ]
         .map(|(name, response)| (name.to_owned(), response));
-        let results = states_by_server("wan", "new", &responses);
+        let results = key_states_by_server("wan", "new", &responses);
         let states: Vec<SigningKeyState> = results.into_values().collect();
         let unreachable = |reason: &str| SigningKeyState::Unreachable(reason.to_owned());
         assert_eq!(

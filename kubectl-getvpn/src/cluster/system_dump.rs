@@ -19,7 +19,7 @@ use super::resources::{LAST_APPLIED_ANNOTATION, remove_fields};
 pub const OPERATOR_SELECTOR: &str =
     "app.kubernetes.io/name=getvpn,app.kubernetes.io/component=operator";
 /// Placeholder for redacted values.
-const REDACTED: &str = "(left out)";
+const REDACTED_PLACEHOLDER: &str = "(left out)";
 /// Names of getvpn's containers, whose command lines contain no secrets.
 const GETVPN_CONTAINERS: [&str; 2] = [crds::pod::CONTAINER, key_server::CONTAINER];
 /// Container fields that may contain commands, passwords or HTTP headers.
@@ -93,9 +93,9 @@ impl<W: Write> SystemDump<W> {
 /// Returns the name of the pod's getvpn container. The support bundle includes this container's
 /// log.
 pub fn getvpn_container(pod: &Value) -> &'static str {
-    match pod["metadata"]["labels"][labels::ROLE].as_str() {
-        Some(labels::MEMBER) => crds::pod::CONTAINER,
-        Some(labels::KEY_SERVER) => key_server::CONTAINER,
+    match pod["metadata"]["labels"][labels::ROLE_LABEL].as_str() {
+        Some(labels::ROLE_MEMBER) => crds::pod::CONTAINER,
+        Some(labels::ROLE_KEY_SERVER) => key_server::CONTAINER,
         _ => "operator",
     }
 }
@@ -116,7 +116,7 @@ pub fn redact_object(object: &Value) -> Value {
             for variable in variables.into_iter().flatten() {
                 // Redact only literal values; `valueFrom` references are not secret.
                 if variable.get("value").is_some() {
-                    variable["value"] = REDACTED.into();
+                    variable["value"] = REDACTED_PLACEHOLDER.into();
                 }
             }
             if !GETVPN_CONTAINERS
@@ -125,7 +125,7 @@ pub fn redact_object(object: &Value) -> Value {
             {
                 for field in SENSITIVE_CONTAINER_FIELDS {
                     if let Some(value) = container.get_mut(field) {
-                        *value = REDACTED.into();
+                        *value = REDACTED_PLACEHOLDER.into();
                     }
                 }
             }
@@ -146,7 +146,7 @@ pub fn redact_private_keys(text: &str) -> String {
             rest = after;
             continue;
         }
-        redacted.push_str(REDACTED);
+        redacted.push_str(REDACTED_PLACEHOLDER);
         // If the END line is missing, redact the rest of the text.
         rest = body
             .split_once("-----END ")
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn unterminated_key_redacts_rest_of_text() {
         let redacted = redact_private_keys("x -----BEGIN PRIVATE KEY-----\nSECRET");
-        assert_eq!(redacted, format!("x {REDACTED}"));
+        assert_eq!(redacted, format!("x {REDACTED_PLACEHOLDER}"));
     }
 
     #[test]

@@ -74,11 +74,11 @@ impl Column {
 
 /// Prepends a `NAMESPACE` column if there is none, because names are ambiguous across namespaces.
 pub fn with_namespace_column(columns: &[Column]) -> Vec<Column> {
-    const NAMESPACE: Column = Column::new("NAMESPACE", "/namespace");
+    const NAMESPACE_COLUMN: Column = Column::new("NAMESPACE", "/namespace");
     let present = columns
         .iter()
-        .any(|column| column.heading == NAMESPACE.heading);
-    let first = (!present).then_some(NAMESPACE);
+        .any(|column| column.heading == NAMESPACE_COLUMN.heading);
+    let first = (!present).then_some(NAMESPACE_COLUMN);
     first.into_iter().chain(columns.iter().copied()).collect()
 }
 
@@ -86,7 +86,7 @@ pub fn with_namespace_column(columns: &[Column]) -> Vec<Column> {
 pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> String {
     match output {
         OutputFormat::Json | OutputFormat::Yaml => render_structured(output, &objects),
-        OutputFormat::Name => objects.iter().filter_map(name_line).collect(),
+        OutputFormat::Name => objects.iter().filter_map(format_name_line).collect(),
         OutputFormat::Table | OutputFormat::Wide => {
             let shown: Vec<&Column> = columns
                 .iter()
@@ -106,7 +106,7 @@ pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> St
 
 /// Returns a row's `-o name` line: `KIND.GROUP/NAME` for a Kubernetes object, or else the row's
 /// name, identity or SPI.
-fn name_line(object: &Value) -> Option<String> {
+fn format_name_line(object: &Value) -> Option<String> {
     if let (Some(kind), Some(version)) = (object["kind"].as_str(), object["apiVersion"].as_str()) {
         let group = version.split_once('/').map(|(group, _)| group);
         let group = group.map(|group| format!(".{group}")).unwrap_or_default();

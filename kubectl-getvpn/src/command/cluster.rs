@@ -25,7 +25,7 @@ use operator_core::member_configuration::external_key_servers;
 use operator_core::names;
 use operator_core::sharing::{GroupKey, is_cross_namespace};
 
-pub(crate) use self::completion::completion_names;
+pub(crate) use self::completion::fetch_completion_names;
 use self::list::ListKind;
 use super::CommandError;
 use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
@@ -56,7 +56,7 @@ pub(crate) fn run(
 ) -> Result<ExitCode, CommandError> {
     if arguments.output == OutputFormat::Name && !command.is_list() {
         let message = "`-o name` is for lists: groups, keyservers, members and sa";
-        return Err(CommandError::usage(message));
+        return Err(CommandError::usage_error(message));
     }
     with_session(arguments, async |session| session.run(command).await)
 }
@@ -72,8 +72,9 @@ fn with_session(
     arguments: &ClusterArguments,
     command: impl AsyncFnOnce(&Session) -> Result<ExitCode, CommandError>,
 ) -> Result<ExitCode, CommandError> {
-    let executor = build_runtime()
-        .map_err(|error| CommandError::usage(format!("cannot start the async runtime: {error}")))?;
+    let executor = build_runtime().map_err(|error| {
+        CommandError::usage_error(format!("cannot start the async runtime: {error}"))
+    })?;
     executor.block_on(async {
         let session = Session {
             connection: Connection::open(arguments).await?,
@@ -81,7 +82,9 @@ fn with_session(
         };
         let result = command(&session).await;
         result.map_err(|failure| match failure {
-            CommandError::Cluster(error) => error.with_server(&session.connection.server).into(),
+            CommandError::Cluster(error) => {
+                error.with_server_url(&session.connection.server).into()
+            }
             other => other,
         })
     })
@@ -93,11 +96,11 @@ impl Session {
         match command {
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
             ClusterCommand::Unprotect(targets) => self.unprotect(targets).await,
-            ClusterCommand::Migration { group, retry } => self.migration(group, retry).await,
-            ClusterCommand::Exposure { if_strict } => self.exposure(if_strict).await,
+            ClusterCommand::Migration { group, retry } => self.show_migration(group, retry).await,
+            ClusterCommand::Exposure { if_strict } => self.show_exposure(if_strict).await,
             ClusterCommand::Status { group } => {
                 let (session, group) = self.resolve_group(group).await?;
-                session.status(&group).await
+                session.show_status(&group).await
             }
             ClusterCommand::Groups { listing, array } => {
                 self.list(ListKind::Groups { array }, listing).await
@@ -144,24 +147,27 @@ impl Session {
                         .await
                 }
             },
-            ClusterCommand::EncryptStatus { pod } => self.encrypt_status(&pod).await,
+            ClusterCommand::EncryptStatus { pod } => self.show_encrypt_status(&pod).await,
             ClusterCommand::ConnectivityTest { group, members } => {
                 let (session, group) = self.resolve_group(group).await?;
-                session.connectivity(&group, members).await
+                session.run_connectivity_test(&group, members).await
             }
             ClusterCommand::Diagnose => self.diagnose().await,
-            ClusterCommand::NetworkPolicies => self.network_policies().await,
+            ClusterCommand::NetworkPolicies => self.print_network_policies().await,
             ClusterCommand::Sysdump {
                 file,
                 operator_namespace,
-            } => self.system_dump(&file, operator_namespace.as_deref()).await,
-            ClusterCommand::Logs { name, tail } => self.logs(&name, tail).await,
-            ClusterCommand::Rsa(command) => self.signing_key(command).await,
+            } => {
+                self.write_support_bundle(&file, operator_namespace.as_deref())
+                    .await
+            }
+            ClusterCommand::Logs { name, tail } => self.show_logs(&name, tail).await,
+            ClusterCommand::Rsa(command) => self.run_signing_key_command(command).await,
             ClusterCommand::Member(MemberCommand::Config { name }) => {
-                self.member_config(&name).await
+                self.print_member_config(&name).await
             }
             ClusterCommand::Member(MemberCommand::Certificate { name, directory }) => {
-                let message = certificate::renew(connection, &name, &directory).await?;
+                let message = certificate::request_or_renew(connection, &name, &directory).await?;
                 try_println!("{message}");
                 Ok(ExitCode::SUCCESS)
             }
@@ -309,10 +315,10 @@ impl Session {
     /// Returns the key server addresses for members outside the cluster. `host` names the group
     /// that owns the key servers.
     async fn registration_addresses(&self, host: &str) -> Result<Vec<SocketAddr>, ClusterError> {
-        let name = names::register_service(host);
+        let name = names::registration_service_name(host);
         let service = self.connection.namespaced_api::<Service>().get(&name).await;
         let operation = format!("read the registration Service of {host}");
-        let service = service.map_err(ClusterError::api(operation))?;
+        let service = service.map_err(ClusterError::wrap_api_error(operation))?;
         if gateway_config::external_ips(&service).is_empty() {
             runtime::print_error!(
                 "note: Service {name} has no IP address outside of the cluster, so `keyServers` contains its cluster IP; set `spec.keyServers.service.type: LoadBalancer` in the group and regenerate the file once an IP is assigned, or enter an address that the machine can reach"
@@ -321,18 +327,18 @@ impl Session {
         Ok(gateway_config::key_server_addresses(&service))
     }
 
-    async fn member_config(&self, name: &str) -> Result<ExitCode, CommandError> {
+    async fn print_member_config(&self, name: &str) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         let fallback_hint = "`kubectl get groupmembers -A` lists all GroupMembers";
         let member: GroupMember =
             object_reference::get_object(connection, "GroupMember", name, fallback_hint).await?;
         if member.spec.pod_selector.is_some() {
-            return Err(CommandError::usage(format!(
+            return Err(CommandError::usage_error(format!(
                 "GroupMember `{name}` selects pods, whose sidecars are configured automatically; for a gateway, create a GroupMember without `podSelector`"
             )));
         }
         if is_cross_namespace(&member) {
-            return Err(CommandError::usage(format!(
+            return Err(CommandError::usage_error(format!(
                 "GroupMember `{name}` refers to a group in another namespace; for a gateway or VM, create the GroupMember in the group's namespace"
             )));
         }
@@ -361,15 +367,17 @@ async fn wait_for_rekey_acks(
     group: &str,
     accepted: RekeyAccepted,
 ) -> Result<ExitCode, CommandError> {
-    let started =
-        servers.request(async |client| RekeyProgress::start(client, group, &accepted).await);
+    let started = servers
+        .request(async |client| RekeyProgress::start_tracking(client, group, &accepted).await);
     let mut delivery = started.await?;
     while delivery.is_pending() {
         tokio::time::sleep(POLL_INTERVAL).await;
         // Ignore key servers that do not respond; they contribute no acknowledgements.
-        for (_, status) in servers.statuses().await {
-            status.iter().for_each(|status| delivery.observe(status));
+        for (_, status) in servers.fetch_statuses().await {
+            status
+                .iter()
+                .for_each(|status| delivery.update_from_status(status));
         }
     }
-    Ok(delivery.report()?)
+    Ok(delivery.print_result()?)
 }

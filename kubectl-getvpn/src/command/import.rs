@@ -27,14 +27,14 @@ pub(super) fn run(
     let (mut names, mut texts) = (Vec::new(), Vec::new());
     for file in files {
         let read = File::open(file).and_then(read_limited);
-        let bytes = read.map_err(LabError::file("read", file))?;
+        let bytes = read.map_err(LabError::file_context("read", file))?;
         names.push(file.display().to_string());
         texts.push(text::decode_ascii(&bytes));
     }
     let named = names.iter().zip(&texts);
     let sources: Vec<Source<'_>> = named.map(|(name, text)| Source { name, text }).collect();
     let import = match directory {
-        Some(directory) => import_keeping_routers(&sources, addresses, directory)?,
+        Some(directory) => import_with_routers_as_members(&sources, addresses, directory)?,
         None => {
             let import = cisco_ios::convert(&sources);
             print_notes(&import);
@@ -57,7 +57,7 @@ fn print_notes(import: &Import) {
     }
 }
 
-fn import_keeping_routers(
+fn import_with_routers_as_members(
     sources: &[Source<'_>],
     addresses: &MigrationAddresses,
     directory: &Path,
@@ -75,7 +75,7 @@ fn import_keeping_routers(
             "{} already exists and may contain keys that are in use; specify a new directory",
             directory.display()
         )),
-        _ => LabError::file("create", directory)(error),
+        _ => LabError::file_context("create", directory)(error),
     })?;
     write_router_files(&import, &routers, directory)?;
     print_notes(&import);
@@ -100,7 +100,7 @@ fn write_router_files(
             let mut parts = parts.iter();
             parts.try_for_each(|part| file.write_all(part.as_bytes()))
         });
-        written.map_err(LabError::file("write", &path))
+        written.map_err(LabError::file_context("write", &path))
     };
     for policy in import.policies() {
         let name = format!("{}.policy.json", policy.name);

@@ -14,17 +14,17 @@ use crds::admin::request::{RekeyAccepted, RekeyRequest};
 use capture::capture;
 use membership::{admit, evict};
 
-use super::check_exit_code;
+use super::exit_code_for_checks;
 use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
 use crate::cli::{LabCommand, LabSelector, OutputFormat};
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 use testbed::apply::apply;
 use testbed::error::LabError;
 use testbed::name::LabName;
 use testbed::network::PartitionScope;
 use testbed::progress::Progress;
 use testbed::state::{Lab, Node};
-use testbed::up::{UpOptions, up};
+use testbed::up::{UpOptions, bring_up};
 use testbed::{
     down, interrupt, multicast_router, namespace, network, node_control, ping, preflight,
     user_namespace,
@@ -32,7 +32,7 @@ use testbed::{
 
 pub(super) fn run(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabError> {
     let result = dispatch(command, output);
-    user_namespace::release();
+    user_namespace::destroy_if_unused();
     result
 }
 
@@ -48,23 +48,23 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             // Become root now, because this works only while the process is single-threaded. Ignore
             // a failure here: `up` reports it after validating the input files.
             let _ = preflight::become_root();
-            let mut progress = Progress::visible();
-            interrupt::defer()?;
+            let mut progress = Progress::on_stderr();
+            interrupt::install_signal_handlers()?;
             let options = UpOptions {
                 files: file,
                 name,
                 members,
                 keep,
             };
-            let lab = up(&options, &mut progress)?;
-            progress.line(&format!(
+            let lab = bring_up(&options, &mut progress)?;
+            progress.print_line(&format!(
                 "lab `{}` is up after {:.1} s: {} key servers, {} members",
                 lab.name,
                 progress.elapsed().as_secs_f64(),
                 lab.key_servers().count(),
                 lab.members().count()
             ));
-            progress.line(&format!(
+            progress.print_line(&format!(
                 "next: kubectl getvpn lab ping --all --name {}",
                 lab.name
             ));
@@ -79,12 +79,12 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
                 &mut open_lab(&selector)?,
                 &file,
                 members,
-                &mut Progress::visible(),
+                &mut Progress::on_stderr(),
             )?;
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Status { which: selector } => {
-            show::status(&open_lab(&selector)?, output)?;
+            show::print_status(&open_lab(&selector)?, output)?;
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Ping {
@@ -138,7 +138,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
                 Some(node) => node_control::heal(&mut lab, &node)?,
                 None => node_control::heal_all(&mut lab)?,
             }
-            let lost = node_control::lost_groups(&lab)?;
+            let lost = node_control::find_groups_unknown_to_primary(&lab)?;
             if lost.is_empty() {
                 try_println!("healed");
                 return Ok(ExitCode::SUCCESS);
@@ -148,7 +148,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
                 lost.join(", "),
                 lab.source.display()
             );
-            Ok(check_exit_code(false))
+            Ok(exit_code_for_checks(false))
         }
         LabCommand::Rekey {
             which: selector,
@@ -180,7 +180,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
         LabCommand::Down {
             which: selector,
             all,
-        } => take_down(&selector, all),
+        } => tear_down_labs(&selector, all),
         LabCommand::MulticastRouter { ready, interfaces } => {
             multicast_router::run(&interfaces, &ready)?;
             Ok(ExitCode::SUCCESS)
@@ -198,7 +198,7 @@ fn open_lab(selector: &LabSelector) -> Result<Lab, LabError> {
         "{}: start one with `kubectl getvpn lab up -f FILE`",
         no_lab_message()
     );
-    let name = single_lab(Lab::names(), "--name")?;
+    let name = select_only_lab(Lab::list_names(), "--name")?;
     Lab::open(&name.ok_or(LabError::Usage(no_lab_hint))?)
 }
 
@@ -212,7 +212,7 @@ fn no_lab_message() -> &'static str {
 
 /// Returns the only lab in `labs`, or `None` if the list is empty. Fails if there are several.
 /// `options` lists the flags to suggest in that error.
-fn single_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
+fn select_only_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
     }
@@ -223,23 +223,25 @@ fn single_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, 
 
 fn primary_name(lab: &Lab) -> Result<String, LabError> {
     let group = lab.groups.first().map_or("", |it| &it.policy.name);
-    node_control::primary(lab, group)?
+    node_control::fetch_primary_status(lab, group)?
         .map(|status| status.name)
         .ok_or_else(|| LabError::Usage("there is currently no primary key server".to_owned()))
 }
 
-fn take_down(selector: &LabSelector, all: bool) -> Result<ExitCode, LabError> {
+fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabError> {
     preflight::become_root()?;
     let names = match (&selector.name, all) {
         (Some(name), _) => vec![name.parse()?],
         (None, true) => down::existing_labs(),
-        (None, false) => Vec::from_iter(single_lab(down::existing_labs(), "--name, or --all")?),
+        (None, false) => {
+            Vec::from_iter(select_only_lab(down::existing_labs(), "--name, or --all")?)
+        }
     };
     if names.is_empty() && !all {
         try_println!("{}", no_lab_message());
     }
     for name in names {
-        let existed = down::down(&name)?;
+        let existed = down::tear_down(&name)?;
         let state = if existed { "is gone" } else { "was not up" };
         try_println!("lab `{name}` {state}");
     }
@@ -252,7 +254,7 @@ fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, 
         // Ping all pairs if no nodes are given. clap ensures that `--all` is set in this case.
         _ => ping::all_pairs(lab),
     };
-    let unanswered = ping::unreachable_pairs(&pairs, ipv6, wait)?;
+    let unanswered = ping::find_unreachable_pairs(&pairs, ipv6, wait)?;
     try_println!(
         "{} of {} pings answered",
         pairs.len() - unanswered.len(),
@@ -261,7 +263,7 @@ fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, 
     for (from, to) in &unanswered {
         try_println!("  no answer: {} -> {}", from.name, to.name);
     }
-    Ok(check_exit_code(unanswered.is_empty()))
+    Ok(exit_code_for_checks(unanswered.is_empty()))
 }
 
 fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError> {
@@ -276,7 +278,7 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
     let status = namespace::command(&namespace, name)
         .args(arguments)
         .status()
-        .map_err(LabError::file("run", Path::new("ip")))?;
+        .map_err(LabError::file_context("run", Path::new("ip")))?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
@@ -317,9 +319,10 @@ fn rekey(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCode, La
         replace,
         ..RekeyRequest::default()
     };
-    let accepted = Admin::new(lab.lab_name())?.group_call(lab, &group, async |client| {
-        client.rekey(&group, &request).await
-    })?;
+    let accepted =
+        LabAdminClient::new(lab.lab_name())?.call_group_primary(lab, &group, async |client| {
+            client.rekey(&group, &request).await
+        })?;
     try_println!(
         "rekey of {group} is committed (generation {}); it goes to {} members",
         accepted.generation,
@@ -334,16 +337,17 @@ fn wait_for_rekey_acks(
     group: &str,
     accepted: RekeyAccepted,
 ) -> Result<ExitCode, LabError> {
-    let mut delivery = Admin::new(lab.lab_name())?.group_call(lab, group, async |client| {
-        RekeyProgress::start(client, group, &accepted).await
-    })?;
+    let mut delivery =
+        LabAdminClient::new(lab.lab_name())?.call_group_primary(lab, group, async |client| {
+            RekeyProgress::start_tracking(client, group, &accepted).await
+        })?;
     while delivery.is_pending() {
         std::thread::sleep(POLL_INTERVAL);
-        if let Some(primary) = node_control::primary(lab, group)? {
-            delivery.observe(&primary);
+        if let Some(primary) = node_control::fetch_primary_status(lab, group)? {
+            delivery.update_from_status(&primary);
         }
     }
-    delivery.report()
+    delivery.print_result()
 }
 
 /// Replaces this process with `tail -F`. Returns only if the `exec` fails.
@@ -352,5 +356,5 @@ fn follow_log(log: &Path, lines: usize) -> LabError {
         .args(["-n", &lines.to_string(), "-F"])
         .arg(log)
         .exec();
-    LabError::file("run", Path::new("tail"))(error)
+    LabError::file_context("run", Path::new("tail"))(error)
 }

@@ -10,7 +10,7 @@ use crds::admin::status::ServerStatus;
 use crds::policy::RekeyTransport;
 use testbed::error::LabError;
 
-use super::check_exit_code;
+use super::exit_code_for_checks;
 
 /// Interval between progress queries.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ pub(super) struct RekeyProgress {
 impl RekeyProgress {
     /// Starts tracking acknowledgements for a rekey. `accepted` is the key server's response to the
     /// rekey or eviction request.
-    pub(super) async fn start(
+    pub(super) async fn start_tracking(
         client: &Client,
         group: &str,
         accepted: &RekeyAccepted,
@@ -53,7 +53,7 @@ impl RekeyProgress {
     }
 
     /// Updates the progress from the status of a key server.
-    pub(super) fn observe(&mut self, server: &ServerStatus) {
+    pub(super) fn update_from_status(&mut self, server: &ServerStatus) {
         let mut groups = server.groups.iter();
         let group =
             groups.find(|it| it.name == self.group && it.generation >= self.accepted.generation);
@@ -80,7 +80,7 @@ impl RekeyProgress {
     }
 
     /// Prints the result. Returns exit code 3 if acknowledgements were expected and none arrived.
-    pub(super) fn report(&self) -> Result<ExitCode, LabError> {
+    pub(super) fn print_result(&self) -> Result<ExitCode, LabError> {
         let (group, members, confirmed) = (&self.group, self.accepted.members, self.confirmed);
         try_println!("{confirmed} of {members} members confirmed the new keys");
         if members == 0 {
@@ -102,6 +102,6 @@ impl RekeyProgress {
                 ACK_TIMEOUT.as_secs()
             );
         }
-        Ok(check_exit_code(confirmed > 0 || missing == 0))
+        Ok(exit_code_for_checks(confirmed > 0 || missing == 0))
     }
 }

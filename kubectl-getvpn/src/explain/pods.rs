@@ -4,7 +4,7 @@ use crds::policy::{Action, Direction, GroupPolicy};
 use crds::v1alpha1::{GroupMember, MigrationStep};
 use operator_core::conditions::find;
 use operator_core::explain::rules_in_order;
-use operator_core::migration::pods::denies_outsiders;
+use operator_core::migration::pods::denies_non_members;
 use operator_core::services::ALL_NETWORKS;
 use operator_core::sharing::GroupKey;
 
@@ -53,7 +53,7 @@ impl PacketEndpoint {
 
     /// Returns a warning for each problem at this endpoint that could drop the packet or leave it
     /// unencrypted.
-    fn warnings(&self, peer: &Self, query: &PacketQuery) -> Vec<String> {
+    fn collect_warnings(&self, peer: &Self, query: &PacketQuery) -> Vec<String> {
         let mut warnings = Vec::new();
         for (member, policy) in &self.groups_for_peer(peer) {
             let group = GroupKey::from_member(member);
@@ -113,10 +113,10 @@ pub(crate) fn explain_between(
     } else {
         describe_verdict(&policies, &members, query)
     }];
-    sentences.extend(sender.warnings(receiver, query));
-    sentences.extend(receiver.warnings(sender, query));
+    sentences.extend(sender.collect_warnings(receiver, query));
+    sentences.extend(receiver.collect_warnings(sender, query));
     let mut receiver_members = receiver.groups.iter().map(|(member, _)| member);
-    if receiver_members.clone().any(denies_outsiders)
+    if receiver_members.clone().any(denies_non_members)
         && !receiver_members.any(|it| sender.is_in_group(GroupKey::from_member(it)))
     {
         sentences.push(format!("{} has `outsiders: Deny`, and refuses the connection unless a preset or a bypass covers it", receiver.name));

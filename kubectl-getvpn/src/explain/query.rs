@@ -13,7 +13,7 @@ const UDP: u8 = 17;
 const PROTOCOLS_WITH_PORTS: [u8; 3] = [6, UDP, 132];
 
 /// Parses an IP protocol name or number.
-pub(crate) fn protocol(text: &str) -> Result<u8, String> {
+pub(crate) fn parse_protocol(text: &str) -> Result<u8, String> {
     Protocol::number(text).ok_or_else(|| {
         let names = Protocol::NAMES.map(|(name, _)| name);
         format!("expected {} or a number from 0 to 255", names.join(", "))

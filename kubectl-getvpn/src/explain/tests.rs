@@ -26,17 +26,17 @@ fn explain_yaml(text: &str, protocol_name: Option<&str>, ports: Option<(u16, u16
     let directory = tempfile::tempdir().expect("directory");
     let file: PathBuf = directory.path().join("wan.yaml");
     std::fs::write(&file, text).expect("written");
-    let resources = Resources::load(&[file]).unwrap_or_else(|error| panic!("{error}"));
+    let resources = ValidatedManifests::load(&[file]).unwrap_or_else(|error| panic!("{error}"));
     let query = PacketQuery {
         source: "10.1.1.2".parse().expect("an address"),
         destination: "10.1.2.2".parse().expect("an address"),
-        protocol: protocol_name.map(|name| protocol(name).expect("a protocol")),
+        protocol: protocol_name.map(|name| parse_protocol(name).expect("a protocol")),
         ports,
     };
     explanation_lines(&resources, &query).join("\n")
 }
 
-fn explanation_lines(resources: &Resources, query: &PacketQuery) -> Vec<String> {
+fn explanation_lines(resources: &ValidatedManifests, query: &PacketQuery) -> Vec<String> {
     let explanations = explain(resources, query).expect("an explanation");
     explanations.iter().map(ToString::to_string).collect()
 }
@@ -56,8 +56,12 @@ fn unspecified_packet_fields_become_conditions() {
         explain_yaml(&plain, Some("tcp"), Some((50_000, 443))),
         "wan: rule `web` of `wan` leaves it unencrypted"
     );
-    assert_eq!(protocol("6"), Ok(6));
-    assert!(protocol("tpc").expect_err("unknown").contains("TCP, UDP"));
+    assert_eq!(parse_protocol("6"), Ok(6));
+    assert!(
+        parse_protocol("tpc")
+            .expect_err("unknown")
+            .contains("TCP, UDP")
+    );
 }
 
 #[test]
@@ -109,7 +113,7 @@ fn members_with_different_results_are_listed_separately() {
 #[test]
 fn member_of_two_groups_uses_first_matching_rule() {
     let example = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../examples/two-groups.yaml");
-    let resources = Resources::load(&[example]).expect("an example");
+    let resources = ValidatedManifests::load(&[example]).expect("an example");
     let query = PacketQuery {
         source: "10.1.1.2".parse().expect("an address"),
         destination: "10.1.2.2".parse().expect("an address"),
@@ -154,10 +158,10 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
         let rule = if rule.is_empty() { networks } else { rule };
         std::fs::write(&file, manifests("", "").replace(networks, rule)).expect("written");
-        let resources = Resources::load(&[file.path().to_owned()]).expect("valid");
+        let resources = ValidatedManifests::load(&[file.path().to_owned()]).expect("valid");
         let mut member = resources.members[0].clone();
         member.spec.group_ref.namespace = Some(namespace.to_owned());
-        let groups = vec![(member, resources.policy("wan").expect("a policy"))];
+        let groups = vec![(member, resources.build_policy("wan").expect("a policy"))];
         PacketEndpoint {
             name: name.to_owned(),
             groups,

@@ -20,7 +20,7 @@ impl Node {
     }
 
     /// Creates a mapping with only a `name` field, as used in references and metadata.
-    pub(crate) fn named(name: impl Into<Self>) -> Self {
+    pub(crate) fn mapping_with_name(name: impl Into<Self>) -> Self {
         Self::mapping().with_field("name", name)
     }
 

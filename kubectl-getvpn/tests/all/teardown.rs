@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use test_support::wait_until;
 use testbed::address::NodeAddresses;
 use testbed::name::LabName;
-use testbed::network::{self, Attachment, PartitionScope};
+use testbed::network::{self, CoreRouterLink, PartitionScope};
 use testbed::{down, namespace};
 
 /// Path of the plugin binary under test.
@@ -31,7 +31,7 @@ struct TestLab(LabName);
 impl TestLab {
     fn new(name: &str) -> Self {
         let lab = Self(name.parse().expect("name"));
-        down::down(&lab.0).expect("a clean start");
+        down::tear_down(&lab.0).expect("a clean start");
         lab
     }
 
@@ -45,7 +45,7 @@ impl TestLab {
 impl Drop for TestLab {
     fn drop(&mut self) {
         // Ignore errors, because a panic here would mask the test's own failure.
-        let _ = down::down(&self.0);
+        let _ = down::tear_down(&self.0);
     }
 }
 
@@ -94,9 +94,9 @@ fn nodes() -> [(&'static str, NodeAddresses); 3] {
 
 fn build_network(lab: &TestLab) {
     let nodes = nodes();
-    let attachments: Vec<Attachment<'_>> = nodes
+    let attachments: Vec<CoreRouterLink<'_>> = nodes
         .iter()
-        .map(|(node, addresses)| Attachment {
+        .map(|(node, addresses)| CoreRouterLink {
             node,
             addresses: *addresses,
         })
@@ -168,9 +168,9 @@ fn nodes_reach_each_other_unless_partitioned() {
         wait_until_reachable(&first, &server);
         wait_until_reachable(&second, &first);
     }
-    assert!(down::down(&lab.0).expect("down"));
+    assert!(down::tear_down(&lab.0).expect("down"));
     lab.assert_nothing_is_left();
-    assert!(!down::down(&lab.0).expect("teardown is idempotent"));
+    assert!(!down::tear_down(&lab.0).expect("teardown is idempotent"));
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn tearing_down_one_lab_leaves_another_intact() {
     let (first, second) = (TestLab::new("test-one"), TestLab::new("test-one-more"));
     build_network(&first);
     build_network(&second);
-    down::down(&first.0).expect("down");
+    down::tear_down(&first.0).expect("down");
     first.assert_nothing_is_left();
     assert_eq!(namespace::list(&second.0).len(), 4);
 }

@@ -6,10 +6,11 @@ use crds::v1alpha1::{AcceptedBy, SecurityAssociation, SecurityAssociationStatus}
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::conditions::{
-    ConditionUpdate, READY, STALLED, build_conditions, find_transition, truncate_to_seconds,
+    CONDITION_READY, CONDITION_STALLED, ConditionUpdate, build_conditions, find_transition,
+    truncate_to_seconds,
 };
 use crate::events::{self, PendingEvent};
-use crate::group::name;
+use crate::group::name_or_empty;
 use crate::policy::revision;
 use crate::rejection::Rejection;
 
@@ -33,14 +34,14 @@ pub enum AssociationOutcome<'a> {
     GroupRejected(&'a Rejection),
 }
 
-pub fn status(
+pub fn build_status(
     association: &SecurityAssociation,
     outcome: &AssociationOutcome<'_>,
     now: &Time,
 ) -> SecurityAssociationStatus {
     let previous = association.status.as_ref();
     let generation = association.metadata.generation.unwrap_or(0);
-    let association_name = name(&association.metadata);
+    let association_name = name_or_empty(&association.metadata);
     let mut updates = Vec::new();
     let mut accepted_by = None;
     let mut permits = 0;
@@ -51,7 +52,12 @@ pub fn status(
             } else {
                 warnings.join("; ")
             };
-            updates.push(ConditionUpdate::new(READY, true, "Ready", message.clone()));
+            updates.push(ConditionUpdate::new(
+                CONDITION_READY,
+                true,
+                "Ready",
+                message.clone(),
+            ));
             updates.push(ConditionUpdate::new(ACCEPTED, true, "Accepted", message));
             accepted_by = Some(AcceptedBy {
                 group: policy.name.clone(),
@@ -69,7 +75,7 @@ pub fn status(
             push_rejection(&mut updates, rejection, rejection.message.clone());
         }
         AssociationOutcome::MembersTooOld(message) => {
-            for condition in [READY, ACCEPTED] {
+            for condition in [CONDITION_READY, ACCEPTED] {
                 updates.push(ConditionUpdate::new(
                     condition,
                     false,
@@ -101,20 +107,25 @@ pub fn status(
 
 /// Builds a Kubernetes Event if the SecurityAssociation was just rejected or its rejection reason
 /// changed.
-pub fn rejection_event(
+pub fn build_rejection_event(
     before: Option<&SecurityAssociationStatus>,
     after: &SecurityAssociationStatus,
 ) -> Option<PendingEvent> {
     let before = before.map_or(&[][..], |before| before.conditions.as_slice());
     let rejected = find_transition(before, &after.conditions, ACCEPTED, "False")?;
-    let reason = events::Reason::ResourceRefused;
+    let reason = events::EventReason::ResourceRefused;
     Some(PendingEvent::from_condition(reason, "Validate", rejected))
 }
 
 fn push_rejection(updates: &mut Vec<ConditionUpdate>, rejection: &Rejection, message: String) {
     let reason = rejection.reason.as_str();
     let message = format!("{}: {message}", rejection.field);
-    updates.push(ConditionUpdate::new(READY, false, reason, message.clone()));
+    updates.push(ConditionUpdate::new(
+        CONDITION_READY,
+        false,
+        reason,
+        message.clone(),
+    ));
     updates.push(ConditionUpdate::new(
         ACCEPTED,
         false,
@@ -125,7 +136,7 @@ fn push_rejection(updates: &mut Vec<ConditionUpdate>, rejection: &Rejection, mes
     // themselves when another object is created or changed.
     if rejection.is_invalid_reference() {
         updates.push(ConditionUpdate::new(
-            STALLED,
+            CONDITION_STALLED,
             true,
             "InvalidReference",
             message,
@@ -159,11 +170,12 @@ mod tests {
             status_with(false, "OrderConflict"),
         );
         for before in [None, Some(&valid), Some(&status_with(false, "Shadowed"))] {
-            let event = rejection_event(before, &rejected).expect("a new rejection emits an event");
-            assert_eq!(event.reason, events::Reason::ResourceRefused);
+            let event =
+                build_rejection_event(before, &rejected).expect("a new rejection emits an event");
+            assert_eq!(event.reason, events::EventReason::ResourceRefused);
             assert_eq!(event.note, "OrderConflict: spec.order: why");
         }
-        assert_eq!(rejection_event(Some(&rejected), &rejected), None);
-        assert_eq!(rejection_event(Some(&rejected), &valid), None);
+        assert_eq!(build_rejection_event(Some(&rejected), &rejected), None);
+        assert_eq!(build_rejection_event(Some(&rejected), &valid), None);
     }
 }

@@ -29,7 +29,7 @@ pub struct PodQuery {
 ///
 /// `own_namespace` is the GroupMember's namespace. `namespaces` lists all namespaces with their
 /// labels.
-pub fn pod_queries<'a>(
+pub fn build_pod_queries<'a>(
     flow: &PodFlow,
     own_namespace: &str,
     namespaces: impl IntoIterator<Item = (&'a str, &'a Labels)>,
@@ -71,7 +71,7 @@ pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
 /// `bypass` entries. The new entries are appended.
 ///
 /// `peers[i]` holds the pod addresses for `bypassPods[i]`. An entry without addresses is dropped.
-pub fn resolve(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
+pub fn resolve_to_addresses(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
     let mut member = member.clone();
     let flows = std::mem::take(&mut member.spec.bypass_pods);
     let resolved = flows.iter().zip(peers).flat_map(|(flow, peers)| {

@@ -5,19 +5,20 @@ use crds::v1alpha1::MAX_CONDITION_MESSAGE_LEN;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 /// Condition type: the object is fully reconciled and healthy.
-pub const READY: &str = "Ready";
+pub const CONDITION_READY: &str = "Ready";
 /// Condition type: the operator is working towards the object's desired state.
-pub const RECONCILING: &str = "Reconciling";
+pub const CONDITION_RECONCILING: &str = "Reconciling";
 /// Condition type: the operator cannot reach the desired state, and retrying will not help.
-pub const STALLED: &str = "Stalled";
+pub const CONDITION_STALLED: &str = "Stalled";
 /// Condition type: a user has paused reconciliation of the object.
-pub const PAUSED: &str = "Paused";
+pub const CONDITION_PAUSED: &str = "Paused";
 /// Condition type: the object's migration is complete.
-pub const MIGRATED: &str = "Migrated";
-/// Condition reason: a migration failed. Used in the [`STALLED`] and [`MIGRATED`] conditions.
-pub const MIGRATION_FAILED: &str = "MigrationFailed";
-/// Condition reason: only the migration is paused. Used in the [`PAUSED`] condition.
-pub const MIGRATION_PAUSED: &str = "MigrationPaused";
+pub const CONDITION_MIGRATED: &str = "Migrated";
+/// Condition reason: a migration failed. Used in the [`CONDITION_STALLED`] and
+/// [`CONDITION_MIGRATED`] conditions.
+pub const REASON_MIGRATION_FAILED: &str = "MigrationFailed";
+/// Condition reason: only the migration is paused. Used in the [`CONDITION_PAUSED`] condition.
+pub const REASON_MIGRATION_PAUSED: &str = "MigrationPaused";
 
 /// The `status` field of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +47,7 @@ impl From<bool> for ConditionStatus {
 /// The new value of a condition, without its transition time and generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionUpdate {
-    /// The condition type, such as [`READY`].
+    /// The condition type, such as [`CONDITION_READY`].
     pub kind: &'static str,
     pub status: ConditionStatus,
     /// One of the documented CamelCase condition reasons.
@@ -161,12 +162,12 @@ mod tests {
     #[test]
     fn truncates_message_to_api_server_limit() {
         let long = ["every rule has something to say; "; 2_000].concat() + "é";
-        let update = ConditionUpdate::new(READY, true, "Ready", long.as_str());
+        let update = ConditionUpdate::new(CONDITION_READY, true, "Ready", long.as_str());
         let message = &build_conditions(&[update], &[], 1, &time_at(10))[0].message;
         assert_eq!(message.chars().count(), MAX_CONDITION_MESSAGE_LEN);
         assert!(long.starts_with(&message[..1_000]) && message.ends_with("(cut)"));
         let exact: String = long.chars().rev().take(MAX_CONDITION_MESSAGE_LEN).collect();
-        let update = ConditionUpdate::new(READY, true, "Ready", exact.as_str());
+        let update = ConditionUpdate::new(CONDITION_READY, true, "Ready", exact.as_str());
         assert_eq!(
             build_conditions(&[update], &[], 1, &time_at(10))[0].message,
             exact
@@ -177,7 +178,7 @@ mod tests {
     fn transition_time_changes_only_with_status() {
         let first = build_conditions(
             &[ConditionUpdate::new(
-                READY,
+                CONDITION_READY,
                 false,
                 "Provisioning",
                 "starting",
@@ -187,13 +188,18 @@ mod tests {
             &time_at(10),
         );
         let same = build_conditions(
-            &[ConditionUpdate::new(READY, false, "QuorumLost", "gone")],
+            &[ConditionUpdate::new(
+                CONDITION_READY,
+                false,
+                "QuorumLost",
+                "gone",
+            )],
             &first,
             2,
             &time_at(20),
         );
         let flipped = build_conditions(
-            &[ConditionUpdate::new(READY, true, "Ready", "")],
+            &[ConditionUpdate::new(CONDITION_READY, true, "Ready", "")],
             &same,
             2,
             &time_at(30),

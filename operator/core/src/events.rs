@@ -4,7 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 /// The `reason` field of a Kubernetes Event that the operator emits for a user-created object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum EventReason {
     /// The operator cannot bring a group to its desired state.
     GroupStalled,
     /// A migration was halted or rolled back after a failure.
@@ -46,14 +46,14 @@ pub enum Reason {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingEvent {
-    pub reason: Reason,
+    pub reason: EventReason,
     /// The Event's `action` field: one word for the operation that the operator was performing.
     pub action: &'static str,
     pub note: String,
 }
 
 impl PendingEvent {
-    pub(crate) fn new(reason: Reason, action: &'static str, note: String) -> Self {
+    pub(crate) fn new(reason: EventReason, action: &'static str, note: String) -> Self {
         Self {
             reason,
             action,
@@ -63,7 +63,7 @@ impl PendingEvent {
 
     /// Creates an event whose note is the reason and message of `condition`.
     pub(crate) fn from_condition(
-        reason: Reason,
+        reason: EventReason,
         action: &'static str,
         condition: &Condition,
     ) -> Self {

@@ -22,15 +22,20 @@ pub fn expand_rule(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, Value
         let source = flow::parse_prefix(&rule.source).map_err(|error| ("source", error))?;
         let destination =
             flow::parse_prefix(&rule.destination).map_err(|error| ("destination", error))?;
-        return build_with_mirror(rule, rule.name.clone(), source, destination);
+        return build_forward_and_reverse_rules(rule, rule.name.clone(), source, destination);
     };
     let [v4, v6] = MEMBERS;
     let mut rules = Vec::new();
     if rule.protocol != Protocol::IcmpV6 {
-        rules.extend(build_with_mirror(rule, rule.name.clone(), v4, v4)?);
+        rules.extend(build_forward_and_reverse_rules(
+            rule,
+            rule.name.clone(),
+            v4,
+            v4,
+        )?);
     }
     if rule.protocol != Protocol::Icmp {
-        rules.extend(build_with_mirror(
+        rules.extend(build_forward_and_reverse_rules(
             rule,
             format!("{}.ipv6", rule.name),
             v6,
@@ -40,7 +45,7 @@ pub fn expand_rule(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, Value
     Ok(rules)
 }
 
-fn build_with_mirror(
+fn build_forward_and_reverse_rules(
     rule: &TrafficRule,
     name: String,
     source: IpNet,

@@ -8,14 +8,14 @@ use crds::v1alpha1::{ExposedFlow, ExposureStatus, MAX_EXPOSED_FLOWS};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::group_member::pods::workload;
+use crate::group_member::pods::owning_workload;
 
 /// Minimum interval between status updates that change only timestamps.
-const REFRESH_SECONDS: i64 = 50;
+const TIMESTAMP_REFRESH_INTERVAL_SECONDS: i64 = 50;
 
 /// Aggregates the pods' reports of unencrypted flows into one status. Each report comes with its
 /// age. Returns `None` if there are no reports.
-pub fn status<'a>(
+pub fn build_status<'a>(
     pods: impl IntoIterator<Item = (&'a Pod, Option<(&'a Report, Duration)>)>,
     previous: Option<&ExposureStatus>,
     now: &Time,
@@ -28,7 +28,7 @@ pub fn status<'a>(
             continue;
         };
         let ago = |seconds: u32| now.0 - Duration::from_secs(age.as_secs() + u64::from(seconds));
-        let name = workload(pod)
+        let name = owning_workload(pod)
             .map(|(_, name)| name)
             .or(pod.metadata.name.as_deref())
             .unwrap_or_default();
@@ -62,8 +62,9 @@ pub fn status<'a>(
         unobserved_pods,
         flows: flows.collect(),
     };
-    let recent =
-        previous.filter(|it| now.0.as_second() - it.update_time.0.as_second() < REFRESH_SECONDS);
+    let recent = previous.filter(|it| {
+        now.0.as_second() - it.update_time.0.as_second() < TIMESTAMP_REFRESH_INTERVAL_SECONDS
+    });
     Some(
         recent
             .filter(|it| strip_timestamps(it) == strip_timestamps(&status))

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{Frontend, Items, Port, Ports};
+use crds::feed::{FeedState, Frontend, PortMap, PortMapping};
 use crds::v1alpha1::MigrationStep;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
@@ -25,8 +25,8 @@ pub use topic::{PodState, Subscriber, Topic};
 
 /// The pods, Services and nodes that the operator publishes to group members.
 #[derive(Debug, Default)]
-pub struct Cluster {
-    pub namespaces: BTreeMap<String, Namespace>,
+pub struct ClusterState {
+    pub namespaces: BTreeMap<String, NamespaceState>,
     /// The addresses of all nodes.
     pub nodes: BTreeSet<IpAddr>,
     /// The cluster's Service CIDRs. Left empty if the operator cannot see every Service.
@@ -35,8 +35,8 @@ pub struct Cluster {
 
 /// One namespace's member pods and Services.
 #[derive(Debug, Default)]
-pub struct Namespace {
-    pub pods: Vec<RosterPod>,
+pub struct NamespaceState {
+    pub pods: Vec<PublishedMemberPod>,
     pub services: Vec<FeedService>,
     /// Version number of the pod list, used to skip work while the list is unchanged. With `None`,
     /// the list is always reprocessed.
@@ -45,7 +45,7 @@ pub struct Namespace {
 
 /// A member pod that has not terminated.
 #[derive(Clone, Debug, Default)]
-pub struct RosterPod {
+pub struct PublishedMemberPod {
     pub uid: String,
     pub namespace: String,
     pub name: String,
@@ -58,17 +58,17 @@ pub struct RosterPod {
     /// A group is listed even if it does not allow the pod's namespace. When access is revoked, the
     /// pod therefore loses connectivity instead of receiving unencrypted packets.
     pub groups: Vec<(String, MigrationStep)>,
-    pub host_ports: Vec<(String, Port)>,
+    pub host_ports: Vec<(String, PortMapping)>,
 }
 
-impl RosterPod {
+impl PublishedMemberPod {
     /// Extracts the pod details that the operator publishes to other members. Returns `None` for
     /// non-member, finished and `hostNetwork` pods.
     ///
     /// `members` indexes the GroupMembers in the pod's namespace.
     pub fn new(pod: &Pod, members: &SelectorIndex<'_>) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
-        let is_member = labels::role(&pod.metadata) == Some(labels::MEMBER);
+        let is_member = labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER);
         if !is_member || is_finished(pod) || spec.host_network == Some(true) {
             return None;
         }
@@ -95,7 +95,7 @@ impl RosterPod {
 
 /// Returns the pod's `hostPort` mappings for the node's addresses. Ignores a mapping whose `hostIP`
 /// is not a node address, because the pod's author can set any value.
-fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
+fn host_ports(pod: &Pod) -> Vec<(String, PortMapping)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
     let declared = containers(pod).flat_map(|it| &it.ports).flatten();
     let ports = declared.filter_map(|port| {
@@ -114,7 +114,7 @@ fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
         let endpoints = addresses(pod)
             .into_iter()
             .map(|it| SocketAddr::new(it, container_port).into());
-        let port = Port {
+        let port = PortMapping {
             frontends: hosts
                 .map(|host| Frontend::new(protocol, Some(host), host_port))
                 .collect(),
@@ -130,22 +130,22 @@ fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
         .collect()
 }
 
-impl Cluster {
+impl ClusterState {
     /// Builds the cluster state to publish to one group's members. The Service ports are returned
     /// separately.
     ///
     /// `members` holds the IP addresses of the group's pods. `participants` holds the namespaces
     /// that use the group.
-    fn items(
+    fn build_state_for_group(
         &self,
         members: BTreeSet<IpAddr>,
         participants: &BTreeSet<String>,
-    ) -> (Items, Ports<'_>) {
-        let mut ports = Ports::new();
-        let mut items = Items {
+    ) -> (FeedState, PortMap<'_>) {
+        let mut ports = PortMap::new();
+        let mut items = FeedState {
             nodes: self.nodes.clone(),
             service_networks: self.service_networks.clone(),
-            ..Items::default()
+            ..FeedState::default()
         };
         for (name, namespace) in &self.namespaces {
             let participates = participants.contains(name);
@@ -179,6 +179,6 @@ impl Cluster {
                 }
             }
         }
-        (Items { members, ..items }, ports)
+        (FeedState { members, ..items }, ports)
     }
 }

@@ -16,11 +16,11 @@ pub fn hash_hex(content: &(impl Serialize + ?Sized)) -> String {
 /// # Panics
 /// Panics under the same condition as [`hash_hex`].
 pub fn hash_u64(content: &(impl Serialize + ?Sized)) -> u64 {
-    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
-    const PRIME: u64 = 0x0000_0100_0000_01b3;
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
     let json = serde_json::to_vec(content).expect("our types have only string keys");
-    json.iter().fold(OFFSET_BASIS, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
+    json.iter().fold(FNV_OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME)
     })
 }
 

@@ -11,13 +11,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::expand::{covers, expand_rule};
 use crate::labels;
-use crate::rejection::Reject as _;
+use crate::rejection::Rejectable as _;
 pub use crate::rejection::{Reason, Rejection};
 use crate::sharing::namespace;
 use crate::warnings::{AssociationRules, policy_warnings};
 
 /// Maximum number of user-defined permit rules across all SecurityAssociations of a group.
-pub const MAX_PERMITS: usize = 100;
+pub const MAX_PERMIT_RULES: usize = 100;
 /// Maximum number of IPsec SAs in a group. A symmetric permit rule uses two SAs, and a mirrored
 /// rule uses four.
 pub const MAX_SECURITY_ASSOCIATIONS: usize = 200;
@@ -94,7 +94,7 @@ pub fn validate<'a>(
             Err(rejection) => validated.rejections.push(rejection),
         }
     }
-    keep_reachable(&mut validated, accepted);
+    reject_shadowed_associations(&mut validated, accepted);
     if validated.associations.is_empty() {
         let message = "no SecurityAssociation is accepted for this group; create one whose `groupRef` names it; until then members keep their current rules";
         let mut errors = vec![group.reject("spec", Reason::NoSecurityAssociations, message)];
@@ -108,10 +108,10 @@ pub fn validate<'a>(
 /// member.
 fn reject_key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     let annotations = &group.spec.key_servers.as_ref()?.pod_metadata.annotations;
-    let named = annotations.get(labels::GROUP_MEMBERS)?;
+    let named = annotations.get(labels::GROUP_MEMBERS_ANNOTATION)?;
     let message = format!(
         "`{}: {named}` would make the key servers members; a key server cannot be a member",
-        labels::GROUP_MEMBERS
+        labels::GROUP_MEMBERS_ANNOTATION
     );
     let field = "spec.keyServers.podMetadata.annotations";
     Some(group.reject(field, Reason::InvalidValue, message))
@@ -120,11 +120,11 @@ fn reject_key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
 /// Returns whether an object refers to `group`. `metadata` belongs to the referring object, and
 /// `name` is the group name in the reference.
 pub(crate) fn references_group(metadata: &ObjectMeta, name: &str, group: &GetVpnGroup) -> bool {
-    group.metadata.name.as_deref() == Some(name) && same_namespace(metadata, &group.metadata)
+    group.metadata.name.as_deref() == Some(name) && in_same_namespace(metadata, &group.metadata)
 }
 
 /// Returns whether two objects are in the same namespace.
-pub(crate) fn same_namespace(left: &ObjectMeta, right: &ObjectMeta) -> bool {
+pub(crate) fn in_same_namespace(left: &ObjectMeta, right: &ObjectMeta) -> bool {
     namespace(left) == namespace(right)
 }
 
@@ -132,10 +132,10 @@ pub(crate) fn same_namespace(left: &ObjectMeta, right: &ObjectMeta) -> bool {
 /// objects loaded from files, which therefore keep their order.
 pub(crate) fn creation_order_key(metadata: &ObjectMeta) -> Option<(impl Ord + use<>, String)> {
     let created = metadata.creation_timestamp.clone()?;
-    Some((created.0, name(metadata)))
+    Some((created.0, name_or_empty(metadata)))
 }
 
-pub(crate) fn name(metadata: &ObjectMeta) -> String {
+pub(crate) fn name_or_empty(metadata: &ObjectMeta) -> String {
     metadata.name.clone().unwrap_or_default()
 }
 
@@ -152,7 +152,7 @@ fn validate_association<'a>(
         let message = format!(
             "order {} is already used by `{}`; each SecurityAssociation of a group needs a unique order",
             spec.order,
-            name(&other.association.metadata)
+            name_or_empty(&other.association.metadata)
         );
         return Err(association.reject("spec.order", Reason::OrderConflict, message));
     }
@@ -175,7 +175,7 @@ fn validate_association<'a>(
     for (count, limit, quantity, remedy) in [
         (
             usage.permits,
-            MAX_PERMITS,
+            MAX_PERMIT_RULES,
             "permit rules in the group",
             "summarise prefixes",
         ),
@@ -247,14 +247,14 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
 
 /// Rejects each SecurityAssociation whose permit rules can never match. Adds the others to
 /// `validated`, preserving their order. Records a warning for each shadowed rule.
-fn keep_reachable<'a>(
+fn reject_shadowed_associations<'a>(
     validated: &mut ValidatedGroup<'a>,
     accepted: BTreeMap<i32, ExpandedAssociation<'a>>,
 ) {
     let mut preceding_rules: Vec<(String, Rule)> = Vec::new();
     let mut kept = Vec::new();
     for ExpandedAssociation { association, rules } in accepted.into_values() {
-        let owner = name(&association.metadata);
+        let owner = name_or_empty(&association.metadata);
         let mut own_rules: Vec<(String, Rule)> = Vec::new();
         let mut warnings = Vec::new();
         let mut reachable = false;

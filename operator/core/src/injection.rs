@@ -25,10 +25,12 @@ use crate::{fingerprint, labels, protection};
 
 pub use conflict::{Conflict, find_conflict};
 pub use memberships::{PodMemberships, resolve_memberships};
-pub use node_placement::{join_patch, leave_patch};
+pub use node_placement::{build_group_join_patch, build_group_leave_patch};
 pub use patch::AddOperation;
-pub use sidecar::{OperatorIdentity, SidecarDefect, Template, TunDevice, find_sidecar_defect};
-pub use status_condition::{InjectionInputs, allowed_condition, can_inject_pods};
+pub use sidecar::{
+    InjectionTemplate, OperatorIdentity, SidecarDefect, TunDevice, find_sidecar_defect,
+};
+pub use status_condition::{InjectionInputs, build_injection_allowed_condition, can_inject_pods};
 
 /// Manifests of the ValidatingAdmissionPolicies and their bindings. The policies validate API
 /// requests that do not reach the injection webhook.
@@ -39,7 +41,7 @@ pub const ADMISSION_POLICIES: &str = include_str!("injection/admission_policies.
 pub const WEBHOOK_CONFIGURATIONS: [&str; 2] = ["getvpn-injection", "getvpn-protection"];
 
 /// Error message for `placement: Node` when node agents are not installed.
-const NO_NODE_AGENT: &str =
+const NO_NODE_AGENT_MESSAGE: &str =
     "`placement: Node` needs an agent on each node: install getvpn with `nodeAgent.enabled=true`";
 
 /// URL path of the pod mutation webhook.
@@ -52,13 +54,13 @@ pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 /// An index of one namespace's GroupMembers, groups and SecurityAssociations. It avoids a full scan
 /// for each pod.
 #[derive(Clone, Debug)]
-pub struct Catalog<'a> {
+pub struct ResourceIndex<'a> {
     pub members: SelectorIndex<'a>,
     groups: BTreeMap<GroupKey<'a>, &'a GetVpnGroup>,
     associations: Vec<&'a SecurityAssociation>,
 }
 
-impl<'a> Catalog<'a> {
+impl<'a> ResourceIndex<'a> {
     pub fn new(
         groups: &'a [impl Borrow<GetVpnGroup>],
         associations: &'a [impl Borrow<SecurityAssociation>],
@@ -146,7 +148,7 @@ pub struct Injection {
 /// An explanation of why a pod was not injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InjectionFailure {
-    pub reason: Reason,
+    pub reason: InjectionFailureReason,
     /// A description of the problem and its remedy.
     pub message: String,
     /// Names of the GroupMembers that select the pod. The failure is reported on these objects.
@@ -155,7 +157,7 @@ pub struct InjectionFailure {
 
 /// The reason why a pod was not injected. Used as a metric label and an Event reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Reason {
+pub enum InjectionFailureReason {
     /// The pod has `hostNetwork: true`, so it shares its network namespace with the node.
     HostNetwork,
     /// The pod mirrors a static pod, which cannot be mutated.
@@ -186,7 +188,7 @@ pub enum Reason {
     Malformed,
 }
 
-impl Reason {
+impl InjectionFailureReason {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::HostNetwork => "HostNetwork",
@@ -208,11 +210,20 @@ impl Reason {
 
 /// Runs [`decide_injection`] for a namespace labelled `getvpn.dev/injection=protect`. Until the
 /// default GroupMember exists, also rejects pods that no GroupMember selects.
-pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
-    match decide(pod, catalog, template) {
-        Decision::NotSelected if catalog.members.get(protection::DEFAULT_MEMBER).is_none() => {
+pub fn decide_injection_in_protected_namespace(
+    pod: &Value,
+    catalog: &ResourceIndex<'_>,
+    template: &InjectionTemplate,
+) -> Decision {
+    match decide_injection(pod, catalog, template) {
+        Decision::NotSelected
+            if catalog
+                .members
+                .get(protection::DEFAULT_GROUP_MEMBER_NAME)
+                .is_none() =>
+        {
             let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` shows the cause. The label does not work with `watchNamespaces`";
-            reject(Reason::NotProtected, message, &[])
+            reject(InjectionFailureReason::NotProtected, message, &[])
         }
         decision => decision,
     }
@@ -220,13 +231,17 @@ pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template)
 
 /// Decides whether to inject, skip or reject a pod, given as raw JSON. `catalog` holds the
 /// resources of the pod's namespace.
-pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
+pub fn decide_injection(
+    pod: &Value,
+    catalog: &ResourceIndex<'_>,
+    template: &InjectionTemplate,
+) -> Decision {
     let (Some(own_labels), Some(annotations)) = (
         string_map_at(pod, "/metadata/labels"),
         string_map_at(pod, "/metadata/annotations"),
     ) else {
         let message = "`metadata.labels` and `metadata.annotations` must be maps of strings";
-        return reject(Reason::Malformed, message, &[]);
+        return reject(InjectionFailureReason::Malformed, message, &[]);
     };
     let is_list = |pointer: &str| match pod.pointer(pointer) {
         None | Some(Value::Null | Value::Array(_)) => true,
@@ -237,7 +252,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         || !is_list("/spec/volumes")
     {
         let message = "`spec` must be an object, and `initContainers` and `volumes` must be lists";
-        return reject(Reason::Malformed, message, &[]);
+        return reject(InjectionFailureReason::Malformed, message, &[]);
     }
     let pod_labels = PodLabels {
         labels: &own_labels,
@@ -252,7 +267,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         Err(unknown) => {
             let named = pod_labels.annotated_members().into_iter();
             let known: Vec<_> = named.filter_map(|name| catalog.members.get(name)).collect();
-            return reject(Reason::UnknownGroupMember, unknown, &known);
+            return reject(InjectionFailureReason::UnknownGroupMember, unknown, &known);
         }
     };
     if let Some(outsider) = decide_unsupported_pod(pod, &annotations, &members) {
@@ -260,24 +275,28 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
     }
     if let Some(conflict) = find_conflict(&members, catalog) {
         let reason = match conflict {
-            Conflict::NoGroup { .. } => Reason::GroupNotFound,
-            Conflict::NotAllowed(_) => Reason::NotAllowed,
-            _ => Reason::ConflictingMembers,
+            Conflict::NoGroup { .. } => InjectionFailureReason::GroupNotFound,
+            Conflict::NotAllowed(_) => InjectionFailureReason::NotAllowed,
+            _ => InjectionFailureReason::ConflictingMembers,
         };
         return reject(reason, conflict, &members);
     }
     if node_placement::has_node_placement(&members) {
         if !template.node_agents {
-            return reject(Reason::NoNodeAgent, NO_NODE_AGENT, &members);
+            return reject(
+                InjectionFailureReason::NoNodeAgent,
+                NO_NODE_AGENT_MESSAGE,
+                &members,
+            );
         }
-        return inject(
+        return decision_from_patch(
             node_placement::build_patch(pod, &members, template),
             &members,
         );
     }
     if template.tun == TunDevice::HostPath && bool_field_equals(pod, "/spec/hostUsers", false) {
         let message = "the node's /dev/net/tun cannot be mounted into a pod with `hostUsers: false`; install the operator with `injection.tunDevice` set to `Runtime` or to the resource of a device plugin";
-        return reject(Reason::UserNamespace, message, &members);
+        return reject(InjectionFailureReason::UserNamespace, message, &members);
     }
     if let Some((container, volume)) = sidecar::find_reserved_mount(pod) {
         let message = format!(
@@ -285,7 +304,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
             selection::sanitize_name(container),
             selection::sanitize_name(volume)
         );
-        return reject(Reason::NameTaken, message, &members);
+        return reject(InjectionFailureReason::NameTaken, message, &members);
     }
     if let Some(volume) = sidecar::find_extra_token_volume(pod) {
         let message = format!(
@@ -293,29 +312,30 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
             selection::sanitize_name(volume),
             crds::pod::TOKEN_AUDIENCE
         );
-        return reject(Reason::NameTaken, message, &members);
+        return reject(InjectionFailureReason::NameTaken, message, &members);
     }
-    if annotations.contains_key(labels::INJECTED) && sidecar::is_present(pod) {
+    if annotations.contains_key(labels::INJECTED_ANNOTATION) && sidecar::has_sidecar_container(pod)
+    {
         return match find_sidecar_defect(pod) {
             None => Decision::AlreadyInjected,
-            Some(defect) => reject(Reason::SidecarAltered, defect, &members),
+            Some(defect) => reject(InjectionFailureReason::SidecarAltered, defect, &members),
         };
     }
     match patch::build_patch(pod, &members, catalog, template) {
-        Ok(patch) => inject(patch, &members),
-        Err(taken) => reject(Reason::NameTaken, taken, &members),
+        Ok(patch) => decision_from_patch(patch, &members),
+        Err(taken) => reject(InjectionFailureReason::NameTaken, taken, &members),
     }
 }
 
 /// Returns `Decision::Inject` with `patch`, or `Decision::AlreadyInjected` if the patch is empty.
-fn inject(patch: Vec<AddOperation>, members: &[&GroupMember]) -> Decision {
+fn decision_from_patch(patch: Vec<AddOperation>, members: &[&GroupMember]) -> Decision {
     if patch.is_empty() {
         return Decision::AlreadyInjected;
     }
     Decision::Inject(Injection {
         patch,
         members: member_names(members),
-        warnings: sidecar::warnings(members),
+        warnings: sidecar::admission_warnings(members),
     })
 }
 
@@ -333,7 +353,7 @@ fn decide_unsupported_pod(
             member_names(members).join(", ")
         );
         let (notice, patch) = (
-            injection_failure(Reason::MirrorPod, message, members),
+            build_injection_failure(InjectionFailureReason::MirrorPod, message, members),
             Vec::new(),
         );
         return Some(Decision::Skip { notice, patch });
@@ -343,18 +363,18 @@ fn decide_unsupported_pod(
             "no sidecar: the pod uses its node's network; its traffic is not encrypted (GroupMember {})",
             member_names(members).join(", ")
         );
-        let patch = patch::mark_outsider(pod, members);
-        let notice = injection_failure(Reason::HostNetwork, message, members);
+        let patch = patch::build_uninjectable_label_patch(pod, members);
+        let notice = build_injection_failure(InjectionFailureReason::HostNetwork, message, members);
         return Some(Decision::Skip { notice, patch });
     }
     let windows = |pointer: &str| pod.pointer(pointer).and_then(Value::as_str) == Some("windows");
     if windows("/spec/os/name") || windows("/spec/nodeSelector/kubernetes.io~1os") {
         let message = format!(
             "there is no sidecar for Windows; label the pod `{}: {}` to run it without encryption",
-            labels::INJECT,
-            labels::DISABLED
+            labels::POD_INJECT_LABEL,
+            labels::INJECT_DISABLED
         );
-        return Some(reject(Reason::Windows, message, members));
+        return Some(reject(InjectionFailureReason::Windows, message, members));
     }
     None
 }
@@ -364,12 +384,16 @@ fn bool_field_equals(pod: &Value, pointer: &str, expected: bool) -> bool {
     pod.pointer(pointer).and_then(Value::as_bool) == Some(expected)
 }
 
-fn reject(reason: Reason, message: impl ToString, members: &[&GroupMember]) -> Decision {
-    Decision::Reject(injection_failure(reason, message, members))
+fn reject(
+    reason: InjectionFailureReason,
+    message: impl ToString,
+    members: &[&GroupMember],
+) -> Decision {
+    Decision::Reject(build_injection_failure(reason, message, members))
 }
 
-fn injection_failure(
-    reason: Reason,
+fn build_injection_failure(
+    reason: InjectionFailureReason,
     message: impl ToString,
     members: &[&GroupMember],
 ) -> InjectionFailure {
@@ -402,13 +426,14 @@ fn string_map_at(pod: &Value, pointer: &str) -> Option<BTreeMap<String, String>>
 
 /// Returns the version of the operator that injected the pod's sidecar.
 pub fn injected_version(pod: &ObjectMeta) -> Option<String> {
-    let record: Value = serde_json::from_str(labels::annotation(pod, labels::INJECTED)?).ok()?;
+    let record: Value =
+        serde_json::from_str(labels::annotation(pod, labels::INJECTED_ANNOTATION)?).ok()?;
     Some(record.get("version")?.as_str()?.to_owned())
 }
 
 /// Builds the value of the injection annotation: the GroupMember names, a hash of the injected
 /// content, and the operator version.
-fn injected_annotation(members: &[String], content: &Value, version: &str) -> String {
+fn format_injection_annotation(members: &[String], content: &Value, version: &str) -> String {
     // Format the JSON by hand to keep the field order fixed.
     format!(
         "{{\"members\":[{}],\"template\":\"{}\",\"version\":\"{version}\"}}",

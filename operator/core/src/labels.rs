@@ -9,16 +9,16 @@ use kube::core::{Expression, Selector};
 
 /// Pod label with the pod's role, such as [`ROLE_KEY_SERVER`] or [`ROLE_MEMBER`]. The operator
 /// watches only pods with this label.
-pub const ROLE: &str = "getvpn.dev/role";
+pub const ROLE_LABEL: &str = "getvpn.dev/role";
 
 /// The [`ROLE_LABEL`] value for key server pods.
-pub const KEY_SERVER: &str = "key-server";
+pub const ROLE_KEY_SERVER: &str = "key-server";
 
 /// The [`ROLE_LABEL`] value that the webhook sets on injected pods.
-pub const MEMBER: &str = "member";
+pub const ROLE_MEMBER: &str = "member";
 
 /// Label: the group an object belongs to.
-pub const GROUP: &str = "getvpn.dev/group";
+pub const GROUP_LABEL: &str = "getvpn.dev/group";
 
 /// Prefix of a pod's membership labels. For each GroupMember, the webhook adds the label
 /// `member.getvpn.dev/<name>` with an empty value.
@@ -26,70 +26,71 @@ pub const MEMBERSHIP_PREFIX: &str = "member.getvpn.dev/";
 
 /// The [`ROLE_LABEL`] value for a selected pod that cannot have a sidecar. The webhook sets it so
 /// that the operator can count such pods.
-pub const OUTSIDER: &str = "outsider";
+pub const ROLE_UNINJECTABLE: &str = "outsider";
 
 /// Namespace label that enables sidecar injection when set to [`INJECTION_ENABLED`].
-pub const INJECTION: &str = "getvpn.dev/injection";
+pub const NAMESPACE_INJECTION_LABEL: &str = "getvpn.dev/injection";
 
 /// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection.
-pub const ENABLED: &str = "enabled";
+pub const INJECTION_ENABLED: &str = "enabled";
 
 /// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection and also adds the namespace to
 /// the default group.
-pub const PROTECT: &str = "protect";
+pub const INJECTION_PROTECT: &str = "protect";
 
 /// Label of a namespace: the level that Pod Security Admission enforces.
-pub const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
+pub const POD_SECURITY_ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
 /// Pod label that disables injection when set to [`INJECT_DISABLED`], overriding all other
 /// settings.
-pub const INJECT: &str = "getvpn.dev/inject";
+pub const POD_INJECT_LABEL: &str = "getvpn.dev/inject";
 
 /// The [`POD_INJECT_LABEL`] value that opts a pod out of injection.
-pub const DISABLED: &str = "disabled";
+pub const INJECT_DISABLED: &str = "disabled";
 
 /// Pod annotation with a JSON record of the injection.
-pub const INJECTED: &str = "getvpn.dev/injected";
+pub const INJECTED_ANNOTATION: &str = "getvpn.dev/injected";
 
 /// Pod annotation with a comma-separated list of local volumes. Cluster Autoscaler ignores these
 /// volumes when deciding whether it can remove a node.
-pub const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+pub const SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION: &str =
+    "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
 /// Pod annotation with the comma-separated names of the pod's GroupMembers.
-pub const GROUP_MEMBERS: &str = "getvpn.dev/group-members";
+pub const GROUP_MEMBERS_ANNOTATION: &str = "getvpn.dev/group-members";
 
 /// Annotation on a GetVpnGroup or GroupMember. Changing its value retries a rolled-back migration.
-pub const RETRY_REQUESTED: &str = "getvpn.dev/retry-requested-at";
+pub const RETRY_REQUESTED_AT_ANNOTATION: &str = "getvpn.dev/retry-requested-at";
 
 /// Annotation that pauses reconciliation of a resource when set to `paused`.
-pub const RECONCILE: &str = "getvpn.dev/reconcile";
+pub const RECONCILE_ANNOTATION: &str = "getvpn.dev/reconcile";
 
 /// The [`RECONCILE_ANNOTATION`] value that pauses reconciliation.
-pub const PAUSED: &str = "paused";
+pub const RECONCILE_PAUSED: &str = "paused";
 
 /// GroupMember annotation for gateways and VMs. Users set it to [`NO_MANAGEMENT_ACCESS`] to accept
 /// that the machine is unreachable until it first registers with a key server.
-pub const MANAGEMENT_ACCESS: &str = "getvpn.dev/management-access";
+pub const MANAGEMENT_ACCESS_ANNOTATION: &str = "getvpn.dev/management-access";
 
 /// The [`MANAGEMENT_ACCESS_ANNOTATION`] value that suppresses the warning about blocked SSH and
 /// HTTPS access.
 pub const NO_MANAGEMENT_ACCESS: &str = "none";
 
 /// GetVpnGroup annotation for requesting a rekey. Each change of its value triggers one rekey.
-pub const REKEY_REQUESTED: &str = "getvpn.dev/rekey-requested-at";
+pub const REKEY_REQUESTED_AT_ANNOTATION: &str = "getvpn.dev/rekey-requested-at";
 
 /// Annotation with the hash of a pod template, set on the template and its pods to detect outdated
 /// pods.
-pub const TEMPLATE_HASH: &str = "getvpn.dev/template-hash";
+pub const TEMPLATE_HASH_ANNOTATION: &str = "getvpn.dev/template-hash";
 
 /// GetVpnGroup finalizer that ensures the group's CA private keys are deleted with the group.
 pub const FINALIZER: &str = "getvpn.dev/authority";
 
 /// Field manager of everything the operator applies.
-pub const MANAGER: &str = "getvpn-operator";
+pub const FIELD_MANAGER: &str = "getvpn-operator";
 
 /// Field manager for status updates.
-pub const STATUS_MANAGER: &str = "getvpn-operator/status";
+pub const STATUS_FIELD_MANAGER: &str = "getvpn-operator/status";
 
 /// A map from label keys to values.
 pub type Labels = BTreeMap<String, String>;
@@ -113,14 +114,14 @@ pub fn annotation<'a>(object: &'a ObjectMeta, name: &str) -> Option<&'a str> {
 
 /// Returns the value of the pod's [`ROLE_LABEL`].
 pub fn role(pod: &ObjectMeta) -> Option<&str> {
-    get(pod, ROLE)
+    get(pod, ROLE_LABEL)
 }
 
 /// Returns whether a namespace's labels enable the injection webhook.
 pub fn has_injection(namespace: &Labels) -> bool {
     namespace
-        .get(INJECTION)
-        .is_some_and(|it| it == ENABLED || it == PROTECT)
+        .get(NAMESPACE_INJECTION_LABEL)
+        .is_some_and(|it| it == INJECTION_ENABLED || it == INJECTION_PROTECT)
 }
 
 /// Returns the key of the pod label that records membership in the named GroupMember.
@@ -136,23 +137,23 @@ pub fn parse_membership_key(label: &str) -> Option<&str> {
 /// Returns the labels that every object of `group` carries.
 pub fn for_group(group: &str) -> Labels {
     from_pairs(&[
-        ("app.kubernetes.io/managed-by", MANAGER),
+        ("app.kubernetes.io/managed-by", FIELD_MANAGER),
         ("app.kubernetes.io/name", "getvpn"),
-        (GROUP, group),
+        (GROUP_LABEL, group),
     ])
 }
 
 /// Returns the labels of the operator's own objects.
 pub fn for_operator() -> Labels {
     from_pairs(&[
-        ("app.kubernetes.io/managed-by", MANAGER),
+        ("app.kubernetes.io/managed-by", FIELD_MANAGER),
         ("app.kubernetes.io/name", "getvpn"),
     ])
 }
 
 /// Returns the labels that select exactly the key server pods of `group`.
-pub fn key_servers(group: &str) -> Labels {
-    from_pairs(&[(GROUP, group), (ROLE, KEY_SERVER)])
+pub fn for_key_server_pods(group: &str) -> Labels {
+    from_pairs(&[(GROUP_LABEL, group), (ROLE_LABEL, ROLE_KEY_SERVER)])
 }
 
 /// Returns whether `labels` contains every key and value in `match_labels`.

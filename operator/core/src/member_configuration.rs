@@ -36,11 +36,12 @@ use crate::member::{
 };
 use crate::sharing::GroupKey;
 pub use common::{
-    LocalGroupSettings, external_key_servers, group_config, host_config, identity,
+    LocalGroupSettings, build_group_config, build_host_config, external_key_servers, identity,
     key_server_identity,
 };
 use common::{
-    all_fail_closed, extend_unique, fqdn_identity, group_name, member_config, to_config_entries,
+    all_fail_closed, build_base_member_config, extend_unique, fqdn_identity, group_name,
+    to_config_entries,
 };
 
 /// Maximum number of entries that `gm-sidecar` accepts in `groups[].keyServers`.
@@ -137,7 +138,7 @@ pub fn build_pod_config(
     let mut groups = memberships
         .iter()
         .map(|membership| {
-            pod_group_config(pod, primary, membership, std::mem::take(&mut pod_flows))
+            build_pod_group_config(pod, primary, membership, std::mem::take(&mut pod_flows))
         })
         .collect::<Result<Vec<_>, ConfigNotReady>>()?;
     let host_name = fqdn_identity(pod.name, pod.namespace);
@@ -190,7 +191,7 @@ pub fn build_pod_config(
         },
         services: services.clone(),
         network_policies: environment.network_policies.clone(),
-        ..member_config(pod_layout::MEMBER_NAME, identity, &specs, groups)
+        ..build_base_member_config(pod_layout::MEMBER_NAME, identity, &specs, groups)
     };
     let document = serde_json::to_value(document).expect("the configuration has only string keys");
     let origins = memberships.iter().filter_map(|membership| {
@@ -242,7 +243,7 @@ fn sidecar_probe_flows(
     expand_preset(Preset::KubeletProbes, &sidecar)
 }
 
-fn pod_group_config(
+fn build_pod_group_config(
     pod: PodIdentity<'_>,
     primary: &IpAddr,
     membership: &Membership<'_>,
@@ -251,7 +252,7 @@ fn pod_group_config(
     let key = GroupKey::from_group(membership.group);
     let namespace = membership.group.metadata.namespace.as_deref();
     let namespace = namespace.unwrap_or(pod.namespace);
-    let name = GroupKey { namespace, ..key }.directory(pod.namespace);
+    let name = GroupKey { namespace, ..key }.credentials_directory_name(pod.namespace);
     let authentication = match membership.group.spec.authentication.mode {
         AuthenticationMode::PreSharedKey => AuthenticationConfig::pre_shared_key(format!(
             "{}/{name}/{}",
@@ -278,7 +279,7 @@ fn pod_group_config(
         rekey_sources: Some(rekey_sources),
     };
     let member = &membership.member.spec;
-    Ok(group_config(membership.group, member, local)?)
+    Ok(build_group_config(membership.group, member, local)?)
 }
 
 /// Returns the destinations for head-end replication of multicast: the other members' addresses,

@@ -15,12 +15,13 @@ use crds::v1alpha1::{Migration, MigrationMode, MigrationStatus, OnFailure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::conditions::{
-    ConditionUpdate, MIGRATED, MIGRATION_FAILED, MIGRATION_PAUSED, PAUSED, STALLED,
+    CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_STALLED, ConditionUpdate,
+    REASON_MIGRATION_FAILED, REASON_MIGRATION_PAUSED,
 };
 use crate::{fingerprint, labels};
 
 /// Reason used in the `Migrated` condition while a migration is in progress.
-pub const MIGRATING: &str = "Migrating";
+pub const REASON_MIGRATING: &str = "Migrating";
 
 /// The `waitingFor` value of a paused migration.
 const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
@@ -49,10 +50,10 @@ pub struct MigrationPlanner<'a> {
 impl MigrationPlanner<'_> {
     /// Returns the initial migration status. If unencrypted traffic is already flowing, the
     /// migration starts at `InboundOnly`. Otherwise it starts at the target step.
-    pub fn start(&self, flows_unencrypted: bool) -> MigrationStatus {
-        match flows_unencrypted {
-            true => self.status_at(InboundOnly, Some(InboundOnly)),
-            false => self.status_at(self.goal, None),
+    pub fn initial_status(&self, has_plaintext_traffic: bool) -> MigrationStatus {
+        match has_plaintext_traffic {
+            true => self.build_status_for_step(InboundOnly, Some(InboundOnly)),
+            false => self.build_status_for_step(self.goal, None),
         }
     }
 
@@ -63,14 +64,16 @@ impl MigrationPlanner<'_> {
         blockers: impl FnOnce() -> MigrationBlockers,
     ) -> MigrationStatus {
         let (step, goal) = (current.step, self.goal);
-        let retry =
-            fingerprint::hash_hex(&labels::annotation(self.object, labels::RETRY_REQUESTED));
+        let retry = fingerprint::hash_hex(&labels::annotation(
+            self.object,
+            labels::RETRY_REQUESTED_AT_ANNOTATION,
+        ));
         let is_rolled_back = step < goal && current.last_handled_retry.as_ref() == Some(&retry);
         if is_rolled_back || (step == goal && current.from.is_none()) {
             return current.clone();
         }
         let Some(from) = current.from else {
-            return self.status_at(step, Some(step));
+            return self.build_status_for_step(step, Some(step));
         };
         let blockers = blockers();
         let wait = |reason| MigrationStatus {
@@ -83,7 +86,7 @@ impl MigrationPlanner<'_> {
                 true => MigrationStatus {
                     failure,
                     last_handled_retry: Some(retry),
-                    ..self.status_at(InboundOnly, Some(from))
+                    ..self.build_status_for_step(InboundOnly, Some(from))
                 },
                 false => MigrationStatus {
                     failure,
@@ -93,7 +96,7 @@ impl MigrationPlanner<'_> {
             };
         }
         if current.failure.is_some() {
-            return self.status_at(step, Some(from));
+            return self.build_status_for_step(step, Some(from));
         }
         // Wait until all members have applied the current step, except when leaving `Strict`. That
         // change only re-allows traffic from non-members, so it needs no coordination.
@@ -126,10 +129,14 @@ impl MigrationPlanner<'_> {
             (InboundOptional, true) | (Strict, _) => Bidirectional,
             (Bidirectional, true) => Strict,
         };
-        self.status_at(next, Some(from))
+        self.build_status_for_step(next, Some(from))
     }
 
-    fn status_at(&self, step: MigrationStep, from: Option<MigrationStep>) -> MigrationStatus {
+    fn build_status_for_step(
+        &self,
+        step: MigrationStep,
+        from: Option<MigrationStep>,
+    ) -> MigrationStatus {
         MigrationStatus {
             step,
             from,
@@ -146,7 +153,7 @@ impl MigrationPlanner<'_> {
 }
 
 /// Builds the status conditions that describe a migration. The `Migrated` condition comes first.
-pub fn conditions(status: &MigrationStatus) -> Vec<ConditionUpdate> {
+pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpdate> {
     let step = status.step;
     if let Some(failure) = &status.failure {
         let message = match status.last_handled_retry {
@@ -156,13 +163,13 @@ pub fn conditions(status: &MigrationStatus) -> Vec<ConditionUpdate> {
             None => format!("holding at {step:?}: {failure}"),
         };
         return vec![
-            ConditionUpdate::new(MIGRATED, false, MIGRATION_FAILED, &message),
-            ConditionUpdate::new(STALLED, true, MIGRATION_FAILED, message),
+            ConditionUpdate::new(CONDITION_MIGRATED, false, REASON_MIGRATION_FAILED, &message),
+            ConditionUpdate::new(CONDITION_STALLED, true, REASON_MIGRATION_FAILED, message),
         ];
     }
     if status.from.is_none() {
         return vec![ConditionUpdate::new(
-            MIGRATED,
+            CONDITION_MIGRATED,
             true,
             "Complete",
             format!("members are at {step:?}"),
@@ -173,19 +180,22 @@ pub fn conditions(status: &MigrationStatus) -> Vec<ConditionUpdate> {
         .as_deref()
         .unwrap_or("sending the step to the members");
     let mut updates = vec![ConditionUpdate::new(
-        MIGRATED,
+        CONDITION_MIGRATED,
         false,
-        MIGRATING,
+        REASON_MIGRATING,
         format!("{step:?}: {reason}"),
     )];
-    updates.extend(
-        (reason == PAUSED_MESSAGE)
-            .then(|| ConditionUpdate::new(PAUSED, true, MIGRATION_PAUSED, reason)),
-    );
+    updates
+        .extend((reason == PAUSED_MESSAGE).then(|| {
+            ConditionUpdate::new(CONDITION_PAUSED, true, REASON_MIGRATION_PAUSED, reason)
+        }));
     updates
 }
 
 /// Formats `problem` followed by a truncated list of `names`. Returns `None` if `names` is empty.
-fn describe(problem: &str, names: impl IntoIterator<Item = String>) -> Option<String> {
+fn format_problem_with_names(
+    problem: &str,
+    names: impl IntoIterator<Item = String>,
+) -> Option<String> {
     crate::lists::join_truncated(names).map(|names| format!("{problem}: {names}"))
 }

@@ -3,54 +3,54 @@
 
 /// Returns the name of the key servers' StatefulSet, headless Service, ConfigMap,
 /// PodDisruptionBudget, NetworkPolicy and ServiceAccount.
-pub fn key_servers(group: &str) -> String {
+pub fn key_server_set_name(group: &str) -> String {
     format!("{group}-ks")
 }
 
 /// Returns the name of the Service through which members can register with any key server.
-pub fn register_service(group: &str) -> String {
+pub fn registration_service_name(group: &str) -> String {
     format!("{group}-ks-register")
 }
 
 /// Returns the name of the Secret with the TLS certificate for Raft and the admin API.
-pub fn tls_secret(group: &str) -> String {
+pub fn tls_secret_name(group: &str) -> String {
     format!("{group}-ks-tls")
 }
 
 /// Returns the name of the Secret with the credentials that key servers use to authenticate to
 /// members.
-pub fn ike_secret(group: &str) -> String {
+pub fn ike_secret_name(group: &str) -> String {
     format!("{group}-ks-ike")
 }
 
 /// Returns the name of the sealing key Secret. The sealing key encrypts key server state at rest.
-pub fn sealing_secret(group: &str) -> String {
+pub fn sealing_key_secret_name(group: &str) -> String {
     format!("{group}-ks-sealing")
 }
 
 /// Returns the name of the Secret with the admin API client certificate for administrators.
-pub fn admin_secret(group: &str) -> String {
+pub fn admin_secret_name(group: &str) -> String {
     format!("{group}-admin")
 }
 
 /// Returns the name of the Secret with the read-only admin API client certificate.
-pub fn reader_secret(group: &str) -> String {
+pub fn reader_secret_name(group: &str) -> String {
     format!("{group}-reader")
 }
 
 /// Returns the name of the Secret that holds a group's CA private keys. The Secret is in the
 /// operator's namespace.
-pub fn ca_secret(namespace: &str, group: &str) -> String {
+pub fn ca_secret_name(namespace: &str, group: &str) -> String {
     format!("authority.{namespace}.{group}")
 }
 
 /// Returns the name of a key server's pod, which is also the key server's name.
-pub fn pod(group: &str, ordinal: usize) -> String {
+pub fn key_server_pod_name(group: &str, ordinal: usize) -> String {
     format!("{group}-ks-{ordinal}")
 }
 
 /// Parses the ordinal from the name of a pod in the group's StatefulSet.
-pub fn ordinal(group: &str, pod: &str) -> Option<usize> {
+pub fn parse_pod_ordinal(group: &str, pod: &str) -> Option<usize> {
     let digits = pod.strip_prefix(group)?.strip_prefix("-ks-")?;
     let ordinal: usize = digits.parse().ok()?;
     (ordinal.to_string() == digits).then_some(ordinal)
@@ -58,13 +58,17 @@ pub fn ordinal(group: &str, pod: &str) -> Option<usize> {
 
 /// Returns a key server's DNS name. Raft peers connect to this name, and the key server's TLS
 /// certificate is valid for it.
-pub fn host(group: &str, namespace: &str, ordinal: usize) -> String {
-    format!("{}.{}", pod(group, ordinal), domain(group, namespace))
+pub fn key_server_dns_name(group: &str, namespace: &str, ordinal: usize) -> String {
+    format!(
+        "{}.{}",
+        key_server_pod_name(group, ordinal),
+        key_server_dns_domain(group, namespace)
+    )
 }
 
 /// Returns the DNS domain of a group's key servers.
-pub fn domain(group: &str, namespace: &str) -> String {
-    format!("{}.{namespace}.svc", key_servers(group))
+pub fn key_server_dns_domain(group: &str, namespace: &str) -> String {
+    format!("{}.{namespace}.svc", key_server_set_name(group))
 }
 
 /// Name of the webhook Service in the operator's namespace.
@@ -79,8 +83,8 @@ pub fn service_host(service: &str, namespace: &str) -> String {
 }
 
 /// Returns the name of a key server's PersistentVolumeClaim.
-pub fn volume_claim(group: &str, ordinal: usize) -> String {
-    format!("{STATE_VOLUME}-{}", pod(group, ordinal))
+pub fn volume_claim_name(group: &str, ordinal: usize) -> String {
+    format!("{STATE_VOLUME}-{}", key_server_pod_name(group, ordinal))
 }
 
 /// Name of the volume with a key server's state.
@@ -118,7 +122,10 @@ mod tests {
 
     #[test]
     fn parses_ordinal_only_for_own_pods() {
-        assert_eq!(ordinal("voice", &pod("voice", 7)), Some(7));
+        assert_eq!(
+            parse_pod_ordinal("voice", &key_server_pod_name("voice", 7)),
+            Some(7)
+        );
         for other in [
             "voice-ks-",
             "voice-ks-x",
@@ -126,7 +133,7 @@ mod tests {
             "voice-2-ks-1",
             "ks-0",
         ] {
-            assert_eq!(ordinal("voice", other), None, "{other}");
+            assert_eq!(parse_pod_ordinal("voice", other), None, "{other}");
         }
     }
 

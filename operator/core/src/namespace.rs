@@ -10,15 +10,15 @@ use crds::v1alpha1::{
 };
 
 use crate::group::{
-    self, Reason, Rejection, ValidatedGroup, creation_order_key, name, references_group,
-    same_namespace,
+    self, Reason, Rejection, ValidatedGroup, creation_order_key, in_same_namespace, name_or_empty,
+    references_group,
 };
 use crate::labels::{self, Labels};
-use crate::rejection::Reject;
+use crate::rejection::Rejectable;
 use crate::sharing::{self, GroupKey};
 
 /// Path of the field through which an object references its group.
-const GROUP_REF: &str = "spec.groupRef.name";
+const GROUP_REF_FIELD_PATH: &str = "spec.groupRef.name";
 
 /// The validation result for one group and the objects that reference it.
 #[derive(Clone, Debug)]
@@ -87,12 +87,12 @@ pub fn validate<'a>(
     associations: &'a [impl Borrow<SecurityAssociation>],
     members: &'a [impl Borrow<GroupMember>],
 ) -> ValidationReport<'a> {
-    validate_with_shared(groups, associations, members, &[] as &[GetVpnGroup])
+    validate_with_shared_groups(groups, associations, members, &[] as &[GetVpnGroup])
 }
 
 /// Validates one namespace's objects, like [`validate`]. GroupMembers may also reference the groups
 /// in `shared`, which other namespaces share with this one.
-pub fn validate_with_shared<'a>(
+pub fn validate_with_shared_groups<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],
     members: &'a [impl Borrow<GroupMember>],
@@ -109,7 +109,11 @@ pub fn validate_with_shared<'a>(
         let is_referenced =
             |group: &&GetVpnGroup| references_group(&object.metadata, group_ref, group);
         if !groups.iter().any(is_referenced) {
-            ungrouped_rejections.push(not_found(object, GROUP_REF, group_ref));
+            ungrouped_rejections.push(reject_for_missing_group(
+                object,
+                GROUP_REF_FIELD_PATH,
+                group_ref,
+            ));
         }
     }
     let key_servers = key_server_pod_labels(&groups);
@@ -123,11 +127,13 @@ pub fn validate_with_shared<'a>(
             let member_namespace = sharing::namespace(&member.metadata);
             let mut shared = shared.iter().map(Borrow::borrow);
             let group = given
-                .filter(|group| sharing::may_allow(group, member_namespace))
+                .filter(|group| sharing::could_allow_namespace(group, member_namespace))
                 .or_else(|| shared.find(|group| GroupKey::from_group(group) == group_ref));
             sharing::check_cross_namespace_ref(member, group)
         } else {
-            given.ok_or_else(|| not_found(member, GROUP_REF, group_ref.name))
+            given.ok_or_else(|| {
+                reject_for_missing_group(member, GROUP_REF_FIELD_PATH, group_ref.name)
+            })
         };
         let host = validation.as_ref().and_then(|it| it.host);
         let checked = group.and_then(|group| {
@@ -154,18 +160,18 @@ fn validate_group<'a>(
     associations: &[&'a SecurityAssociation],
 ) -> GroupValidation<'a> {
     let associations = associations.iter().copied();
-    let (host, outcome) = match find_host(groups, group) {
+    let (host, outcome) = match find_key_server_owner(groups, group) {
         // Reject all SecurityAssociations of a group with external key servers. Those servers
         // define the traffic rules.
         _ if group.spec.external_key_servers.is_some() => {
             let message = "the group has `externalKeyServers`, which define its rules; configure the rules on those key servers and delete this object";
             let rejections = associations
                 .filter(|it| references_group(&it.metadata, &it.spec.group_ref.name, group))
-                .map(|it| it.reject(GROUP_REF, Reason::InvalidReference, message));
+                .map(|it| it.reject(GROUP_REF_FIELD_PATH, Reason::InvalidReference, message));
             (None, Err(rejections.collect()))
         }
         Ok(host) => {
-            let shared = check_sharing(groups, group);
+            let shared = require_authorization_if_shared(groups, group);
             let outcome = shared.and_then(|()| group::validate(group, associations));
             (Some(host), outcome)
         }
@@ -189,14 +195,14 @@ fn check_nat_traversal(member: &GroupMember, group: &GetVpnGroup) -> Result<(), 
     Err(member.reject("spec.natTraversal", Reason::InvalidValue, message))
 }
 
-fn not_found(object: &impl Reject, field: &str, group: &str) -> Rejection {
+fn reject_for_missing_group(object: &impl Rejectable, field: &str, group: &str) -> Rejection {
     let message = format!("there is no GetVpnGroup `{group}` in this namespace");
     object.reject(field, Reason::GroupNotFound, message)
 }
 
 /// Returns the group that owns the key servers: the target of `keyServersFrom` if set, otherwise
 /// `group` itself.
-fn find_host<'a>(
+fn find_key_server_owner<'a>(
     groups: &[&'a GetVpnGroup],
     group: &'a GetVpnGroup,
 ) -> Result<&'a GetVpnGroup, Rejection> {
@@ -207,7 +213,7 @@ fn find_host<'a>(
     let host_name = &from.group_ref.name;
     let mut all = groups.iter().copied();
     let host = all.find(|other| references_group(&group.metadata, host_name, other));
-    let host = host.ok_or_else(|| not_found(group, field, host_name))?;
+    let host = host.ok_or_else(|| reject_for_missing_group(group, field, host_name))?;
     if host.spec.key_servers.is_none() {
         let message = format!(
             "`{host_name}` has no key servers of its own; reference a group that has `keyServers`"
@@ -219,7 +225,10 @@ fn find_host<'a>(
 
 /// Rejects a group that shares its key servers but has authorization disabled. Shared key servers
 /// need authorization rules for each group.
-fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec<Rejection>> {
+fn require_authorization_if_shared(
+    groups: &[&GetVpnGroup],
+    group: &GetVpnGroup,
+) -> Result<(), Vec<Rejection>> {
     let guest = groups.iter().find(|other| {
         let from = other.spec.key_servers_from.as_ref();
         from.is_some_and(|from| references_group(&other.metadata, &from.group_ref.name, group))
@@ -228,7 +237,7 @@ fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec
         Some(guest) if group.spec.authorization.mode == AuthorizationMode::Disabled => {
             let message = format!(
                 "may not be 'Disabled' while `{}` uses the same key servers; specify which members may join this group",
-                name(&guest.metadata)
+                name_or_empty(&guest.metadata)
             );
             let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
             Err(vec![group.reject(field, reason, message)])
@@ -249,7 +258,7 @@ fn reject_duplicate_group_ids(validation: &mut [GroupValidation<'_>]) {
         let (group, group_id) = (validation.group, validation.group.spec.group_id);
         let owner = *owners.entry((host, group_id)).or_insert(group);
         if !std::ptr::eq(owner, group) {
-            let owner = name(&owner.metadata);
+            let owner = name_or_empty(&owner.metadata);
             let message =
                 format!("group ID {group_id} is already used by `{owner}` on the same key servers");
             let rejection = group.reject("spec.groupID", Reason::GroupIdConflict, message);
@@ -278,9 +287,9 @@ fn check_key_server_order(member: &GroupMember, host: &GetVpnGroup) -> Result<()
 fn key_server_pod_labels<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup, Labels)> {
     let labels = |group: &&'a GetVpnGroup| {
         let mut labels = group.spec.key_servers.as_ref()?.pod_metadata.labels.clone();
-        let group_name = name(&group.metadata);
+        let group_name = name_or_empty(&group.metadata);
         labels.extend(labels::for_group(&group_name));
-        labels.extend(labels::key_servers(&group_name));
+        labels.extend(labels::for_key_server_pods(&group_name));
         Some((*group, labels))
     };
     groups.iter().filter_map(labels).collect()
@@ -301,10 +310,10 @@ fn check_selector(
         !match_labels.is_empty() && labels::contains_all(pod_labels, match_labels)
     });
     match matched {
-        Some((group, _)) if same_namespace(&member.metadata, &group.metadata) => {
+        Some((group, _)) if in_same_namespace(&member.metadata, &group.metadata) => {
             let message = format!(
                 "selects the key servers of `{}`; a key server cannot be a member: use labels that only members have",
-                name(&group.metadata)
+                name_or_empty(&group.metadata)
             );
             Err(member.reject(
                 "spec.podSelector.matchLabels",

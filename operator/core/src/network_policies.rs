@@ -28,11 +28,11 @@ use crate::lists::sorted_unique;
 use crate::services::parse_protocol;
 
 pub use crate::labels::Labels;
-pub use transport::companion_policy;
+pub use transport::build_vpn_traffic_policy;
 
 /// A pod with the data needed to evaluate NetworkPolicies.
 #[derive(Clone, Copy, Debug)]
-pub struct PolicyPod<'a> {
+pub struct NetworkPolicyPodInfo<'a> {
     pub pod: &'a Pod,
     pub addresses: &'a [IpAddr],
     /// The labels of the pod's namespace.
@@ -42,9 +42,9 @@ pub struct PolicyPod<'a> {
 /// Computes a pod's allowed ingress and egress from the NetworkPolicies in its namespace. `local`
 /// is the pod. `members` lists the member pods that peer selectors can match.
 pub fn allowed_traffic<'a>(
-    local: PolicyPod<'_>,
+    local: NetworkPolicyPodInfo<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
-    members: &[PolicyPod<'_>],
+    members: &[NetworkPolicyPodInfo<'_>],
 ) -> NetworkPolicies {
     let mut allowed = NetworkPolicies::default();
     for policy in policies {
@@ -59,12 +59,12 @@ pub fn allowed_traffic<'a>(
         let (ingress, egress) = policy_types(spec);
         if ingress {
             let rules = spec.ingress.iter().flatten();
-            let found = rules.flat_map(|rule| context.ingress(rule));
+            let found = rules.flat_map(|rule| context.resolve_ingress_rule(rule));
             allowed.ingress.get_or_insert_default().extend(found);
         }
         if egress {
             let rules = spec.egress.iter().flatten();
-            let found = rules.flat_map(|rule| context.egress(rule));
+            let found = rules.flat_map(|rule| context.resolve_egress_rule(rule));
             allowed.egress.get_or_insert_default().extend(found);
         }
     }
@@ -152,12 +152,12 @@ fn selector_matches(selector: Option<&LabelSelector>, object_labels: &Labels) ->
 
 /// The inputs for resolving NetworkPolicy rules: the selected pod and its possible peers.
 struct PolicyContext<'a> {
-    local: PolicyPod<'a>,
-    members: &'a [PolicyPod<'a>],
+    local: NetworkPolicyPodInfo<'a>,
+    members: &'a [NetworkPolicyPodInfo<'a>],
 }
 
 impl PolicyContext<'_> {
-    fn ingress(&self, rule: &NetworkPolicyIngressRule) -> Vec<Allowed> {
+    fn resolve_ingress_rule(&self, rule: &NetworkPolicyIngressRule) -> Vec<Allowed> {
         let rule_ports = rule.ports.as_deref().unwrap_or_default();
         // For ingress, named ports resolve against the local pod.
         let Some(ports) = resolve_ports(rule_ports, Some(self.local.pod)) else {
@@ -170,7 +170,7 @@ impl PolicyContext<'_> {
             .collect()
     }
 
-    fn egress(&self, rule: &NetworkPolicyEgressRule) -> Vec<Allowed> {
+    fn resolve_egress_rule(&self, rule: &NetworkPolicyEgressRule) -> Vec<Allowed> {
         let rule_ports = rule.ports.as_deref().unwrap_or_default();
         let peers = rule.to.as_deref().unwrap_or_default();
         let mut found = Vec::new();
@@ -223,8 +223,8 @@ impl PolicyContext<'_> {
 
     /// Returns the member pods that match a NetworkPolicy rule's peer list. An empty list matches
     /// all member pods.
-    fn selected_members(&self, peers: &[NetworkPolicyPeer]) -> Vec<&PolicyPod<'_>> {
-        let selects_pod = |peer: &NetworkPolicyPeer, member: &PolicyPod<'_>| {
+    fn selected_members(&self, peers: &[NetworkPolicyPeer]) -> Vec<&NetworkPolicyPodInfo<'_>> {
+        let selects_pod = |peer: &NetworkPolicyPeer, member: &NetworkPolicyPodInfo<'_>| {
             let metadata = &member.pod.metadata;
             selects_namespace(
                 self.local.pod,

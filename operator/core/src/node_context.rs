@@ -26,10 +26,10 @@ const CNI_ADDRESS_ANNOTATIONS: [&str; 7] = [
 
 /// The OVN-Kubernetes Node annotation that maps network names to the node's pod subnets. The
 /// kubelet sends from the second address of the `default` subnet.
-const OVN_SUBNETS: &str = "k8s.ovn.org/node-subnets";
+const OVN_SUBNETS_ANNOTATION: &str = "k8s.ovn.org/node-subnets";
 
 /// An annotation that Flannel sets on every node.
-const FLANNEL_BACKEND: &str = "flannel.alpha.coreos.com/backend-type";
+const FLANNEL_BACKEND_ANNOTATION: &str = "flannel.alpha.coreos.com/backend-type";
 
 /// Maximum number of next hops accepted from a pod.
 const MAX_NEXT_HOPS: usize = 8;
@@ -76,13 +76,13 @@ pub fn parse_next_hops(listed: &str) -> Vec<IpAddr> {
 /// * the probed pod's next hops, which the node uses as source addresses towards that pod
 ///
 /// Pod addresses, as identified by `is_pod`, are excluded.
-pub fn probe_sources(
+pub fn kubelet_probe_source_addresses(
     node: &Node,
     next_hops: &[IpAddr],
     is_pod: &dyn Fn(IpAddr) -> bool,
 ) -> Vec<IpAddr> {
     let mut found = status_addresses(node);
-    found.extend(first_addresses(node));
+    found.extend(first_pod_cidr_addresses(node));
     found.extend(ovn_management_addresses(node));
     found.extend(next_hops);
     let annotations = node.metadata.annotations.iter().flatten();
@@ -96,19 +96,19 @@ pub fn probe_sources(
 
 /// Returns the source addresses that `node` may use when sending to local or remote pods. Pod
 /// addresses, as identified by `is_pod`, are excluded.
-pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr> {
+pub fn node_source_addresses(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr> {
     // With Flannel, also include the network address of each pod CIDR. Flannel assigns that address
     // to the node's tunnel interface.
-    let has_flannel = labels::annotation(&node.metadata, FLANNEL_BACKEND).is_some();
+    let has_flannel = labels::annotation(&node.metadata, FLANNEL_BACKEND_ANNOTATION).is_some();
     let tunnels = pod_networks(node)
         .filter(|_| has_flannel)
         .map(|it| it.network());
-    probe_sources(node, &Vec::from_iter(tunnels), is_pod)
+    kubelet_probe_source_addresses(node, &Vec::from_iter(tunnels), is_pod)
 }
 
 /// Returns the first host address of each of the node's pod CIDRs. Depending on the CNI plugin,
 /// that address belongs to the node or to a pod.
-pub fn first_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+pub fn first_pod_cidr_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     pod_networks(node).filter_map(|network| nth_host(&network, 1))
 }
 
@@ -123,7 +123,7 @@ fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
 /// Returns the kubelet's source addresses under OVN-Kubernetes. The list is empty for other CNI
 /// plugins.
 fn ovn_management_addresses(node: &Node) -> Vec<IpAddr> {
-    let text = labels::annotation(&node.metadata, OVN_SUBNETS);
+    let text = labels::annotation(&node.metadata, OVN_SUBNETS_ANNOTATION);
     let networks = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
     // Accept both forms of the `default` entry: a single CIDR, or a list with one CIDR per IP
     // family.
@@ -150,10 +150,10 @@ fn nth_host(network: &IpNet, offset: u8) -> Option<IpAddr> {
 /// Returns the TCP ports of the pod's HTTP, gRPC and TCP probes and lifecycle hooks. Exec handlers
 /// do not use the network.
 pub fn probe_ports(pod: &Pod) -> Vec<u16> {
-    sorted_unique(containers(pod).flat_map(container_ports))
+    sorted_unique(containers(pod).flat_map(probe_and_hook_ports))
 }
 
-fn container_ports(container: &Container) -> Vec<u16> {
+fn probe_and_hook_ports(container: &Container) -> Vec<u16> {
     let named = container.ports.as_deref().unwrap_or_default();
     let probes = [
         &container.startup_probe,

@@ -24,12 +24,12 @@ use crate::lists::join;
 pub use authorization::restrict_to_namespaces;
 
 /// Default window for time-based anti-replay, in milliseconds.
-const DEFAULT_WINDOW_MS: u32 = 5_000;
+const DEFAULT_ANTI_REPLAY_WINDOW_MS: u32 = 5_000;
 /// Name of the implicit rule that exempts multicast rekeys from ESP encryption.
-pub const REKEY_EXEMPTION: &str = "implicit.rekey-address";
+pub const REKEY_EXEMPTION_RULE_NAME: &str = "implicit.rekey-address";
 /// Name prefix of the rules that the operator adds. User-defined names cannot contain a dot, so
 /// they cannot collide.
-const IMPLICIT_PREFIX: &str = "implicit.";
+const IMPLICIT_RULE_NAME_PREFIX: &str = "implicit.";
 
 /// An error converting resources into a group policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,11 +61,11 @@ pub enum BuildError {
 /// has validated.
 pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let spec = &validated.group.spec;
-    let rekey = rekey_policy(validated)?;
+    let rekey = build_rekey_policy(validated)?;
     let mut associations = validated
         .associations
         .iter()
-        .map(|association| security_association(validated, association))
+        .map(|association| build_sa_policy(validated, association))
         .collect::<Result<Vec<_>, _>>()?;
     // A rekey must never be encrypted with the traffic keys that it delivers, so the first rule
     // exempts the rekey address.
@@ -91,8 +91,8 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
             "traffic.deactivationDelaySeconds",
             spec.traffic.deactivation_delay_seconds,
         )?,
-        authorization: authorization::authorization(validated.group)?,
-        registration: registration::policy(&spec.registration)?,
+        authorization: authorization::build_authorization(validated.group)?,
+        registration: registration::build_registration_policy(&spec.registration)?,
         rekey,
         security_associations: associations,
     };
@@ -126,7 +126,7 @@ pub struct PolicySummary {
 }
 
 /// Summarizes `policy` for the group's status.
-pub fn summary(policy: &GroupPolicy) -> PolicySummary {
+pub fn summarize(policy: &GroupPolicy) -> PolicySummary {
     let permits = policy.rules().filter(|rule| rule.action == Action::Permit);
     let permit_rules = permits.count();
     PolicySummary {
@@ -134,7 +134,7 @@ pub fn summary(policy: &GroupPolicy) -> PolicySummary {
         security_associations: 2 * permit_rules,
         implicit_rules: policy
             .rules()
-            .filter(|rule| rule.name.starts_with(IMPLICIT_PREFIX))
+            .filter(|rule| rule.name.starts_with(IMPLICIT_RULE_NAME_PREFIX))
             .count(),
         revision: revision(policy),
         gdoi_losses: policy.gdoi_losses(),
@@ -176,7 +176,7 @@ fn rekey_exemption_rule(address: IpAddr) -> Rule {
         IpAddr::V6(_) => IpNet::V6(ipnet::Ipv6Net::default()),
     };
     Rule {
-        name: REKEY_EXEMPTION.to_owned(),
+        name: REKEY_EXEMPTION_RULE_NAME.to_owned(),
         action: Action::Deny,
         protocol: Some(17),
         source: any,
@@ -186,7 +186,7 @@ fn rekey_exemption_rule(address: IpAddr) -> Rule {
     }
 }
 
-fn rekey_policy(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, BuildError> {
+fn build_rekey_policy(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, BuildError> {
     let rekey = &validated.group.spec.rekey;
     let transport = match rekey.transport {
         Transport::Unicast => RekeyTransport::Unicast,
@@ -231,7 +231,7 @@ fn rekey_policy(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, BuildErro
     })
 }
 
-fn security_association(
+fn build_sa_policy(
     validated: &ValidatedGroup<'_>,
     association: &SecurityAssociation,
 ) -> Result<SecurityAssociationPolicy, BuildError> {
@@ -288,6 +288,6 @@ fn anti_replay_window_ms(association: &SecurityAssociation) -> Result<u32, Build
     match (anti_replay.window_seconds, anti_replay.window_milliseconds) {
         (Some(seconds), _) => seconds_to_millis("antiReplay.windowSeconds", seconds),
         (None, Some(window)) => convert_int("antiReplay.windowMilliseconds", window),
-        (None, None) => Ok(DEFAULT_WINDOW_MS),
+        (None, None) => Ok(DEFAULT_ANTI_REPLAY_WINDOW_MS),
     }
 }

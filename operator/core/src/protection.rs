@@ -13,21 +13,21 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 
-use crate::labels::{self, POD_SECURITY};
-use crate::network_policies::companion_policy;
+use crate::labels::{self, POD_SECURITY_ENFORCE_LABEL};
+use crate::network_policies::build_vpn_traffic_policy;
 use crate::selection;
 use crate::sharing::{self, GroupKey};
 
 /// The name of the default group, which is in the operator's namespace.
-pub const DEFAULT_GROUP: &str = "cluster";
+pub const DEFAULT_GROUP_NAME: &str = "cluster";
 
 /// The name of the GroupMember in each protected namespace.
-pub const DEFAULT_MEMBER: &str = "protected";
+pub const DEFAULT_GROUP_MEMBER_NAME: &str = "protected";
 
 /// Label on the resources created by `kubectl getvpn protect`, or by the operator for a namespace
 /// labelled `protect`. Namespaces are added to a group's `allowedNamespaces` automatically only if
 /// the group has this label.
-pub const CREATED_BY: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
+pub const CREATED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
 
 const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
@@ -68,7 +68,7 @@ pub fn has_dns_label_chars(text: &str) -> bool {
 /// The settings for encrypting whole namespaces: which group to join, and whether to use sidecars
 /// or node agents.
 #[derive(Debug)]
-pub struct ProtectionPlan {
+pub struct NamespaceProtection {
     pub group: GroupName,
     /// The group, if it exists already.
     pub existing: Option<GetVpnGroup>,
@@ -76,10 +76,10 @@ pub struct ProtectionPlan {
     pub operator_namespace: String,
 }
 
-impl ProtectionPlan {
+impl NamespaceProtection {
     /// Checks whether encryption can be enabled for a whole namespace. `members` lists the
     /// namespace's existing GroupMembers. Returns one message per problem, including the remedy.
-    pub fn check<'a>(
+    pub fn check_prerequisites<'a>(
         &self,
         namespace: &ObjectMeta,
         members: impl IntoIterator<Item = &'a GroupMember>,
@@ -92,11 +92,11 @@ impl ProtectionPlan {
                 "`{name}` is a system namespace, whose pods must start without getvpn; leave it out"
             ));
         }
-        if let Some(level) =
-            labels::get(namespace, POD_SECURITY).filter(|it| *it != "privileged" && has_sidecars)
+        if let Some(level) = labels::get(namespace, POD_SECURITY_ENFORCE_LABEL)
+            .filter(|it| *it != "privileged" && has_sidecars)
         {
             problems.push(format!(
-                "namespace `{name}` enforces Pod Security `{level}`, which refuses the sidecar; use node agents, or label it `{POD_SECURITY}=privileged`"
+                "namespace `{name}` enforces Pod Security `{level}`, which refuses the sidecar; use node agents, or label it `{POD_SECURITY_ENFORCE_LABEL}=privileged`"
             ));
         }
         if let Some(existing) = &self.existing {
@@ -106,23 +106,24 @@ impl ProtectionPlan {
                 ));
             }
             if self.managed_namespaces().is_none()
-                && !sharing::allows(existing, name, labels::get_all(namespace))
+                && !sharing::allows_namespace(existing, name, labels::get_all(namespace))
             {
                 problems.push(format!(
                     "GetVpnGroup `{group}` does not allow namespace `{name}`; ask its owner to add it to `spec.allowedNamespaces`"
                 ));
             }
-            if has_sidecars && sharing::requires_node(existing, name) {
+            if has_sidecars && sharing::requires_node_agent(existing, name) {
                 problems.push(format!("GetVpnGroup `{group}` allows `{name}` only through node agents; use those, or change its `spec.allowedNamespaces.placement`"));
             }
         }
-        let conflicts = |member: &&GroupMember| match selection::name(member) == DEFAULT_MEMBER {
-            true => {
-                GroupKey::from_member(member).to_string() != group.to_string()
-                    || member.spec.placement != self.placement
-            }
-            false => member.spec.pod_selector.is_some(),
-        };
+        let conflicts =
+            |member: &&GroupMember| match selection::name(member) == DEFAULT_GROUP_MEMBER_NAME {
+                true => {
+                    GroupKey::from_member(member).to_string() != group.to_string()
+                        || member.spec.placement != self.placement
+                }
+                false => member.spec.pod_selector.is_some(),
+            };
         if let Some(other) = members.into_iter().find(conflicts) {
             problems.push(format!(
                 "namespace `{name}` already has the GroupMember `{}`; edit that one, or remove it first",
@@ -138,7 +139,7 @@ impl ProtectionPlan {
 
     /// Returns the merge patch that makes the existing group allow `namespaces`, or `None` if no
     /// patch is needed.
-    pub fn allow_patch(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
+    pub fn build_allow_namespaces_patch(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
         let (group, listed) = (self.existing.as_ref()?, self.managed_namespaces()?);
         let names = &listed | namespaces;
         let allowed = match group.spec.allowed_namespaces {
@@ -154,7 +155,11 @@ impl ProtectionPlan {
 
     /// Returns a new GetVpnGroup and its SecurityAssociation. The group ID is derived from
     /// `random`.
-    pub fn group_resources(&self, namespaces: &BTreeSet<String>, random: [u8; 4]) -> [Value; 2] {
+    pub fn build_group_manifests(
+        &self,
+        namespaces: &BTreeSet<String>,
+        random: [u8; 4],
+    ) -> [Value; 2] {
         let GroupName { namespace, name } = &self.group;
         let group = json!({
             "groupID": u32::from_be_bytes(random) >> 1,
@@ -172,20 +177,20 @@ impl ProtectionPlan {
             "rules": [{ "name": "members", "action": "Permit", "between": "Members" }],
         });
         [
-            resource("GetVpnGroup", namespace, name, &group),
-            resource("SecurityAssociation", namespace, name, &association),
+            build_manifest("GetVpnGroup", namespace, name, &group),
+            build_manifest("SecurityAssociation", namespace, name, &association),
         ]
     }
 
     /// Builds the manifest of a GroupMember that selects all pods in a namespace.
-    pub fn member(&self, namespace: &str) -> Value {
+    pub fn build_group_member_manifest(&self, namespace: &str) -> Value {
         let spec = json!({
             "groupRef": { "name": self.group.name, "namespace": self.group.namespace },
             "podSelector": {},
             "placement": self.placement,
             "networkPolicies": "Enforce",
         });
-        resource("GroupMember", namespace, DEFAULT_MEMBER, &spec)
+        build_manifest("GroupMember", namespace, DEFAULT_GROUP_MEMBER_NAME, &spec)
     }
 }
 
@@ -211,7 +216,7 @@ pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
 
 /// Returns whether the object has the [`CREATED_BY_LABEL`].
 pub fn is_created_by_protect(object: &ObjectMeta) -> bool {
-    let (label, value) = CREATED_BY;
+    let (label, value) = CREATED_BY_LABEL;
     labels::get(object, label) == Some(value)
 }
 
@@ -226,7 +231,7 @@ pub fn managed_namespace_names(group: &GetVpnGroup) -> Option<BTreeSet<String>> 
 
 /// Builds the merge patch that removes `namespace` from the group's `allowedNamespaces.names`.
 /// Returns `None` if [`managed_namespace_names`] does not include the namespace.
-pub fn disallow_patch(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
+pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
     let mut names = managed_namespace_names(group)?;
     names.take(namespace)?;
     let has_selector = group.spec.allowed_namespaces.as_ref()?.selector.is_some();
@@ -249,10 +254,10 @@ fn allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value {
 
 /// Builds a NetworkPolicy that allows the encrypted packets that `policy` would block. The new
 /// object is owned by `policy`, so both are deleted together.
-pub fn transport_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
-    let mut transport = companion_policy(policy)?;
+pub fn build_owned_vpn_traffic_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
+    let mut transport = build_vpn_traffic_policy(policy)?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());
-    transport_labels.extend(labels::from_pairs(&[CREATED_BY]));
+    transport_labels.extend(labels::from_pairs(&[CREATED_BY_LABEL]));
     transport.metadata.owner_references = Some(vec![OwnerReference {
         api_version: "networking.k8s.io/v1".to_owned(),
         kind: "NetworkPolicy".to_owned(),
@@ -263,8 +268,8 @@ pub fn transport_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     Some(transport)
 }
 
-fn resource(kind: &str, namespace: &str, name: &str, spec: &Value) -> Value {
-    let (label, value) = CREATED_BY;
+fn build_manifest(kind: &str, namespace: &str, name: &str, spec: &Value) -> Value {
+    let (label, value) = CREATED_BY_LABEL;
     let metadata = json!({ "name": name, "namespace": namespace, "labels": { label: value } });
     json!({ "apiVersion": "getvpn.dev/v1alpha1", "kind": kind, "metadata": metadata, "spec": spec })
 }

@@ -37,7 +37,7 @@ pub struct Rule {
 pub const GROUP_MEMBER_CRD: &str = "groupmembers.getvpn.dev";
 
 /// Name of the operator's leader election Lease.
-pub const LEASE: &str = "getvpn-operator";
+pub const LEADER_LEASE_NAME: &str = "getvpn-operator";
 
 /// Name of the Secret that holds the operator's CA and TLS server certificate. The webhook and the
 /// enrolment endpoint both use this certificate.
@@ -289,7 +289,7 @@ pub const RULES: &[Rule] = &[
         scope: Scope::Own,
         group: "coordination.k8s.io",
         resources: &["leases"],
-        names: &[LEASE],
+        names: &[LEADER_LEASE_NAME],
         verbs: &["get", "patch"],
         reason: "acquires and renews the leader election Lease",
     },

@@ -80,7 +80,7 @@ impl Rejection {
 }
 
 /// A custom resource that validation can reject.
-pub(crate) trait Reject {
+pub(crate) trait Rejectable {
     /// Returns the resource's kind and metadata.
     fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta);
 
@@ -96,19 +96,19 @@ pub(crate) trait Reject {
     }
 }
 
-impl Reject for GetVpnGroup {
+impl Rejectable for GetVpnGroup {
     fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta) {
         ("GetVpnGroup", &self.metadata)
     }
 }
 
-impl Reject for SecurityAssociation {
+impl Rejectable for SecurityAssociation {
     fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta) {
         ("SecurityAssociation", &self.metadata)
     }
 }
 
-impl Reject for GroupMember {
+impl Rejectable for GroupMember {
     fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta) {
         ("GroupMember", &self.metadata)
     }

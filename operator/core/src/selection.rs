@@ -11,13 +11,13 @@ use crate::{labels, sharing};
 
 /// Condition type that marks the GroupMember of a gateway or VM. Once set, it stays until the
 /// GroupMember is deleted.
-pub const GATEWAY: &str = "Gateway";
+pub const CONDITION_GATEWAY: &str = "Gateway";
 
 /// Returns whether `member` represents a gateway or VM.
 pub fn is_gateway(member: &GroupMember) -> bool {
     let status = member.status.as_ref();
     member.spec.pod_selector.is_none()
-        && status.is_some_and(|it| is_condition_true(&it.conditions, GATEWAY))
+        && status.is_some_and(|it| is_condition_true(&it.conditions, CONDITION_GATEWAY))
 }
 
 /// The labels and annotations by which a pod is selected.
@@ -38,7 +38,7 @@ impl<'a> PodLabels<'a> {
     /// Returns the GroupMember names in the pod's annotation, in order and without duplicates.
     pub fn annotated_members(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
-        let text = self.annotations.get(labels::GROUP_MEMBERS);
+        let text = self.annotations.get(labels::GROUP_MEMBERS_ANNOTATION);
         for name in text.map(String::as_str).unwrap_or_default().split(',') {
             let name = name.trim();
             if !name.is_empty() && !names.contains(&name) {
@@ -58,7 +58,8 @@ pub fn has_membership_label(pod: &Pod, member: &str) -> bool {
 pub fn is_injectable(pod: PodLabels<'_>) -> bool {
     let has_label =
         |label: &str, value: &str| pod.labels.get(label).map(String::as_str) == Some(value);
-    !has_label(labels::INJECT, labels::DISABLED) && !has_label(labels::ROLE, labels::KEY_SERVER)
+    !has_label(labels::POD_INJECT_LABEL, labels::INJECT_DISABLED)
+        && !has_label(labels::ROLE_LABEL, labels::ROLE_KEY_SERVER)
 }
 
 /// An index of a namespace's GroupMembers that finds the matches for a pod without a full scan.
@@ -121,14 +122,14 @@ impl<'a> SelectorIndex<'a> {
             let Some(member) = self.get(name) else {
                 return Err(format!(
                     "the annotation `{}` names GroupMember `{}`, which is not in this namespace; create it first, or correct the name",
-                    labels::GROUP_MEMBERS,
+                    labels::GROUP_MEMBERS_ANNOTATION,
                     sanitize_name(name)
                 ));
             };
             if is_gateway(member) {
                 return Err(format!(
                     "the annotation `{}` names GroupMember `{name}`, which belongs to a gateway or VM; create a separate GroupMember for pods",
-                    labels::GROUP_MEMBERS,
+                    labels::GROUP_MEMBERS_ANNOTATION,
                 ));
             }
             matched.push(member);

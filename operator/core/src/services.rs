@@ -25,8 +25,8 @@ use crate::labels;
 use crate::lists::sorted_unique;
 
 pub use node_ports::node_port_flows;
-pub use ports::{FeedService, feed_services};
-pub use rules::{ALL_NETWORKS, node_translated_addresses, rule_networks};
+pub use ports::{FeedService, build_feed_services};
+pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};
 
 /// The label that links an EndpointSlice to its Service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -84,7 +84,7 @@ struct CandidatePort {
     node_port: Option<u16>,
     /// The endpoints behind this Service port. The `frontends` field of `feed::Port` is unused here
     /// and stays empty.
-    backends: feed::Port,
+    backends: feed::PortMapping,
 }
 
 /// Finds the Services in one namespace for which members perform DNAT. A Service qualifies in any
@@ -97,7 +97,7 @@ struct CandidatePort {
 ///
 /// The last three cases can apply to a Service without endpoints. Members must not leave DNAT for
 /// such a Service to the node, because the node may learn of a new endpoint first.
-pub fn candidates(
+pub fn find_services_for_dnat(
     services: &[&Service],
     slices: &[&EndpointSlice],
     pods: &[MemberPod<'_>],
@@ -122,7 +122,7 @@ pub fn candidates(
                     && rules::covers_service(networks, &addresses(service), &endpoints)
             };
             (targets_members || covered_by_rules())
-                .then(|| candidate(service, slices, targets_members))
+                .then(|| parse_service(service, slices, targets_members))
                 .flatten()
         })
         .collect();
@@ -170,7 +170,7 @@ fn may_target_members(service: &Service, pods: &[MemberPod<'_>], members: &[&Gro
         })
 }
 
-fn candidate(
+fn parse_service(
     service: &Service,
     slices: &[&EndpointSlice],
     targets_members: bool,
@@ -193,7 +193,7 @@ fn candidate(
         .ports
         .iter()
         .flatten()
-        .filter_map(|port| candidate_port(port, slices))
+        .filter_map(|port| parse_service_port(port, slices))
         .collect();
     ports.sort_by_key(|port| (port.protocol, port.port));
     Some(ServiceCandidate {
@@ -246,7 +246,7 @@ pub fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
     all.filter_map(|address| address.parse().ok()).collect()
 }
 
-fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePort> {
+fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePort> {
     let protocol = parse_protocol(port.protocol.as_deref())?;
     let name = port.name.as_deref().unwrap_or_default();
     let mut endpoints: Vec<feed::Endpoint> = Vec::new();
@@ -259,8 +259,7 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
             continue;
         };
         let slice_endpoints = slice.endpoints.iter();
-        endpoints
-            .extend(slice_endpoints.flat_map(|endpoint| candidate_endpoints(endpoint, target)));
+        endpoints.extend(slice_endpoints.flat_map(|endpoint| parse_endpoint(endpoint, target)));
     }
     // An endpoint can briefly appear in two slices. Keep one entry, which is ready if either slice
     // reports it as ready.
@@ -270,14 +269,14 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
         protocol,
         port: port_number(port.port)?,
         node_port: port.node_port.and_then(port_number),
-        backends: feed::Port {
+        backends: feed::PortMapping {
             frontends: BTreeSet::new(),
             endpoints: endpoints.into_iter().collect(),
         },
     })
 }
 
-fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoint> {
+fn parse_endpoint(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoint> {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
     // In the EndpointSlice API, an unset `ready` means true, and an unset `serving` defaults to
     // `ready`.
@@ -293,11 +292,11 @@ fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoin
     let hints = endpoint.hints.clone().unwrap_or_default();
     let zones = hints.for_zones.into_iter().flatten();
     let nodes = hints.for_nodes.into_iter().flatten();
-    let hints = feed::Hints {
+    let hints = feed::TopologyHints {
         zones: zones.map(|zone| zone.name).collect(),
         nodes: nodes.map(|node| node.name).collect(),
     };
-    let hints = (hints != feed::Hints::default()).then(|| Box::new(hints));
+    let hints = (hints != feed::TopologyHints::default()).then(|| Box::new(hints));
     endpoint
         .addresses
         .iter()
@@ -329,7 +328,7 @@ pub(crate) fn port_number(port: i32) -> Option<u16> {
 ///
 /// `node_translated` lists Service addresses whose DNAT is left to the node. Those Services are
 /// omitted unless they target member pods.
-pub fn for_location(
+pub fn resolve_for_pod_location(
     candidates: &[ServiceCandidate],
     location: &PodLocation,
     node_translated: &[IpAddr],
@@ -389,7 +388,7 @@ fn select_endpoints(
         .collect()
 }
 
-/// Resolves a numeric or named port. Names are looked up in `container_ports`.
+/// Resolves a numeric or named port. Names are looked up in `probe_and_hook_ports`.
 pub(crate) fn resolve_port(port: &IntOrString, container_ports: &[ContainerPort]) -> Option<u16> {
     match port {
         IntOrString::Int(number) => port_number(*number),

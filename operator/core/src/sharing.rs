@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::core::SelectorExt;
 
 use crate::labels::Labels;
-use crate::rejection::{Reason, Reject as _, Rejection};
+use crate::rejection::{Reason, Rejectable as _, Rejection};
 
 /// The namespace and name of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +54,7 @@ impl<'a> GroupKey<'a> {
     ///
     /// The name is `NAME` for a group in the same namespace, and `NAMESPACE.NAME` otherwise. The
     /// two forms cannot collide, because group names cannot contain a dot.
-    pub fn directory(self, namespace: &str) -> String {
+    pub fn credentials_directory_name(self, namespace: &str) -> String {
         if self.namespace == namespace {
             self.name.to_owned()
         } else {
@@ -107,19 +107,19 @@ fn effective_allowed_namespaces(group: &GetVpnGroup) -> Option<&AllowedNamespace
 }
 
 /// Returns whether pods of `namespace`, which has these labels, may join the group.
-pub fn allows(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
-    allows_if(group, namespace, |selector| {
+pub fn allows_namespace(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
+    allows_namespace_with_matcher(group, namespace, |selector| {
         crate::labels::selector(selector).matches(labels)
     })
 }
 
 /// Like [`allows_namespace`], but assumes that the group's namespace selector matches. Used for
 /// manifest files, where namespace labels are unknown.
-pub(crate) fn may_allow(group: &GetVpnGroup, namespace: &str) -> bool {
-    allows_if(group, namespace, |_| true)
+pub(crate) fn could_allow_namespace(group: &GetVpnGroup, namespace: &str) -> bool {
+    allows_namespace_with_matcher(group, namespace, |_| true)
 }
 
-fn allows_if(
+fn allows_namespace_with_matcher(
     group: &GetVpnGroup,
     namespace: &str,
     selects: impl Fn(&LabelSelector) -> bool,
@@ -134,7 +134,7 @@ fn allows_if(
 
 /// Returns the namespaces whose members the key servers must accept, or `None` for no restriction.
 /// `known` lists all namespaces with their labels.
-pub fn admitted_namespaces<'a>(
+pub fn authorized_namespaces<'a>(
     group: &GetVpnGroup,
     known: impl IntoIterator<Item = (&'a str, &'a Labels)>,
 ) -> Option<BTreeSet<String>> {
@@ -146,14 +146,14 @@ pub fn admitted_namespaces<'a>(
     let named = allowed.into_iter().flat_map(|it| it.names.iter().flatten());
     let selected = known
         .into_iter()
-        .filter(|(name, labels)| allows(group, name, labels))
+        .filter(|(name, labels)| allows_namespace(group, name, labels))
         .map(|(name, _)| name.to_owned());
     let own = GroupKey::from_group(group).namespace.to_owned();
     Some(named.cloned().chain(selected).chain([own]).collect())
 }
 
 /// Returns whether the group requires pods in `namespace` to use node agents instead of sidecars.
-pub fn requires_node(group: &GetVpnGroup, namespace: &str) -> bool {
+pub fn requires_node_agent(group: &GetVpnGroup, namespace: &str) -> bool {
     GroupKey::from_group(group).namespace != namespace
         && effective_allowed_namespaces(group)
             .is_some_and(|allowed| allowed.placement == MemberPlacement::Node)
@@ -174,7 +174,7 @@ pub(crate) fn check_cross_namespace_ref<'a>(
         );
         return Err(member.reject("spec.groupRef.namespace", Reason::NotAllowed, message));
     };
-    if requires_node(group, own) && member.spec.placement != MemberPlacement::Node {
+    if requires_node_agent(group, own) && member.spec.placement != MemberPlacement::Node {
         let message = format!(
             "GetVpnGroup `{key}` allows other namespaces only through node agents; set 'Node'"
         );

@@ -8,17 +8,17 @@ const CA_DIRECTORY: &str = "/run/getvpn/collector";
 const CA_FILE: &str = "ca.crt";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Collector {
+pub struct TraceCollector {
     pub endpoint: String,
     /// Name of the ConfigMap whose `ca.crt` holds the trace collector's CA bundle. Each pod reads
     /// it from the pod's own namespace. If `None`, the public root CAs are trusted.
     pub ca_config_map: Option<String>,
 }
 
-impl Collector {
+impl TraceCollector {
     /// Returns the environment variables that set the collector's endpoint and identify the sending
     /// pod. `namespace` and `pod` may reference earlier variables as `$(NAME)`.
-    pub(crate) fn environment(&self, namespace: &str, pod: &str) -> Vec<(&'static str, String)> {
+    pub(crate) fn env_vars(&self, namespace: &str, pod: &str) -> Vec<(&'static str, String)> {
         let mut variables = vec![
             ("OTEL_EXPORTER_OTLP_ENDPOINT", self.endpoint.clone()),
             (

@@ -8,7 +8,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// Summarizes the first certificate in `pem`, or returns `None` if it cannot be parsed. `ca` is the
 /// PEM certificate of the current CA.
 pub fn inspect_certificate(pem: &str, ca: &str) -> Option<ExistingCertificate> {
-    let found = pem::certificates(pem.as_bytes(), "tls.crt").ok()?;
+    let found = pem::parse_certificates(pem.as_bytes(), "tls.crt").ok()?;
     let (_, certificate) = X509Certificate::from_der(found.first()?).ok()?;
     let names = certificate.subject_alternative_name().ok()?;
     let names = names.iter().flat_map(|names| &names.value.general_names);
@@ -31,7 +31,7 @@ pub fn inspect_certificate(pem: &str, ca: &str) -> Option<ExistingCertificate> {
 /// (RFC 5280 §4.2.1.1). Comparing names is not enough, because a recreated CA has the same name and
 /// a new key.
 fn has_issuer_key_id(certificate: &X509Certificate<'_>, ca: &str) -> bool {
-    let found = pem::certificates(ca.as_bytes(), "ca.crt").unwrap_or_default();
+    let found = pem::parse_certificates(ca.as_bytes(), "ca.crt").unwrap_or_default();
     let Some(Ok((_, ca))) = found.first().map(|der| X509Certificate::from_der(der)) else {
         return false;
     };

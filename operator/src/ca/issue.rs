@@ -14,13 +14,13 @@ use zeroize::Zeroizing;
 /// Lifetime of a CA certificate: ten years.
 const CA_LIFETIME_SECONDS: u64 = 10 * 365 * 24 * 3600;
 /// Allowed clock skew. The `notBefore` of every certificate is backdated by this much.
-const CLOCK_SKEW: Duration = Duration::from_secs(300);
+const ALLOWED_CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// Organization (O) in every certificate subject.
 const ORGANIZATION: &str = "getvpn";
 
 /// An error from issuing a certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum IssueError {
+pub enum IssuanceError {
     /// The CSR cannot be parsed, or its signature is invalid.
     #[error("invalid certificate request: {0}")]
     InvalidRequest(String),
@@ -75,8 +75,8 @@ impl Ca {
     pub fn generate(
         common_name: &str,
         now: Duration,
-    ) -> Result<(String, Zeroizing<String>), IssueError> {
-        let mut parameters = base_params(common_name, None, now, CA_LIFETIME_SECONDS);
+    ) -> Result<(String, Zeroizing<String>), IssuanceError> {
+        let mut parameters = build_base_params(common_name, None, now, CA_LIFETIME_SECONDS);
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate()?;
@@ -84,9 +84,9 @@ impl Ca {
         Ok((certificate, Zeroizing::new(key.serialize_pem())))
     }
 
-    /// Loads a CA from a PEM certificate and key. Fails with [`IssueError::Rcgen`] if either cannot
-    /// be parsed.
-    pub fn load(certificate: &str, key: &str) -> Result<Self, IssueError> {
+    /// Loads a CA from a PEM certificate and key. Fails with [`IssuanceError::Rcgen`] if either
+    /// cannot be parsed.
+    pub fn load(certificate: &str, key: &str) -> Result<Self, IssuanceError> {
         let key = KeyPair::from_pem(key)?;
         Ok(Self {
             certificate: certificate.to_owned(),
@@ -99,7 +99,7 @@ impl Ca {
         &self.certificate
     }
 
-    /// Issues a certificate for a newly generated key. Fails with [`IssueError::Rcgen`] if a DNS
+    /// Issues a certificate for a newly generated key. Fails with [`IssuanceError::Rcgen`] if a DNS
     /// name is malformed.
     pub fn issue(
         &self,
@@ -107,8 +107,8 @@ impl Ca {
         usage: CertificateUsage,
         lifetime: Duration,
         now: Duration,
-    ) -> Result<IssuedCertificate, IssueError> {
-        let parameters = end_entity_params(subject, usage, lifetime, now)?;
+    ) -> Result<IssuedCertificate, IssuanceError> {
+        let parameters = build_end_entity_params(subject, usage, lifetime, now)?;
         let key = KeyPair::generate()?;
         let certificate = parameters.signed_by(&key, &self.issuer)?;
         Ok(IssuedCertificate {
@@ -131,8 +131,11 @@ impl Ca {
             dns_names,
         };
         let issued = self.issue(&subject, usage, lifetime, runtime::clock::since_epoch())?;
-        let chain = pem::certificates(issued.certificate.as_bytes(), "tls.crt")?;
-        Ok((chain, pem::private_key(issued.key.as_bytes(), "tls.key")?))
+        let chain = pem::parse_certificates(issued.certificate.as_bytes(), "tls.crt")?;
+        Ok((
+            chain,
+            pem::parse_private_key(issued.key.as_bytes(), "tls.key")?,
+        ))
     }
 
     /// Signs a CSR (PKCS#10, PEM) whose only subject alternative name is the DNS name `identity`.
@@ -144,14 +147,14 @@ impl Ca {
         unit: &str,
         lifetime: Duration,
         now: Duration,
-    ) -> Result<String, IssueError> {
+    ) -> Result<String, IssuanceError> {
         let request = CertificateSigningRequestParams::from_pem(request)
-            .map_err(|error| IssueError::InvalidRequest(error.to_string()))?;
+            .map_err(|error| IssuanceError::InvalidRequest(error.to_string()))?;
         let requested = &request.params.subject_alt_names;
         let name_matches =
             matches!(requested.as_slice(), [SanType::DnsName(name)] if name.as_str() == identity);
         if !name_matches {
-            return Err(IssueError::NameMismatch {
+            return Err(IssuanceError::NameMismatch {
                 expected: identity.to_owned(),
                 requested: format!("a different list of {} name(s)", requested.len()),
             });
@@ -161,7 +164,7 @@ impl Ca {
             organizational_unit: unit.to_owned(),
             dns_names: vec![identity.to_owned()],
         };
-        let parameters = end_entity_params(&subject, CertificateUsage::Peer, lifetime, now)?;
+        let parameters = build_end_entity_params(&subject, CertificateUsage::Peer, lifetime, now)?;
         let certificate = parameters.signed_by(&request.public_key, &self.issuer)?;
         Ok(certificate.pem())
     }
@@ -169,20 +172,20 @@ impl Ca {
 
 /// Returns the single DNS name in a CSR (PKCS#10, PEM).
 ///
-/// Fails with [`IssueError::InvalidRequest`] if the CSR is malformed, has an invalid signature, or
-/// does not contain exactly one name of type DNS.
-pub fn requested_name(request: &str) -> Result<String, IssueError> {
+/// Fails with [`IssuanceError::InvalidRequest`] if the CSR is malformed, has an invalid signature,
+/// or does not contain exactly one name of type DNS.
+pub fn parse_csr_dns_name(request: &str) -> Result<String, IssuanceError> {
     let request = CertificateSigningRequestParams::from_pem(request)
-        .map_err(|error| IssueError::InvalidRequest(error.to_string()))?;
+        .map_err(|error| IssuanceError::InvalidRequest(error.to_string()))?;
     match request.params.subject_alt_names.as_slice() {
         [SanType::DnsName(name)] => Ok(name.as_str().to_owned()),
-        _ => Err(IssueError::InvalidRequest(
+        _ => Err(IssuanceError::InvalidRequest(
             "expected exactly one DNS name and no other subject alternative names".to_owned(),
         )),
     }
 }
 
-fn base_params(
+fn build_base_params(
     common_name: &str,
     unit: Option<&str>,
     now: Duration,
@@ -197,19 +200,19 @@ fn base_params(
     name.push(DnType::CommonName, common_name);
     parameters.distinguished_name = name;
     let epoch = date_time_ymd(1970, 1, 1);
-    parameters.not_before = epoch + now.saturating_sub(CLOCK_SKEW);
+    parameters.not_before = epoch + now.saturating_sub(ALLOWED_CLOCK_SKEW);
     parameters.not_after = epoch + now.saturating_add(Duration::from_secs(seconds));
     parameters
 }
 
-fn end_entity_params(
+fn build_end_entity_params(
     subject: &Subject,
     usage: CertificateUsage,
     lifetime: Duration,
     now: Duration,
-) -> Result<CertificateParams, IssueError> {
+) -> Result<CertificateParams, IssuanceError> {
     let unit = Some(subject.organizational_unit.as_str());
-    let mut parameters = base_params(&subject.common_name, unit, now, lifetime.as_secs());
+    let mut parameters = build_base_params(&subject.common_name, unit, now, lifetime.as_secs());
     for name in &subject.dns_names {
         let name = SanType::DnsName(name.as_str().try_into()?);
         parameters.subject_alt_names.push(name);
@@ -248,7 +251,7 @@ mod tests {
         request.pem().expect("PEM")
     }
 
-    fn sign(names: &[&str]) -> Result<String, IssueError> {
+    fn sign(names: &[&str]) -> Result<String, IssuanceError> {
         let lifetime = Duration::from_secs(3600);
         test_ca().sign_request(&request(names), IDENTITY, "wan.voice", lifetime, NOW)
     }
@@ -280,7 +283,7 @@ mod tests {
             &["10.0.0.1"],
         ] {
             assert!(
-                matches!(sign(names), Err(IssueError::NameMismatch { .. })),
+                matches!(sign(names), Err(IssuanceError::NameMismatch { .. })),
                 "{names:?}"
             );
         }
@@ -288,7 +291,7 @@ mod tests {
 
     #[test]
     fn requested_name_requires_exactly_one_dns_name() {
-        let name = |names: &[&str]| requested_name(&request(names)).ok();
+        let name = |names: &[&str]| parse_csr_dns_name(&request(names)).ok();
         assert_eq!(name(&[IDENTITY]).as_deref(), Some(IDENTITY));
         for names in [&[][..], &[IDENTITY, IDENTITY], &["10.0.0.1"]] {
             assert_eq!(name(names), None, "{names:?}");
@@ -305,6 +308,6 @@ mod tests {
         line.replace_range(0..1, swapped);
         let lifetime = Duration::from_secs(60);
         let rejected = test_ca().sign_request(&lines.join("\n"), IDENTITY, "u", lifetime, NOW);
-        assert!(matches!(rejected, Err(IssueError::InvalidRequest(_))));
+        assert!(matches!(rejected, Err(IssuanceError::InvalidRequest(_))));
     }
 }

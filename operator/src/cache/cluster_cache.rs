@@ -59,11 +59,13 @@ pub struct OwnedObjects {
 
 impl ClusterCache {
     pub(crate) fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<()>) -> Self {
-        let scopes = watch_scopes(arguments);
+        let scopes = namespaces_to_watch(arguments);
         let all = watcher::Config::default();
-        let managed = watcher::Config::default()
-            .labels(&format!("app.kubernetes.io/managed-by={}", labels::MANAGER));
-        let with_role = watcher::Config::default().labels(labels::ROLE);
+        let managed = watcher::Config::default().labels(&format!(
+            "app.kubernetes.io/managed-by={}",
+            labels::FIELD_MANAGER
+        ));
+        let with_role = watcher::Config::default().labels(labels::ROLE_LABEL);
         let for_signer =
             watcher::Config::default().fields(&format!("spec.signerName={}", signer::SIGNER));
         Self {
@@ -133,7 +135,7 @@ impl ClusterCache {
 }
 
 /// Returns the namespaces to watch, where `None` means all namespaces.
-pub fn watch_scopes(arguments: &Arguments) -> Vec<Option<String>> {
+pub fn namespaces_to_watch(arguments: &Arguments) -> Vec<Option<String>> {
     if arguments.watch_namespaces.is_empty() {
         return vec![None];
     }

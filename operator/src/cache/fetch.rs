@@ -113,33 +113,36 @@ pub fn cached_key_servers(
 ) -> ObservedKeyServers {
     let set = cache
         .stateful_sets
-        .get(namespace, &names::key_servers(group));
+        .get(namespace, &names::key_server_set_name(group));
     let pods = cache.pods.in_namespace(namespace);
     let pods = pods.iter().map(Arc::as_ref);
     let key_server_pods =
-        pods.filter(|pod| labels::contains_all(pod.labels(), &labels::key_servers(group)));
+        pods.filter(|pod| labels::contains_all(pod.labels(), &labels::for_key_server_pods(group)));
     ObservedKeyServers::new(group, set.as_deref(), key_server_pods, BTreeMap::new())
 }
 
 /// Fetches a group's key server StatefulSet and pods directly from the API server. Use this when
 /// stale cached data would be unsafe.
-pub async fn live_key_servers(
+pub async fn fetch_live_key_servers(
     client: &Client,
     namespace: &str,
     group: &str,
 ) -> Result<ObservedKeyServers, Error> {
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), namespace);
-    let name = names::key_servers(group);
+    let name = names::key_server_set_name(group);
     let parameters = ListParams::default()
         .fields(&format!("metadata.name={name}"))
         // Use the same label filter as the watch, so that a third-party StatefulSet is ignored.
-        .labels(&format!("app.kubernetes.io/managed-by={}", labels::MANAGER));
+        .labels(&format!(
+            "app.kubernetes.io/managed-by={}",
+            labels::FIELD_MANAGER
+        ));
     let sets = sets
         .list(&parameters)
         .await
         .api_context(|| format!("list StatefulSet {namespace}/{name}"))?;
     let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
-    let selector = labels::key_servers(group).into_iter().collect();
+    let selector = labels::for_key_server_pods(group).into_iter().collect();
     let pods = pods
         .list(&ListParams::default().labels_from(&selector))
         .await
@@ -154,18 +157,18 @@ pub async fn live_key_servers(
 }
 
 /// Fetches the existing PVCs of a group's key servers.
-pub async fn claims(
+pub async fn fetch_volume_claims(
     client: &Client,
     namespace: &str,
     group: &str,
 ) -> Result<Vec<ClaimView>, Error> {
     let mut views = Vec::new();
     for ordinal in 0..MAX_REPLICAS {
-        let name = names::volume_claim(group, ordinal);
+        let name = names::volume_claim_name(group, ordinal);
         let claim: Option<PersistentVolumeClaim> =
             kube_requests::read(client, CLAIM_DISPLAY_NAME, namespace, &name).await?;
         let claim = claim.filter(|claim| ownership::is_key_server_claim(group, &claim.metadata));
-        views.extend(claim.and_then(|claim| claim_view(name, &claim)));
+        views.extend(claim.and_then(|claim| summarize_volume_claim(name, &claim)));
     }
     Ok(views)
 }
@@ -183,7 +186,7 @@ pub async fn check_claim_ownership(
 ) -> Result<(), Error> {
     let mut conflicts = Vec::new();
     for ordinal in ordinals {
-        let name = names::volume_claim(group, ordinal);
+        let name = names::volume_claim_name(group, ordinal);
         let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
             client,
             CLAIM_DISPLAY_NAME,
@@ -210,14 +213,14 @@ pub async fn check_claim_ownership(
 ///
 /// Ignores PVCs that are being deleted. If `created_before` is set, counts only PVCs created before
 /// that time.
-pub async fn retained_volume_count(
+pub async fn infer_replicas_from_volumes(
     client: &Client,
     namespace: &str,
     group: &str,
     created_before: Option<&Time>,
 ) -> Result<usize, Error> {
     for ordinal in (0..MAX_REPLICAS).rev() {
-        let name = names::volume_claim(group, ordinal);
+        let name = names::volume_claim_name(group, ordinal);
         let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
             client,
             CLAIM_DISPLAY_NAME,
@@ -238,7 +241,7 @@ pub async fn retained_volume_count(
     Ok(0)
 }
 
-fn claim_view(name: String, claim: &PersistentVolumeClaim) -> Option<ClaimView> {
+fn summarize_volume_claim(name: String, claim: &PersistentVolumeClaim) -> Option<ClaimView> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     let status = claim.status.as_ref();
     let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
@@ -272,7 +275,7 @@ mod tests {
                 return (StatusCode::NOT_FOUND, Json(not_found));
             }
         };
-        metadata["labels"] = json!(labels::key_servers("wan"));
+        metadata["labels"] = json!(labels::for_key_server_pods("wan"));
         (StatusCode::OK, Json(json!({ "metadata": metadata })))
     }
 
@@ -282,7 +285,8 @@ mod tests {
         let client = Client::new(router, "default");
         let created: Time = serde_json::from_value(json!("2030-01-02T00:00:00Z")).expect("a time");
         for (created_before, expected) in [(Some(&created), 2), (None, 3)] {
-            let retained = retained_volume_count(&client, "default", "wan", created_before).await;
+            let retained =
+                infer_replicas_from_volumes(&client, "default", "wan", created_before).await;
             assert_eq!(retained.ok(), Some(expected));
         }
     }

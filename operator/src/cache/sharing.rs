@@ -48,7 +48,7 @@ pub(crate) fn shared_groups_for(
 }
 
 fn allows_namespace(cache: &ClusterCache, group: &GetVpnGroup, namespace: &str) -> bool {
-    sharing::allows(group, namespace, &namespace_labels(cache, namespace))
+    sharing::allows_namespace(group, namespace, &namespace_labels(cache, namespace))
 }
 
 /// Returns all GroupMembers whose `groupRef` satisfies the predicate. Does not check the group's
@@ -93,7 +93,7 @@ pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTr
 
 /// Returns the namespaces from which members may register with the group, or `None` if there is no
 /// restriction.
-pub(crate) fn admitted_namespaces(
+pub(crate) fn authorized_namespaces(
     cache: &ClusterCache,
     group: &GetVpnGroup,
 ) -> Option<BTreeSet<String>> {
@@ -106,5 +106,5 @@ pub(crate) fn admitted_namespaces(
     };
     let labels = names.iter().map(|name| namespace_labels(cache, name));
     let labels: Vec<Labels> = labels.collect();
-    sharing::admitted_namespaces(group, names.iter().map(String::as_str).zip(&labels))
+    sharing::authorized_namespaces(group, names.iter().map(String::as_str).zip(&labels))
 }

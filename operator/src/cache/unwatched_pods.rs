@@ -20,12 +20,12 @@ use crate::error::{ApiContext as _, Error};
 const CACHE_TTL: Duration = Duration::from_secs(2);
 /// The longer cache TTL for a pod list with no active pods. Used only if a watch invalidates the
 /// cache whenever a new pod appears.
-const EMPTY_CACHE_TTL: Duration = Duration::from_secs(120);
+const EMPTY_POD_LIST_TTL: Duration = Duration::from_secs(120);
 
 /// Field selector that matches pods that have not finished ([`PodListing::active`]).
-const ACTIVE_SELECTOR: &str = "status.phase!=Succeeded,status.phase!=Failed";
+const ACTIVE_PODS_FIELD_SELECTOR: &str = "status.phase!=Succeeded,status.phase!=Failed";
 /// Field selector that matches succeeded and failed pods ([`PodListing::terminated`]).
-const TERMINATED_SELECTOR: &str =
+const TERMINATED_PODS_FIELD_SELECTOR: &str =
     "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown";
 
 /// The pods in one namespace that lack the `getvpn.dev/role` label. Each entry keeps only the name,
@@ -50,7 +50,7 @@ impl UnwatchedPods {
     ///
     /// Set `is_watched` if a pod watch calls [`Self::invalidate`] for new pods. An empty result is
     /// then cached for longer.
-    pub async fn in_namespace(
+    pub async fn list_in_namespace(
         &self,
         client: &Client,
         namespace: &str,
@@ -59,12 +59,12 @@ impl UnwatchedPods {
         let listing = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
         let fetch = async || {
             let (active, terminated) = tokio::try_join!(
-                list(client, namespace, ACTIVE_SELECTOR),
-                list(client, namespace, TERMINATED_SELECTOR)
+                list_pods_without_role(client, namespace, ACTIVE_PODS_FIELD_SELECTOR),
+                list_pods_without_role(client, namespace, TERMINATED_PODS_FIELD_SELECTOR)
             )?;
             let (cache, namespace) = (self.clone(), namespace.to_owned());
             let ttl = if is_watched && active.is_empty() {
-                EMPTY_CACHE_TTL
+                EMPTY_POD_LIST_TTL
             } else {
                 CACHE_TTL
             };
@@ -88,7 +88,7 @@ pub(crate) async fn list_running(
     client: &Client,
     namespace: &str,
 ) -> Result<Vec<ObjectMeta>, Error> {
-    list(
+    list_pods_without_role(
         client,
         namespace,
         "status.phase=Running,spec.hostNetwork=false",
@@ -96,9 +96,13 @@ pub(crate) async fn list_running(
     .await
 }
 
-async fn list(client: &Client, namespace: &str, fields: &str) -> Result<Vec<ObjectMeta>, Error> {
+async fn list_pods_without_role(
+    client: &Client,
+    namespace: &str,
+    fields: &str,
+) -> Result<Vec<ObjectMeta>, Error> {
     let parameters = ListParams::default()
-        .labels(&format!("!{}", labels::ROLE))
+        .labels(&format!("!{}", labels::ROLE_LABEL))
         .fields(fields)
         // Let the API server answer from its watch cache, because pods are listed often. The next
         // list soon corrects a stale result.
@@ -109,9 +113,9 @@ async fn list(client: &Client, namespace: &str, fields: &str) -> Result<Vec<Obje
     // Keep only the needed fields, to save memory.
     let strip = |metadata: ObjectMeta| ObjectMeta {
         annotations: metadata.annotations.and_then(|mut all| {
-            let members = all.remove(labels::GROUP_MEMBERS)?;
+            let members = all.remove(labels::GROUP_MEMBERS_ANNOTATION)?;
             Some(BTreeMap::from([(
-                labels::GROUP_MEMBERS.to_owned(),
+                labels::GROUP_MEMBERS_ANNOTATION.to_owned(),
                 members,
             )]))
         }),
@@ -143,7 +147,7 @@ mod tests {
             counter.fetch_add(1, Ordering::Relaxed);
             let items = json!([{ "metadata": {
                 "name": query["labelSelector"],
-                "annotations": { "a": "b", (labels::GROUP_MEMBERS): "phones" },
+                "annotations": { "a": "b", (labels::GROUP_MEMBERS_ANNOTATION): "phones" },
             } }]);
             let list =
                 json!({ "apiVersion": "v1", "kind": "List", "metadata": {}, "items": items });
@@ -151,7 +155,7 @@ mod tests {
         };
         let client = Client::new(Router::<()>::new().fallback(pods), "default");
         let unwatched = UnwatchedPods::default();
-        let fetch = || unwatched.in_namespace(&client, "wan", false);
+        let fetch = || unwatched.list_in_namespace(&client, "wan", false);
         for listing in join_all((0..1_000).map(|_| fetch())).await {
             let listing = listing.expect("a pod list");
             assert_eq!(listing.active[0].name.as_deref(), Some("!getvpn.dev/role"));
@@ -160,7 +164,7 @@ mod tests {
         }
         assert_eq!(requests.load(Ordering::Relaxed), 2);
         unwatched
-            .in_namespace(&client, "lan", false)
+            .list_in_namespace(&client, "lan", false)
             .await
             .expect("a pod list for the second namespace");
         assert_eq!(requests.load(Ordering::Relaxed), 4);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, MigrationStep};
-use operator_core::injection::Catalog;
+use operator_core::injection::ResourceIndex;
 use operator_core::namespace::{self, ValidationReport};
 use operator_core::policy::{self, BuildError};
 use operator_core::selection::is_gateway;
@@ -23,7 +23,7 @@ pub struct ValidationResults<'a> {
     /// The accepted and rejected resources.
     pub validation: ValidationReport<'a>,
     /// An index of all resources, for looking up those that apply to a pod.
-    pub catalog: Catalog<'a>,
+    pub catalog: ResourceIndex<'a>,
     /// The policy of each valid group, keyed by group name.
     pub policies: BTreeMap<&'a str, Result<GroupPolicy, BuildError>>,
 }
@@ -44,7 +44,7 @@ impl ValidatedNamespace {
     /// Validates the resources of a namespace and builds their policies.
     pub fn from_resources(resources: NamespaceResources) -> Self {
         Self::new(resources, |resources| {
-            let validation = namespace::validate_with_shared(
+            let validation = namespace::validate_with_shared_groups(
                 &resources.groups,
                 &resources.associations,
                 &resources.members,
@@ -59,7 +59,7 @@ impl ValidatedNamespace {
             });
             ValidationResults {
                 policies: policies.collect(),
-                catalog: Catalog::new(
+                catalog: ResourceIndex::new(
                     &resources.groups,
                     &resources.associations,
                     &resources.members,
@@ -81,14 +81,14 @@ type CacheSlot = Arc<Mutex<Option<CacheEntry>>>;
 
 struct CacheEntry {
     revisions: [u64; 3],
-    extra_key: ExtraCacheKey,
+    extra_key: ValidationDependencies,
     validated: Arc<ValidatedNamespace>,
 }
 
 /// The status fields and cross-namespace resources that a cached validation result depends on. They
 /// are compared separately, because the namespace's change counters do not cover them.
 #[derive(PartialEq, Eq)]
-struct ExtraCacheKey {
+struct ValidationDependencies {
     /// How many times key servers lost their Raft state and formed a new cluster, summed over the
     /// namespace's groups.
     state_losses: i64,
@@ -101,7 +101,7 @@ struct ExtraCacheKey {
     shared: Vec<(String, u64)>,
 }
 
-impl ExtraCacheKey {
+impl ValidationDependencies {
     fn for_namespace(cache: &ClusterCache, namespace: &str) -> Self {
         let lost = |group: &Arc<GetVpnGroup>| {
             let key_servers = group.status.as_ref()?.key_servers.as_ref()?;
@@ -145,7 +145,7 @@ impl ValidationCache {
             cache.associations.change_count(namespace),
             cache.members.change_count(namespace),
         ];
-        let extra_key = ExtraCacheKey::for_namespace(cache, namespace);
+        let extra_key = ValidationDependencies::for_namespace(cache, namespace);
         if let Some(cached) = &*cached
             && cached.revisions == revisions
             && cached.extra_key == extra_key

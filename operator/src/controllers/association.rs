@@ -19,7 +19,7 @@ use crate::status::{self, now};
 /// of a stale watch cache.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Requeue interval while the association waits for outdated member pods to restart.
-const RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const POD_RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn reconcile(
     object: Arc<SecurityAssociation>,
@@ -48,7 +48,7 @@ pub(super) async fn reconcile(
             let warnings = own.map(|(_, message)| message.clone()).collect();
             let needs_roster = object.spec.rules.iter().any(|rule| rule.between.is_some());
             let too_old =
-                needs_roster.then(|| group_pods::roster_support_error(context, validated.group));
+                needs_roster.then(|| group_pods::describe_outdated_pods(context, validated.group));
             match too_old.flatten() {
                 Some(message) => AssociationOutcome::MembersTooOld(message),
                 None => AssociationOutcome::Accepted { policy, warnings },
@@ -66,14 +66,14 @@ pub(super) async fn reconcile(
         _ => return Ok(Action::await_change()),
     };
     let previous = object.status.as_ref();
-    let status = association::status(&object, &outcome, &now());
+    let status = association::build_status(&object, &outcome, &now());
     if status::write(context, &*object, previous, &status, "SecurityAssociation").await? {
-        let notice = association::rejection_event(previous, &status);
-        state.emit(&*object, notice).await;
+        let notice = association::build_rejection_event(previous, &status);
+        state.publish_events(&*object, notice).await;
     }
     let awaits_restart = matches!(outcome, AssociationOutcome::MembersTooOld(_));
     Ok(Action::requeue(with_jitter(if awaits_restart {
-        RESTART_POLL_INTERVAL
+        POD_RESTART_POLL_INTERVAL
     } else {
         RESYNC_INTERVAL
     })))

@@ -24,12 +24,12 @@ use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
 use operator_core::group::Rejection;
-use operator_core::key_server::events::transition_events;
-use operator_core::key_server::inputs::guest_groups;
+use operator_core::key_server::events::events_for_status_change;
+use operator_core::key_server::inputs::find_groups_sharing_key_servers;
 use operator_core::key_server::ownership::ConflictingObject;
 use operator_core::key_server::rollout::RolloutStep;
 use operator_core::key_server::status::{
-    GroupStatusInputs, KeyServerHost, MemberCounts, PermanentFailure,
+    GroupStatusInputs, KeyServerSetInfo, MemberCounts, PermanentFailure,
 };
 use operator_core::migration::networks;
 use operator_core::namespace::GroupValidation;
@@ -62,7 +62,7 @@ pub(super) async fn reconcile(
     let api: Api<GetVpnGroup> = Api::namespaced(state.context.client.clone(), &namespace);
     Ok(finalizer(&api, labels::FINALIZER, object, |event| async {
         match event {
-            Event::Apply(group) => apply(&group, &state).await,
+            Event::Apply(group) => apply_group(&group, &state).await,
             Event::Cleanup(group) => clean_up(&group, &state).await,
         }
     })
@@ -88,7 +88,7 @@ async fn clean_up(group: &GetVpnGroup, state: &ControllerState) -> Result<Action
     Ok(Action::await_change())
 }
 
-async fn apply(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, Error> {
+async fn apply_group(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, Error> {
     let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
     let mut group_state = state.load_group_state(
         &namespace,
@@ -100,7 +100,8 @@ async fn apply(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, E
         state,
         namespace: &namespace,
         name: &name,
-        paused: labels::annotation(&group.metadata, labels::RECONCILE) == Some(labels::PAUSED),
+        paused: labels::annotation(&group.metadata, labels::RECONCILE_ANNOTATION)
+            == Some(labels::RECONCILE_PAUSED),
         rejections: Vec::new(),
         failure: None,
         transient_error: None,
@@ -149,11 +150,11 @@ impl Reconciliation<'_> {
             .reconcile_key_servers(validation, objects, group_state)
             .await;
         self.check_enrolment_config_map();
-        let admitted = sharing::admitted_namespaces(cache, self.group);
-        let mut policy = self.policy(results, admitted.as_ref());
-        self.migration = migration::current(self.group, policy.as_deref());
+        let admitted = sharing::authorized_namespaces(cache, self.group);
+        let mut policy = self.resolve_desired_policy(results, admitted.as_ref());
+        self.migration = migration::current_migration_status(self.group, policy.as_deref());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
-            networks::apply(policy.to_mut(), migration.step);
+            networks::apply_step_to_policy(policy.to_mut(), migration.step);
             // Refetch the member list during a migration, which needs up-to-date rekey
             // acknowledgements.
             group_state
@@ -169,7 +170,8 @@ impl Reconciliation<'_> {
             .push_policy(validation, desired, &mut set, group_state)
             .await;
         let rows = synced.rows.as_deref();
-        let members = member_count::count(&self.state.context, self.group, rows, group_state);
+        let members =
+            member_count::count_members(&self.state.context, self.group, rows, group_state);
         let member_lists = &self.state.member_lists;
         if member_lists.update(self.namespace, self.name, synced.rows.clone()) {
             let members = sharing::members_referencing(cache, |group| {
@@ -208,10 +210,10 @@ impl Reconciliation<'_> {
         {
             self.rejections.extend_from_slice(rejections);
         }
-        if self.is_guest()
+        if self.borrows_key_servers()
             && let Some(host) = validation.host
         {
-            let (_, rejected) = guest_groups(host, &objects.groups);
+            let (_, rejected) = find_groups_sharing_key_servers(host, &objects.groups);
             let rejected = rejected.into_iter();
             self.rejections
                 .extend(rejected.filter(|rejected| rejected.name == self.name));
@@ -219,7 +221,7 @@ impl Reconciliation<'_> {
     }
 
     /// Returns whether this group uses the key servers of another group.
-    fn is_guest(&self) -> bool {
+    fn borrows_key_servers(&self) -> bool {
         self.group.spec.key_servers_from.is_some()
     }
 
@@ -233,12 +235,17 @@ impl Reconciliation<'_> {
         let Some(host) = validation.host else {
             return set;
         };
-        let reconciled = if self.is_guest() {
-            key_server_set::observe(self.state, self.namespace, &host.name_any(), &mut set)
-                .await
-                .map_err(KeyServerSetError::Failed)
+        let reconciled = if self.borrows_key_servers() {
+            key_server_set::fetch_key_server_state(
+                self.state,
+                self.namespace,
+                &host.name_any(),
+                &mut set,
+            )
+            .await
+            .map_err(KeyServerSetError::Failed)
         } else {
-            let (guests, _) = guest_groups(host, &objects.groups);
+            let (guests, _) = find_groups_sharing_key_servers(host, &objects.groups);
             // Identify the groups that share these key servers by `spec`, because `status` may be
             // stale.
             let (state, group) = (self.state, self.group);
@@ -278,7 +285,7 @@ impl Reconciliation<'_> {
 
     /// Returns the group policy to send to the key servers. If `admitted` is set, the policy
     /// authorizes only members from those namespaces.
-    fn policy<'a>(
+    fn resolve_desired_policy<'a>(
         &mut self,
         results: &'a ValidationResults<'_>,
         admitted: Option<&BTreeSet<String>>,
@@ -316,7 +323,7 @@ impl Reconciliation<'_> {
         let (state, observed) = (self.state, &mut set.observed);
         // First remove deleted groups from the key servers. A leftover group would block a new
         // group with the same name.
-        if let Some(host) = validation.host.filter(|_| !self.is_guest()) {
+        if let Some(host) = validation.host.filter(|_| !self.borrows_key_servers()) {
             admin_sync::remove_stale_groups(
                 state,
                 self.namespace,
@@ -375,10 +382,10 @@ impl Reconciliation<'_> {
             group_rejections: &self.rejections,
             rejections,
             warnings: &warnings,
-            policy: policy.map(policy::summary),
+            policy: policy.map(policy::summarize),
             policy_active: synced.policy_active,
             policy_rejection: synced.policy_rejection.clone(),
-            host: host.as_ref().map(|(name, replicas)| KeyServerHost {
+            host: host.as_ref().map(|(name, replicas)| KeyServerSetInfo {
                 group: name,
                 replicas: usize::try_from(*replicas).unwrap_or_default(),
                 observed: &set.observed,
@@ -395,7 +402,7 @@ impl Reconciliation<'_> {
             handled_rekey_request: synced.handled_rekey_request.clone(),
         };
         let context = &self.state.context;
-        let status = migration::status(
+        let status = migration::build_group_status(
             &context.cache,
             &inputs,
             self.migration.as_ref(),
@@ -405,12 +412,13 @@ impl Reconciliation<'_> {
         if status::write(context, group, previous, &status, "GetVpnGroup").await? {
             let previous = previous.cloned().unwrap_or_default();
             self.state
-                .emit(group, transition_events(&previous, &status))
+                .publish_events(group, events_for_status_change(&previous, &status))
                 .await;
         }
-        Ok(
-            status::migration_requeue_delay(networks::status(group), status.migration.as_ref())
-                .is_some(),
+        Ok(status::migration_requeue_delay(
+            networks::migration_status(group),
+            status.migration.as_ref(),
         )
+        .is_some())
     }
 }

@@ -13,16 +13,18 @@ use kube::ResourceExt;
 use kube::runtime::controller::Action;
 use operator_core::conditions::{ConditionUpdate, find};
 use operator_core::group_member::coverage::{self, PodAddresses};
-use operator_core::group_member::events::transition_events;
+use operator_core::group_member::events::events_for_status_change;
 use operator_core::group_member::gateway;
 use operator_core::group_member::pods::{
-    MemberPod, belongs_to_member, count_outsiders, uninjected_pod_names,
+    MemberPod, belongs_to_member, count_uninjectable_pods, uninjected_pod_names,
 };
 use operator_core::group_member::selector;
 use operator_core::group_member::status::{
-    MemberStatusInputs, PODS_STARTING, REGISTERED, status_with_conditions,
+    CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING, compute_status_with_conditions,
 };
-use operator_core::injection::{InjectionInputs, allowed_condition, can_inject_pods};
+use operator_core::injection::{
+    InjectionInputs, build_injection_allowed_condition, can_inject_pods,
+};
 use operator_core::labels;
 use operator_core::selection::{SelectorIndex, has_membership_label};
 use operator_core::sharing::GroupKey;
@@ -32,11 +34,11 @@ use super::shared_state::ControllerState;
 use crate::backoff::with_jitter;
 use crate::cache::sharing;
 use crate::cache::unwatched_pods::PodListing;
-use crate::cli::Switch;
+use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::Error;
-use crate::node_agents::running_nodes;
-use crate::node_agents::running_pods::{has_node_placement, join_pods};
+use crate::node_agents::nodes_with_running_agent;
+use crate::node_agents::running_pods::{add_pods_to_groups, has_node_placement};
 use crate::status::{self, now};
 
 /// Requeue interval for detecting stale member reports.
@@ -68,7 +70,7 @@ pub(super) async fn reconcile(
     let members = &results.catalog.members;
     let registered = group.and_then(|key| state.member_lists.get(key.namespace, key.name));
     let watched_pods = cache.pods.in_namespace(&member_namespace);
-    let agents = running_nodes(context);
+    let agents = nodes_with_running_agent(context);
     let member_pods: Vec<&Pod> = watched_pods
         .iter()
         .map(AsRef::as_ref)
@@ -104,7 +106,7 @@ pub(super) async fn reconcile(
     let policy = group_validation
         .and_then(|(validated, name)| validated.borrow_dependent().policies.get(name));
     let plaintext_warning = policy.and_then(|policy| {
-        coverage::unencrypted_traffic_condition(policy.as_ref().ok()?, &object, &locations)
+        coverage::build_unencrypted_traffic_condition(policy.as_ref().ok()?, &object, &locations)
     });
     let reports: BTreeMap<_, _> = pods
         .iter()
@@ -119,10 +121,10 @@ pub(super) async fn reconcile(
         Some(_) => Some(
             context
                 .unwatched_pods
-                .in_namespace(
+                .list_in_namespace(
                     &context.client,
                     &member_namespace,
-                    context.arguments.node_agents == Switch::Enabled,
+                    context.arguments.node_agents == FeatureToggle::Enabled,
                 )
                 .await?,
         ),
@@ -151,17 +153,18 @@ pub(super) async fn reconcile(
     let is_served = accepted.is_some() && registered.is_some() && has_step;
     if has_node_placement(&object) && is_served && can_inject_pods(&injection) {
         let waiting = without_sidecar;
-        without_sidecar = join_pods(context, &results.catalog, &member_namespace, waiting).await?;
+        without_sidecar =
+            add_pods_to_groups(context, &results.catalog, &member_namespace, waiting).await?;
     }
     let mut conditions: Vec<ConditionUpdate> = plaintext_warning.into_iter().collect();
     conditions.extend(
         accepted
             .iter()
-            .flat_map(|it| it.conditions(migration.as_ref())),
+            .flat_map(|it| it.migration_conditions(migration.as_ref())),
     );
     let uid = object.uid();
     let certified = uid.is_some_and(|uid| lock(&context.certified_gateways).contains(&uid));
-    conditions.extend(gateway::gateway_condition(
+    conditions.extend(gateway::build_gateway_condition(
         &object,
         certified,
         !pods.is_empty(),
@@ -171,7 +174,10 @@ pub(super) async fn reconcile(
         && without_sidecar.is_empty()
     {
         let other_pods = sample_pods(&object, other_pods, &watched_pods);
-        conditions.extend(selector::no_matching_pods_condition(&object, &other_pods));
+        conditions.extend(selector::build_no_matching_pods_condition(
+            &object,
+            &other_pods,
+        ));
     }
     let inputs = MemberStatusInputs {
         member: &object,
@@ -187,18 +193,18 @@ pub(super) async fn reconcile(
     };
     let status = GroupMemberStatus {
         migration,
-        exposure: accepted.and_then(|it| it.exposure()),
-        ..status_with_conditions(&inputs, conditions)
+        exposure: accepted.and_then(|it| it.unencrypted_flows_status()),
+        ..compute_status_with_conditions(&inputs, conditions)
     };
     let previous = object.status.as_ref();
     if status::write(context, &*object, previous, &status, "GroupMember").await? {
         let previous = previous.cloned().unwrap_or_default();
         state
-            .emit(&*object, transition_events(&previous, &status))
+            .publish_events(&*object, events_for_status_change(&previous, &status))
             .await;
     }
-    let starting =
-        find(&status.conditions, REGISTERED).is_some_and(|it| it.reason == PODS_STARTING);
+    let starting = find(&status.conditions, CONDITION_REGISTERED)
+        .is_some_and(|it| it.reason == REASON_PODS_STARTING);
     let is_idle = without_sidecar.is_empty() && !starting && status.exposure.is_none();
     let interval = status::migration_requeue_delay(object.migration(), status.migration.as_ref());
     Ok(Action::requeue(interval.unwrap_or_else(|| {
@@ -246,16 +252,17 @@ fn injection_condition(
 ) -> ConditionUpdate {
     let (member_namespace, name) = (member.namespace().unwrap_or_default(), member.name_any());
     let in_namespace = context.cache.pods.in_namespace(&member_namespace);
-    let host_network = count_outsiders(in_namespace.iter().map(Arc::as_ref), &name, members);
+    let host_network =
+        count_uninjectable_pods(in_namespace.iter().map(Arc::as_ref), &name, members);
     let namespaces = context.cache.namespaces.as_ref();
     let namespace =
         namespaces.and_then(|namespaces| namespaces.get_cluster_scoped(&member_namespace));
-    allowed_condition(&InjectionInputs {
+    build_injection_allowed_condition(&InjectionInputs {
         on_node: has_node_placement(member),
-        node_agents: context.arguments.node_agents == Switch::Enabled,
+        node_agents: context.arguments.node_agents == FeatureToggle::Enabled,
         applies_to_pods: member.spec.pod_selector.is_some() || !pods.is_empty() || host_network > 0,
         namespace: namespace.as_ref().map(|namespace| namespace.labels()),
-        webhook: context.arguments.webhook == Switch::Enabled,
+        webhook: context.arguments.webhook == FeatureToggle::Enabled,
         host_network,
         no_tun_device: pods.iter().filter(|pod| pod.no_tun_device).count(),
     })

@@ -16,12 +16,14 @@ use kube::api::{ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
 use operator_core::labels;
-use operator_core::protection::{self, DEFAULT_GROUP, DEFAULT_MEMBER, GroupName, ProtectionPlan};
+use operator_core::protection::{
+    self, DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
+};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::DEBOUNCE_INTERVAL;
-use crate::cli::Switch;
+use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::apply::Applier;
@@ -53,12 +55,17 @@ pub(super) async fn protect_namespaces(context: Context) {
         }
         for namespace in namespaces.all() {
             let name = namespace.name_any();
-            if labels::get(&namespace.metadata, labels::INJECTION) == Some(labels::PROTECT)
+            if labels::get(&namespace.metadata, labels::NAMESPACE_INJECTION_LABEL)
+                == Some(labels::INJECTION_PROTECT)
                 && namespace.metadata.deletion_timestamp.is_none()
-                && context.cache.members.get(&name, DEFAULT_MEMBER).is_none()
+                && context
+                    .cache
+                    .members
+                    .get(&name, DEFAULT_GROUP_MEMBER_NAME)
+                    .is_none()
             {
                 deleted.remove(&name);
-                errors.extend(protect(&context, &namespace).await.err());
+                errors.extend(protect_namespace(&context, &namespace).await.err());
             }
         }
         let namespace_changed = wait_for_change(&mut namespace_events, |event| {
@@ -70,13 +77,13 @@ pub(super) async fn protect_namespaces(context: Context) {
         tokio::select! {
             () = namespace_changed => {}
             () = wait_for_change(&mut members, |event| matches!(event, WatchEvent::Deleted(_))) => {}
-            () = tokio::time::sleep(log_errors_and_next_delay(&errors)) => {}
+            () = tokio::time::sleep(log_errors_and_choose_delay(&errors)) => {}
         }
     }
 }
 
 /// Logs the errors of one reconcile and returns the delay before the next reconcile.
-fn log_errors_and_next_delay(errors: &[Error]) -> Duration {
+fn log_errors_and_choose_delay(errors: &[Error]) -> Duration {
     for error in errors {
         tracing::warn!(%error, "cannot update the resources of a protected namespace; retrying");
     }
@@ -87,26 +94,32 @@ fn log_errors_and_next_delay(errors: &[Error]) -> Duration {
     }
 }
 
-async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) -> Result<(), Error> {
+async fn protect_namespace(
+    context: &Context,
+    namespace: &PartialObjectMeta<Namespace>,
+) -> Result<(), Error> {
     let (operator_namespace, name) = (&context.arguments.namespace, namespace.name_any());
     // Read the group from the API server. The cached copy may be stale if this controller has just
     // added another namespace to the group.
-    let by_name = ListParams::default().fields(&format!("metadata.name={DEFAULT_GROUP}"));
+    let by_name = ListParams::default().fields(&format!("metadata.name={DEFAULT_GROUP_NAME}"));
     let listed = groups_api(context).list(&by_name).await;
-    let plan = ProtectionPlan {
+    let plan = NamespaceProtection {
         group: GroupName {
             namespace: operator_namespace.clone(),
-            name: DEFAULT_GROUP.to_owned(),
+            name: DEFAULT_GROUP_NAME.to_owned(),
         },
         existing: listed
-            .api_context(|| format!("read group {operator_namespace}/{DEFAULT_GROUP}"))?
+            .api_context(|| format!("read group {operator_namespace}/{DEFAULT_GROUP_NAME}"))?
             .items
             .pop(),
-        placement: protection::default_placement(context.arguments.node_agents == Switch::Enabled),
+        placement: protection::default_placement(
+            context.arguments.node_agents == FeatureToggle::Enabled,
+        ),
         operator_namespace: operator_namespace.clone(),
     };
     let members = context.cache.members.in_namespace(&name);
-    let mut problems = plan.check(&namespace.metadata, members.iter().map(AsRef::as_ref));
+    let mut problems =
+        plan.check_prerequisites(&namespace.metadata, members.iter().map(AsRef::as_ref));
     if plan.existing.is_none() {
         let classes = Api::<StorageClass>::all(context.client.clone());
         let classes = classes.list(&ListParams::default()).await;
@@ -122,7 +135,7 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
         subject.metadata.namespace = Some(name);
         context
             .events
-            .emit(&subject, &NOT_PROTECTED, "Protect", &problems.join(". "))
+            .log_and_publish(&subject, &NOT_PROTECTED, "Protect", &problems.join(". "))
             .await;
         return Ok(());
     }
@@ -130,21 +143,21 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
     if plan.existing.is_none() {
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
-        let [group, association] = plan.group_resources(&names, random);
+        let [group, association] = plan.build_group_manifests(&names, random);
         // Create the SecurityAssociation only if it is missing. An earlier attempt may have created
         // it and then failed.
         if context
             .cache
             .associations
-            .get(operator_namespace, DEFAULT_GROUP)
+            .get(operator_namespace, DEFAULT_GROUP_NAME)
             .is_none()
         {
             create::<SecurityAssociation>(context, association).await?;
         }
         create::<GetVpnGroup>(context, group).await?;
     }
-    patch_group(context, plan.allow_patch(&names)).await?;
-    match create::<GroupMember>(context, plan.member(&name)).await {
+    patch_group(context, plan.build_allow_namespaces_patch(&names)).await?;
+    match create::<GroupMember>(context, plan.build_group_member_manifest(&name)).await {
         // Ignore "already exists". The previous reconcile created the GroupMember, but the cache
         // does not show it yet.
         Err(Error::Kubernetes {
@@ -161,10 +174,10 @@ async fn disallow_namespace(context: &Context, namespace: &str) -> Result<(), Er
     let group = context
         .cache
         .groups
-        .get(&context.arguments.namespace, DEFAULT_GROUP);
+        .get(&context.arguments.namespace, DEFAULT_GROUP_NAME);
     patch_group(
         context,
-        group.and_then(|it| protection::disallow_patch(&it, namespace)),
+        group.and_then(|it| protection::build_disallow_namespace_patch(&it, namespace)),
     )
     .await
 }
@@ -175,10 +188,10 @@ fn groups_api(context: &Context) -> Api<GetVpnGroup> {
 
 async fn patch_group(context: &Context, patch: Option<Value>) -> Result<(), Error> {
     let Some(patch) = patch else { return Ok(()) };
-    let patched = kube_requests::merge_patch(&groups_api(context), DEFAULT_GROUP, patch).await;
+    let patched = kube_requests::merge_patch(&groups_api(context), DEFAULT_GROUP_NAME, patch).await;
     patched
         .map(drop)
-        .api_context(|| format!("change `allowedNamespaces` of group {DEFAULT_GROUP}"))
+        .api_context(|| format!("change `allowedNamespaces` of group {DEFAULT_GROUP_NAME}"))
 }
 
 async fn create<K: NamespacedResource + Serialize>(
@@ -214,11 +227,11 @@ pub(super) async fn reconcile_transport_policies(context: Context, applier: Appl
             let namespace_policies = cache.network_policies.in_namespace(&namespace);
             for desired in namespace_policies
                 .iter()
-                .filter_map(|it| protection::transport_policy(it))
+                .filter_map(|it| protection::build_owned_vpn_traffic_policy(it))
             {
                 let existing = cache.network_policies.get(&namespace, &desired.name_any());
                 match applier
-                    .ensure(&desired, existing.as_ref().map(|it| &it.metadata))
+                    .apply_if_changed(&desired, existing.as_ref().map(|it| &it.metadata))
                     .await
                 {
                     // Leave a user's NetworkPolicy with the same name untouched.
@@ -230,7 +243,7 @@ pub(super) async fn reconcile_transport_policies(context: Context, applier: Appl
         tokio::select! {
             () = wait_for_change(&mut members, |event| changed(event) && needs_policies(event.object())) => {}
             () = wait_for_change(&mut policies, |_| true) => tokio::time::sleep(DEBOUNCE_INTERVAL).await,
-            () = tokio::time::sleep(log_errors_and_next_delay(&errors)) => {}
+            () = tokio::time::sleep(log_errors_and_choose_delay(&errors)) => {}
         }
     }
 }

@@ -103,7 +103,7 @@ pub(super) struct WorkQueues {
 impl WorkQueues {
     /// Enqueues the pending recounts in batches. Never returns. `pod_count` returns the total
     /// number of watched pods.
-    pub(super) async fn run_recounts(&self, pod_count: impl Fn() -> usize) {
+    pub(super) async fn run_member_recount_loop(&self, pod_count: impl Fn() -> usize) {
         loop {
             self.recounts.notify.notified().await;
             let pod_count = u32::try_from(pod_count()).unwrap_or(u32::MAX);
@@ -137,7 +137,7 @@ mod tests {
         let queues = std::sync::Arc::new(WorkQueues::default());
         let mut groups = queues.groups.subscribe();
         let counting = queues.clone();
-        tokio::spawn(async move { counting.run_recounts(|| 4).await });
+        tokio::spawn(async move { counting.run_member_recount_loop(|| 4).await });
         for group in ["voice", "voice", "data", "voice"] {
             let spec = serde_json::json!({ "groupRef": { "name": group } });
             let spec = serde_json::from_value(spec).expect("a spec");

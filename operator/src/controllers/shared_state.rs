@@ -7,7 +7,7 @@ use std::time::Instant;
 use crds::v1alpha1::EvictedStatus;
 use operator_core::events::PendingEvent;
 use operator_core::key_server::admission::KeyServerRestrictions;
-use operator_core::key_server::inputs::Defaults;
+use operator_core::key_server::inputs::KeyServerDefaults;
 use runtime::lock;
 
 use super::queue::WorkQueues;
@@ -29,7 +29,7 @@ pub(super) struct ControllerState {
     pub(super) secrets: SecretReconciler,
     pub(super) key_servers: KeyServerConnector,
     pub(super) member_lists: MemberLists,
-    pub(super) defaults: Defaults,
+    pub(super) defaults: KeyServerDefaults,
     pub(super) admission: KeyServerRestrictions,
     group_states: Mutex<HashMap<(String, String), CachedGroupState>>,
 }
@@ -78,7 +78,7 @@ impl ControllerState {
             ),
             key_servers: KeyServerConnector::new(context.ca_store.clone()),
             member_lists: MemberLists::default(),
-            defaults: Defaults {
+            defaults: KeyServerDefaults {
                 image: context.arguments.key_server_image.clone(),
                 image_pull_policy: context.arguments.image_pull_policy.clone(),
                 image_pull_secrets: context.arguments.image_pull_secrets.clone(),
@@ -93,16 +93,16 @@ impl ControllerState {
     }
 
     /// Publishes the given Kubernetes Events on `object`.
-    pub(super) async fn emit(
+    pub(super) async fn publish_events(
         &self,
         object: &impl StaticResource,
-        notices: impl IntoIterator<Item = PendingEvent>,
+        pending_events: impl IntoIterator<Item = PendingEvent>,
     ) {
         let events = &self.context.events;
-        for notice in notices {
-            let message = messages::for_reason(notice.reason);
+        for event in pending_events {
+            let message = messages::message_for_reason(event.reason);
             events
-                .emit(object, message, notice.action, &notice.note)
+                .log_and_publish(object, message, event.action, &event.note)
                 .await;
         }
     }

@@ -54,19 +54,19 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
     // summarizes all of its GroupMembers.
     let mut changed =
         watch_store::change_filter(|it: &GroupMember| it.migration().map(|it| it.from));
-    listeners.listen(cache.members.subscribe(), move |queues, _, event| {
+    listeners.spawn_listener(cache.members.subscribe(), move |queues, _, event| {
         if changed(&event) && event.object().migration().is_some() {
             let group = GroupKey::from_member(event.object());
             queues.groups.push(group.namespace, group.name);
         }
     });
-    listeners.listen(cache.pods.subscribe(), |queues, cache, event| {
-        enqueue_for_pod(queues, cache, event.object());
+    listeners.spawn_listener(cache.pods.subscribe(), |queues, cache, event| {
+        enqueue_objects_affected_by_pod(queues, cache, event.object());
     });
     if let Some(namespaces) = &cache.namespaces {
         // When a namespace changes, enqueue its GroupMembers and all groups with
         // `allowedNamespaces`. Namespace labels control sidecar injection and access to groups.
-        listeners.listen(namespaces.subscribe(), |queues, cache, event| {
+        listeners.spawn_listener(namespaces.subscribe(), |queues, cache, event| {
             let namespace = event.object().name_any();
             queues
                 .members
@@ -76,22 +76,26 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
             queues.groups.push_all(shared);
         });
     }
-    listeners.watch_owned(&cache.stateful_sets);
-    listeners.watch_owned(&cache.owned.services);
-    listeners.watch_owned(&cache.owned.config_maps);
-    listeners.watch_owned(&cache.owned.service_accounts);
-    listeners.watch_owned(&cache.owned.disruption_budgets);
-    listeners.watch_owned(&cache.owned.network_policies);
-    listeners.listen(
+    listeners.watch_owned_objects(&cache.stateful_sets);
+    listeners.watch_owned_objects(&cache.owned.services);
+    listeners.watch_owned_objects(&cache.owned.config_maps);
+    listeners.watch_owned_objects(&cache.owned.service_accounts);
+    listeners.watch_owned_objects(&cache.owned.disruption_budgets);
+    listeners.watch_owned_objects(&cache.owned.network_policies);
+    listeners.spawn_listener(
         context.reports.subscribe(),
         |queues, cache, (namespace, name)| {
             if let Some(object) = cache.pods.get(&namespace, &name) {
-                enqueue_for_pod(queues, cache, &object);
+                enqueue_objects_affected_by_pod(queues, cache, &object);
             }
         },
     );
     let (recount_queues, pods) = (queues.clone(), cache.pods.clone());
-    tasks.spawn(async move { recount_queues.run_recounts(|| pods.count()).await });
+    tasks.spawn(async move {
+        recount_queues
+            .run_member_recount_loop(|| pods.count())
+            .await
+    });
 }
 
 /// Enqueues the SecurityAssociations and GroupMembers of certain groups in `namespace`.
@@ -111,11 +115,11 @@ fn enqueue_dependents(
     queues.members.push_all(members);
 }
 
-fn enqueue_for_pod(queues: &WorkQueues, cache: &ClusterCache, pod: &Pod) {
+fn enqueue_objects_affected_by_pod(queues: &WorkQueues, cache: &ClusterCache, pod: &Pod) {
     let namespace = pod.namespace().unwrap_or_default();
     let role = labels::role(&pod.metadata);
-    if role == Some(labels::KEY_SERVER)
-        && let Some(group) = pod.labels().get(labels::GROUP)
+    if role == Some(labels::ROLE_KEY_SERVER)
+        && let Some(group) = pod.labels().get(labels::GROUP_LABEL)
     {
         queues.groups.push(&namespace, group);
     }
@@ -129,12 +133,12 @@ fn enqueue_for_pod(queues: &WorkQueues, cache: &ClusterCache, pod: &Pod) {
     }
     // Enqueue every GroupMember in the namespace. A pod that was left out of its groups has no
     // labels that name its GroupMembers.
-    if role == Some(labels::OUTSIDER) {
+    if role == Some(labels::ROLE_UNINJECTABLE) {
         queues
             .members
             .push_all(cache.members.in_namespace(&namespace));
     }
-    if role == Some(labels::MEMBER) {
+    if role == Some(labels::ROLE_MEMBER) {
         let all = cache.members.in_namespace(&namespace);
         let all = SelectorIndex::new(all.iter().map(AsRef::as_ref));
         for member in group_members_for_pod(pod, &all) {
@@ -165,7 +169,7 @@ impl TriggerSpawner<'_> {
         handler: fn(&WorkQueues, &ClusterCache, &K),
     ) {
         let mut changed = watch_store::change_filter(spec_hash::<K>);
-        self.listen(objects.subscribe(), move |queues, cache, event| {
+        self.spawn_listener(objects.subscribe(), move |queues, cache, event| {
             if changed(&event) || matches!(event, WatchEvent::Deleted(_)) {
                 handler(queues, cache, event.object());
             }
@@ -173,10 +177,10 @@ impl TriggerSpawner<'_> {
     }
 
     /// Enqueues the owning group whenever one of the operator's own objects changes.
-    fn watch_owned<K: StaticResource>(&mut self, objects: &WatchStore<K>) {
-        self.listen(objects.subscribe(), |queues, _, event| {
+    fn watch_owned_objects<K: StaticResource>(&mut self, objects: &WatchStore<K>) {
+        self.spawn_listener(objects.subscribe(), |queues, _, event| {
             let meta = event.object().meta();
-            let group = labels::get(meta, labels::GROUP);
+            let group = labels::get(meta, labels::GROUP_LABEL);
             if let (Some(namespace), Some(group)) = (&meta.namespace, group) {
                 queues.groups.push(namespace, group);
             }
@@ -185,7 +189,7 @@ impl TriggerSpawner<'_> {
 
     /// Spawns a task that calls `handler` for each event. If the receiver lags, the task enqueues
     /// all objects.
-    fn listen<T: Clone + Send + 'static>(
+    fn spawn_listener<T: Clone + Send + 'static>(
         &mut self,
         receiver: Receiver<T>,
         mut handler: impl FnMut(&WorkQueues, &ClusterCache, T) + Send + 'static,

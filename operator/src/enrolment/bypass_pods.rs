@@ -11,7 +11,7 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
-use operator_core::bypass_pods::{Labels, PodQuery, pod_queries};
+use operator_core::bypass_pods::{Labels, PodQuery, build_pod_queries};
 use operator_core::group_member::pods::{addresses, is_finished};
 use runtime::lock;
 use tokio::sync::broadcast::Receiver;
@@ -64,7 +64,9 @@ impl BypassPodWatches {
         let flows = member.spec.bypass_pods.iter();
         let per_flow = flows.map(|flow| {
             let mut peer_ips = Vec::new();
-            for query in pod_queries(flow, &member_namespace, borrow_namespaces(&namespaces)) {
+            for query in
+                build_pod_queries(flow, &member_namespace, iter_namespace_labels(&namespaces))
+            {
                 let pods = &watches.get(&query)?.pods;
                 if !pods.has_synced() {
                     return None;
@@ -197,7 +199,9 @@ fn desired_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
             .get_or_insert_with(|| readable_namespaces(context).unwrap_or_default());
         let member_namespace = member.namespace().unwrap_or_default();
         for flow in &member.spec.bypass_pods {
-            for query in pod_queries(flow, &member_namespace, borrow_namespaces(namespaces)) {
+            for query in
+                build_pod_queries(flow, &member_namespace, iter_namespace_labels(namespaces))
+            {
                 desired
                     .entry(query)
                     .or_default()
@@ -221,7 +225,7 @@ fn readable_namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
     namespaces.has_synced().then(|| named.collect())
 }
 
-fn borrow_namespaces(namespaces: &[(String, Labels)]) -> impl Iterator<Item = (&str, &Labels)> {
+fn iter_namespace_labels(namespaces: &[(String, Labels)]) -> impl Iterator<Item = (&str, &Labels)> {
     let all = namespaces.iter();
     all.map(|(name, labels)| (name.as_str(), labels))
 }

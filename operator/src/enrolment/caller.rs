@@ -11,7 +11,7 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInf
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use operator_core::group_member::pods::{has_member_on_node, has_sidecar};
+use operator_core::group_member::pods::{has_sidecar, uses_node_agent};
 use operator_core::node_context::parse_next_hops;
 
 use super::tokens::{self, ReviewLimiter};
@@ -53,14 +53,14 @@ impl Caller {
         headers: &HeaderMap,
     ) -> Result<Self, EnrolmentError> {
         let (key, pod) = match headers.get(FOR_POD) {
-            Some(pod_header) => resolve_delegated_pod(context, &user, pod_header, headers).await?,
+            Some(pod_header) => resolve_pod_for_agent(context, &user, pod_header, headers).await?,
             None => {
-                let key = bound_pod(&user)
-                    .ok_or_else(|| token_rejected("the token is not bound to a pod"))?;
+                let key = pod_from_token_claims(&user)
+                    .ok_or_else(|| invalid_token_error("the token is not bound to a pod"))?;
                 let pod = find_pod(context, &key).await?;
                 // Accept only pods that have a sidecar. A valid token is not enough: any pod can
                 // obtain one, and enrolment gives access to the group's keys.
-                if has_member_on_node(&pod) {
+                if uses_node_agent(&pod) {
                     return Err(not_node_agent_error());
                 }
                 if !has_sidecar(&pod) {
@@ -78,13 +78,13 @@ impl Caller {
             pod,
             next_hops,
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
-            follows_feed: headers.contains_key(crds::feed::PROTOCOL),
+            follows_feed: headers.contains_key(crds::feed::UPGRADE_PROTOCOL),
         })
     }
 
     /// Reloads the pod from the watch cache, because its labels determine its groups and
     /// NetworkPolicies.
-    pub(super) fn refresh(&mut self, context: &Context) {
+    pub(super) fn reload_pod(&mut self, context: &Context) {
         if let Some(pod) = cached_pod(context, &self.key) {
             self.pod = pod;
         }
@@ -100,12 +100,13 @@ async fn authenticate_user(
         .get(header::AUTHORIZATION)
         .and_then(|value| value.to_str().ok())
         .and_then(|value| value.strip_prefix("Bearer "))
-        .ok_or_else(|| token_rejected("the request has no `Authorization: Bearer TOKEN`"))?;
+        .ok_or_else(|| invalid_token_error("the request has no `Authorization: Bearer TOKEN`"))?;
     let (context, now) = (&enrolment.context, runtime::clock::now());
     // Use a cached TokenReview only while the token's pod exists. Deleting a pod revokes its
     // tokens.
-    let has_pod =
-        |user: &UserInfo| bound_pod(user).is_some_and(|key| cached_pod(context, &key).is_some());
+    let has_pod = |user: &UserInfo| {
+        pod_from_token_claims(user).is_some_and(|key| cached_pod(context, &key).is_some())
+    };
     if let Some(user) = enrolment.agent_reviews.get(token, now).filter(has_pod) {
         return Ok(user);
     }
@@ -117,25 +118,25 @@ async fn authenticate_user(
 }
 
 /// An authenticated client of the operator's update stream: a node agent or a sidecar.
-pub(super) enum Peer {
+pub(super) enum AuthenticatedSubscriber {
     /// The agent of the node with this name.
     Agent(String),
     Sidecar(Caller),
 }
 
-pub(super) async fn authenticate_peer(
+pub(super) async fn authenticate_subscriber(
     enrolment: &EnrolmentState,
     headers: &HeaderMap,
-) -> Result<Peer, EnrolmentError> {
+) -> Result<AuthenticatedSubscriber, EnrolmentError> {
     let (context, user) = (
         &enrolment.context,
         authenticate_user(enrolment, headers).await?,
     );
     match agent_node_name(&user, &context.arguments.namespace) {
-        Some(node) => Ok(Peer::Agent(node)),
+        Some(node) => Ok(AuthenticatedSubscriber::Agent(node)),
         None => Caller::from_user(context, user, headers)
             .await
-            .map(Peer::Sidecar),
+            .map(AuthenticatedSubscriber::Sidecar),
     }
 }
 
@@ -156,7 +157,7 @@ fn not_node_agent_error() -> EnrolmentError {
 
 /// Looks up the pod that a node agent names in a request header. Fails unless this agent handles
 /// the pod's encryption.
-async fn resolve_delegated_pod(
+async fn resolve_pod_for_agent(
     context: &Context,
     user: &UserInfo,
     pod_header: &HeaderValue,
@@ -165,18 +166,18 @@ async fn resolve_delegated_pod(
     let node =
         agent_node_name(user, &context.arguments.namespace).ok_or_else(not_node_agent_error)?;
     let pod_header = pod_header.to_str().unwrap_or_default();
-    let key: PodName = pod_header.parse().map_err(token_rejected)?;
+    let key: PodName = pod_header.parse().map_err(invalid_token_error)?;
     let pod = find_pod(context, &key).await?;
     let spec = pod.spec.as_ref();
     let is_on_agent_node =
-        has_member_on_node(&pod) && spec.is_some_and(|spec| spec.node_name.as_ref() == Some(&node));
+        uses_node_agent(&pod) && spec.is_some_and(|spec| spec.node_name.as_ref() == Some(&node));
     if !is_on_agent_node {
         return Err(not_node_agent_error());
     }
     let reported_addresses = headers.get(POD_ADDRESSES).and_then(|it| it.to_str().ok());
     Ok((
         key,
-        with_addresses(pod, reported_addresses.unwrap_or_default()),
+        fill_missing_pod_ips(pod, reported_addresses.unwrap_or_default()),
     ))
 }
 
@@ -193,7 +194,7 @@ fn agent_node_name(user: &UserInfo, namespace: &str) -> Option<String> {
 /// Fills in missing pod IPs with the addresses that the node agent reported.
 ///
 /// The Pod status has no IPs until the containers start, but the pod must enrol earlier.
-fn with_addresses(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
+fn fill_missing_pod_ips(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
     let status = pod.status.clone().unwrap_or_default();
     if status.pod_ip.is_some() {
         return pod;
@@ -210,7 +211,7 @@ fn with_addresses(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
     Arc::new(pod)
 }
 
-fn token_rejected(message: impl Into<String>) -> EnrolmentError {
+fn invalid_token_error(message: impl Into<String>) -> EnrolmentError {
     EnrolmentError::new(StatusCode::UNAUTHORIZED, "TokenRejected", message)
 }
 
@@ -221,7 +222,7 @@ async fn review_token(
     limiter: &ReviewLimiter,
     token: &str,
 ) -> Result<UserInfo, EnrolmentError> {
-    tokens::precheck(token, runtime::clock::since_epoch()).map_err(token_rejected)?;
+    tokens::precheck(token, runtime::clock::since_epoch()).map_err(invalid_token_error)?;
     let reviews: Api<TokenReview> = Api::all(client.clone());
     let review = TokenReview {
         spec: TokenReviewSpec {
@@ -234,23 +235,23 @@ async fn review_token(
         .run(reviews.create(&PostParams::default(), &review))
         .await?
         .map_err(|error| {
-            EnrolmentError::not_ready(format!("TokenReview request failed: {error}"))
+            EnrolmentError::service_unavailable(format!("TokenReview request failed: {error}"))
         })?;
     let status = response.status.unwrap_or_default();
     if status.authenticated != Some(true) {
-        return Err(token_rejected(status.error.unwrap_or_else(|| {
+        return Err(invalid_token_error(status.error.unwrap_or_else(|| {
             "the API server did not authenticate this token".to_owned()
         })));
     }
     let mut audiences = status.audiences.iter().flatten();
     if !audiences.any(|audience| audience == TOKEN_AUDIENCE) {
         let message = format!("the token is not for the audience `{TOKEN_AUDIENCE}`");
-        return Err(token_rejected(message));
+        return Err(invalid_token_error(message));
     }
     Ok(status.user.unwrap_or_default())
 }
 
-fn bound_pod(user: &UserInfo) -> Option<PodName> {
+fn pod_from_token_claims(user: &UserInfo) -> Option<PodName> {
     let claim = |name: &str| user.extra.as_ref()?.get(name)?.first().cloned();
     let account = user
         .username
@@ -281,7 +282,9 @@ async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Pod>, Enrolmen
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &key.namespace);
     let found = pods.get_opt(&key.name).await.map_err(|error| {
-        EnrolmentError::not_ready(format!("cannot read the pod from the API server: {error}"))
+        EnrolmentError::service_unavailable(format!(
+            "cannot read the pod from the API server: {error}"
+        ))
     })?;
     match found {
         Some(pod) if has_same_uid(&pod, key) => Ok(Arc::new(pod)),
@@ -323,7 +326,7 @@ mod tests {
     #[test]
     fn bound_pod_requires_service_account_with_pod_claims() {
         let claims = [(POD_NAME_CLAIM, "web-0"), (POD_UID_CLAIM, "1-2")];
-        let found = bound_pod(&user("system:serviceaccount:shop:default", &claims));
+        let found = pod_from_token_claims(&user("system:serviceaccount:shop:default", &claims));
         assert_eq!(
             found,
             Some(PodName {
@@ -337,7 +340,7 @@ mod tests {
             ("system:serviceaccount:shop", &claims[..]),
             ("system:node:shop:default", &claims[..]),
         ] {
-            assert_eq!(bound_pod(&user(name, claims)), None, "{name}");
+            assert_eq!(pod_from_token_claims(&user(name, claims)), None, "{name}");
         }
     }
 
@@ -360,13 +363,13 @@ mod tests {
 
     #[test]
     fn uses_reported_addresses_until_pod_status_has_ip() {
-        let pod = with_addresses(Arc::default(), "10.1.0.3,fd00::3,nonsense");
+        let pod = fill_missing_pod_ips(Arc::default(), "10.1.0.3,fd00::3,nonsense");
         let addresses = operator_core::group_member::pods::addresses(&pod);
         assert_eq!(
             addresses,
             ["10.1.0.3", "fd00::3"].map(|it| it.parse::<IpAddr>().expect("an IP address"))
         );
-        let known = with_addresses(pod.clone(), "10.9.9.9");
+        let known = fill_missing_pod_ips(pod.clone(), "10.9.9.9");
         assert_eq!(known, pod);
     }
 }

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use operator_core::group_member::pods::{addresses, is_finished};
 use operator_core::labels;
-use operator_core::node_context::{node_sources, pod_location};
+use operator_core::node_context::{node_source_addresses, pod_location};
 use operator_core::selection::is_gateway;
 use operator_core::services::{SERVICE_NAME_LABEL, ServiceCandidate};
 use operator_core::sharing::GroupKey;
@@ -187,7 +187,7 @@ impl ChangeNotifier {
 
     /// Wakes the long polls that subscribe to `namespace` or to any scope in `extra_scopes`. Wakes
     /// all long polls if `namespace` is `None`.
-    fn notify(&self, namespace: Option<&str>, parts: impl IntoIterator<Item = ChangeScope>) {
+    fn notify(&self, namespace: Option<&str>, extra_scopes: impl IntoIterator<Item = ChangeScope>) {
         let mut state = self.lock_state();
         if let Some(all) = &state.feed_sender {
             // Ignore send errors, because only the leader has a receiver.
@@ -201,7 +201,7 @@ impl ChangeNotifier {
         };
         match namespace {
             Some(name) => {
-                let scopes = parts
+                let scopes = extra_scopes
                     .into_iter()
                     .chain([ChangeScope::Namespace(name.to_owned())]);
                 scopes.filter_map(|it| state.scopes.get(&it)).for_each(wake);
@@ -219,26 +219,26 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         let key_servers = group.status.as_ref().and_then(|it| it.key_servers.as_ref());
         watch_store::hash((spec_hash(group), key_servers.map(|it| it.formations_lost)))
     };
-    forward_to_namespaces(
+    spawn_namespace_notifier(
         &cache.groups,
         cache,
         &changes,
         tasks,
         group_hash,
-        own_and_member_namespaces,
+        own_and_dependent_namespaces,
     );
-    forward_to_namespaces(
+    spawn_namespace_notifier(
         &cache.associations,
         cache,
         &changes,
         tasks,
         spec_hash,
-        own_and_member_namespaces,
+        own_and_dependent_namespaces,
     );
     let member_hash =
         |member: &GroupMember| watch_store::hash((spec_hash(member), is_gateway(member)));
     // Also notify the group's namespace, because all members of the group subscribe to it.
-    forward_to_namespaces(
+    spawn_namespace_notifier(
         &cache.members,
         cache,
         &changes,
@@ -254,23 +254,23 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
     );
     let steps =
         watch_store::change_filter(|it: &GroupMember| it.migration().map(|it| (it.step, it.from)));
-    forward_to_scopes(&cache.members, &changes, tasks, steps, settings_scope);
-    forward_to_scopes(
+    spawn_scope_notifier(&cache.members, &changes, tasks, steps, settings_scope);
+    spawn_scope_notifier(
         &cache.pods,
         &changes,
         tasks,
         pod_change_filter(),
         pod_scopes,
     );
-    forward_to_scopes(&cache.services, &changes, tasks, |_| true, settings_scope);
-    forward_to_scopes(
+    spawn_scope_notifier(&cache.services, &changes, tasks, |_| true, settings_scope);
+    spawn_scope_notifier(
         &cache.endpoint_slices,
         &changes,
         tasks,
         |_| true,
         |_| Vec::new(),
     );
-    forward_to_scopes(
+    spawn_scope_notifier(
         &cache.network_policies,
         &changes,
         tasks,
@@ -280,7 +280,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
     if let Some(namespaces) = &cache.namespaces {
         // Notify members when a Namespace changes, because NetworkPolicies and `allowedNamespaces`
         // select namespaces by label.
-        forward_to_namespaces(
+        spawn_namespace_notifier(
             namespaces,
             cache,
             &changes,
@@ -294,7 +294,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
             },
         );
     }
-    forward_to_scopes(
+    spawn_scope_notifier(
         &cache.nodes,
         &changes,
         tasks,
@@ -320,7 +320,7 @@ fn settings_scope<K: StaticResource>(object: &K) -> Vec<ChangeScope> {
 /// A key server pod maps to `ChangeScope::Settings`, because member configurations contain the key
 /// server addresses.
 fn pod_scopes(pod: &Pod) -> Vec<ChangeScope> {
-    if labels::role(&pod.metadata) == Some(labels::KEY_SERVER) {
+    if labels::role(&pod.metadata) == Some(labels::ROLE_KEY_SERVER) {
         return settings_scope(pod);
     }
     let addresses = addresses(pod).into_iter().map(ChangeScope::Address);
@@ -332,7 +332,7 @@ fn pod_scopes(pod: &Pod) -> Vec<ChangeScope> {
 /// Returns a filter for Node events that can affect member configurations. It drops heartbeats,
 /// which would constantly wake every member in a large cluster.
 fn node_change_filter() -> impl FnMut(&WatchEvent<Node>) -> bool + Send {
-    watch_store::change_filter(|node| (pod_location(node), node_sources(node, &|_| false)))
+    watch_store::change_filter(|node| (pod_location(node), node_source_addresses(node, &|_| false)))
 }
 
 /// Returns a filter that keeps only the Pod events that can affect member configurations.
@@ -359,7 +359,7 @@ pub(super) fn pod_change_filter() -> impl FnMut(&WatchEvent<Pod>) -> bool + Send
 ///
 /// `is_relevant` filters the events. `scopes` maps the changed object to the subscription scopes to
 /// notify.
-fn forward_to_scopes<K: StaticResource>(
+fn spawn_scope_notifier<K: StaticResource>(
     objects: &WatchStore<K>,
     changes: &ChangeNotifier,
     tasks: &mut JoinSet<()>,
@@ -384,7 +384,7 @@ fn forward_to_scopes<K: StaticResource>(
 ///
 /// `fingerprint` hashes the relevant fields. `affected_namespaces` returns the namespaces to
 /// notify.
-fn forward_to_namespaces<K: StaticResource>(
+fn spawn_namespace_notifier<K: StaticResource>(
     objects: &WatchStore<K>,
     cache: &ClusterCache,
     changes: &ChangeNotifier,
@@ -409,7 +409,7 @@ fn forward_to_namespaces<K: StaticResource>(
 }
 
 /// Returns the object's namespace, plus every namespace that uses a group defined there.
-fn own_and_member_namespaces<K: StaticResource>(
+fn own_and_dependent_namespaces<K: StaticResource>(
     cache: &ClusterCache,
     object: &K,
 ) -> BTreeSet<String> {

@@ -15,14 +15,14 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::feed::{Cluster, Subscriber, Topic};
+use operator_core::feed::{ClusterState, Subscriber, Topic};
 use operator_core::node_context::pod_location;
 use operator_core::sharing::GroupKey;
 use runtime::{clock, json_lines, lock};
 use tokio::sync::{broadcast, mpsc};
 
-use super::caller::{self, Peer};
-use super::{ChangeNotifier, EnrolmentError, EnrolmentState, member_config, record_outcome};
+use super::caller::{self, AuthenticatedSubscriber};
+use super::{ChangeNotifier, EnrolmentError, EnrolmentState, log_and_count_request, member_config};
 use crate::cache::sharing;
 use crate::context::Context;
 use namespaces::NamespaceReader;
@@ -51,10 +51,10 @@ enum StreamEvent {
 /// A handle to the task that streams cluster updates to members. HTTP handlers use it to add
 /// subscribers. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct FeedHandle(Arc<Mutex<HandleState>>);
+pub struct FeedHandle(Arc<Mutex<FeedHandleInner>>);
 
 #[derive(Default)]
-struct HandleState {
+struct FeedHandleInner {
     events: Option<mpsc::Sender<(u64, StreamEvent)>>,
     last_id: u64,
 }
@@ -67,7 +67,7 @@ impl FeedHandle {
         let server = FeedServer {
             context,
             elected_at: clock::now(),
-            cluster: Cluster::default(),
+            cluster: ClusterState::default(),
             reader: NamespaceReader::default(),
             streams: BTreeMap::new(),
             stale_namespaces: None,
@@ -105,7 +105,11 @@ pub(super) async fn subscribe(
     // TokenReview.
     let (id, events) = enrolment.feeds.open_stream().ok_or_else(|| {
         let message = "only the leader serves the feed; reconnect";
-        EnrolmentError::new(StatusCode::SERVICE_UNAVAILABLE, feed::NOT_LEADER, message)
+        EnrolmentError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            feed::NOT_LEADER_REASON,
+            message,
+        )
     })?;
     let upgrade = hyper::upgrade::on(&mut request);
     let headers = request.into_parts().0.headers;
@@ -113,10 +117,11 @@ pub(super) async fn subscribe(
         .get(feed::GROUP_HEADER)
         .and_then(|it| it.to_str().ok());
     let group = group.unwrap_or_default().to_owned();
-    let peer = caller::authenticate_peer(&enrolment, &headers).await;
+    let peer = caller::authenticate_subscriber(&enrolment, &headers).await;
     let subscriber = peer.and_then(|peer| authorize(&enrolment, peer, &group));
-    let subscriber = subscriber
-        .inspect_err(|rejection| record_outcome(&enrolment, "watch", None, Some(rejection)))?;
+    let subscriber = subscriber.inspect_err(|rejection| {
+        log_and_count_request(&enrolment, "watch", None, Some(rejection))
+    })?;
     tokio::spawn(async move {
         let Ok(stream) = upgrade.await else { return };
         let (sender, outgoing) = json_lines::channel();
@@ -128,7 +133,7 @@ pub(super) async fn subscribe(
         // Ignore a send error, which means that this replica is no longer the leader. The failed
         // send drops `sender`, which closes the stream.
         let _ = events.send((id, subscribe)).await;
-        let result = json_lines::exchange(
+        let result = json_lines::run_stream(
             TokioIo::new(stream),
             outgoing,
             MAX_REQUEST_BYTES,
@@ -144,7 +149,7 @@ pub(super) async fn subscribe(
     });
     let headers = [
         (header::CONNECTION, "upgrade"),
-        (header::UPGRADE, feed::PROTOCOL),
+        (header::UPGRADE, feed::UPGRADE_PROTOCOL),
     ];
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
@@ -153,15 +158,15 @@ pub(super) async fn subscribe(
 /// groups. A node agent may subscribe to any group.
 fn authorize(
     enrolment: &EnrolmentState,
-    peer: Peer,
+    peer: AuthenticatedSubscriber,
     group: &str,
 ) -> Result<Subscriber, EnrolmentError> {
     let (is_allowed, subscriber) = match peer {
-        Peer::Agent(node) => (
+        AuthenticatedSubscriber::Agent(node) => (
             participating_namespaces(&enrolment.context, group).is_some(),
             Subscriber::Agent { node },
         ),
-        Peer::Sidecar(caller) => {
+        AuthenticatedSubscriber::Sidecar(caller) => {
             let groups = member_config::build_for_pod(enrolment, &caller, &[])?.groups;
             let (uid, namespace) = (caller.key.uid, caller.key.namespace);
             (
@@ -185,7 +190,7 @@ fn participating_namespaces(context: &Context, group: &str) -> Option<BTreeSet<S
 struct FeedServer {
     context: Context,
     elected_at: Instant,
-    cluster: Cluster,
+    cluster: ClusterState,
     reader: NamespaceReader,
     streams: BTreeMap<u64, (String, json_lines::Sender)>,
     /// The namespaces that changed since they were last read. `None` means that all must be reread.
@@ -225,7 +230,7 @@ impl FeedServer {
                 .fold(next_list, Instant::min);
             tokio::select! {
                 _ = events.recv_many(&mut received, EVENT_QUEUE_CAPACITY) => {
-                    received.drain(..).for_each(|(id, event)| self.handle(id, event));
+                    received.drain(..).for_each(|(id, event)| self.handle_stream_event(id, event));
                 }
                 changed = changes.recv() => {
                     self.needs_publish = true;
@@ -239,7 +244,7 @@ impl FeedServer {
         }
     }
 
-    fn handle(&mut self, id: u64, event: StreamEvent) {
+    fn handle_stream_event(&mut self, id: u64, event: StreamEvent) {
         let (stream, mut topics) = (self.streams.get(&id), lock(&self.context.topics));
         match (event, stream.and_then(|(group, _)| topics.get_mut(group))) {
             (
@@ -316,7 +321,7 @@ impl FeedServer {
     /// when it reconnects.
     fn flush(&mut self, now: Instant) {
         for topic in lock(&self.context.topics).values_mut() {
-            for pod in topic.take_new_flows() {
+            for pod in topic.take_pods_with_changed_flows() {
                 self.context.reports.notify(pod);
             }
             for (id, line) in topic.poll(now) {

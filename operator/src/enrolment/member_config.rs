@@ -13,25 +13,25 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
-use operator_core::bypass_pods::resolve;
-use operator_core::group_member::pods::{MemberPod as MemberState, addresses, has_member_on_node};
-use operator_core::injection::{Catalog, PodMemberships, resolve_memberships};
+use operator_core::bypass_pods::resolve_to_addresses;
+use operator_core::group_member::pods::{MemberPod as MemberState, addresses, uses_node_agent};
+use operator_core::injection::{PodMemberships, ResourceIndex, resolve_memberships};
 use operator_core::key_server::{build, ownership};
 use operator_core::member_configuration::{
     ConfigNotReady, KeyServer, Membership, PodIdentity, build_pod_config,
 };
-use operator_core::migration::pods::{configured_direction, denies_outsiders};
+use operator_core::migration::pods::{configured_direction, denies_non_members};
 use operator_core::selection::PodLabels;
 use operator_core::services::{
-    ALL_NETWORKS, MemberPod, ServiceCandidate, candidates, cluster_addresses, for_location,
-    node_port_flows, node_translated_addresses, rule_networks,
+    ALL_NETWORKS, MemberPod, ServiceCandidate, cluster_addresses, dnat_exempt_addresses,
+    find_services_for_dnat, node_port_flows, resolve_for_pod_location, rule_networks,
 };
-use operator_core::sharing::{GroupKey, requires_node};
+use operator_core::sharing::{GroupKey, requires_node_agent};
 use operator_core::{fingerprint, labels, names};
 
 use super::caller::Caller;
 use super::changes::{ChangeScope, ChangeSubscription};
-use super::pod_environment::{is_pod_address, node_source_addresses, resolve_environment};
+use super::pod_environment::{is_pod_address, resolve_environment, source_addresses_of_node};
 use super::{EnrolmentError, EnrolmentState, network_policies};
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing;
@@ -46,7 +46,7 @@ pub(super) struct PodConfiguration {
     /// The pod's groups that use certificate authentication.
     pub(super) certificate_groups: Vec<GetVpnGroup>,
     /// All groups that the pod belongs to.
-    pub(super) groups: Vec<feed::Group>,
+    pub(super) groups: Vec<feed::SubscribedGroup>,
 }
 
 /// Builds the configuration for the calling pod. `current_group_ids` lists the groups in the pod's
@@ -76,18 +76,18 @@ pub(super) fn build_and_subscribe(
     let (cache, namespace) = (&context.cache, caller.key.namespace.as_str());
     subscription.subscribe(ChangeScope::Settings(namespace.to_owned()));
     if !cache.is_namespace_synced(namespace) {
-        return Err(EnrolmentError::not_ready(
+        return Err(EnrolmentError::service_unavailable(
             "the operator lacks permission to list objects in this namespace",
         ));
     }
     let pod: &Pod = &caller.pod;
     let validated = context.validations.for_namespace(cache, namespace);
     let catalog = &validated.borrow_dependent().catalog;
-    let joined = resolve_memberships(pod, &selecting_members(catalog, pod)?, catalog);
+    let joined = resolve_memberships(pod, &find_members_selecting_pod(catalog, pod)?, catalog);
     if let Some(member) = joined.skipped.first()
         && (joined.members.is_empty() || would_lose_group(current_group_ids, &joined, catalog))
     {
-        return Err(EnrolmentError::not_ready(
+        return Err(EnrolmentError::service_unavailable(
             match catalog.resolve_group(member) {
                 Err(conflict) => conflict.to_string(),
                 Ok(_) => format!(
@@ -98,7 +98,8 @@ pub(super) fn build_and_subscribe(
         ));
     }
     let groups = joined.members.iter();
-    let groups = groups.map(|member| group_and_host(cache, catalog, pod, member));
+    let groups =
+        groups.map(|member| resolve_group_and_key_server_owner(cache, catalog, pod, member));
     let groups = groups.collect::<Result<Vec<_>, _>>()?;
     let mut depends_on_pods = !caller.follows_feed;
     for (member, (group, _)) in joined.members.iter().zip(&groups) {
@@ -126,8 +127,9 @@ pub(super) fn build_and_subscribe(
         is_pod_address(cache, address)
     };
     let (mut environment, location) = resolve_environment(context, caller, &is_pod_ip);
-    let node_addresses =
-        |name: &str| node_source_addresses(cache, &location, &caller.next_hops, name, &is_pod_ip);
+    let node_addresses = |name: &str| {
+        source_addresses_of_node(cache, &location, &caller.next_hops, name, &is_pod_ip)
+    };
     let resolved = (joined.members.iter().zip(&groups))
         .map(|(member, (group, host))| {
             build_membership(enrolment, member, group, host, &node_addresses)
@@ -140,7 +142,7 @@ pub(super) fn build_and_subscribe(
             .in_namespace(namespace)
             .iter()
             .map(AsRef::as_ref),
-        &covered_networks(&validated),
+        &networks_matched_by_rules(&validated),
         || {
             let others = cache.nodes.all().into_iter().map(|it| it.name_any());
             let nodes = std::iter::once(location.node.clone()).chain(others);
@@ -168,23 +170,23 @@ pub(super) fn build_and_subscribe(
         || &*namespaces,
         subscription,
     )?;
-    let left_to_node =
-        node_translated_addresses(&group_members, catalog.associations(), &environment);
-    let translated = for_location(&services, &location, &left_to_node);
+    let left_to_node = dnat_exempt_addresses(&group_members, catalog.associations(), &environment);
+    let translated = resolve_for_pod_location(&services, &location, &left_to_node);
     let identity = PodIdentity {
         name: &caller.key.name,
         namespace,
         addresses: &addresses,
     };
-    let mut response = build_pod_config(identity, &resolved, &environment, &translated)
-        .map_err(|unready: ConfigNotReady| EnrolmentError::not_ready(unready.to_string()))?;
-    let feed_group = |membership: &Membership<'_>| feed::Group {
+    let mut response = build_pod_config(identity, &resolved, &environment, &translated).map_err(
+        |unready: ConfigNotReady| EnrolmentError::service_unavailable(unready.to_string()),
+    )?;
+    let feed_group = |membership: &Membership<'_>| feed::SubscribedGroup {
         group_id: membership.group.spec.group_id.cast_unsigned(),
         name: GroupKey::from_group(membership.group).to_string(),
     };
-    let groups: Vec<feed::Group> = resolved.iter().map(feed_group).collect();
+    let groups: Vec<feed::SubscribedGroup> = resolved.iter().map(feed_group).collect();
     if caller.follows_feed {
-        let settings = feed::Settings {
+        let settings = feed::SubscriptionSettings {
             groups: groups.clone(),
             namespace: namespace.to_owned(),
             node: location.node,
@@ -194,7 +196,7 @@ pub(super) fn build_and_subscribe(
             is_migrating: group_members
                 .iter()
                 .any(|it| it.migration().is_some_and(|it| it.from.is_some())),
-            denies_outsiders: group_members.iter().any(|it| denies_outsiders(it)),
+            denies_outsiders: group_members.iter().any(|it| denies_non_members(it)),
         };
         response.revision = format!("{}.{}", response.revision, fingerprint::hash_hex(&settings));
         response.feed = Some(settings);
@@ -224,24 +226,24 @@ pub(super) fn service_candidates(context: &Context, namespace: &str) -> Vec<Serv
     let pods = cache.pods.in_namespace(namespace);
     let in_group: Vec<MemberPod<'_>> = pods
         .iter()
-        .filter(|pod| labels::role(&pod.metadata) == Some(labels::MEMBER))
+        .filter(|pod| labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER))
         .map(|pod| MemberPod {
             labels: pod.labels(),
             addresses: addresses(pod),
         })
         .collect();
     let members: Vec<&GroupMember> = all.members.iter().map(AsRef::as_ref).collect();
-    candidates(
+    find_services_for_dnat(
         &services,
         &slices,
         &in_group,
         &members,
-        &covered_networks(&validated),
+        &networks_matched_by_rules(&validated),
     )
 }
 
 /// Returns every network that the namespace's encryption rules can match.
-fn covered_networks(validated: &ValidatedNamespace) -> Vec<IpNet> {
+fn networks_matched_by_rules(validated: &ValidatedNamespace) -> Vec<IpNet> {
     let mut networks = rule_networks(validated.borrow_dependent().catalog.associations());
     let mut groups = validated.borrow_owner().groups.iter();
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
@@ -259,7 +261,7 @@ fn covered_networks(validated: &ValidatedNamespace) -> Vec<IpNet> {
 fn would_lose_group(
     current_group_ids: &[u32],
     joined: &PodMemberships<'_>,
-    catalog: &Catalog<'_>,
+    catalog: &ResourceIndex<'_>,
 ) -> bool {
     let is_joined = |group_id: u32| {
         let mut groups = joined.members.iter().filter_map(|it| catalog.group_of(it));
@@ -272,8 +274,8 @@ fn would_lose_group(
 
 /// Returns the GroupMembers that currently select the pod. Fails if no GroupMember does; having a
 /// sidecar is not enough.
-fn selecting_members<'a>(
-    catalog: &Catalog<'a>,
+fn find_members_selecting_pod<'a>(
+    catalog: &ResourceIndex<'a>,
     pod: &Pod,
 ) -> Result<Vec<&'a GroupMember>, EnrolmentError> {
     let message = match catalog
@@ -288,19 +290,20 @@ fn selecting_members<'a>(
 }
 
 /// Returns the group of `member` and the group that hosts its key servers.
-fn group_and_host<'a>(
+fn resolve_group_and_key_server_owner<'a>(
     cache: &ClusterCache,
-    catalog: &Catalog<'a>,
+    catalog: &ResourceIndex<'a>,
     pod: &Pod,
     member: &GroupMember,
 ) -> Result<(&'a GetVpnGroup, Arc<GetVpnGroup>), EnrolmentError> {
     let group = catalog.resolve_group(member);
-    let group = group.map_err(|conflict| EnrolmentError::not_ready(conflict.to_string()))?;
+    let group =
+        group.map_err(|conflict| EnrolmentError::service_unavailable(conflict.to_string()))?;
     let mut key = GroupKey::from_group(group);
     // Reject a sidecar if the group requires node agents. The GroupMember's `placement` may have
     // changed since the pod was created.
-    if requires_node(group, &pod.namespace().unwrap_or_default()) && !has_member_on_node(pod) {
-        return Err(EnrolmentError::not_ready(format!(
+    if requires_node_agent(group, &pod.namespace().unwrap_or_default()) && !uses_node_agent(pod) {
+        return Err(EnrolmentError::service_unavailable(format!(
             "GetVpnGroup `{key}` requires pods in other namespaces to use a node agent, but this pod has a sidecar; recreate the pod"
         )));
     }
@@ -308,7 +311,8 @@ fn group_and_host<'a>(
         key.name = &from.group_ref.name;
     }
     let host = sharing::find_group(cache, key);
-    let missing = || EnrolmentError::not_ready(format!("GetVpnGroup `{key}` does not exist"));
+    let missing =
+        || EnrolmentError::service_unavailable(format!("GetVpnGroup `{key}` does not exist"));
     Ok((group, host.ok_or_else(missing)?))
 }
 
@@ -327,18 +331,18 @@ fn build_membership<'a>(
         .in_namespace(namespace)
         .iter()
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())
-        .filter(|pod| labels::contains_all(pod.labels(), &labels::key_servers(&host_name)))
+        .filter(|pod| labels::contains_all(pod.labels(), &labels::for_key_server_pods(&host_name)))
         .filter_map(|pod| {
             let addresses = addresses(pod);
             (!addresses.is_empty()).then_some(KeyServer {
-                ordinal: names::ordinal(&host_name, &pod.name_any())?,
+                ordinal: names::parse_pod_ordinal(&host_name, &pod.name_any())?,
                 addresses,
             })
         })
         .collect();
     let register = cache
         .services
-        .get(namespace, &names::register_service(&host_name))
+        .get(namespace, &names::registration_service_name(&host_name))
         .filter(|service| {
             // Ignore a third-party Service with the same name, so that members register only with
             // the group's key servers.
@@ -385,7 +389,7 @@ fn resolve_bypass_pods<'a>(
         .bypass_pods
         .peer_addresses(context, member, node_addresses);
     let mut peer_addresses = peer_addresses.ok_or_else(|| {
-        EnrolmentError::not_ready(
+        EnrolmentError::service_unavailable(
             "the pods selected by `bypassPods` have not been listed yet; the member will retry",
         )
     })?;
@@ -393,12 +397,12 @@ fn resolve_bypass_pods<'a>(
     for peer_addresses in &mut peer_addresses {
         peer_addresses.retain(|address| !member_ips.contains(address));
     }
-    Ok(Cow::Owned(resolve(member, &peer_addresses)))
+    Ok(Cow::Owned(resolve_to_addresses(member, &peer_addresses)))
 }
 
 /// Returns the addresses of the group's member pods that have not terminated.
 fn member_addresses(context: &Context, group: &GetVpnGroup) -> Vec<IpAddr> {
-    let pods = group_pods::list(context, group).into_iter();
+    let pods = group_pods::list_group_pods(context, group).into_iter();
     let running = pods.filter(|pod| MemberState::new(pod).is_some());
     running.flat_map(|pod| addresses(&pod)).collect()
 }

@@ -7,7 +7,9 @@ use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
 use operator_core::group_member::pods::{addresses, is_finished};
 use operator_core::labels;
-use operator_core::network_policies::{PolicyPod, allowed_traffic, depends_on_namespace};
+use operator_core::network_policies::{
+    NetworkPolicyPodInfo, allowed_traffic, depends_on_namespace,
+};
 
 use super::EnrolmentError;
 use super::caller::Caller;
@@ -39,7 +41,7 @@ pub(super) fn resolve_for_pod<'a>(
     if namespace_store
         .is_some_and(|namespace_store| namespace_store.get_cluster_scoped(namespace).is_none())
     {
-        return Err(EnrolmentError::not_ready(
+        return Err(EnrolmentError::service_unavailable(
             "the labels of the namespace have not been synced yet; the member will retry",
         ));
     }
@@ -64,18 +66,20 @@ pub(super) fn resolve_for_pod<'a>(
     let pods: Vec<(_, _, Vec<IpAddr>)> = all_pods
         .iter()
         .filter_map(|pod| Some((pod, namespaces.get(pod.metadata.namespace.as_deref()?)?)))
-        .filter(|(pod, _)| labels::role(&pod.metadata) == Some(labels::MEMBER) && !is_finished(pod))
+        .filter(|(pod, _)| {
+            labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) && !is_finished(pod)
+        })
         .map(|(pod, namespace)| (pod, namespace, addresses(pod)))
         .collect();
-    let members: Vec<PolicyPod<'_>> = pods
+    let members: Vec<NetworkPolicyPodInfo<'_>> = pods
         .iter()
-        .map(|(pod, namespace, addresses)| PolicyPod {
+        .map(|(pod, namespace, addresses)| NetworkPolicyPodInfo {
             pod,
             addresses,
             namespace,
         })
         .collect();
-    let caller_pod = PolicyPod {
+    let caller_pod = NetworkPolicyPodInfo {
         pod: &caller.pod,
         addresses: &addresses(&caller.pod),
         namespace: &namespace_labels(cache, namespace),

@@ -13,12 +13,10 @@ use crds::node_member::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{
-    addresses, has_member_on_node, is_finished_or_terminating,
-};
+use operator_core::group_member::pods::{addresses, is_finished_or_terminating, uses_node_agent};
 
 use super::changes::DEBOUNCE_INTERVAL;
-use super::{EnrolmentError, EnrolmentState, caller, record_outcome};
+use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
 use crate::context::Context;
 use crate::k8s::watch_store::{IndexKey, wait_for_change};
 
@@ -31,8 +29,9 @@ pub(super) async fn poll_changes(
     Json(mut running): Json<RunningPods>,
 ) -> Result<Response, EnrolmentError> {
     let node = caller::authenticate_agent(&enrolment, &headers).await;
-    let node =
-        node.inspect_err(|rejection| record_outcome(&enrolment, "watch", None, Some(rejection)))?;
+    let node = node.inspect_err(|rejection| {
+        log_and_count_request(&enrolment, "watch", None, Some(rejection))
+    })?;
     let context = &enrolment.context;
     let mut pod_events = context.cache.pods.subscribe();
     let next_changes = async {
@@ -71,7 +70,7 @@ async fn changes_for_node(context: &Context, node: &str, running: &mut Vec<PodNa
     let mut changes = Changes {
         join: not_running
             .into_values()
-            .filter_map(|pod| join_instruction(pod))
+            .filter_map(|pod| build_join_instruction(pod))
             .collect(),
         leave: Vec::new(),
     };
@@ -81,7 +80,9 @@ async fn changes_for_node(context: &Context, node: &str, running: &mut Vec<PodNa
         // be stale.
         let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
         match pods.get_opt(&pod.name).await {
-            Ok(Some(current)) if has_left(&current, pod, node) => changes.leave.push(pod.clone()),
+            Ok(Some(current)) if should_stop_encrypting(&current, pod, node) => {
+                changes.leave.push(pod.clone())
+            }
             Ok(None) => deleted.push(pod.clone()),
             Ok(Some(_)) | Err(_) => {}
         }
@@ -103,19 +104,19 @@ fn is_on_node(pod: &Pod, node: &str) -> bool {
 }
 
 fn is_member_on_node(pod: &Pod, node: &str) -> bool {
-    is_on_node(pod, node) && has_member_on_node(pod)
+    is_on_node(pod, node) && uses_node_agent(pod)
 }
 
 /// Returns whether the node agent must stop encrypting for a pod that is still on its node.
 ///
 /// `current` is the latest Pod object. Its name and UID must match `pod`.
-fn has_left(current: &Pod, pod: &PodName, node: &str) -> bool {
+fn should_stop_encrypting(current: &Pod, pod: &PodName, node: &str) -> bool {
     pod_name(current) == *pod && is_on_node(current, node) && !is_member_on_node(current, node)
 }
 
 /// Builds the message that tells a node agent to start encrypting for a pod. Returns `None` if the
 /// pod uses the host network, has no address, or is terminating.
-fn join_instruction(pod: &Pod) -> Option<JoiningPod> {
+fn build_join_instruction(pod: &Pod) -> Option<JoiningPod> {
     let addresses = addresses(pod);
     if is_finished_or_terminating(pod)
         || addresses.is_empty()
@@ -149,7 +150,7 @@ mod tests {
 
     #[test]
     fn only_running_pods_without_host_network_join() {
-        let joins = join_instruction(&pod(|_| ())).expect("a running pod joins");
+        let joins = build_join_instruction(&pod(|_| ())).expect("a running pod joins");
         assert_eq!(joins.pod.to_string(), "shop/web/7");
         assert_eq!(joins.member.interfaces, ["eth0"]);
         for (part, field, value) in [
@@ -163,7 +164,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                join_instruction(&pod(|it| it[part][field] = value)),
+                build_join_instruction(&pod(|it| it[part][field] = value)),
                 None,
                 "{field}"
             );
@@ -174,10 +175,22 @@ mod tests {
     fn pod_leaves_only_if_uid_matches_and_annotation_is_removed() {
         let member = pod(|_| ());
         let plain = pod(|it| it["metadata"]["annotations"] = Value::Null);
-        assert!(has_left(&plain, &pod_name(&member), "node-1"));
-        assert!(!has_left(&member, &pod_name(&member), "node-1"));
-        assert!(!has_left(&plain, &pod_name(&member), "node-2"));
+        assert!(should_stop_encrypting(&plain, &pod_name(&member), "node-1"));
+        assert!(!should_stop_encrypting(
+            &member,
+            &pod_name(&member),
+            "node-1"
+        ));
+        assert!(!should_stop_encrypting(
+            &plain,
+            &pod_name(&member),
+            "node-2"
+        ));
         let earlier = pod(|it| it["metadata"]["uid"] = json!("6"));
-        assert!(!has_left(&plain, &pod_name(&earlier), "node-1"));
+        assert!(!should_stop_encrypting(
+            &plain,
+            &pod_name(&earlier),
+            "node-1"
+        ));
     }
 }

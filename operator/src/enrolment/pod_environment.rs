@@ -6,8 +6,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::lists::sorted_unique;
 use operator_core::member::MemberEnvironment;
 use operator_core::node_context::{
-    first_addresses, name_servers, node_sources, pod_location, probe_ports, probe_sources,
-    service_destinations,
+    first_pod_cidr_addresses, kubelet_probe_source_addresses, name_servers, node_source_addresses,
+    pod_location, probe_ports, service_destinations,
 };
 use operator_core::services::PodLocation;
 
@@ -53,7 +53,11 @@ pub(super) fn resolve_environment(
     };
     let mut node_addresses = host_addresses;
     if let Some(node) = &node {
-        node_addresses.extend(probe_sources(node, &caller.next_hops, is_pod_ip));
+        node_addresses.extend(kubelet_probe_source_addresses(
+            node,
+            &caller.next_hops,
+            is_pod_ip,
+        ));
     }
     let mut api_servers = context.cluster_addresses.api_servers.clone();
     let (namespace, name) = API_SERVER_SERVICE;
@@ -79,7 +83,7 @@ pub(super) fn resolve_environment(
 /// Returns the source addresses that a node uses to reach a pod.
 ///
 /// `name` identifies the node. `location` and `next_hops` describe the pod.
-pub(super) fn node_source_addresses(
+pub(super) fn source_addresses_of_node(
     cache: &ClusterCache,
     location: &PodLocation,
     next_hops: &[IpAddr],
@@ -92,11 +96,11 @@ pub(super) fn node_source_addresses(
     ) else {
         return Vec::new();
     };
-    let mut sources = node_sources(&node, is_pod_ip);
+    let mut sources = node_source_addresses(&node, is_pod_ip);
     // Some CNI plugins give each node the first addresses of its pod CIDR. Keep those addresses
     // only if the pod's next hop shows that this plugin does.
-    if !first_addresses(&own_node).any(|it| next_hops.contains(&it)) {
-        sources.retain(|it| first_addresses(&node).all(|first| first != *it));
+    if !first_pod_cidr_addresses(&own_node).any(|it| next_hops.contains(&it)) {
+        sources.retain(|it| first_pod_cidr_addresses(&node).all(|first| first != *it));
     }
     if name == location.node {
         sources.extend(next_hops.iter().filter(|it| !is_pod_ip(**it)));

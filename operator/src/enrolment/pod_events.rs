@@ -17,7 +17,7 @@ use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
 
 /// Time for which a problem must persist before it is reported. Brief failures at pod startup are
 /// normal.
-const GRACE_PERIOD: Duration = Duration::from_secs(4);
+const MIN_PROBLEM_DURATION: Duration = Duration::from_secs(4);
 /// Minimum interval between identical Events for one pod. Pods retry every few seconds, which would
 /// otherwise repeat the Event each time.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ const MAX_TRACKED_PODS: usize = 4096;
 
 /// Rate-limited publisher of Events on pods. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct PodEvents {
+pub struct PodEventPublisher {
     problems: Arc<Mutex<BTreeMap<PodName, PodProblem>>>,
 }
 
@@ -41,7 +41,7 @@ struct PodProblem {
     last_emitted: Option<Instant>,
 }
 
-impl PodEvents {
+impl PodEventPublisher {
     /// Publishes an Event with the reason why the pod's enrolment was rejected.
     pub(super) fn report_rejection(
         &self,
@@ -50,7 +50,7 @@ impl PodEvents {
         rejection: &EnrolmentError,
     ) {
         let note = format!("{}: {}", rejection.reason, rejection.message);
-        self.emit(events, caller, &NOT_ENROLLED, note);
+        self.emit_rate_limited(events, caller, &NOT_ENROLLED, note);
     }
 
     /// Publishes an Event if the member's report shows that it has no keys for a group.
@@ -67,10 +67,15 @@ impl PodEvents {
         let Some(group) = report.groups.iter().find(waiting) else {
             return;
         };
-        self.emit(events, caller, &NOT_REGISTERED, missing_keys_note(group));
+        self.emit_rate_limited(
+            events,
+            caller,
+            &NOT_REGISTERED,
+            format_missing_keys_message(group),
+        );
     }
 
-    fn emit(
+    fn emit_rate_limited(
         &self,
         events: &EventPublisher,
         caller: &Caller,
@@ -81,7 +86,7 @@ impl PodEvents {
             return;
         }
         let (events, pod): (EventPublisher, Arc<Pod>) = (events.clone(), Arc::clone(&caller.pod));
-        tokio::spawn(async move { events.emit(&*pod, message, "Enrol", &note).await });
+        tokio::spawn(async move { events.log_and_publish(&*pod, message, "Enrol", &note).await });
     }
 
     /// Returns whether to publish an Event for a pod's problem, and if so records the time.
@@ -107,7 +112,8 @@ impl PodEvents {
         if problem.note != note {
             *problem = new();
         }
-        let has_persisted = now.saturating_duration_since(problem.first_seen) >= GRACE_PERIOD;
+        let has_persisted =
+            now.saturating_duration_since(problem.first_seen) >= MIN_PROBLEM_DURATION;
         let is_due = problem
             .last_emitted
             .is_none_or(|at| now.saturating_duration_since(at) >= MIN_REPEAT_INTERVAL);
@@ -119,7 +125,7 @@ impl PodEvents {
 }
 
 /// Formats the Event note for a member that has no keys for `group`.
-fn missing_keys_note(group: &GroupReport) -> String {
+fn format_missing_keys_message(group: &GroupReport) -> String {
     let effect = if group.exposed {
         "is sent unencrypted"
     } else {
@@ -145,7 +151,7 @@ mod tests {
 
     #[test]
     fn emits_after_grace_period_and_at_most_once_per_minute() {
-        let (pod_events, start) = (PodEvents::default(), Instant::now());
+        let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
         let emits = |name: &str, note: &str, after: u64| {
             pod_events.should_emit(&pod(name), note, start + Duration::from_secs(after))
         };
@@ -161,7 +167,7 @@ mod tests {
     #[test]
     fn note_distinguishes_unencrypted_from_dropped_traffic() {
         let note = |exposed| {
-            missing_keys_note(&GroupReport {
+            format_missing_keys_message(&GroupReport {
                 exposed,
                 ..GroupReport::default()
             })
@@ -172,7 +178,7 @@ mod tests {
 
     #[test]
     fn memory_stays_bounded() {
-        let (pod_events, start) = (PodEvents::default(), Instant::now());
+        let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
         for number in 0..MAX_TRACKED_PODS + 10 {
             let at = start + Duration::from_millis(number as u64);
             pod_events.should_emit(&pod(&number.to_string()), "waits", at);

@@ -68,7 +68,7 @@ impl ReviewLimiter {
             review.await
         };
         tokio::time::timeout(REVIEW_TIMEOUT, limited).await.map_err(|_| {
-            EnrolmentError::not_ready(
+            EnrolmentError::service_unavailable(
                 "TokenReview timed out: the API server is slow or too many reviews are queued; retry later",
             )
         })

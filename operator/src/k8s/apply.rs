@@ -23,7 +23,7 @@ use serde::Serialize;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::kube_requests::NamespacedResource;
 use crate::k8s::watch_store::WatchStore;
-use crate::metrics::{KindLabel, Metrics};
+use crate::metrics::{Metrics, ResourceKindLabel};
 
 /// A `resourceVersion` that turns a server-side apply into a create-only request.
 ///
@@ -41,7 +41,7 @@ const MAX_APPLY_ATTEMPTS: usize = 5;
 pub struct Applier {
     client: Client,
     metrics: Metrics,
-    applied: Arc<Mutex<HashMap<ObjectKey, LastApplied>>>,
+    applied: Arc<Mutex<HashMap<ObjectKey, LastAppliedManifest>>>,
     /// Objects that could not be applied because a third-party object has the same name.
     name_conflicts: Arc<Mutex<BTreeSet<ObjectKey>>>,
 }
@@ -55,7 +55,7 @@ struct ObjectKey {
 
 /// Fingerprint of the last applied manifest, and the object version that resulted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct LastApplied {
+struct LastAppliedManifest {
     fingerprint: String,
     version: Option<String>,
 }
@@ -88,7 +88,7 @@ impl Applier {
     ///
     /// Fails with [`Error::NameConflict`] if an unrelated object has the same name. Also fails if
     /// the API server rejects the request.
-    pub async fn ensure<K: NamespacedResource + Serialize>(
+    pub async fn apply_if_changed<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
         existing: Option<&ObjectMeta>,
@@ -100,7 +100,7 @@ impl Applier {
             name: meta.name.clone().unwrap_or_default(),
         };
         let desired_fingerprint = fingerprint::hash_hex(object);
-        let to_last_applied = |meta: &ObjectMeta| LastApplied {
+        let to_last_applied = |meta: &ObjectMeta| LastAppliedManifest {
             fingerprint: desired_fingerprint.clone(),
             version: content_version(meta),
         };
@@ -120,14 +120,14 @@ impl Applier {
     }
 
     /// Looks up the object's metadata in the watch cache, then calls [`Self::apply_if_changed`].
-    pub async fn ensure_watched<K: NamespacedResource + Serialize>(
+    pub async fn apply_using_cache<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
         watched: &WatchStore<PartialObjectMeta<K>>,
     ) -> Result<(), Error> {
         let existing = watched.get(&object.namespace().unwrap_or_default(), &object.name_any());
         let existing = existing.as_deref().map(|existing| &existing.metadata);
-        self.ensure(object, existing).await.map(drop)
+        self.apply_if_changed(object, existing).await.map(drop)
     }
 
     /// Creates or updates the object. `existing` is its last known metadata, which may be stale.
@@ -141,7 +141,7 @@ impl Applier {
         let operation = || format!("apply {} {}/{}", key.kind, key.namespace, key.name);
         // Force the apply, to revert changes that other field managers made to the operator's
         // fields.
-        let parameters = PatchParams::apply(labels::MANAGER).force();
+        let parameters = PatchParams::apply(labels::FIELD_MANAGER).force();
         let mut existing = existing.cloned();
         let mut keep_owners = false;
         for _ in 0..MAX_APPLY_ATTEMPTS {
@@ -205,7 +205,7 @@ impl Applier {
         let kind = kind_label(&key.kind);
         self.metrics
             .applies
-            .get_or_create(&KindLabel { kind })
+            .get_or_create(&ResourceKindLabel { kind })
             .inc();
         tracing::debug!(
             kind,
@@ -282,7 +282,7 @@ fn content_version(meta: &ObjectMeta) -> Option<String> {
 
 /// Maps a resource kind to its metric label value.
 fn kind_label(kind: &str) -> &'static str {
-    const KINDS: [&str; 8] = [
+    const KIND_LABEL_VALUES: [&str; 8] = [
         "ConfigMap",
         "NetworkPolicy",
         "PersistentVolumeClaim",
@@ -292,7 +292,7 @@ fn kind_label(kind: &str) -> &'static str {
         "ServiceAccount",
         "StatefulSet",
     ];
-    KINDS
+    KIND_LABEL_VALUES
         .into_iter()
         .find(|known| *known == kind)
         .unwrap_or("Other")
@@ -342,7 +342,9 @@ mod tests {
         let applier = applier(&server);
         let first = server.put(PATH, third_party_config_map());
         // The watch does not include objects without the operator's labels.
-        let rejected = applier.ensure(&desired_config_map("1", "x"), None).await;
+        let rejected = applier
+            .apply_if_changed(&desired_config_map("1", "x"), None)
+            .await;
         assert!(
             matches!(rejected, Err(Error::NameConflict(_))),
             "{rejected:?}"
@@ -351,7 +353,9 @@ mod tests {
         assert!(applier.has_name_conflict("ConfigMap", "wan", "news-ks"));
 
         server.remove(PATH);
-        let created = applier.ensure(&desired_config_map("1", "x"), None).await;
+        let created = applier
+            .apply_if_changed(&desired_config_map("1", "x"), None)
+            .await;
         assert!(created.expect("made"));
         assert!(!applier.has_name_conflict("ConfigMap", "wan", "news-ks"));
 
@@ -359,7 +363,7 @@ mod tests {
         let seen = metadata(&server.get(PATH).expect("ours"));
         let second = server.put(PATH, third_party_config_map());
         let rejected = applier
-            .ensure(&desired_config_map("1", "y"), Some(&seen))
+            .apply_if_changed(&desired_config_map("1", "y"), Some(&seen))
             .await;
         let message = rejected.expect_err("not ours").to_string();
         assert!(
@@ -374,25 +378,25 @@ mod tests {
         let server = FakeApiServer::default();
         let applier = applier(&server);
         applier
-            .ensure(&desired_config_map("1", "x"), None)
+            .apply_if_changed(&desired_config_map("1", "x"), None)
             .await
             .expect("made");
         assert_eq!(server.take_requests(), [format!("PATCH {PATH}")]);
         let seen = metadata(&server.get(PATH).expect("ours"));
         let again = applier
-            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
             .await;
         assert!(!again.expect("nothing to do"));
         assert!(server.take_requests().is_empty());
 
         let changed = applier
-            .ensure(&desired_config_map("1", "y"), Some(&seen))
+            .apply_if_changed(&desired_config_map("1", "y"), Some(&seen))
             .await;
         assert!(changed.expect("changed"));
         assert_eq!(server.take_requests(), [format!("PATCH {PATH}")]);
         // The metadata from the watch is now stale.
         let changed = applier
-            .ensure(&desired_config_map("1", "z"), Some(&seen))
+            .apply_if_changed(&desired_config_map("1", "z"), Some(&seen))
             .await;
         assert!(changed.expect("changed"));
         assert_eq!(server.get(PATH).expect("ours")["data"]["file"], "z");
@@ -403,26 +407,26 @@ mod tests {
         let server = FakeApiServer::default();
         let applier = applier(&server);
         applier
-            .ensure(&desired_config_map("1", "x"), None)
+            .apply_if_changed(&desired_config_map("1", "x"), None)
             .await
             .expect("made");
         let mut object = server.get(PATH).expect("ours");
         object["metadata"]["generation"] = json!(1);
         let seen = metadata(&server.put(PATH, object.clone()));
         let changed = applier
-            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
             .await;
         assert!(changed.expect("apply succeeds"));
         let seen = metadata(&server.get(PATH).expect("ours"));
         let again = applier
-            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
             .await;
         assert!(!again.expect("nothing to do"), "{seen:?}");
 
         let labels = std::mem::take(&mut object["metadata"]["labels"]);
         let seen = metadata(&server.put(PATH, object));
         let changed = applier
-            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
             .await;
         assert!(changed.expect("labels are restored"));
         assert_eq!(
@@ -448,7 +452,7 @@ mod tests {
                     server.forbid_owner_changes();
                 }
                 let applied = applier(&server)
-                    .ensure(&desired_config_map("now", "new"), Some(&restored))
+                    .apply_if_changed(&desired_config_map("now", "new"), Some(&restored))
                     .await;
                 assert!(
                     applied.expect("applied"),

@@ -31,7 +31,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// A new admission policy takes about a second to become active. The first probe may succeed only
 /// because the policy is not active yet.
-const REQUIRED_SUCCESSES: u32 = 2;
+const REQUIRED_PROBE_SUCCESSES: u32 = 2;
 /// Name of the Lease that is created in dry-run mode to test CRD discovery. An admission policy in
 /// the Helm chart matches this name.
 const PROBE_LEASE_NAME: &str = "getvpn-definitions";
@@ -52,7 +52,7 @@ pub async fn wait_until_discovered(client: &Client, namespace: &str) {
                     }
                     let discovered = probe_admission(client, namespace).await;
                     successes = if discovered { successes + 1 } else { 0 };
-                    if successes == REQUIRED_SUCCESSES {
+                    if successes == REQUIRED_PROBE_SUCCESSES {
                         return;
                     }
                 }

@@ -33,7 +33,7 @@ impl EventPublisher {
 
     /// Logs `message` and publishes it as an Event on `object`. `action` names the operator's
     /// activity in one word.
-    pub async fn emit(
+    pub async fn log_and_publish(
         &self,
         object: &impl StaticResource,
         message: &'static Message,
@@ -62,7 +62,7 @@ impl EventPublisher {
             },
             reason: message.code.to_owned(),
             action: action.to_owned(),
-            note: Some(truncate_note(note)),
+            note: Some(truncate_event_note(note)),
             secondary: None,
         };
         // Include the object's resource version in the reference. The recorder ignores the `note`
@@ -75,7 +75,7 @@ impl EventPublisher {
     }
 }
 
-fn truncate_note(note: &str) -> String {
+fn truncate_event_note(note: &str) -> String {
     note[..note.floor_char_boundary(MAX_NOTE_LEN)].to_owned()
 }
 
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn truncates_long_note_at_char_boundary() {
         let note = format!("{}é tail", "x".repeat(MAX_NOTE_LEN - 1));
-        assert_eq!(truncate_note(&note), "x".repeat(MAX_NOTE_LEN - 1));
-        assert_eq!(truncate_note("short"), "short");
+        assert_eq!(truncate_event_note(&note), "x".repeat(MAX_NOTE_LEN - 1));
+        assert_eq!(truncate_event_note("short"), "short");
     }
 }

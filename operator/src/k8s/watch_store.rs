@@ -355,7 +355,7 @@ async fn run_reflector<K: StaticResource>(
             writer.apply_watcher_event(&event);
             index.replace(&before, &affected());
         }
-        lock(&changes).record(&event, before.first().map(AsRef::as_ref));
+        lock(&changes).count_event(&event, before.first().map(AsRef::as_ref));
         // Ignore send errors, because a replica that is not the leader may have no subscribers.
         match event {
             Event::Apply(object) => drop(events.send(WatchEvent::Applied(Arc::new(object)))),
@@ -380,7 +380,11 @@ async fn run_reflector<K: StaticResource>(
 impl ChangeCounters {
     /// Increments the change counter for a watch event. Ignores status-only updates. `previous` is
     /// the object's state before the event.
-    fn record<K: Resource<DynamicType = ()>>(&mut self, event: &Event<K>, previous: Option<&K>) {
+    fn count_event<K: Resource<DynamicType = ()>>(
+        &mut self,
+        event: &Event<K>,
+        previous: Option<&K>,
+    ) {
         let object = match event {
             Event::Apply(object)
                 if previous.is_some_and(|previous| is_status_only_change(previous, object)) =>

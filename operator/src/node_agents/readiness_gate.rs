@@ -5,17 +5,19 @@ use crds::node_member::READINESS_GATE;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{NODE_AGENT_UNAVAILABLE, is_finished_or_terminating};
-use operator_core::injection::leave_patch;
+use operator_core::group_member::pods::{
+    REASON_NODE_AGENT_UNAVAILABLE, is_finished_or_terminating,
+};
+use operator_core::injection::build_group_leave_patch;
 use serde_json::json;
 
-use super::running_nodes;
+use super::nodes_with_running_agent;
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::status::now;
 
 /// Returns the node of a pod that has the readiness gate, is scheduled, and is not terminating.
-fn gated_node(pod: &Pod) -> Option<&String> {
+fn node_of_pod_with_readiness_gate(pod: &Pod) -> Option<&String> {
     let spec = pod
         .spec
         .as_ref()
@@ -26,36 +28,43 @@ fn gated_node(pod: &Pod) -> Option<&String> {
         .filter(|_| gates.any(|gate| gate.condition_type == READINESS_GATE))
 }
 
-fn gate_condition(pod: &Pod) -> Option<bool> {
+fn readiness_gate_status(pod: &Pod) -> Option<bool> {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
     let found = conditions.find(|it| it.type_ == READINESS_GATE);
     found.map(|it| it.status == "True")
 }
 
 /// Sets the readiness gate condition of a pod that does not have it yet.
-pub(super) async fn initialize(context: &Context, pod: &Pod) -> Result<(), Error> {
-    match gated_node(pod).filter(|_| gate_condition(pod).is_none()) {
-        Some(node) => set_gate_condition(context, pod, running_nodes(context).contains(node)).await,
+pub(super) async fn set_initial_condition(context: &Context, pod: &Pod) -> Result<(), Error> {
+    match node_of_pod_with_readiness_gate(pod).filter(|_| readiness_gate_status(pod).is_none()) {
+        Some(node) => {
+            set_gate_condition(
+                context,
+                pod,
+                nodes_with_running_agent(context).contains(node),
+            )
+            .await
+        }
         None => Ok(()),
     }
 }
 
 /// Returns whether the gate keeps the pod from becoming ready.
 pub(super) fn is_closed(pod: &Pod) -> bool {
-    gated_node(pod).is_some() && gate_condition(pod) != Some(true)
+    node_of_pod_with_readiness_gate(pod).is_some() && readiness_gate_status(pod) != Some(true)
 }
 
 /// Updates the readiness gate condition of every pod that has the gate.
 ///
 /// The condition is true if the pod's node agent is running. It is also true if the pod is leaving
 /// its groups and no longer needs an agent.
-pub(super) async fn update_all(context: &Context) -> Result<(), Error> {
-    let running = running_nodes(context);
+pub(super) async fn update_all_pod_conditions(context: &Context) -> Result<(), Error> {
+    let running = nodes_with_running_agent(context);
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        let desired =
-            gated_node(&pod).map(|node| running.contains(node) || leave_patch(&pod).is_some());
-        if let Some(open) = desired.filter(|_| desired != gate_condition(&pod)) {
+        let desired = node_of_pod_with_readiness_gate(&pod)
+            .map(|node| running.contains(node) || build_group_leave_patch(&pod).is_some());
+        if let Some(open) = desired.filter(|_| desired != readiness_gate_status(&pod)) {
             outcome = outcome.and(set_gate_condition(context, &pod, open).await);
         }
     }
@@ -67,7 +76,7 @@ async fn set_gate_condition(context: &Context, pod: &Pod, open: bool) -> Result<
     let condition = json!({
         "type": READINESS_GATE,
         "status": if open { "True" } else { "False" },
-        "reason": (!open).then_some(NODE_AGENT_UNAVAILABLE),
+        "reason": (!open).then_some(REASON_NODE_AGENT_UNAVAILABLE),
         "lastTransitionTime": now(),
     });
     // Use a strategic merge patch, so that the conditions set by the kubelet are kept.

@@ -10,21 +10,21 @@ use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, ResourceExt};
-use operator_core::injection::{self, Catalog, OperatorIdentity};
+use operator_core::injection::{self, OperatorIdentity, ResourceIndex};
 use operator_core::labels;
 use operator_core::selection::PodLabels;
 use serde_json::Value;
 
-use super::{readiness_gate, ready_nodes};
+use super::{nodes_with_ready_agent, readiness_gate};
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::kube_requests;
 
 /// Adds running pods to their groups. A pod can join only if its node agent is ready. Returns the
 /// names of the pods that could not join.
-pub(crate) async fn join_pods(
+pub(crate) async fn add_pods_to_groups(
     context: &Context,
-    catalog: &Catalog<'_>,
+    catalog: &ResourceIndex<'_>,
     namespace: &str,
     names: Vec<String>,
 ) -> Result<Vec<String>, Error> {
@@ -33,8 +33,8 @@ pub(crate) async fn join_pods(
     }
     // Leave the operator's TLS identity empty. The node agent reads it from its own files.
     let template =
-        crate::webhook::injection_template(&context.arguments, OperatorIdentity::default());
-    let nodes = ready_nodes(context);
+        crate::webhook::build_injection_template(&context.arguments, OperatorIdentity::default());
+    let nodes = nodes_with_ready_agent(context);
     let mut not_joined = Vec::new();
     for name in names {
         let found: Option<Pod> =
@@ -44,7 +44,7 @@ pub(crate) async fn join_pods(
         };
         let node = pod.spec.as_ref().and_then(|it| it.node_name.as_ref());
         let has_agent = node.is_some_and(|node| nodes.contains(node));
-        match injection::join_patch(&pod, catalog, &template).filter(|_| has_agent) {
+        match injection::build_group_join_patch(&pod, catalog, &template).filter(|_| has_agent) {
             Some(patch) => patch_pod(context, &pod, patch, "joins").await?,
             None => not_joined.push(name),
         }
@@ -53,13 +53,13 @@ pub(crate) async fn join_pods(
 }
 
 /// Ends the membership of all pods that have opted out.
-pub(super) async fn release_opted_out(context: &Context) -> Result<(), Error> {
+pub(super) async fn remove_opted_out_pods(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
         // Remove the pod from its groups only after its readiness gate condition is true. The
         // operator stops watching the pod afterwards and could no longer set the condition.
         if let Some(patch) =
-            injection::leave_patch(&pod).filter(|_| !readiness_gate::is_closed(&pod))
+            injection::build_group_leave_patch(&pod).filter(|_| !readiness_gate::is_closed(&pod))
         {
             outcome = outcome.and(patch_pod(context, &pod, patch, "leaves").await);
         }
@@ -86,9 +86,9 @@ pub(crate) fn has_node_placement(member: &GroupMember) -> bool {
 ///
 /// `enqueue` receives the GroupMember's namespace and name. The pods are not cached, because a
 /// cluster may have many. This function never returns.
-pub(crate) async fn watch_candidates(context: Context, enqueue: impl Fn(&str, &str)) {
+pub(crate) async fn watch_non_member_pods(context: Context, enqueue: impl Fn(&str, &str)) {
     let pods: Api<PartialObjectMeta<Pod>> = Api::all(context.client.clone());
-    let without_role = watcher::Config::default().labels(&format!("!{}", labels::ROLE));
+    let without_role = watcher::Config::default().labels(&format!("!{}", labels::ROLE_LABEL));
     let pods = watcher(pods, without_role)
         .default_backoff()
         .applied_objects();

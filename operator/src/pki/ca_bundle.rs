@@ -17,7 +17,7 @@ use operator_core::{labels, names};
 use serde_json::json;
 
 use crate::backoff::Backoff;
-use crate::cli::Switch;
+use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::apply::Applier;
@@ -29,7 +29,7 @@ use crate::pki::serving::ServingTls;
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Polling interval while a namespace's cache is not synced or a name conflict exists. No watch
 /// event fires when these are resolved.
-const PENDING_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Field manager for `caBundle`, the only field of the webhook configuration that the operator
 /// writes.
 const FIELD_MANAGER: &str = "getvpn-operator/ca-bundle";
@@ -74,7 +74,7 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
 /// cannot delay updates to the others.
 fn next_delay(backoff: &Backoff, published: bool, pending: bool) -> Duration {
     let max_delay = if pending {
-        PENDING_POLL_INTERVAL
+        FAST_RESYNC_INTERVAL
     } else {
         RESYNC_INTERVAL
     };
@@ -96,7 +96,7 @@ fn has_unsynced_namespaces(context: &Context) -> bool {
 /// injection. Continues after a failure and returns all errors.
 pub(crate) async fn publish(context: &Context, applier: &Applier, ca_bundle: &str) -> Vec<Error> {
     let mut errors = Vec::new();
-    if context.arguments.webhook == Switch::Enabled {
+    if context.arguments.webhook == FeatureToggle::Enabled {
         for name in WEBHOOK_CONFIGURATIONS {
             errors.extend(
                 patch_webhook_ca_bundle(context, name, ca_bundle)
@@ -105,7 +105,7 @@ pub(crate) async fn publish(context: &Context, applier: &Applier, ca_bundle: &st
             );
         }
     }
-    if context.arguments.enrolment == Switch::Enabled {
+    if context.arguments.enrolment == FeatureToggle::Enabled {
         match enrolment_endpoint(context).await {
             Ok(Some(endpoint)) => {
                 for namespace in enrolment_namespaces(context) {
@@ -206,14 +206,15 @@ async fn apply_enrolment_config_map(
     object.metadata.name = Some(pod::ENROLMENT_CONFIG_MAP.to_owned());
     object.metadata.labels = Some(labels::for_operator());
     let watched = &context.cache.owned.config_maps;
-    applier.ensure_watched(&object, watched).await
+    applier.apply_using_cache(&object, watched).await
 }
 
 /// Returns the namespaces that need the enrolment ConfigMap: those that enable sidecar injection.
 /// Adds the operator's namespace if node agents are enabled.
 pub(crate) fn enrolment_namespaces(context: &Context) -> Vec<String> {
     let arguments = &context.arguments;
-    let agents = (arguments.node_agents == Switch::Enabled).then(|| arguments.namespace.clone());
+    let agents =
+        (arguments.node_agents == FeatureToggle::Enabled).then(|| arguments.namespace.clone());
     let mut namespaces = injection_namespaces(context);
     namespaces.extend(agents);
     namespaces
@@ -307,7 +308,7 @@ mod tests {
         let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(messages.len(), 1, "{messages:?}");
         assert!(messages[0].contains("full/"), "{messages:?}");
-        let kind = crate::metrics::KindLabel { kind: "ConfigMap" };
+        let kind = crate::metrics::ResourceKindLabel { kind: "ConfigMap" };
         assert_eq!(metrics.applies.get_or_create(&kind).get(), 1);
     }
 
@@ -317,8 +318,8 @@ mod tests {
         for _ in 0..50 {
             assert!(next_delay(&backoff, false, false) <= RESYNC_INTERVAL);
         }
-        assert!(next_delay(&backoff, false, true) <= PENDING_POLL_INTERVAL);
-        assert_eq!(next_delay(&backoff, true, true), PENDING_POLL_INTERVAL);
+        assert!(next_delay(&backoff, false, true) <= FAST_RESYNC_INTERVAL);
+        assert_eq!(next_delay(&backoff, true, true), FAST_RESYNC_INTERVAL);
         assert_eq!(next_delay(&backoff, true, false), RESYNC_INTERVAL);
     }
 }

@@ -22,12 +22,12 @@ use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::conditions::time_from_millis;
 use operator_core::group_member::certificate::{
-    CertificateSubject, CsrDenial, CsrInputs, authorize,
+    CertificateSubject, CsrAuthorizationInputs, CsrDenial, authorize,
 };
 use runtime::lock;
 use serde_json::json;
 
-use crate::ca::{CaError, MemberCertificate, requested_name};
+use crate::ca::{CaError, MemberCertificate, parse_csr_dns_name};
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::kube_requests::NamespacedResource;
@@ -98,7 +98,7 @@ async fn handle_csr(
         member,
     };
     let pem = String::from_utf8_lossy(&request.spec.request.0);
-    let requested = requested_name(&pem)
+    let requested = parse_csr_dns_name(&pem)
         .map_err(|error| CsrDenial::new("InvalidRequest", error.to_string()))
         .and_then(|name| CertificateSubject::from_identity(&name));
     let requested = match requested {
@@ -124,7 +124,7 @@ async fn handle_csr(
         .get(&requested.namespace, &requested.member);
     let verdict = authorize(
         &requested,
-        &CsrInputs {
+        &CsrAuthorizationInputs {
             user: request.spec.username.as_deref().unwrap_or_default(),
             allowed: is_authorized(context, request, &requested).await?,
             usages: request.spec.usages.as_deref().unwrap_or_default(),
@@ -140,7 +140,10 @@ async fn handle_csr(
     };
     let identity = requested.identity();
     let ca_store = &context.ca_store;
-    match ca_store.sign_member(group, &pem, &identity).await {
+    match ca_store
+        .issue_member_certificate(group, &pem, &identity)
+        .await
+    {
         Ok(issued) => {
             // Reserve the identity for the gateway, so that a pod with the same name cannot enrol.
             lock(&context.certified_gateways).extend(member.as_ref().and_then(ResourceExt::uid));

@@ -10,7 +10,8 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use operator_core::key_server::build::object_meta;
 use operator_core::key_server::build::secrets::{
-    self, IKE_CHAIN, IKE_KEY, PemCredentials, SEALING_KEY, TLS_CERTIFICATE, TLS_KEY,
+    self, IKE_CERT_CHAIN_FILE, IKE_KEY_FILE, PemCredentials, SEALING_KEY_FILE,
+    TLS_CERTIFICATE_FILE, TLS_KEY_FILE,
 };
 use operator_core::key_server::certificates::{self, DesiredCertificate};
 use operator_core::key_server::inputs::{IkeCertificateSource, KeyServerInputs, MAX_REPLICAS};
@@ -22,7 +23,7 @@ use zeroize::Zeroizing;
 
 use crate::ca::secret_string;
 use crate::ca::{
-    Ca, CaError, CaStore, CertificateUsage, IssueError, IssuedCertificate, Subject,
+    Ca, CaError, CaStore, CertificateUsage, IssuanceError, IssuedCertificate, Subject,
     inspect_certificate,
 };
 use crate::cache::fetch::CLAIM_DISPLAY_NAME;
@@ -57,7 +58,7 @@ impl SecretReconciler {
     ///
     /// Fails if an API request fails, a user-provided Secret is invalid, or the volume encryption
     /// key is lost.
-    pub async fn ensure(
+    pub async fn reconcile_all(
         &self,
         inputs: &KeyServerInputs,
         supports_readers: bool,
@@ -66,16 +67,23 @@ impl SecretReconciler {
         let cas = self.ca_store.get_or_create(namespace, group).await?;
         let mut conflicts = Vec::new();
         collect_conflicts(&mut conflicts, self.ensure_sealing_key(inputs).await)?;
-        let (tls, admin) = (certificates::tls(inputs), certificates::admin(inputs));
+        let (tls, admin) = (
+            certificates::desired_tls_certificate(inputs),
+            certificates::desired_admin_certificate(inputs),
+        );
         let mut tls_secrets = vec![
-            (tls, names::tls_secret(group), CertificateUsage::Peer),
-            (admin, names::admin_secret(group), CertificateUsage::Client),
+            (tls, names::tls_secret_name(group), CertificateUsage::Peer),
+            (
+                admin,
+                names::admin_secret_name(group),
+                CertificateUsage::Client,
+            ),
         ];
         if supports_readers {
-            let reader = certificates::reader(inputs);
+            let reader = certificates::desired_read_only_certificate(inputs);
             tls_secrets.push((
                 reader,
-                names::reader_secret(group),
+                names::reader_secret_name(group),
                 CertificateUsage::Client,
             ));
         }
@@ -99,22 +107,22 @@ impl SecretReconciler {
         name: &str,
         usage: CertificateUsage,
     ) -> Result<(), Error> {
-        let secret = self.read_owned(inputs, name).await?;
+        let secret = self.read_owned_secret(inputs, name).await?;
         let entries = secret.as_ref().and_then(|secret| {
             Some((
-                secret_string(secret, TLS_CERTIFICATE)?,
-                secret_string(secret, TLS_KEY)?,
+                secret_string(secret, TLS_CERTIFICATE_FILE)?,
+                secret_string(secret, TLS_KEY_FILE)?,
             ))
         });
-        let issued = self.reuse_or_issue(ca, desired, entries, usage, name)?;
+        let issued = self.reuse_or_issue_certificate(ca, desired, entries, usage, name)?;
         let pem = PemCredentials {
             certificate: &issued.certificate,
             key: &issued.key,
             trust: ca.certificate(),
         };
-        let object = secrets::tls_secret(inputs, name.to_owned(), &pem);
+        let object = secrets::build_tls_secret(inputs, name.to_owned(), &pem);
         let existing = secret.as_ref().map(|secret| &secret.metadata);
-        self.applier.ensure(&object, existing).await?;
+        self.applier.apply_if_changed(&object, existing).await?;
         Ok(())
     }
 
@@ -141,8 +149,8 @@ impl SecretReconciler {
         if inputs.certificate.is_none() && pre_shared_keys.is_none() {
             return Ok(());
         }
-        let name = names::ike_secret(&inputs.group);
-        let secret = self.read_owned(inputs, &name).await?;
+        let name = names::ike_secret_name(&inputs.group);
+        let secret = self.read_owned_secret(inputs, &name).await?;
         let existing = secret.as_ref().map(|secret| &secret.metadata);
         let keys = pre_shared_keys.as_ref().map(|keys| keys.as_str());
         let object = if let Some(certificate) = &inputs.certificate {
@@ -166,28 +174,33 @@ impl SecretReconciler {
             }
             let entries = secret.as_ref().and_then(|secret| {
                 Some((
-                    secret_string(secret, IKE_CHAIN)?,
-                    secret_string(secret, IKE_KEY)?,
+                    secret_string(secret, IKE_CERT_CHAIN_FILE)?,
+                    secret_string(secret, IKE_KEY_FILE)?,
                 ))
             });
-            let desired = certificates::ike(inputs);
-            let issued =
-                self.reuse_or_issue(ca, &desired, entries, CertificateUsage::Peer, &name)?;
+            let desired = certificates::desired_ike_certificate(inputs);
+            let issued = self.reuse_or_issue_certificate(
+                ca,
+                &desired,
+                entries,
+                CertificateUsage::Peer,
+                &name,
+            )?;
             let pem = PemCredentials {
                 certificate: &issued.certificate,
                 key: &issued.key,
                 trust: &trust,
             };
-            secrets::ike_secret(inputs, Some(&pem), keys)
+            secrets::build_ike_secret(inputs, Some(&pem), keys)
         } else {
-            secrets::ike_secret(inputs, None, keys)
+            secrets::build_ike_secret(inputs, None, keys)
         };
-        self.applier.ensure(&object, existing).await?;
+        self.applier.apply_if_changed(&object, existing).await?;
         Ok(())
     }
 
     /// Returns the existing certificate, or issues a new one if it is missing or due for renewal.
-    fn reuse_or_issue(
+    fn reuse_or_issue_certificate(
         &self,
         ca: &Ca,
         desired: &DesiredCertificate,
@@ -199,14 +212,16 @@ impl SecretReconciler {
         let summary = entries
             .as_ref()
             .and_then(|(certificate, _)| inspect_certificate(certificate, ca.certificate()));
-        let Some(due) = certificates::issue_reason(desired, summary.as_ref(), now.as_secs()) else {
+        let Some(due) =
+            certificates::find_issuance_reason(desired, summary.as_ref(), now.as_secs())
+        else {
             if let Some((certificate, key)) = entries {
                 return Ok(IssuedCertificate {
                     certificate: certificate.to_string(),
                     key,
                 });
             }
-            return Err(issue_error(IssueError::InvalidRequest(
+            return Err(wrap_issuance_error(IssuanceError::InvalidRequest(
                 "the certificate's Secret has no private key".to_owned(),
             )));
         };
@@ -223,14 +238,14 @@ impl SecretReconciler {
             Duration::from_secs(desired.lifetime_seconds),
             now,
         )
-        .map_err(issue_error)
+        .map_err(wrap_issuance_error)
     }
 
     /// Creates the key that encrypts the key servers' volumes, if it does not exist. Fails if
     /// volumes exist without the key, because a new key could not decrypt them.
     async fn ensure_sealing_key(&self, inputs: &KeyServerInputs) -> Result<(), Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
-        let name = names::sealing_secret(group);
+        let name = names::sealing_key_secret_name(group);
         if let Some(existing) = self.read(namespace, &name).await? {
             let ownership_check =
                 check_ownership("Secret", &object_meta(inputs, name), &existing.metadata);
@@ -242,7 +257,7 @@ impl SecretReconciler {
                 // A manually restored Secret may lack the operator's labels. Use it unchanged if it
                 // contains a well-formed key.
                 Err(_)
-                    if secret_string(&existing, SEALING_KEY)
+                    if secret_string(&existing, SEALING_KEY_FILE)
                         .is_some_and(|key| is_valid_sealing_key(&key)) =>
                 {
                     Ok(())
@@ -251,7 +266,7 @@ impl SecretReconciler {
             };
         }
         for ordinal in 0..MAX_REPLICAS {
-            let claim = names::volume_claim(group, ordinal);
+            let claim = names::volume_claim_name(group, ordinal);
             let found =
                 kube_requests::read(&self.client, CLAIM_DISPLAY_NAME, namespace, &claim).await?;
             let holds_state = |claim: PersistentVolumeClaim| {
@@ -265,10 +280,10 @@ impl SecretReconciler {
             }
         }
         let key = Zeroizing::new(hex::encode(runtime::entropy::bytes::<32>()));
-        let secret = secrets::sealing_secret(inputs, &key);
+        let secret = secrets::build_sealing_key_secret(inputs, &key);
         let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
         let parameters = PostParams {
-            field_manager: Some(operator_core::labels::MANAGER.to_owned()),
+            field_manager: Some(operator_core::labels::FIELD_MANAGER.to_owned()),
             ..PostParams::default()
         };
         // Fail if another client has just created this Secret. The next reconcile checks whether it
@@ -285,8 +300,11 @@ impl SecretReconciler {
         inputs: &KeyServerInputs,
         existing: &ObjectMeta,
     ) -> Result<(), Error> {
-        let (namespace, name) = (&inputs.namespace, names::sealing_secret(&inputs.group));
-        let desired = secrets::sealing_secret(inputs, "")
+        let (namespace, name) = (
+            &inputs.namespace,
+            names::sealing_key_secret_name(&inputs.group),
+        );
+        let desired = secrets::build_sealing_key_secret(inputs, "")
             .metadata
             .owner_references;
         if existing.owner_references == desired {
@@ -342,7 +360,7 @@ impl SecretReconciler {
     }
 
     /// Reads a Secret that the operator manages. Fails if a third-party Secret has the name.
-    async fn read_owned(
+    async fn read_owned_secret(
         &self,
         inputs: &KeyServerInputs,
         name: &str,
@@ -369,7 +387,7 @@ fn is_valid_sealing_key(text: &str) -> bool {
     digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-fn issue_error(error: IssueError) -> Error {
+fn wrap_issuance_error(error: IssuanceError) -> Error {
     Error::Ca(CaError::Issue(error))
 }
 

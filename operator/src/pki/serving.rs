@@ -111,14 +111,14 @@ async fn issue_credentials(
     secrets: &Api<Secret>,
     arguments: &Arguments,
 ) -> anyhow::Result<ServingCredentials> {
-    let cas = ca_secrets::ensure(secrets).await?;
+    let cas = ca_secrets::load_or_create_cas(secrets).await?;
     let ca = cas.current;
     let name = names::service_host(names::ENROLMENT_SERVICE, &arguments.namespace);
     let webhook = names::service_host(names::WEBHOOK_SERVICE, &arguments.namespace);
     let dns_names = vec![name.clone(), webhook];
     let (chain, key) =
         ca.issue_operator_certificate(dns_names, CertificateUsage::Server, CERT_LIFETIME)?;
-    let enrolment_tls = ServerConfig::builder_with_provider(runtime::tls::provider())
+    let enrolment_tls = ServerConfig::builder_with_provider(runtime::tls::crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
         .with_single_cert(chain.clone(), key.clone_key())?;
@@ -153,7 +153,7 @@ fn mutual_tls_config(
     let flag_context = || format!("--webhook-client-authority {}", file.display());
     let client_cas = pem::read_certificates(file).with_context(flag_context)?;
     let roots = runtime::tls::build_root_store(client_cas).with_context(flag_context)?;
-    let provider = runtime::tls::provider();
+    let provider = runtime::tls::crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
         .with_context(flag_context)?;
@@ -167,7 +167,7 @@ fn mutual_tls_config(
 }
 
 fn fingerprint(certificate: &str) -> anyhow::Result<String> {
-    let found = pem::certificates(certificate.as_bytes(), "tls.crt")?;
+    let found = pem::parse_certificates(certificate.as_bytes(), "tls.crt")?;
     let first = found
         .first()
         .context("the CA bundle contains no certificate")?;

@@ -26,23 +26,23 @@ const MAX_CONCURRENT_LISTS: usize = 8;
 
 /// Rate-limited, uncached reads of namespace resources. Clones share the same state.
 #[derive(Clone)]
-pub(super) struct LiveNamespaces {
+pub(super) struct UncachedNamespaceReader {
     client: Client,
     permits: Arc<Semaphore>,
-    namespaces: Arc<Mutex<HashMap<String, ListSlot>>>,
+    namespaces: Arc<Mutex<HashMap<String, SharedListResult>>>,
 }
 
 /// A namespace's latest list result, shared between callers. The mutex makes concurrent callers
 /// wait their turn.
-type ListSlot = Arc<AsyncMutex<Option<LastList>>>;
+type SharedListResult = Arc<AsyncMutex<Option<LatestListResult>>>;
 
 /// The start time and result of the latest list request for a namespace.
-struct LastList {
+struct LatestListResult {
     started: Instant,
     result: Result<Arc<ValidatedNamespace>, String>,
 }
 
-impl LiveNamespaces {
+impl UncachedNamespaceReader {
     pub(super) fn new(client: Client) -> Self {
         Self {
             client,
@@ -76,7 +76,7 @@ impl LiveNamespaces {
         add_shared: impl FnOnce(NamespaceResources) -> NamespaceResources,
     ) -> Result<Arc<ValidatedNamespace>, String> {
         let requested_at = Instant::now();
-        let slot = self.slot(namespace);
+        let slot = self.get_or_create_entry(namespace);
         let mut last_list = slot.lock().await;
         if let Some(last_list) = &*last_list {
             if last_list.started >= requested_at {
@@ -89,7 +89,7 @@ impl LiveNamespaces {
         let listed = with_timeout(NamespaceResources::fetch_live(&self.client, namespace)).await;
         let resources = listed
             .map(|resources| Arc::new(ValidatedNamespace::from_resources(add_shared(resources))));
-        *last_list = Some(LastList {
+        *last_list = Some(LatestListResult {
             started,
             result: resources.clone(),
         });
@@ -98,11 +98,11 @@ impl LiveNamespaces {
 
     /// Returns the map entry that holds a namespace's latest list result, creating the entry if
     /// needed. Also removes unused entries that have no recent result.
-    fn slot(&self, namespace: &str) -> ListSlot {
+    fn get_or_create_entry(&self, namespace: &str) -> SharedListResult {
         let mut slots = lock(&self.namespaces);
         let now = Instant::now();
         slots.retain(|_, slot| {
-            let recent = |last_list: &Option<LastList>| {
+            let recent = |last_list: &Option<LatestListResult>| {
                 let started = last_list.as_ref().map(|last_list| last_list.started);
                 started.is_some_and(|started| now.duration_since(started) < MIN_LIST_INTERVAL)
             };
@@ -131,7 +131,7 @@ mod tests {
     #[tokio::test]
     async fn concurrent_requests_share_one_fresh_list() {
         let server = FakeApiServer::default();
-        let live = LiveNamespaces::new(server.client());
+        let live = UncachedNamespaceReader::new(server.client());
         live.fetch("shop", identity).await.expect("listed");
         let first = server.take_requests().len();
         assert_eq!(first, 3, "a list for each kind");
@@ -145,7 +145,7 @@ mod tests {
 
     #[tokio::test]
     async fn evicts_idle_namespace() {
-        let live = LiveNamespaces::new(FakeApiServer::default().client());
+        let live = UncachedNamespaceReader::new(FakeApiServer::default().client());
         live.fetch("a", identity).await.expect("listed");
         tokio::time::sleep(MIN_LIST_INTERVAL).await;
         live.fetch("b", identity).await.expect("listed");

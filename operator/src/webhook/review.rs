@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 /// Maximum number of JSON values retained from one review. Even the largest pod that etcd accepts
 /// has fewer relevant values.
-const MAX_VALUES: usize = 20_000;
+const MAX_JSON_VALUES: usize = 20_000;
 
 /// A filter that says which parts of a JSON value to keep.
 ///
@@ -93,11 +93,14 @@ const VOLUME_MASK: FieldMask = FieldMask::Fields(&[
     ("name", FieldMask::Shallow),
     (
         "projected",
-        FieldMask::Fields(&[("sources", FieldMask::Elements(&PROJECTION_MASK))]),
+        FieldMask::Fields(&[(
+            "sources",
+            FieldMask::Elements(&PROJECTED_VOLUME_SOURCE_MASK),
+        )]),
     ),
 ]);
 
-const PROJECTION_MASK: FieldMask = FieldMask::Fields(&[(
+const PROJECTED_VOLUME_SOURCE_MASK: FieldMask = FieldMask::Fields(&[(
     "serviceAccountToken",
     FieldMask::Fields(&[("audience", FieldMask::Shallow)]),
 )]);
@@ -107,9 +110,9 @@ const NAME_ONLY_MASK: FieldMask = FieldMask::Fields(&[("name", FieldMask::Shallo
 /// Parses the AdmissionReview fields that injection needs. Fails if the JSON is invalid or these
 /// fields contain more than `MAX_JSON_VALUES` values.
 pub(super) fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
-    let remaining = Cell::new(MAX_VALUES);
+    let remaining = Cell::new(MAX_JSON_VALUES);
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    let review = MaskedSeed {
+    let review = FieldMaskVisitor {
         mask: &REVIEW_MASK,
         remaining: &remaining,
     };
@@ -119,18 +122,18 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
 }
 
 #[derive(Clone, Copy)]
-struct MaskedSeed<'a> {
+struct FieldMaskVisitor<'a> {
     mask: &'static FieldMask,
     remaining: &'a Cell<usize>,
 }
 
-impl MaskedSeed<'_> {
+impl FieldMaskVisitor<'_> {
     fn with_mask(self, mask: &'static FieldMask) -> Self {
         Self { mask, ..self }
     }
 }
 
-impl<'de> DeserializeSeed<'de> for MaskedSeed<'_> {
+impl<'de> DeserializeSeed<'de> for FieldMaskVisitor<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -142,7 +145,7 @@ impl<'de> DeserializeSeed<'de> for MaskedSeed<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for MaskedSeed<'_> {
+impl<'de> Visitor<'de> for FieldMaskVisitor<'_> {
     type Value = Value;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -280,7 +283,7 @@ mod tests {
 
     #[test]
     fn skips_long_irrelevant_list_and_rejects_long_relevant_list() {
-        let zeros = format!("[0{}]", ",0".repeat(MAX_VALUES));
+        let zeros = format!("[0{}]", ",0".repeat(MAX_JSON_VALUES));
         assert_eq!(parse(zeros.as_bytes()).expect("read"), json!([]));
         let containers =
             format!(r#"{{"request":{{"object":{{"spec":{{"containers":{zeros}}}}}}}}}"#);

@@ -8,7 +8,7 @@ use super::der_detection::element_content;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
-const DASHES: &str = "-----";
+const MARKER_SUFFIX: &str = "-----";
 
 pub(super) struct Block<'a> {
     /// The PEM label, such as `CERTIFICATE`.
@@ -28,11 +28,11 @@ pub(super) fn parse_all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
         while let Some((before, marker, after)) = split_at_marker(rest) {
             append_text(open.as_mut(), before, line)?;
             let (label, remainder) = after
-                .split_once(DASHES)
+                .split_once(MARKER_SUFFIX)
                 .filter(|(label, _)| is_label(label))
                 .ok_or_else(|| {
                     PemError(format!(
-                        "line {line} is malformed: expected `{marker}LABEL{DASHES}`"
+                        "line {line} is malformed: expected `{marker}LABEL{MARKER_SUFFIX}`"
                     ))
                 })?;
             open = match (open.take(), marker) {
@@ -100,7 +100,7 @@ fn append_text<'a>(
     let Some(block) = open else {
         if text.contains("BEGIN CERTIFICATE") {
             let message =
-                format!("line {line} is malformed: expected `{BEGIN}CERTIFICATE{DASHES}`");
+                format!("line {line} is malformed: expected `{BEGIN}CERTIFICATE{MARKER_SUFFIX}`");
             return Err(PemError(message));
         }
         return Ok(());
@@ -125,7 +125,7 @@ impl Block<'_> {
     fn unterminated_error(&self) -> PemError {
         let Self { label, line, .. } = self;
         PemError(format!(
-            "the {label} block at line {line} is unterminated: `{END}{label}{DASHES}` is missing"
+            "the {label} block at line {line} is unterminated: `{END}{label}{MARKER_SUFFIX}` is missing"
         ))
     }
 

@@ -34,8 +34,8 @@ fn der(index: usize) -> Vec<u8> {
     CERTIFIED_KEYS[index].certificate.der().to_vec()
 }
 
-fn parse_certificates(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-    let found = certificates(bytes, "a.pem").map_err(|error| error.to_string())?;
+fn parse_to_der(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    let found = parse_certificates(bytes, "a.pem").map_err(|error| error.to_string())?;
     Ok(found.iter().map(|it| it.to_vec()).collect())
 }
 
@@ -81,15 +81,11 @@ fn parses_certificates_in_all_common_layouts() {
     for (form, text) in forms {
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.into_bytes(), [&b"\xff\xfe"[..], &utf16].concat()] {
-            assert_eq!(
-                parse_certificates(&bytes),
-                Ok(vec![der(0), der(1)]),
-                "{form}"
-            );
+            assert_eq!(parse_to_der(&bytes), Ok(vec![der(0), der(1)]), "{form}");
         }
     }
     let latin = [b"K\xf6ln\n", one.as_bytes()].concat();
-    assert_eq!(parse_certificates(&latin), Ok(vec![der(0)]));
+    assert_eq!(parse_to_der(&latin), Ok(vec![der(0)]));
 }
 
 #[test]
@@ -131,17 +127,17 @@ fn errors_identify_corrupt_or_unexpected_content() {
             "`openssl x509 -in a.pem -out a.pem.pem`",
         ),
     ] {
-        let error = parse_certificates(text.as_bytes()).expect_err(expected);
+        let error = parse_to_der(text.as_bytes()).expect_err(expected);
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    let error = parse_certificates(&der(0)).expect_err("DER");
+    let error = parse_to_der(&der(0)).expect_err("DER");
     assert!(error.contains("openssl x509 -inform DER"), "{error}");
 }
 
 #[test]
 fn parses_openssl_key_formats_and_explains_unsupported_ones() {
     let pkcs8 = CERTIFIED_KEYS[0].key.serialize_der();
-    let read = |bytes: &[u8]| private_key(bytes, "a.key").map_err(|error| error.to_string());
+    let read = |bytes: &[u8]| parse_private_key(bytes, "a.key").map_err(|error| error.to_string());
     let key = read(CERTIFIED_KEYS[0].key.serialize_pem().as_bytes()).expect("PKCS#8");
     assert_eq!(key.secret_der(), pkcs8);
     // `openssl ecparam -genkey -name prime256v1` writes the curve first.
@@ -183,9 +179,9 @@ proptest! {
         let parts = ["-----BEGIN ", "-----END ", "CERTIFICATE", "PRIVATE KEY", "-----", "\n"];
         let marks: String = marks.into_iter().map(|part| parts[part]).collect();
         for bytes in [bytes.clone(), [marks.as_bytes(), &bytes].concat(), [&bytes, marks.as_bytes()].concat()] {
-            let _ = certificates(&bytes, "a.pem");
-            let _ = private_key(&bytes, "a.pem");
-            let _ = revocation_lists(&bytes);
+            let _ = parse_certificates(&bytes, "a.pem");
+            let _ = parse_private_key(&bytes, "a.pem");
+            let _ = parse_revocation_lists(&bytes);
             let _ = crate::text::decode(&bytes);
         }
     }
@@ -199,7 +195,7 @@ proptest! {
             1 => bytes.insert(at, byte),
             _ => drop(bytes.remove(at)),
         }
-        if let Ok(found) = parse_certificates(&bytes) {
+        if let Ok(found) = parse_to_der(&bytes) {
             prop_assert_eq!(found.len(), 3);
         }
     }

@@ -53,7 +53,7 @@ impl ConnectionUsage {
         self.busy.load(Ordering::Relaxed)
     }
 
-    fn bytes(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 }
@@ -102,7 +102,7 @@ impl ConnectionLimiter {
         // First try to evict a connection that is idle or still sending a request. Find the client
         // address with the most such connections, and take its oldest.
         let victim =
-            oldest_of_heaviest_source(&connections, |entry| usize::from(!entry.usage.is_busy()))
+            pick_eviction_candidate(&connections, |entry| usize::from(!entry.usage.is_busy()))
                 .or_else(|| {
                     // Otherwise abort an in-flight request, but only if its client has at least two
                     // connections more than the new client.
@@ -110,7 +110,7 @@ impl ConnectionLimiter {
                         .iter()
                         .filter(|entry| entry.source == source)
                         .count();
-                    let victim = oldest_of_heaviest_source(&connections, |_| 1)?;
+                    let victim = pick_eviction_candidate(&connections, |_| 1)?;
                     let holder = connections.get(victim)?.source;
                     let holder_count = connections
                         .iter()
@@ -146,8 +146,9 @@ impl ConnectionLimiter {
         let mut total = self.buffered_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         while total > self.max_bytes {
             let mut connections = self.lock_connections();
-            let Some(source) = oldest_of_heaviest_source(&connections, |entry| entry.usage.bytes())
-                .and_then(|entry| Some(connections.get(entry)?.source))
+            let Some(source) =
+                pick_eviction_candidate(&connections, |entry| entry.usage.buffered_bytes())
+                    .and_then(|entry| Some(connections.get(entry)?.source))
             else {
                 return false;
             };
@@ -155,7 +156,7 @@ impl ConnectionLimiter {
                 .iter()
                 .enumerate()
                 .filter(|(_, entry)| entry.source == source)
-                .max_by_key(|(_, entry)| entry.usage.bytes())
+                .max_by_key(|(_, entry)| entry.usage.buffered_bytes())
                 .map(|(entry, _)| entry);
             match largest {
                 Some(entry)
@@ -199,7 +200,7 @@ pub enum AdmitOutcome {
 /// Sums `weight` per client address and takes the address with the highest sum. Picks that
 /// address's oldest connection, ignoring connections with zero weight. If addresses tie, the oldest
 /// connection is picked.
-fn oldest_of_heaviest_source(
+fn pick_eviction_candidate(
     connections: &[TrackedConnection],
     weight: impl Fn(&TrackedConnection) -> usize,
 ) -> Option<usize> {

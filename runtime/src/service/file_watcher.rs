@@ -26,7 +26,7 @@ impl FileWatcher {
     }
 
     /// Returns whether any file changed since the previous check.
-    pub fn changed(&mut self) -> bool {
+    pub fn check_for_changes(&mut self) -> bool {
         let current = read_stamps(&self.paths);
         let changed = current != self.stamps;
         self.stamps = current;
@@ -67,13 +67,13 @@ mod tests {
         let file = home.path().join("tls.crt");
         symlink("..data/tls.crt", &file).expect("linked");
         let mut watcher = FileWatcher::new(vec![file.clone(), home.path().join("absent")]);
-        assert!(!watcher.changed());
+        assert!(!watcher.check_for_changes());
         let next = home.path().join("..next");
         symlink("b", &next).expect("linked");
         std::fs::rename(&next, &data).expect("swapped");
-        assert!(watcher.changed());
-        assert!(!watcher.changed());
+        assert!(watcher.check_for_changes());
+        assert!(!watcher.check_for_changes());
         std::fs::write(home.path().join("absent"), "").expect("written");
-        assert!(watcher.changed());
+        assert!(watcher.check_for_changes());
     }
 }

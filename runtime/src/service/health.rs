@@ -27,7 +27,7 @@ impl Health {
 
     /// Marks a component as not ready. The readiness response shows its `name` and the latest
     /// `reason`.
-    pub fn block(&self, name: &'static str, reason: impl Into<String>) {
+    pub fn block_readiness(&self, name: &'static str, reason: impl Into<String>) {
         let reason = reason.into();
         self.inner.send_if_modified(|state| {
             let previous = state.blockers.insert(name, reason.clone());
@@ -36,20 +36,20 @@ impl Health {
     }
 
     /// Marks a component as ready, so that it no longer fails the readiness check.
-    pub fn unblock(&self, name: &'static str) {
+    pub fn unblock_readiness(&self, name: &'static str) {
         self.inner
             .send_if_modified(|state| state.blockers.remove(name).is_some());
     }
 
     /// Marks the process as permanently failed, so that liveness checks fail from now on.
-    pub fn fail(&self, reason: impl Into<String>) {
+    pub fn mark_failed(&self, reason: impl Into<String>) {
         self.inner
             .send_modify(|state| state.fatal_error = Some(reason.into()));
     }
 
     /// Returns `Ok` if the process is ready. Otherwise the error has a `name: reason` line for each
     /// component that is not ready.
-    pub fn ready(&self) -> Result<(), String> {
+    pub fn check_readiness(&self) -> Result<(), String> {
         let state = self.inner.borrow();
         if state.blockers.is_empty() && state.fatal_error.is_none() {
             return Ok(());
@@ -69,7 +69,7 @@ impl Health {
     }
 
     /// Returns `Ok` unless the process was marked as failed.
-    pub fn live(&self) -> Result<(), String> {
+    pub fn check_liveness(&self) -> Result<(), String> {
         self.inner.borrow().fatal_error.clone().map_or(Ok(()), Err)
     }
 
@@ -86,22 +86,25 @@ mod tests {
     #[test]
     fn readiness_lists_all_blockers_until_removed() {
         let health = Health::new();
-        health.block("keys", "not registered");
-        health.block("guard", "firewall rules missing");
+        health.block_readiness("keys", "not registered");
+        health.block_readiness("guard", "firewall rules missing");
         assert_eq!(
-            health.ready(),
+            health.check_readiness(),
             Err("guard: firewall rules missing\nkeys: not registered".to_owned())
         );
-        health.unblock("keys");
-        health.unblock("guard");
-        assert_eq!(health.ready(), Ok(()));
+        health.unblock_readiness("keys");
+        health.unblock_readiness("guard");
+        assert_eq!(health.check_readiness(), Ok(()));
     }
 
     #[test]
     fn a_failed_process_is_neither_live_nor_ready() {
         let health = Health::new();
-        health.fail("disk full");
-        assert_eq!(health.live(), Err("disk full".to_owned()));
-        assert_eq!(health.ready(), Err("failed: disk full".to_owned()));
+        health.mark_failed("disk full");
+        assert_eq!(health.check_liveness(), Err("disk full".to_owned()));
+        assert_eq!(
+            health.check_readiness(),
+            Err("failed: disk full".to_owned())
+        );
     }
 }

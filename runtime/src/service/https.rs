@@ -69,7 +69,7 @@ async fn handshake(
         Ok(Err(error)) => error.to_string(),
         Err(_) => "TLS handshake timed out".to_owned(),
     };
-    if let Some(left_out) = log_limiter.admit(clock::now()) {
+    if let Some(left_out) = log_limiter.try_acquire(clock::now()) {
         tracing::info!(endpoint, %peer, error, left_out, "refused a connection");
     }
     None

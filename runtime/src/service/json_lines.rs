@@ -15,10 +15,10 @@ const SEND_QUEUE_CAPACITY: usize = 2048;
 pub type Sender = mpsc::Sender<Arc<[u8]>>;
 
 /// The receiving end of a stream's send queue. [`run_stream`] writes the queued lines to the peer.
-pub type Outgoing = mpsc::Receiver<Arc<[u8]>>;
+pub type SendQueueReceiver = mpsc::Receiver<Arc<[u8]>>;
 
 /// Creates the send queue of a stream.
-pub fn channel() -> (Sender, Outgoing) {
+pub fn channel() -> (Sender, SendQueueReceiver) {
     mpsc::channel(SEND_QUEUE_CAPACITY)
 }
 
@@ -28,9 +28,9 @@ pub fn channel() -> (Sender, Outgoing) {
 ///
 /// Fails if the peer closes the stream, is silent for `idle_timeout`, or sends a line longer than
 /// `max_bytes`.
-pub async fn exchange<T: DeserializeOwned>(
+pub async fn run_stream<T: DeserializeOwned>(
     stream: impl AsyncRead + AsyncWrite,
-    mut outgoing: Outgoing,
+    mut outgoing: SendQueueReceiver,
     max_bytes: u64,
     idle_timeout: Duration,
     mut handle: impl FnMut(T) -> io::Result<()>,
@@ -90,7 +90,7 @@ mod tests {
         }
         let (_sender, outgoing) = channel();
         let mut values = Vec::new();
-        let result = exchange(local, outgoing, 8, Duration::from_millis(50), |value| {
+        let result = run_stream(local, outgoing, 8, Duration::from_millis(50), |value| {
             values.push(value);
             Ok(())
         });

@@ -22,7 +22,7 @@ impl LogRateLimiter {
     ///
     /// If so, returns how many messages were suppressed since the last logged one. Otherwise
     /// returns `None`.
-    pub fn admit(&self, now: Instant) -> Option<u64> {
+    pub fn try_acquire(&self, now: Instant) -> Option<u64> {
         let mut state = crate::lock(&self.0);
         let is_too_soon = |last: Instant| now.saturating_duration_since(last) < MIN_LOG_INTERVAL;
         if state.last_logged.is_some_and(is_too_soon) {
@@ -42,7 +42,8 @@ mod tests {
     fn allows_one_message_per_second_and_counts_suppressed() {
         let start = crate::clock::now();
         let limiter = LogRateLimiter::default();
-        let admit_at = |milliseconds| limiter.admit(start + Duration::from_millis(milliseconds));
+        let admit_at =
+            |milliseconds| limiter.try_acquire(start + Duration::from_millis(milliseconds));
         let results = [0, 1, 999, 1000, 1001, 5000, 9000].map(admit_at);
         let expected = [Some(0), None, None, Some(2), None, Some(1), Some(0)];
         assert_eq!(results, expected);

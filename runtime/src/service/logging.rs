@@ -39,7 +39,7 @@ pub struct LogArguments {
 impl LogArguments {
     /// Returns the URL of the trace collector. An empty value, as from a blank environment
     /// variable, counts as unset.
-    pub fn collector(&self) -> Option<&str> {
+    pub fn trace_collector_url(&self) -> Option<&str> {
         self.traces_endpoint
             .as_deref()
             .filter(|endpoint| !endpoint.is_empty())
@@ -72,7 +72,7 @@ pub fn init(binary_name: &'static str, arguments: &LogArguments) -> Result<(), L
     installed.map_err(|error| LogError(format!("logging is already initialized: {error}")))?;
     // Log a trace export error and continue. Aborting startup would leave a member without its
     // firewall rules.
-    if let Err(error) = traces::init(binary_name, arguments.collector()) {
+    if let Err(error) = traces::init(binary_name, arguments.trace_collector_url()) {
         tracing::warn!(error, "cannot send traces");
     }
     Ok(())

@@ -42,7 +42,7 @@ async fn send_status_updates(socket: UnixDatagram, health: Health) {
     let mut ready_prefix = "READY=1\n";
     loop {
         changes.mark_unchanged();
-        let status = match health.ready() {
+        let status = match health.check_readiness() {
             Ok(()) => "ready".to_owned(),
             Err(blockers) => format!("not ready: {}", blockers.replace('\n', "; ")),
         };
@@ -74,8 +74,8 @@ mod tests {
         let socket_path = directory.path().join("notify");
         let manager = UnixDatagram::bind(&socket_path).expect("a socket");
         let health = Health::new();
-        health.block("keys", "not registered yet");
-        health.block("routes", "refused");
+        health.block_readiness("keys", "not registered yet");
+        health.block_readiness("routes", "refused");
         tokio::spawn(send_status_updates(
             connect(socket_path.as_os_str()).expect("connected"),
             health.clone(),
@@ -84,14 +84,14 @@ mod tests {
             receive(&manager).await,
             "READY=1\nSTATUS=not ready: keys: not registered yet; routes: refused"
         );
-        health.unblock("routes");
+        health.unblock_readiness("routes");
         assert_eq!(
             receive(&manager).await,
             "STATUS=not ready: keys: not registered yet"
         );
         // An unchanged blocker must not trigger a notification.
-        health.block("keys", "not registered yet");
-        health.unblock("keys");
+        health.block_readiness("keys", "not registered yet");
+        health.unblock_readiness("keys");
         assert_eq!(receive(&manager).await, "STATUS=ready");
     }
 

@@ -21,7 +21,7 @@ use crate::shutdown::Shutdown;
 
 /// Connection limits of the metrics endpoint, which is unauthenticated and always responds
 /// immediately.
-const METRICS_ENDPOINT: http::Endpoint = http::Endpoint {
+const METRICS_CONNECTION_LIMITS: http::Endpoint = http::Endpoint {
     name: "metrics",
     max_connections: 64,
     idle_timeout: http::DEFAULT_IDLE_TIMEOUT,
@@ -33,13 +33,17 @@ pub fn router(health: Health, registry: Arc<Registry>) -> Router {
     Router::new()
         .route(
             "/livez",
-            get(|State(state): State<HandlerState>| async move { probe_response(state.health.live()) }),
+            get(|State(state): State<HandlerState>| async move {
+                probe_response(state.health.check_liveness())
+            }),
         )
         .route(
             "/readyz",
-            get(|State(state): State<HandlerState>| async move { probe_response(state.health.ready()) }),
+            get(|State(state): State<HandlerState>| async move {
+                probe_response(state.health.check_readiness())
+            }),
         )
-        .route("/metrics", get(metrics))
+        .route("/metrics", get(serve_metrics))
         .with_state(HandlerState { health, registry })
 }
 
@@ -52,7 +56,7 @@ pub async fn serve(
 ) {
     let router = router(health, registry);
     http::serve(
-        METRICS_ENDPOINT,
+        METRICS_CONNECTION_LIMITS,
         listener,
         router,
         shutdown,
@@ -74,7 +78,7 @@ fn probe_response(state: Result<(), String>) -> Response {
     }
 }
 
-async fn metrics(State(state): State<HandlerState>, headers: HeaderMap) -> Response {
+async fn serve_metrics(State(state): State<HandlerState>, headers: HeaderMap) -> Response {
     let accept = headers.get_all(header::ACCEPT).into_iter();
     let format = Format::negotiate(accept.filter_map(|value| value.to_str().ok()));
     match format.encode(&state.registry) {

@@ -18,7 +18,7 @@ pub struct Trigger {
 
 impl Trigger {
     /// Signals all tasks to shut down. Further calls have no effect.
-    pub fn fire(&self) {
+    pub fn request_shutdown(&self) {
         self.sender.send_replace(true);
     }
 }
@@ -26,7 +26,7 @@ impl Trigger {
 impl Shutdown {
     /// Creates a shutdown handle without OS signal handlers. Only the returned [`Trigger`] can
     /// start the shutdown.
-    pub fn manual() -> (Trigger, Self) {
+    pub fn without_signal_handlers() -> (Trigger, Self) {
         let (sender, receiver) = watch::channel(false);
         (Trigger { sender }, Self { receiver })
     }
@@ -36,7 +36,7 @@ impl Shutdown {
     ///
     /// Must be called inside a tokio runtime. Fails if the signal handlers cannot be installed.
     pub fn on_signals() -> std::io::Result<(Trigger, Self)> {
-        let (trigger, shutdown) = Self::manual();
+        let (trigger, shutdown) = Self::without_signal_handlers();
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let on_signal = trigger.clone();
@@ -45,7 +45,7 @@ impl Shutdown {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
-            on_signal.fire();
+            on_signal.request_shutdown();
         });
         Ok((trigger, shutdown))
     }
@@ -76,10 +76,10 @@ mod tests {
 
     #[tokio::test]
     async fn every_clone_sees_the_trigger() {
-        let (trigger, mut first) = Shutdown::manual();
+        let (trigger, mut first) = Shutdown::without_signal_handlers();
         let mut second = first.clone();
         assert!(!first.is_requested());
-        trigger.fire();
+        trigger.request_shutdown();
         first.wait().await;
         second.wait().await;
         assert!(second.is_requested());

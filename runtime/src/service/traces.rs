@@ -39,9 +39,9 @@ pub fn record(name: &'static str, started: Instant, describe: impl FnOnce(&Span<
 }
 
 /// Flushes the remaining spans, waiting at most one second. Call this at the end of `main`.
-pub fn finish() {
+pub fn flush_and_shut_down() {
     if let Some(traces) = GLOBAL_TRACES.get() {
-        traces.finish();
+        traces.flush_and_shut_down();
     }
 }
 
@@ -92,13 +92,13 @@ impl<'a> Span<'a> {
     }
 
     /// Sets an attribute on the span.
-    pub fn set(&self, attribute: &'static str, value: impl Into<Value>) {
+    pub fn set_attribute(&self, attribute: &'static str, value: impl Into<Value>) {
         let span = self.context.span();
         span.set_attribute(KeyValue::new(attribute, value));
     }
 
     /// Marks the span as failed with the given cause.
-    pub fn fail(&self, cause: impl Into<Cow<'static, str>>) {
+    pub fn set_error(&self, cause: impl Into<Cow<'static, str>>) {
         self.context.span().set_status(Status::error(cause));
     }
 
@@ -154,7 +154,7 @@ impl Traces {
             .map_err(|error| error.to_string())?;
         let start = move || {
             let provider = SdkTracerProvider::builder()
-                .with_resource(resource(binary_name))
+                .with_resource(build_otel_resource(binary_name))
                 .with_batch_exporter(exporter)
                 .build();
             ExportPipeline {
@@ -174,7 +174,7 @@ impl Traces {
         span.end(now.0);
     }
 
-    fn finish(&self) {
+    fn flush_and_shut_down(&self) {
         if let Some(pipeline) = LazyLock::get(&self.pipeline) {
             // Ignore flush errors, because the HTTP client already logs export failures. Spans that
             // miss the timeout are dropped.
@@ -185,7 +185,7 @@ impl Traces {
 
 /// Builds the OpenTelemetry resource from the binary's name and version. Environment variables
 /// override both.
-fn resource(binary_name: &'static str) -> Resource {
+fn build_otel_resource(binary_name: &'static str) -> Resource {
     let resource = Resource::builder_empty()
         .with_service_name(format!("getvpn-{binary_name}"))
         .with_attribute(KeyValue::new("service.version", crate::version::number()))

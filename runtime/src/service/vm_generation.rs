@@ -12,12 +12,12 @@ use nix::errno::Errno;
 const KERNEL_UEVENT_GROUP: u32 = 1;
 
 /// The uevent variable that signals a new VM generation ID.
-const NEW_GENERATION: &[u8] = b"NEW_VMGENID=1";
+const NEW_VMGENID_UEVENT_VARIABLE: &[u8] = b"NEW_VMGENID=1";
 
 /// A subscription to the kernel uevents that signal a new VM generation ID.
-pub struct VmGeneration(Option<TokioSocket>);
+pub struct VmGenerationWatcher(Option<TokioSocket>);
 
-impl VmGeneration {
+impl VmGenerationWatcher {
     /// Subscribes to kernel uevents, or logs a warning if that fails. Must be called inside a tokio
     /// runtime.
     pub fn watch() -> Self {
@@ -34,7 +34,7 @@ impl VmGeneration {
                 // each of its variables are NUL-terminated.
                 Ok(()) => {
                     let mut variables = event.split(|byte| *byte == 0);
-                    if variables.any(|variable| variable == NEW_GENERATION) {
+                    if variables.any(|variable| variable == NEW_VMGENID_UEVENT_VARIABLE) {
                         return;
                     }
                 }

@@ -17,9 +17,9 @@ pub use command::{
     tail_file,
 };
 pub use kill::kill_tree;
-pub use memory::copies_in_memory;
+pub use memory::count_copies_in_memory;
 pub use process::{Daemon, ProcessRecord, kill_all, spawn};
-pub use stat::{Stat, with_descendants};
+pub use stat::{ProcStat, collect_process_tree};
 
 /// An error from starting, running or stopping a process.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 /// Counts how often a byte sequence occurs in a process's writable memory. Requires root.
-pub fn copies_in_memory(pid: u32, bytes: &[u8]) -> io::Result<usize> {
+pub fn count_copies_in_memory(pid: u32, bytes: &[u8]) -> io::Result<usize> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let writable = maps.lines().filter_map(|line| {

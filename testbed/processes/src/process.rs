@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::command::{format_command, tail_file};
-use crate::stat::Stat;
+use crate::stat::ProcStat;
 
 /// Interval for polling whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -78,14 +78,14 @@ impl ProcessRecord {
 
     /// Returns the record of the process that currently has this PID.
     pub fn from_pid(pid: i32) -> Option<Self> {
-        let start_time = Stat::read(pid.cast_unsigned())?.start_time;
+        let start_time = ProcStat::read(pid.cast_unsigned())?.start_time;
         Some(Self { pid, start_time })
     }
 
     /// Returns whether the process is running. A zombie counts as dead.
     pub fn is_alive(&self) -> bool {
         let _ = waitpid(Pid::from_raw(self.pid), Some(WaitPidFlag::WNOHANG));
-        Stat::read(self.pid.cast_unsigned())
+        ProcStat::read(self.pid.cast_unsigned())
             .is_some_and(|stat| stat.start_time == self.start_time && !stat.is_dead())
     }
 

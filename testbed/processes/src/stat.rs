@@ -7,7 +7,7 @@ use std::time::Duration;
 const TICK_MILLISECONDS: u64 = 10;
 
 #[derive(Debug, Default)]
-pub struct Stat {
+pub struct ProcStat {
     pub id: u32,
     pub state: char,
     pub parent: u32,
@@ -18,9 +18,9 @@ pub struct Stat {
     pub start_time: u64,
 }
 
-impl Stat {
+impl ProcStat {
     /// Reads the stat entries of all processes.
-    pub fn all() -> Vec<Self> {
+    pub fn read_all() -> Vec<Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten();
         entries
             .filter_map(|entry| Self::read(entry.ok()?.file_name().to_str()?.parse().ok()?))
@@ -59,7 +59,7 @@ impl Stat {
 /// children.
 ///
 /// `processes` is the process table to search.
-pub fn with_descendants(ids: &[u32], processes: &[Stat]) -> Vec<u32> {
+pub fn collect_process_tree(ids: &[u32], processes: &[ProcStat]) -> Vec<u32> {
     let mut found = ids.to_vec();
     let mut next = 0;
     while let Some(parent) = found.get(next).copied() {
@@ -77,10 +77,11 @@ mod tests {
     #[test]
     fn parses_command_name_with_parentheses() {
         let line = "7 (a ) b) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4242 9 9 9";
-        let stat = Stat::parse(line).expect("well-formed");
+        let stat = ProcStat::parse(line).expect("well-formed");
         assert_eq!((stat.parent, stat.start_time), (1, 4242));
         assert!(!stat.is_dead());
-        let zombie = |threads| Stat::parse(&line.replace(") S", ") Z").replace(" 0 1 0 ", threads));
+        let zombie =
+            |threads| ProcStat::parse(&line.replace(") S", ") Z").replace(" 0 1 0 ", threads));
         assert!(zombie(" 0 1 0 ").expect("well-formed").is_dead());
         assert!(!zombie(" 0 5 0 ").expect("well-formed").is_dead());
     }

@@ -25,7 +25,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the paths of the administrator's TLS credentials.
-pub fn credentials(lab: &LabName) -> TlsFiles {
+pub fn admin_credentials(lab: &LabName) -> TlsFiles {
     tls_files(lab, "admin")
 }
 
@@ -44,17 +44,19 @@ fn tls_files(lab: &LabName, name: &str) -> TlsFiles {
 }
 
 /// Blocking admin API client for a lab's key servers.
-pub struct Admin {
+pub struct LabAdminClient {
     core_namespace: String,
     tls: Arc<rustls::ClientConfig>,
 }
 
-impl Admin {
+impl LabAdminClient {
     /// Reads the lab's administrator credentials.
     pub fn new(lab: &LabName) -> Result<Self, LabError> {
-        let tls = tls::client(&credentials(lab)).map_err(|error| LabError::Provision {
-            what: "the admin client's TLS configuration".to_owned(),
-            message: error.to_string(),
+        let tls = tls::build_client_config(&admin_credentials(lab)).map_err(|error| {
+            LabError::Provision {
+                what: "the admin client's TLS configuration".to_owned(),
+                message: error.to_string(),
+            }
         })?;
         Ok(Self {
             core_namespace: lab.core_namespace(),
@@ -97,7 +99,7 @@ impl Admin {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(LabError::system("start the client"))?;
+                .map_err(LabError::syscall_context("start the client"))?;
             Ok(runtime.block_on(request(&client)))
         })
     }
@@ -113,7 +115,12 @@ impl Admin {
     /// Sends one request to the primary key server of a group, retrying while there is no primary.
     ///
     /// Fails with [`LabError::Admin`], or with [`LabError::Usage`] if the lab has no such group.
-    pub fn group_call<T, W>(&self, lab: &Lab, group: &str, request: W) -> Result<T, LabError>
+    pub fn call_group_primary<T, W>(
+        &self,
+        lab: &Lab,
+        group: &str,
+        request: W,
+    ) -> Result<T, LabError>
     where
         T: Send,
         W: AsyncFn(&Client) -> Result<T, ClientError> + Sync,

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use crds::member_config::MemberConfig;
 
-use super::admin::Admin;
+use super::admin::LabAdminClient;
 use super::control;
 use super::error::LabError;
-use super::network::{self, Attachment};
+use super::network::{self, CoreRouterLink};
 use super::node_control;
-use super::plan::{MemberPlan, Plan};
+use super::plan::{LabPlan, MemberPlan};
 use super::preflight;
 use super::progress::Progress;
 use super::provision::{Provisioner, to_yaml};
-use super::resources::Resources;
+use super::resources::ValidatedManifests;
 use super::state::{Lab, Node, write_private};
 use super::up::{push_policy, start_multicast_router};
 use super::wait::{self, PollOutcome};
@@ -37,16 +37,16 @@ pub fn apply(
     members: Option<u16>,
     progress: &mut Progress,
 ) -> Result<(), LabError> {
-    let resources = Resources::load(files)?;
-    for note in resources.notes() {
-        progress.line(&format!("note  {note}"));
+    let resources = ValidatedManifests::load(files)?;
+    for note in resources.warning_messages() {
+        progress.print_line(&format!("note  {note}"));
     }
     let members = members.or(lab.members_wanted);
-    let plan = Plan::new(&resources, members)?;
+    let plan = LabPlan::new(&resources, members)?;
     check_topology_unchanged(lab, &plan)?;
     let binaries = preflight::check()?;
     let name = lab.lab_name().clone();
-    let provisioner = Provisioner::reopen(&name, &plan)?;
+    let provisioner = Provisioner::from_running_lab(&name, &plan)?;
     let (existing, new): (Vec<&MemberPlan>, Vec<&MemberPlan>) = plan
         .members
         .iter()
@@ -56,7 +56,7 @@ pub fn apply(
         let node = lab.node(&planned.name)?;
         let desired = provisioner.member_configuration(planned)?;
         let existing = fs::read_to_string(&node.configuration)
-            .map_err(LabError::file("read", &node.configuration))?;
+            .map_err(LabError::file_context("read", &node.configuration))?;
         // Compare the parsed configurations, because an earlier release may have serialized the
         // same settings differently.
         let existing = serde_saphyr::from_str::<MemberConfig>(&existing).ok();
@@ -67,7 +67,7 @@ pub fn apply(
         }
     }
 
-    let admin = Admin::new(&name)?;
+    let admin = LabAdminClient::new(&name)?;
     let groups = provisioner.groups();
     let mut revisions = Vec::new();
     for group in &groups {
@@ -81,20 +81,20 @@ pub fn apply(
     }
     lab.save()?;
     for planned in new {
-        progress.begin(&planned.name);
+        progress.begin_step(&planned.name);
         lab.nodes
             .push(provisioner.provision_member(planned, &binaries)?);
         lab.save()?;
         let (node, addresses) = (planned.name.as_str(), planned.addresses);
-        network::attach(&name, &Attachment { node, addresses })?;
+        network::attach(&name, &CoreRouterLink { node, addresses })?;
         start_multicast_router(lab, &binaries.plugin)?;
         node_control::start(lab.node_mut(&planned.name)?)?;
         lab.save()?;
         node_control::wait_ready(lab, &planned.name, APPLY_TIMEOUT)?;
-        progress.done("added");
+        progress.finish_step("added");
     }
     if !changed.is_empty() {
-        progress.begin("members with a changed configuration");
+        progress.begin_step("members with a changed configuration");
         for (member, text) in &changed {
             write_private(&lab.node(member)?.configuration, text.as_bytes())?;
             node_control::kill(lab, member, false)?;
@@ -103,9 +103,9 @@ pub fn apply(
             node_control::wait_ready(lab, member, APPLY_TIMEOUT)?;
         }
         let names: Vec<&str> = changed.iter().map(|(member, _)| member.as_str()).collect();
-        progress.done(&format!("restarted: {}", names.join(", ")));
+        progress.finish_step(&format!("restarted: {}", names.join(", ")));
     }
-    progress.begin("members");
+    progress.begin_step("members");
     wait::until("the members to have the new policy", APPLY_TIMEOUT, || {
         let outdated = lab
             .members()
@@ -118,7 +118,7 @@ pub fn apply(
             None => PollOutcome::Done(()),
         })
     })?;
-    progress.done("have the policy");
+    progress.finish_step("have the policy");
     Ok(())
 }
 
@@ -140,7 +140,7 @@ fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
 
 /// Checks that the new topology can be applied to the running lab. Key servers, groups and network
 /// links must not change. Members must not be removed.
-fn check_topology_unchanged(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
+fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
     let reject = |reason: String| {
         Err(LabError::Usage(format!(
             "{reason}: remove the lab with `kubectl getvpn lab down --name {}` and start it again",

@@ -9,7 +9,7 @@ mod frame;
 mod live;
 mod offload;
 
-pub use audit::{Audit, AuditReport, PlaintextFlow};
+pub use audit::{AuditReport, PlaintextFlow, TrafficAuditor};
 pub use classify::{Classifier, PacketKind};
 pub use file::CaptureFile;
 pub use frame::{Packet, protocol};

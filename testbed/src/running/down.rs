@@ -18,8 +18,8 @@ const MAX_CLEANUP_PASSES: usize = 10;
 
 /// Returns the names of all labs that still have a state directory or a network namespace.
 pub fn existing_labs() -> Vec<LabName> {
-    let mut names = Lab::names();
-    names.extend(namespace::labs());
+    let mut names = Lab::list_names();
+    names.extend(namespace::list_labs());
     names.sort();
     names.dedup();
     names
@@ -29,7 +29,7 @@ pub fn existing_labs() -> Vec<LabName> {
 /// devices, rules and routes. Succeeds even if the lab is missing or incomplete.
 ///
 /// Returns whether there was anything to remove.
-pub fn down(name: &LabName) -> Result<bool, LabError> {
+pub fn tear_down(name: &LabName) -> Result<bool, LabError> {
     let namespaces = namespace::list(name);
     let existed = !namespaces.is_empty() || name.directory().exists();
     if let Ok(lab) = Lab::open(name) {
@@ -72,7 +72,7 @@ fn remove_namespaces(namespaces: &[String]) -> Result<(), LabError> {
 fn remove_directory(path: &Path) -> Result<(), LabError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(LabError::file("remove", path)(error))
+            Err(LabError::file_context("remove", path)(error))
         }
         _ => Ok(()),
     }

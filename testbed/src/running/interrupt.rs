@@ -11,7 +11,7 @@ static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Catches SIGINT, SIGTERM and SIGHUP, so that they do not terminate the process. After a signal,
 /// `fail_if_interrupted` returns an error.
-pub fn defer() -> Result<(), LabError> {
+pub fn install_signal_handlers() -> Result<(), LabError> {
     for kind in [
         SignalKind::interrupt(),
         SignalKind::terminate(),
@@ -20,9 +20,9 @@ pub fn defer() -> Result<(), LabError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()
-            .map_err(LabError::system("catch signals"))?;
+            .map_err(LabError::syscall_context("catch signals"))?;
         let signals = runtime.block_on(async { signal(kind) });
-        let mut signals = signals.map_err(LabError::system("catch signals"))?;
+        let mut signals = signals.map_err(LabError::syscall_context("catch signals"))?;
         thread::spawn(move || {
             runtime.block_on(signals.recv());
             INTERRUPTED.store(true, Ordering::Relaxed);
@@ -31,7 +31,7 @@ pub fn defer() -> Result<(), LabError> {
     Ok(())
 }
 
-pub(super) fn check() -> Result<(), LabError> {
+pub(super) fn fail_if_interrupted() -> Result<(), LabError> {
     if INTERRUPTED.load(Ordering::Relaxed) {
         return Err(LabError::Interrupted);
     }

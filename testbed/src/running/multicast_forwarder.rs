@@ -25,8 +25,8 @@ const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;
 
 /// Forwards multicast between the given interfaces until the process exits. Signals readiness by
 /// creating a file at `ready_file`.
-pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
-    let socket = open().map_err(LabError::system("forward multicast packets"))?;
+pub(super) fn run(interfaces: &[u16], ready_file: &Path) -> Result<(), LabError> {
+    let socket = open().map_err(LabError::syscall_context("forward multicast packets"))?;
     let addresses: Vec<(usize, LinkAddr)> = interfaces
         .iter()
         .filter_map(|index| {
@@ -34,18 +34,18 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
             Some((usize::from(*index), address))
         })
         .collect();
-    std::fs::write(ready, b"").map_err(LabError::file("write", ready))?;
+    std::fs::write(ready_file, b"").map_err(LabError::file_context("write", ready_file))?;
     let mut buffer = vec![0_u8; MAX_FRAME_LEN];
     loop {
         let mut descriptors = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
         poll(&mut descriptors, PollTimeout::NONE)
-            .map_err(LabError::system("wait for multicast packets"))?;
+            .map_err(LabError::syscall_context("wait for multicast packets"))?;
         let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer) {
             Ok(received) => received,
             // Skip the packet if its interface went down, or if `virtio_net_hdr` cannot represent
             // its GSO type.
             Err(Errno::EAGAIN | Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
-            Err(error) => return Err(LabError::system("read a multicast packet")(error)),
+            Err(error) => return Err(LabError::syscall_context("read a multicast packet")(error)),
         };
         let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
             continue;

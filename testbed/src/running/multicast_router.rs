@@ -36,7 +36,7 @@ const UPCALL_NOCACHE: u8 = 1;
 ///
 /// Fails if another process owns the multicast routing table. Falls back to user-space forwarding
 /// if the kernel lacks multicast routing.
-pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
+pub fn run(interfaces: &[String], ready_file: &Path) -> Result<(), LabError> {
     if interfaces.len() > MAX_INTERFACES {
         return Err(LabError::Environment(format!(
             "cannot route multicast: the kernel supports at most {MAX_INTERFACES} interfaces, but this lab has {}",
@@ -47,7 +47,7 @@ pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
         .iter()
         .map(|name| interface_index(name))
         .collect::<io::Result<_>>()
-        .map_err(LabError::system(
+        .map_err(LabError::syscall_context(
             "find the core router's network interfaces",
         ))?;
     let count = u8::try_from(indices.len()).unwrap_or(u8::MAX);
@@ -55,22 +55,23 @@ pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
         .and_then(|ipv4| Ok((ipv4, MrouteTable::open(Family::Ipv6, &indices)?)));
     let (mut ipv4, mut ipv6) = match tables {
         Err(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => {
-            return multicast_forwarder::run(&indices, ready);
+            return multicast_forwarder::run(&indices, ready_file);
         }
-        tables => tables.map_err(LabError::system("set up multicast routing"))?,
+        tables => tables.map_err(LabError::syscall_context("set up multicast routing"))?,
     };
-    std::fs::write(ready, b"").map_err(LabError::file("write", ready))?;
+    std::fs::write(ready_file, b"").map_err(LabError::file_context("write", ready_file))?;
     loop {
         let mut descriptors = [
             PollFd::new(ipv4.socket.as_fd(), PollFlags::POLLIN),
             PollFd::new(ipv6.socket.as_fd(), PollFlags::POLLIN),
         ];
-        poll(&mut descriptors, PollTimeout::NONE)
-            .map_err(LabError::system("wait for multicast routing upcalls"))?;
+        poll(&mut descriptors, PollTimeout::NONE).map_err(LabError::syscall_context(
+            "wait for multicast routing upcalls",
+        ))?;
         for table in [&mut ipv4, &mut ipv6] {
             table
                 .handle_upcalls(count)
-                .map_err(LabError::system("add a multicast route"))?;
+                .map_err(LabError::syscall_context("add a multicast route"))?;
         }
     }
 }
@@ -87,7 +88,7 @@ enum Family {
 }
 
 impl Family {
-    fn level(self) -> i32 {
+    fn socket_option_level(self) -> i32 {
         match self {
             Self::Ipv4 => libc::IPPROTO_IP,
             Self::Ipv6 => libc::IPPROTO_IPV6,
@@ -216,10 +217,15 @@ struct MrouteTable {
 impl MrouteTable {
     fn open(family: Family, indices: &[u16]) -> io::Result<Self> {
         let socket = family.open()?;
-        socket_option::set(&socket, family.level(), MRT_INIT, &1_i32.to_ne_bytes())?;
+        socket_option::set(
+            &socket,
+            family.socket_option_level(),
+            MRT_INIT,
+            &1_i32.to_ne_bytes(),
+        )?;
         for (number, index) in (0_u16..).zip(indices) {
             let value = family.encode_interface(number, *index);
-            socket_option::set(&socket, family.level(), MRT_ADD_VIF, &value)?;
+            socket_option::set(&socket, family.socket_option_level(), MRT_ADD_VIF, &value)?;
         }
         socket.set_nonblocking(true)?;
         Ok(Self { family, socket })
@@ -238,7 +244,12 @@ impl MrouteTable {
                 continue;
             };
             let entry = self.family.encode_route(&upcall, interfaces);
-            socket_option::set(&self.socket, self.family.level(), MRT_ADD_MFC, &entry)?;
+            socket_option::set(
+                &self.socket,
+                self.family.socket_option_level(),
+                MRT_ADD_MFC,
+                &entry,
+            )?;
         }
     }
 }

@@ -42,7 +42,7 @@ pub fn list(lab: &LabName) -> Vec<String> {
 }
 
 /// Returns the sorted names of all labs that have a network namespace.
-pub fn labs() -> Vec<LabName> {
+pub fn list_labs() -> Vec<LabName> {
     let mut found: Vec<LabName> = list_all()
         .filter_map(|name| LabName::from_namespace(&name))
         .collect();
@@ -68,9 +68,10 @@ fn path(namespace: &str) -> PathBuf {
 /// namespace even after the thread exits.
 pub fn enter(namespace: &str) -> Result<(), LabError> {
     let path = path(namespace);
-    let file = File::open(&path).map_err(LabError::file("open", &path))?;
-    setns(file, CloneFlags::CLONE_NEWNET)
-        .map_err(LabError::system(format!("enter the namespace {namespace}")))
+    let file = File::open(&path).map_err(LabError::file_context("open", &path))?;
+    setns(file, CloneFlags::CLONE_NEWNET).map_err(LabError::syscall_context(format!(
+        "enter the namespace {namespace}"
+    )))
 }
 
 /// Runs `work` on a new thread inside the namespace and waits for its result.
@@ -94,9 +95,9 @@ pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>
     run_in(namespace, || {
         let index = |name: &String| match nix::net::if_::if_nametoindex(name.as_str()) {
             Ok(index) => Ok(index as usize),
-            Err(error) => Err(LabError::system(format!("find the interface {name}"))(
-                error,
-            )),
+            Err(error) => Err(LabError::syscall_context(format!(
+                "find the interface {name}"
+            ))(error)),
         };
         names.iter().map(index).collect()
     })

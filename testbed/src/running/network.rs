@@ -34,7 +34,7 @@ pub(super) const NODE_SYSCTLS: [(&str, &str); 2] = [
 
 /// A node's link to the core router.
 #[derive(Debug, Clone)]
-pub struct Attachment<'a> {
+pub struct CoreRouterLink<'a> {
     /// The node's name, also used for the core router's end of the veth pair.
     pub node: &'a str,
     pub addresses: NodeAddresses,
@@ -43,7 +43,7 @@ pub struct Attachment<'a> {
 /// Creates the namespaces, links, addresses and routes of the core router and all nodes.
 ///
 /// On failure, anything already created remains until `lab down`.
-pub fn build(lab: &LabName, nodes: &[Attachment<'_>]) -> Result<(), LabError> {
+pub fn build(lab: &LabName, nodes: &[CoreRouterLink<'_>]) -> Result<(), LabError> {
     let core = lab.core_namespace();
     let mut namespaces = vec![core.clone()];
     namespaces.extend(nodes.iter().map(|node| lab.namespace(node.node)));
@@ -64,7 +64,7 @@ pub fn build(lab: &LabName, nodes: &[Attachment<'_>]) -> Result<(), LabError> {
 }
 
 /// Adds a node to an existing lab network.
-pub fn attach(lab: &LabName, attachment: &Attachment<'_>) -> Result<(), LabError> {
+pub fn attach(lab: &LabName, attachment: &CoreRouterLink<'_>) -> Result<(), LabError> {
     let namespace = lab.namespace(attachment.node);
     namespace::create(std::slice::from_ref(&namespace))?;
     set_sysctls(&namespace, &NODE_SYSCTLS)?;
@@ -73,8 +73,8 @@ pub fn attach(lab: &LabName, attachment: &Attachment<'_>) -> Result<(), LabError
     ip_batch(Some(&namespace), &node_ip_commands(attachment))
 }
 
-fn core_ip_commands(lab: &LabName, attachment: &Attachment<'_>) -> [String; 4] {
-    let Attachment { node, addresses } = attachment;
+fn core_ip_commands(lab: &LabName, attachment: &CoreRouterLink<'_>) -> [String; 4] {
+    let CoreRouterLink { node, addresses } = attachment;
     let namespace = lab.namespace(node);
     [
         format!("link add {node} type veth peer name {NODE_INTERFACE} netns {namespace}"),
@@ -84,7 +84,7 @@ fn core_ip_commands(lab: &LabName, attachment: &Attachment<'_>) -> [String; 4] {
     ]
 }
 
-fn node_ip_commands(attachment: &Attachment<'_>) -> Vec<String> {
+fn node_ip_commands(attachment: &CoreRouterLink<'_>) -> Vec<String> {
     let addresses = &attachment.addresses;
     let mut lines = vec!["link set lo up".to_owned()];
     let own = (addresses.ipv4, addresses.ipv6);
@@ -112,7 +112,7 @@ pub(super) fn set_sysctls(namespace: &str, values: &[(&str, &str)]) -> Result<()
     namespace::run_in(namespace, || {
         values.iter().try_for_each(|(name, value)| {
             let path = format!("/proc/sys/net/{name}");
-            fs::write(&path, value).map_err(LabError::file("write", &path))
+            fs::write(&path, value).map_err(LabError::file_context("write", &path))
         })
     })
 }
@@ -149,7 +149,7 @@ pub enum PartitionScope<'a> {
 }
 
 impl PartitionScope<'_> {
-    fn elements(self) -> (&'static str, String) {
+    fn nft_set_and_elements(self) -> (&'static str, String) {
         match self {
             Self::Node(node) => ("nodes", format!("\"{node}\"")),
             Self::Pair(a, b) => ("pairs", format!("\"{a}\" . \"{b}\", \"{b}\" . \"{a}\"")),
@@ -159,14 +159,14 @@ impl PartitionScope<'_> {
 
 /// Partitions the network by silently dropping the affected packets. Idempotent.
 pub fn partition(lab: &LabName, scope: PartitionScope<'_>) -> Result<(), LabError> {
-    change_sets(lab, "add", scope)
+    update_partition_set(lab, "add", scope)
 }
 
 /// Removes a partition created by [`partition`]. Succeeds if the partition does not exist.
 pub fn heal(lab: &LabName, scope: PartitionScope<'_>) -> Result<(), LabError> {
     // Add the elements first, because nft fails to delete elements that do not exist.
-    change_sets(lab, "add", scope)?;
-    change_sets(lab, "delete", scope)
+    update_partition_set(lab, "add", scope)?;
+    update_partition_set(lab, "delete", scope)
 }
 
 pub fn heal_all(lab: &LabName) -> Result<(), LabError> {
@@ -175,8 +175,12 @@ pub fn heal_all(lab: &LabName) -> Result<(), LabError> {
     nft(&lab.core_namespace(), &script)
 }
 
-fn change_sets(lab: &LabName, verb: &str, scope: PartitionScope<'_>) -> Result<(), LabError> {
-    let (set, elements) = scope.elements();
+fn update_partition_set(
+    lab: &LabName,
+    verb: &str,
+    scope: PartitionScope<'_>,
+) -> Result<(), LabError> {
+    let (set, elements) = scope.nft_set_and_elements();
     let script = format!("{verb} element inet {PARTITION_TABLE} {set} {{ {elements} }}\n");
     nft(&lab.core_namespace(), &script)
 }

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 
 use processes::{ProcessRecord, netns_command};
 
-use super::admin::Admin;
+use super::admin::LabAdminClient;
 use super::control;
 use super::error::LabError;
 use super::network;
@@ -58,7 +58,7 @@ pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
         start(node)?;
         lab.save()?;
     }
-    wait_healed(lab, name)
+    wait_ready_unless_evicted(lab, name)
 }
 
 /// Removes all partitions, restarts all stopped nodes, and waits until they are ready.
@@ -71,11 +71,11 @@ pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
     }
     lab.save()?;
     let mut nodes = lab.nodes.iter();
-    nodes.try_for_each(|node| wait_healed(lab, &node.name))
+    nodes.try_for_each(|node| wait_ready_unless_evicted(lab, &node.name))
 }
 
 /// Waits until a node is ready. Skips evicted members, which can never become ready.
-fn wait_healed(lab: &Lab, name: &str) -> Result<(), LabError> {
+fn wait_ready_unless_evicted(lab: &Lab, name: &str) -> Result<(), LabError> {
     let node = lab.node(name)?;
     if node.role == NodeRole::Member
         && control::check_ready(node).is_err()
@@ -88,10 +88,10 @@ fn wait_healed(lab: &Lab, name: &str) -> Result<(), LabError> {
 
 /// Returns whether a key server lists the member as evicted from one of its groups.
 fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
-    let admin = Admin::new(lab.lab_name())?;
+    let admin = LabAdminClient::new(lab.lab_name())?;
     Ok(member.groups.iter().any(|group| {
         admin
-            .group_call(lab, group, async |client| client.evicted(group).await)
+            .call_group_primary(lab, group, async |client| client.evicted(group).await)
             .is_ok_and(|evicted| evicted.iter().any(|it| it.identity == member.identity))
     }))
 }
@@ -102,7 +102,7 @@ pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabErr
     match node.role {
         NodeRole::Host => Ok(()),
         NodeRole::KeyServer => {
-            let admin = Admin::new(lab.lab_name())?;
+            let admin = LabAdminClient::new(lab.lab_name())?;
             let waiting_for = format!("key server {name} to know the primary");
             wait::until(&waiting_for, timeout, || {
                 wait::ensure_running([node], &waiting_for)?;
@@ -129,8 +129,8 @@ pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabErr
 }
 
 /// Queries a group's running key servers and returns the primary's status, if there is a primary.
-pub fn primary(lab: &Lab, group: &str) -> Result<Option<ServerStatus>, LabError> {
-    let admin = Admin::new(lab.lab_name())?;
+pub fn fetch_primary_status(lab: &Lab, group: &str) -> Result<Option<ServerStatus>, LabError> {
+    let admin = LabAdminClient::new(lab.lab_name())?;
     let servers = lab
         .key_servers()
         .filter(|node| node.groups.iter().any(|name| name == group) && node.is_running());
@@ -146,11 +146,11 @@ pub fn primary(lab: &Lab, group: &str) -> Result<Option<ServerStatus>, LabError>
 
 /// Returns the lab's groups that are unknown to their primary key server. This happens, for
 /// example, after all key servers lose their data.
-pub fn lost_groups(lab: &Lab) -> Result<Vec<String>, LabError> {
+pub fn find_groups_unknown_to_primary(lab: &Lab) -> Result<Vec<String>, LabError> {
     let mut lost = Vec::new();
     for group in &lab.groups {
         let name = &group.policy.name;
-        let known = primary(lab, name)?
+        let known = fetch_primary_status(lab, name)?
             .is_none_or(|status| status.groups.iter().any(|group| group.name == *name));
         if !known {
             lost.push(name.clone());

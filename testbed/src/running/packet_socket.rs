@@ -18,7 +18,7 @@ pub(super) const PACKET_OUTGOING: u8 = 4;
 pub(super) const MAX_FRAME_LEN: usize = (64 << 10) + 512;
 
 /// Opens a non-blocking packet socket that listens on all interfaces in the current network
-/// namespace. `receive_buffer` is the buffer size in bytes.
+/// namespace. `next_receive_buffer` is the buffer size in bytes.
 pub(super) fn open(receive_buffer: i32) -> io::Result<Socket> {
     let protocol = Protocol::from(ALL_PROTOCOLS);
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;

@@ -26,7 +26,7 @@ pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
 
 /// Sends one ping for each (source, destination) pair. Returns the pairs that got no reply within
 /// `wait_seconds`, in their original order.
-pub fn unreachable_pairs<'a>(
+pub fn find_unreachable_pairs<'a>(
     pairs: &[(&'a Node, &'a Node)],
     ipv6: bool,
     wait_seconds: u32,
@@ -74,6 +74,6 @@ fn ping_once(from: &Node, to: IpAddr, wait_seconds: u32) -> Result<bool, LabErro
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status()
-        .map_err(LabError::system("run ping"))?;
+        .map_err(LabError::syscall_context("run ping"))?;
     Ok(status.success())
 }

@@ -24,7 +24,7 @@ const REQUIRED_TOOLS: [(&str, &str); 4] = [
 ];
 
 /// Number and name of each Linux capability that a lab requires.
-const CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
+const REQUIRED_CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
 
 #[derive(Debug, Clone)]
 pub struct LabBinaries {
@@ -79,7 +79,7 @@ pub fn become_root() -> Result<(), LabError> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let effective = effective.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    let missing = CAPABILITIES
+    let missing = REQUIRED_CAPABILITIES
         .iter()
         .find(|(number, _)| effective.is_some_and(|mask| mask >> number & 1 == 0));
     missing.map_or(Ok(()), |(_, name)| {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-enum Output {
+enum OutputMode {
     Terminal,
     Lines,
     Silent,
@@ -13,28 +13,28 @@ enum Output {
 
 /// A progress reporter that prints each completed step with its duration.
 pub struct Progress {
-    output: Output,
+    output: OutputMode,
     start: Instant,
     step: Option<(Instant, String, ProgressBar)>,
 }
 
 impl Progress {
     /// Creates a reporter that writes to stderr, with a spinner if stderr is a terminal.
-    pub fn visible() -> Self {
+    pub fn on_stderr() -> Self {
         let terminal = std::io::stderr().is_terminal();
         Self::new(if terminal {
-            Output::Terminal
+            OutputMode::Terminal
         } else {
-            Output::Lines
+            OutputMode::Lines
         })
     }
 
     /// Creates a reporter that prints nothing.
     pub fn silent() -> Self {
-        Self::new(Output::Silent)
+        Self::new(OutputMode::Silent)
     }
 
-    fn new(output: Output) -> Self {
+    fn new(output: OutputMode) -> Self {
         Self {
             output,
             start: Instant::now(),
@@ -42,10 +42,10 @@ impl Progress {
         }
     }
 
-    pub fn begin(&mut self, step: &str) {
+    pub fn begin_step(&mut self, step: &str) {
         let bar = match self.output {
-            Output::Terminal => ProgressBar::new_spinner(),
-            Output::Lines | Output::Silent => ProgressBar::hidden(),
+            OutputMode::Terminal => ProgressBar::new_spinner(),
+            OutputMode::Lines | OutputMode::Silent => ProgressBar::hidden(),
         };
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} {elapsed}") {
             bar.set_style(style);
@@ -63,26 +63,26 @@ impl Progress {
     }
 
     /// Completes the current step and prints its result.
-    pub fn done(&mut self, result: &str) {
+    pub fn finish_step(&mut self, result: &str) {
         let Some((start, step, bar)) = self.step.take() else {
             return;
         };
         bar.finish_and_clear();
         let seconds = start.elapsed().as_secs_f64();
-        self.line(&format!("ok    {step} {result} ({seconds:.1} s)"));
+        self.print_line(&format!("ok    {step} {result} ({seconds:.1} s)"));
     }
 
     /// Marks the current step as failed. The caller prints the error.
-    pub fn failed(&mut self) {
+    pub fn fail_step(&mut self) {
         if let Some((_, step, bar)) = self.step.take() {
             bar.finish_and_clear();
-            self.line(&format!("fail  {step}"));
+            self.print_line(&format!("fail  {step}"));
         }
     }
 
     /// Prints a line that is not tied to a step.
-    pub fn line(&self, text: &str) {
-        if !matches!(self.output, Output::Silent) {
+    pub fn print_line(&self, text: &str) {
+        if !matches!(self.output, OutputMode::Silent) {
             // Ignore write errors, because progress output is irrelevant once stderr is closed.
             let _ = writeln!(std::io::stderr(), "{text}");
         }

@@ -26,7 +26,7 @@ use super::address::NodeAddresses;
 use super::admin;
 use super::error::LabError;
 use super::name::LabName;
-use super::plan::{MemberPlan, Plan};
+use super::plan::{LabPlan, MemberPlan};
 use super::preflight::LabBinaries;
 use super::state::{Group, Node, NodeRole, write_private};
 
@@ -74,7 +74,7 @@ impl Identity {
     }
 
     /// Formats the identity as shown in the key server's member list.
-    fn display(&self) -> String {
+    fn to_display_string(&self) -> String {
         let IdentityPattern { kind, value } = self.to_pattern();
         format!("{kind}:{value}")
     }
@@ -86,7 +86,7 @@ const CA_NAMES: [&str; 2] = ["getvpn lab administration", "getvpn lab members"];
 /// Generator of the credentials and configuration files of one lab.
 pub(super) struct Provisioner<'a> {
     lab: &'a LabName,
-    plan: &'a Plan,
+    plan: &'a LabPlan,
     tls_ca: LabCa,
     ike_ca: LabCa,
     /// Hexadecimal pre-shared keys by member name.
@@ -97,7 +97,7 @@ pub(super) struct Provisioner<'a> {
 
 impl<'a> Provisioner<'a> {
     /// Generates the lab's CAs and pre-shared keys.
-    pub(super) fn new(lab: &'a LabName, plan: &'a Plan) -> Result<Self, LabError> {
+    pub(super) fn new(lab: &'a LabName, plan: &'a LabPlan) -> Result<Self, LabError> {
         let key = || hex::encode(runtime::entropy::bytes::<32>());
         let [tls, ike] = CA_NAMES;
         Ok(Self {
@@ -111,10 +111,10 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Loads the CAs and the PSK of a running lab, so that members can be added.
-    pub(super) fn reopen(lab: &'a LabName, plan: &'a Plan) -> Result<Self, LabError> {
+    pub(super) fn from_running_lab(lab: &'a LabName, plan: &'a LabPlan) -> Result<Self, LabError> {
         let [tls, ike, psk_path] = Self::saved_secret_paths(lab);
-        let added_member_psk =
-            std::fs::read_to_string(&psk_path).map_err(LabError::file("read", &psk_path))?;
+        let added_member_psk = std::fs::read_to_string(&psk_path)
+            .map_err(LabError::file_context("read", &psk_path))?;
         let [tls_name, ike_name] = CA_NAMES;
         Ok(Self {
             lab,
@@ -134,7 +134,7 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Writes the files of all nodes. Returns the nodes (key servers first) and the groups.
-    pub(super) fn write(
+    pub(super) fn provision_all_nodes(
         &self,
         binaries: &LabBinaries,
     ) -> Result<(Vec<Node>, Vec<Group>), LabError> {
@@ -151,7 +151,7 @@ impl<'a> Provisioner<'a> {
                 let groups = self.plan.groups.iter();
                 let admin = (planned.addresses.ipv4, key_server::ADMIN_PORT);
                 nodes.push(Node {
-                    identity: Self::key_server_identity(&planned.name).display(),
+                    identity: Self::key_server_identity(&planned.name).to_display_string(),
                     groups: groups
                         .filter(|group| group.cluster == index)
                         .map(|group| group.policy.name.clone())
@@ -160,7 +160,7 @@ impl<'a> Provisioner<'a> {
                     admin: Some(SocketAddr::from(admin)),
                     priority: Some(planned.priority),
                     configuration,
-                    ..self.node(&planned.name, NodeRole::KeyServer, planned.addresses)
+                    ..self.build_node(&planned.name, NodeRole::KeyServer, planned.addresses)
                 });
             }
         }
@@ -180,7 +180,7 @@ impl<'a> Provisioner<'a> {
         let memberships = planned.memberships.iter();
         let directory = self.lab.directory().join(&planned.name);
         Ok(Node {
-            identity: self.member_identity(planned).display(),
+            identity: self.member_identity(planned).to_display_string(),
             groups: memberships
                 .map(|(group, _)| self.plan.groups[*group].policy.name.clone())
                 .collect(),
@@ -188,7 +188,7 @@ impl<'a> Provisioner<'a> {
             program: binaries.member.clone(),
             control_socket: Some(member::control_socket(&directory)),
             configuration,
-            ..self.node(&planned.name, NodeRole::Member, planned.addresses)
+            ..self.build_node(&planned.name, NodeRole::Member, planned.addresses)
         })
     }
 
@@ -203,7 +203,7 @@ impl<'a> Provisioner<'a> {
         flows.flat_map(|flow| flow::deny_rules(&flow)).collect()
     }
 
-    fn node(&self, name: &str, role: NodeRole, addresses: NodeAddresses) -> Node {
+    fn build_node(&self, name: &str, role: NodeRole, addresses: NodeAddresses) -> Node {
         Node {
             log: self.lab.directory().join(name).join("log"),
             ..Node::new(self.lab, self.plan, name, role, addresses)
@@ -225,7 +225,7 @@ impl<'a> Provisioner<'a> {
 
     fn write_admin_credentials(&self) -> Result<(), LabError> {
         self.create_node_directory("admin")?;
-        let files = admin::credentials(self.lab);
+        let files = admin::admin_credentials(self.lab);
         let reader = admin::reader_credentials(self.lab);
         for (name, files) in [("administrator", &files), (READER_COMMON_NAME, &reader)] {
             let subject = Subject {
@@ -243,7 +243,7 @@ impl<'a> Provisioner<'a> {
         std::fs::DirBuilder::new()
             .mode(0o700)
             .create(&directory)
-            .map_err(LabError::file("create", &directory))?;
+            .map_err(LabError::file_context("create", &directory))?;
         Ok(directory)
     }
 
@@ -294,7 +294,7 @@ impl<'a> Provisioner<'a> {
     }
 }
 
-fn assign_pre_shared_keys(plan: &Plan, key: impl Fn() -> String) -> BTreeMap<String, String> {
+fn assign_pre_shared_keys(plan: &LabPlan, key: impl Fn() -> String) -> BTreeMap<String, String> {
     let members = plan.members.iter();
     members
         .filter(|member| uses_authentication_mode(plan, member, AuthenticationMode::PreSharedKey))
@@ -302,7 +302,7 @@ fn assign_pre_shared_keys(plan: &Plan, key: impl Fn() -> String) -> BTreeMap<Str
         .collect()
 }
 
-fn uses_authentication_mode(plan: &Plan, member: &MemberPlan, mode: AuthenticationMode) -> bool {
+fn uses_authentication_mode(plan: &LabPlan, member: &MemberPlan, mode: AuthenticationMode) -> bool {
     member
         .memberships
         .iter()

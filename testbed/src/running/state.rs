@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::address::NodeAddresses;
 use super::error::LabError;
 use super::name::{LabName, STATE_ROOT};
-use super::plan::Plan;
+use super::plan::LabPlan;
 
 /// Version of the state file format.
 const FORMAT_VERSION: u32 = 1;
@@ -66,7 +66,7 @@ impl Node {
     /// Creates a node record with no binary or files assigned yet.
     pub(super) fn new(
         lab: &LabName,
-        plan: &Plan,
+        plan: &LabPlan,
         name: &str,
         role: NodeRole,
         addresses: NodeAddresses,
@@ -140,7 +140,7 @@ pub struct Lab {
 impl Lab {
     /// Reserves a lab name by creating its directory. Only one of several concurrent callers
     /// succeeds.
-    pub fn claim(name: &LabName) -> Result<(), LabError> {
+    pub fn reserve_name(name: &LabName) -> Result<(), LabError> {
         let root = Path::new(STATE_ROOT);
         let directory = name.directory();
         // Retry if `STATE_ROOT` disappears before the lab's subdirectory is created. A concurrent
@@ -150,7 +150,7 @@ impl Lab {
                 .recursive(true)
                 .mode(0o700)
                 .create(root)
-                .map_err(LabError::file("create", root))?;
+                .map_err(LabError::file_context("create", root))?;
             match fs::DirBuilder::new().mode(0o700).create(&directory) {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -159,7 +159,7 @@ impl Lab {
                         name: name.to_string(),
                     });
                 }
-                Err(error) => return Err(LabError::file("create", &directory)(error)),
+                Err(error) => return Err(LabError::file_context("create", &directory)(error)),
             }
         }
         Err(LabError::Environment(format!(
@@ -193,9 +193,10 @@ impl Lab {
                     name: name.to_string(),
                 });
             }
-            Err(error) => return Err(LabError::file("read", &path)(error)),
+            Err(error) => return Err(LabError::file_context("read", &path)(error)),
         };
-        let malformed = |error: serde_json::Error| LabError::file("read", &path)(error.into());
+        let malformed =
+            |error: serde_json::Error| LabError::file_context("read", &path)(error.into());
         let record: Value = serde_json::from_str(&text).map_err(malformed)?;
         if record["format"] != FORMAT_VERSION {
             return Err(LabError::Environment(format!(
@@ -208,7 +209,7 @@ impl Lab {
     }
 
     /// Returns the sorted names of all labs that have a state directory.
-    pub fn names() -> Vec<LabName> {
+    pub fn list_names() -> Vec<LabName> {
         let mut names: Vec<LabName> = fs::read_dir(STATE_ROOT)
             .into_iter()
             .flatten()
@@ -232,10 +233,10 @@ impl Lab {
     pub fn save(&self) -> Result<(), LabError> {
         let path = self.lab_name().state_file();
         let text = serde_json::to_string_pretty(self)
-            .map_err(|error| LabError::file("write", &path)(error.into()))?;
+            .map_err(|error| LabError::file_context("write", &path)(error.into()))?;
         let temp_path = path.with_extension("json.new");
         write_private(&temp_path, text.as_bytes())?;
-        fs::rename(&temp_path, &path).map_err(LabError::file("write", &path))
+        fs::rename(&temp_path, &path).map_err(LabError::file_context("write", &path))
     }
 
     /// Looks up a node by name. Fails with [`LabError::UnknownNode`], which lists the valid names.
@@ -297,5 +298,5 @@ pub(crate) fn write_private(path: &Path, content: &[u8]) -> Result<(), LabError>
         .mode(0o600)
         .open(path)
         .and_then(|mut file| file.write_all(content))
-        .map_err(LabError::file("write", path))
+        .map_err(LabError::file_context("write", path))
 }

@@ -10,34 +10,34 @@ use nix::sys::signal::Signal;
 
 use processes::{ProcessRecord, netns_command};
 
-use super::admin::Admin;
+use super::admin::LabAdminClient;
 use super::control;
 use super::down;
 use super::error::LabError;
 use super::interrupt;
 use super::name::LabName;
-use super::network::{self, Attachment};
+use super::network::{self, CoreRouterLink};
 use super::node_control;
-use super::plan::Plan;
+use super::plan::LabPlan;
 use super::preflight;
 use super::progress::Progress;
 use super::provision::Provisioner;
-use super::resources::Resources;
+use super::resources::ValidatedManifests;
 use super::site_network;
 use super::state::{Group, Lab, Node, NodeRole};
 use super::wait::{self, PollOutcome};
 
 /// Time allowed for the key servers to respond, and to elect a primary.
-const KEY_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+const KEY_SERVER_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Total time to wait for the key servers to accept a policy. For the first policy, they must also
 /// generate the signing key.
-const POLICY_TIMEOUT: Duration = Duration::from_secs(120);
+const POLICY_ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of one attempt to push a policy.
-const PUSH_TIMEOUT: Duration = Duration::from_secs(60);
+const POLICY_PUSH_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for all members to register.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time allowed for the multicast router to set up its tables.
-const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
+const MULTICAST_ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `lab up`.
 #[derive(Debug, Clone)]
@@ -56,12 +56,12 @@ pub struct UpOptions {
 ///
 /// Fails before creating anything if a file is invalid, permissions or binaries are missing, or the
 /// name is in use. If a later step fails, the partial lab is removed unless `keep` is set.
-pub fn up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError> {
-    let resources = Resources::load(&options.files)?;
-    for note in resources.notes() {
-        progress.line(&format!("note  {note}"));
+pub fn bring_up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError> {
+    let resources = ValidatedManifests::load(&options.files)?;
+    for note in resources.warning_messages() {
+        progress.print_line(&format!("note  {note}"));
     }
-    let plan = Plan::new(&resources, options.members)?;
+    let plan = LabPlan::new(&resources, options.members)?;
     let binaries = preflight::check()?;
     let name = match &options.name {
         Some(name) => name.clone(),
@@ -72,22 +72,22 @@ pub fn up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError>
             name: name.to_string(),
         });
     }
-    Lab::claim(&name)?;
-    let result = build(&name, options, &plan, &binaries, progress);
+    Lab::reserve_name(&name)?;
+    let result = provision_and_start(&name, options, &plan, &binaries, progress);
     if result.is_err() {
-        progress.failed();
+        progress.fail_step();
         if options.keep {
-            progress.line(&format!(
+            progress.print_line(&format!(
                 "kept  the partial lab; remove it with `kubectl getvpn lab down --name {name}`"
             ));
         } else {
-            down::down(&name)?;
+            down::tear_down(&name)?;
         }
     }
     result
 }
 
-fn default_name(plan: &Plan) -> Result<LabName, LabError> {
+fn default_name(plan: &LabPlan) -> Result<LabName, LabError> {
     let group = plan.groups.first().map(|group| group.policy.name.as_str());
     let short: String = group
         .unwrap_or("lab")
@@ -97,15 +97,15 @@ fn default_name(plan: &Plan) -> Result<LabName, LabError> {
     Ok(short.parse()?)
 }
 
-fn build(
+fn provision_and_start(
     name: &LabName,
     options: &UpOptions,
-    plan: &Plan,
+    plan: &LabPlan,
     binaries: &preflight::LabBinaries,
     progress: &mut Progress,
 ) -> Result<Lab, LabError> {
-    progress.begin("secrets and certificates");
-    let (nodes, groups) = Provisioner::new(name, plan)?.write(binaries)?;
+    progress.begin_step("secrets and certificates");
+    let (nodes, groups) = Provisioner::new(name, plan)?.provision_all_nodes(binaries)?;
     let file = options.files.first().cloned().unwrap_or_default();
     let source = match file.to_str() {
         Some("-") => file,
@@ -118,35 +118,35 @@ fn build(
         lab.hosts.push(host);
     }
     lab.save()?;
-    progress.done("");
+    progress.finish_step("");
 
-    progress.begin("namespaces");
-    let attachments: Vec<Attachment<'_>> = lab
+    progress.begin_step("namespaces");
+    let attachments: Vec<CoreRouterLink<'_>> = lab
         .nodes
         .iter()
         .filter(|node| node.behind.is_empty())
-        .map(|node| Attachment {
+        .map(|node| CoreRouterLink {
             node: &node.name,
             addresses: node.addresses,
         })
         .collect();
     network::build(name, &attachments)?;
-    interrupt::check()?;
+    interrupt::fail_if_interrupted()?;
     site_network::build(name, &plan.sites)?;
     let namespaces = attachments.len() + plan.sites.len() + 1;
     start_multicast_router(&mut lab, &binaries.plugin)?;
-    progress.done(&namespaces.to_string());
+    progress.finish_step(&namespaces.to_string());
 
     start_all(&mut lab, NodeRole::KeyServer)?;
-    let admin = Admin::new(name)?;
-    wait_key_servers(&lab, &admin, progress)?;
+    let admin = LabAdminClient::new(name)?;
+    wait_for_key_servers(&lab, &admin, progress)?;
     for group in &lab.groups {
-        wait_primary(&lab, &admin, group, progress)?;
+        wait_for_primary(&lab, &admin, group, progress)?;
         push_policy(&lab, &admin, group, progress)?;
-        wait_keys(&lab, &admin, group, progress)?;
+        wait_for_traffic_keys(&lab, &admin, group, progress)?;
     }
     start_all(&mut lab, NodeRole::Member)?;
-    wait_members(&lab, progress)?;
+    wait_for_members(&lab, progress)?;
     Ok(lab)
 }
 
@@ -161,8 +161,8 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
     let ready = directory.join("multicast-router.ready");
     if let Some(previous) = lab.multicast_router.take() {
         previous.signal(Signal::SIGKILL)?;
-        previous.wait_for_exit(ROUTER_TIMEOUT)?;
-        std::fs::remove_file(&ready).map_err(LabError::file("remove", &ready))?;
+        previous.wait_for_exit(MULTICAST_ROUTER_TIMEOUT)?;
+        std::fs::remove_file(&ready).map_err(LabError::file_context("remove", &ready))?;
     }
     let log = directory.join("multicast-router.log");
     let core = lab.lab_name().core_namespace();
@@ -174,7 +174,7 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
     let process = ProcessRecord::start(&router, &log)?;
     lab.multicast_router = Some(process);
     lab.save()?;
-    wait::until("the multicast router", ROUTER_TIMEOUT, || {
+    wait::until("the multicast router", MULTICAST_ROUTER_TIMEOUT, || {
         if ready.exists() {
             return Ok(PollOutcome::Done(()));
         }
@@ -220,32 +220,36 @@ fn wait_for_nodes(
         progress.update(&count(waiting.len()));
         Ok(last.map_or(PollOutcome::Done(()), PollOutcome::Pending))
     })?;
-    progress.done(&count(0));
+    progress.finish_step(&count(0));
     Ok(())
 }
 
-fn wait_key_servers(lab: &Lab, admin: &Admin, progress: &mut Progress) -> Result<(), LabError> {
-    progress.begin("key servers");
+fn wait_for_key_servers(
+    lab: &Lab,
+    admin: &LabAdminClient,
+    progress: &mut Progress,
+) -> Result<(), LabError> {
+    progress.begin_step("key servers");
     let all: Vec<&Node> = lab.key_servers().collect();
     let labels = [
         "the key servers to respond",
         "the key servers were starting",
         "",
     ];
-    wait_for_nodes(&all, labels, KEY_SERVER_TIMEOUT, progress, |node| {
+    wait_for_nodes(&all, labels, KEY_SERVER_STARTUP_TIMEOUT, progress, |node| {
         admin.status(node).map(drop).map_err(|it| it.to_string())
     })
 }
 
-fn wait_primary(
+fn wait_for_primary(
     lab: &Lab,
-    admin: &Admin,
+    admin: &LabAdminClient,
     group: &Group,
     progress: &mut Progress,
 ) -> Result<(), LabError> {
-    progress.begin("primary");
+    progress.begin_step("primary");
     let servers = group_key_servers(lab, group);
-    let primary: ServerStatus = wait::until("a primary", KEY_SERVER_TIMEOUT, || {
+    let primary: ServerStatus = wait::until("a primary", KEY_SERVER_STARTUP_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "a primary was being elected")?;
         let mut roles = Vec::new();
         for server in &servers {
@@ -259,9 +263,9 @@ fn wait_primary(
         }
         Ok(PollOutcome::Pending(roles.join(", ")))
     })?;
-    progress.done(&format!("{} in term {}", primary.name, primary.term));
+    progress.finish_step(&format!("{} in term {}", primary.name, primary.term));
     if servers.len() == 2 {
-        progress.line(&format!(
+        progress.print_line(&format!(
             "note  with two key servers only one votes: if {} fails, no new keys are generated and traffic stops when the last key expires; `replicas: 3` tolerates the loss of any one key server",
             primary.name
         ));
@@ -271,45 +275,49 @@ fn wait_primary(
 
 pub(super) fn push_policy(
     lab: &Lab,
-    admin: &Admin,
+    admin: &LabAdminClient,
     group: &Group,
     progress: &mut Progress,
 ) -> Result<GroupStatus, LabError> {
     let policy = &group.policy;
-    progress.begin(&format!("policy of {}", policy.name));
+    progress.begin_step(&format!("policy of {}", policy.name));
     let servers = group_key_servers(lab, group);
-    let accepted = wait::until("the policy to be accepted", POLICY_TIMEOUT, || {
-        wait::ensure_running(servers.iter().copied(), "the policy was being committed")?;
-        let pushed = admin.try_call(&servers, PUSH_TIMEOUT, async |client| {
-            client.put_group(policy).await
-        })?;
-        match pushed {
-            Ok(status) => Ok(PollOutcome::Done(status)),
-            Err(error) if is_permanent_error(&error) => Err(LabError::Admin {
-                node: group.key_servers.join(", "),
-                message: runtime::error_chain(&error),
-            }),
-            Err(error) => Ok(PollOutcome::Pending(runtime::error_chain(&error))),
-        }
-    })?;
-    progress.done(&format!("accepted, revision {}", accepted.policy_revision));
+    let accepted = wait::until(
+        "the policy to be accepted",
+        POLICY_ACCEPTANCE_TIMEOUT,
+        || {
+            wait::ensure_running(servers.iter().copied(), "the policy was being committed")?;
+            let pushed = admin.try_call(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
+                client.put_group(policy).await
+            })?;
+            match pushed {
+                Ok(status) => Ok(PollOutcome::Done(status)),
+                Err(error) if is_permanent_error(&error) => Err(LabError::Admin {
+                    node: group.key_servers.join(", "),
+                    message: runtime::error_chain(&error),
+                }),
+                Err(error) => Ok(PollOutcome::Pending(runtime::error_chain(&error))),
+            }
+        },
+    )?;
+    progress.finish_step(&format!("accepted, revision {}", accepted.policy_revision));
     Ok(accepted)
 }
 
 /// Waits for the group's first traffic keys. Members that register earlier would be rejected and
 /// have to retry.
-fn wait_keys(
+fn wait_for_traffic_keys(
     lab: &Lab,
-    admin: &Admin,
+    admin: &LabAdminClient,
     group: &Group,
     progress: &mut Progress,
 ) -> Result<(), LabError> {
     let name = &group.policy.name;
-    progress.begin(&format!("keys of {name}"));
+    progress.begin_step(&format!("keys of {name}"));
     let servers = group_key_servers(lab, group);
-    let keys = wait::until("the first keys", POLICY_TIMEOUT, || {
+    let keys = wait::until("the first keys", POLICY_ACCEPTANCE_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "the keys were being generated")?;
-        let status = admin.try_call(&servers, PUSH_TIMEOUT, async |client| {
+        let status = admin.try_call(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
             client.group(name).await
         })?;
         Ok(match status {
@@ -320,7 +328,7 @@ fn wait_keys(
             Err(error) => PollOutcome::Pending(runtime::error_chain(&error)),
         })
     })?;
-    progress.done(&format!("generated: {keys} traffic keys"));
+    progress.finish_step(&format!("generated: {keys} traffic keys"));
     Ok(())
 }
 
@@ -341,8 +349,8 @@ fn group_key_servers<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
         .collect()
 }
 
-fn wait_members(lab: &Lab, progress: &mut Progress) -> Result<(), LabError> {
-    progress.begin("members");
+fn wait_for_members(lab: &Lab, progress: &mut Progress) -> Result<(), LabError> {
+    progress.begin_step("members");
     let all: Vec<&Node> = lab.members().collect();
     let labels = [
         "the members to register",

@@ -25,11 +25,11 @@ use super::error::LabError;
 use super::wait::{self, PollOutcome};
 
 /// Timeout for the start and the exit of the process that holds the namespaces.
-const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
+const NAMESPACE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 /// File whose existence signals that the namespaces for rootless labs are set up.
 const READY_FILE: &str = "/run/getvpn-lab.ready";
 
-static JOINED: OnceLock<JoinedNamespaces> = OnceLock::new();
+static JOINED_NAMESPACES: OnceLock<JoinedNamespaces> = OnceLock::new();
 
 struct JoinedNamespaces {
     directory: PathBuf,
@@ -43,7 +43,7 @@ struct JoinedNamespaces {
 /// becomes root there. It must be single-threaded.
 pub(super) fn enter() -> Result<(), LabError> {
     let directory = std::env::temp_dir().join(format!("getvpn-lab-{}", geteuid()));
-    let lock = lock_directory(&directory).map_err(LabError::file("use", &directory))?;
+    let lock = lock_directory(&directory).map_err(LabError::file_context("use", &directory))?;
     let holder = match find_or_start_holder(&directory) {
         Ok(holder) => holder,
         Err(error) => {
@@ -53,8 +53,8 @@ pub(super) fn enter() -> Result<(), LabError> {
             return Err(error);
         }
     };
-    join(holder).map_err(|error| unavailable_error(&error.to_string()))?;
-    JOINED.get_or_init(|| JoinedNamespaces {
+    join_namespaces(holder).map_err(|error| unavailable_error(&error.to_string()))?;
+    JOINED_NAMESPACES.get_or_init(|| JoinedNamespaces {
         directory,
         lock,
         holder,
@@ -64,17 +64,19 @@ pub(super) fn enter() -> Result<(), LabError> {
 
 /// Returns whether this process has entered the user namespace for rootless labs.
 pub fn is_entered() -> bool {
-    JOINED.get().is_some()
+    JOINED_NAMESPACES.get().is_some()
 }
 
 /// Destroys the namespaces for rootless labs, unless a lab or another command still uses them. Call
 /// this function before the process exits.
-pub fn release() {
-    let Some(joined) = JOINED.get() else { return };
+pub fn destroy_if_unused() {
+    let Some(joined) = JOINED_NAMESPACES.get() else {
+        return;
+    };
     if joined.lock.try_lock().is_ok() && down::existing_labs().is_empty() {
         // Ignore cleanup errors, because the next command reuses any leftovers.
         let _ = joined.holder.signal(Signal::SIGKILL);
-        let _ = joined.holder.wait_for_exit(HOLDER_TIMEOUT);
+        let _ = joined.holder.wait_for_exit(NAMESPACE_HOLDER_TIMEOUT);
         let _ = fs::remove_dir_all(&joined.directory);
     }
 }
@@ -110,8 +112,8 @@ fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     // Take an exclusive lock, so that concurrent commands do not each create their own namespaces.
     let _lock = file
         .and_then(|file| file.lock().map(|()| file))
-        .map_err(LabError::file("lock", &path))?;
-    let text = fs::read(&path).map_err(LabError::file("read", &path))?;
+        .map_err(LabError::file_context("lock", &path))?;
+    let text = fs::read(&path).map_err(LabError::file_context("read", &path))?;
     let recorded = serde_json::from_slice::<ProcessRecord>(&text).ok();
     if let Some(holder) = recorded.filter(ProcessRecord::is_alive) {
         return Ok(holder);
@@ -127,8 +129,8 @@ fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     let record = serde_json::to_vec(&holder).map_err(io::Error::from);
     record
         .and_then(|record| fs::write(&path, record))
-        .map_err(LabError::file("write", &path))?;
-    wait::until("the user namespace", HOLDER_TIMEOUT, || {
+        .map_err(LabError::file_context("write", &path))?;
+    wait::until("the user namespace", NAMESPACE_HOLDER_TIMEOUT, || {
         if Path::new(&format!("/proc/{}/root{READY_FILE}", holder.pid)).exists() {
             Ok(PollOutcome::Done(holder))
         } else if holder.is_alive() {
@@ -139,7 +141,7 @@ fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     })
 }
 
-fn join(holder: ProcessRecord) -> io::Result<()> {
+fn join_namespaces(holder: ProcessRecord) -> io::Result<()> {
     // Save the working directory, because joining a mount namespace resets it.
     let working_directory = std::env::current_dir().ok();
     let open = |name| File::open(format!("/proc/{}/ns/{name}", holder.pid));

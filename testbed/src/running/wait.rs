@@ -10,7 +10,7 @@ use super::state::Node;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Number of log lines shown when a process exits unexpectedly.
-const LOG_LINES: usize = 15;
+const LOG_TAIL_LINES: usize = 15;
 
 /// The result of polling a condition once.
 pub enum PollOutcome<T> {
@@ -30,7 +30,7 @@ pub fn until<T>(
 ) -> Result<T, LabError> {
     let start = Instant::now();
     loop {
-        interrupt::check()?;
+        interrupt::fail_if_interrupted()?;
         let observed = match poll()? {
             PollOutcome::Done(value) => return Ok(value),
             PollOutcome::Pending(observed) => observed,
@@ -58,7 +58,7 @@ pub fn ensure_running<'a>(
             node: node.name.clone(),
             waiting_for: waiting_for.to_owned(),
             log: node.log.clone(),
-            tail: node.log_tail(LOG_LINES),
+            tail: node.log_tail(LOG_TAIL_LINES),
         })
     })
 }

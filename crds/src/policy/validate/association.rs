@@ -18,7 +18,7 @@ const MAX_PORT_RANGES: usize = 16;
 /// IP protocol numbers that have ports: TCP, UDP.
 const PROTOCOLS_WITH_PORTS: [u8; 2] = [6, 17];
 
-pub(super) fn validate_all(group: &GroupPolicy, errors: &mut PolicyErrors) {
+pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErrors) {
     let associations = &group.security_associations;
     if associations.is_empty() || associations.len() > MAX_SECURITY_ASSOCIATIONS {
         errors.add(

@@ -74,7 +74,7 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
                 "use Counter or Disabled",
             );
         }
-        if let Some(feature) = unsupported_rule_feature(association, &group.rekey.transport) {
+        if let Some(feature) = find_unsupported_rule_feature(association, &group.rekey.transport) {
             reject(
                 field("rules"),
                 feature.to_owned(),
@@ -87,7 +87,7 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
 
 /// Checks whether GDOI can express an SA's rules. Returns a description of the first unsupported
 /// feature, if any. A GDOI policy has only one source and one destination.
-fn unsupported_rule_feature(
+fn find_unsupported_rule_feature(
     association: &SecurityAssociationPolicy,
     transport: &RekeyTransport,
 ) -> Option<&'static str> {

@@ -4,7 +4,9 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{Cidr, SecretRef, default_is_empty_object, exactly_when, int, only_when};
+use super::super::field::{
+    Cidr, SecretRef, allow_field_only_if, default_i32, default_is_empty_object, require_field_iff,
+};
 pub use crate::key_server_config::ExpiredMembers;
 pub use crate::policy::{GdoiSignatureEncoding, GdoiSignatureHash, WithoutQuorum};
 
@@ -12,8 +14,8 @@ pub use crate::policy::{GdoiSignatureEncoding, GdoiSignatureHash, WithoutQuorum}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = exactly_when("preSharedKeySecretRef", "mode", "PreSharedKey"),
-    validation = only_when("certificate", "mode", "Certificate"),
+    validation = require_field_iff("preSharedKeySecretRef", "mode", "PreSharedKey"),
+    validation = allow_field_only_if("certificate", "mode", "Certificate"),
 )]
 pub struct Authentication {
     /// Authentication method. `Certificate`: X.509 certificates. `PreSharedKey`: a secret shared by
@@ -47,8 +49,8 @@ pub enum AuthenticationMode {
     validation = Rule::new("self.renewBeforeSeconds < self.durationSeconds")
         .message("`renewBeforeSeconds` must be less than `durationSeconds`")
         .field_path(".renewBeforeSeconds"),
-    validation = exactly_when("secretRef", "issuer", "Secret"),
-    validation = exactly_when("issuerRef", "issuer", "CertManager"),
+    validation = require_field_iff("secretRef", "issuer", "Secret"),
+    validation = require_field_iff("issuerRef", "issuer", "CertManager"),
 )]
 pub struct CertificateSource {
     /// Certificate issuer. `Internal`: the operator's own CA. `Secret`: you provide the key
@@ -64,11 +66,11 @@ pub struct CertificateSource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
     /// Validity period of a certificate, in seconds.
-    #[serde(default = "int::<7776000>")]
+    #[serde(default = "default_i32::<7776000>")]
     #[schemars(range(min = 3600, max = 31536000))]
     pub duration_seconds: i32,
     /// How long before expiry a certificate is renewed, in seconds.
-    #[serde(default = "int::<2592000>")]
+    #[serde(default = "default_i32::<2592000>")]
     #[schemars(range(min = 300, max = 31536000))]
     pub renew_before_seconds: i32,
     /// Action to take when a member's certificate expires before the member re-registers with a new
@@ -137,7 +139,7 @@ pub enum Identity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = exactly_when("subjects", "mode", "Certificate"),
+    validation = require_field_iff("subjects", "mode", "Certificate"),
     validation = Rule::new("(self.mode == 'PreSharedKey') == (has(self.addresses) || has(self.hostnames))")
         .message("`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey' and may not be set otherwise")
         .field_path(".addresses"),
@@ -192,12 +194,12 @@ pub struct Registration {
     /// Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored and
     /// exists only so that router configurations can be imported. Key servers close an IKE SA after
     /// ten idle seconds.
-    #[serde(default = "int::<86400>")]
+    #[serde(default = "default_i32::<86400>")]
     #[schemars(range(min = 1, max = 86400))]
     pub key_server_lifetime_seconds: i32,
     /// Lifetime of the registration IKE SA on the member, in seconds. This field is ignored and
     /// exists only so that router configurations can be imported.
-    #[serde(default = "int::<3600>")]
+    #[serde(default = "default_i32::<3600>")]
     #[schemars(range(min = 1, max = 86400))]
     pub member_lifetime_seconds: i32,
     /// Maximum number of concurrent registrations per key server; 0 for no limit. Excess requests
@@ -209,7 +211,7 @@ pub struct Registration {
     /// Connection usage threshold, in percent. A key server that reaches it rejects new members
     /// until usage drops. A key server holds up to 32,768 connections, of which 4,096 can be
     /// unauthenticated. If several groups share the key servers, the lowest threshold applies.
-    #[serde(default = "int::<75>")]
+    #[serde(default = "default_i32::<75>")]
     #[schemars(range(min = 1, max = 100))]
     pub resource_threshold_percent: i32,
     /// Handling of new members while a key server has no quorum. `Register`: members receive the

@@ -3,7 +3,7 @@
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{int, only_when};
+use super::super::field::{allow_field_only_if, default_i32};
 pub use crate::member_config::KeyProtocol;
 
 /// Connection settings for key servers that the operator does not manage.
@@ -14,7 +14,7 @@ pub use crate::member_config::KeyProtocol;
         .message("`hostnames` must be set when `protocol` is 'G-IKEv2'").field_path(".hostnames"),
     validation = Rule::new("self.protocol != 'GDOI' || !has(self.hostnames) || self.hostnames.all(name, !name.startsWith('*.'))")
         .message("names must be exact when `protocol` is 'GDOI'").field_path(".hostnames"),
-    validation = only_when("groupAddress", "protocol", "GDOI"),
+    validation = allow_field_only_if("groupAddress", "protocol", "GDOI"),
 )]
 pub struct ExternalKeyServers {
     /// Protocol of the key servers: `G-IKEv2` or `GDOI`. Members never fall back to the other
@@ -29,7 +29,7 @@ pub struct ExternalKeyServers {
     )]
     pub addresses: Vec<String>,
     /// UDP port on which the key servers accept registrations.
-    #[serde(default = "int::<848>")]
+    #[serde(default = "default_i32::<848>")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: i32,
     /// FQDN identities of the key servers. Required for G-IKEv2, where a leading `*.` matches any

@@ -5,8 +5,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::super::field::{
-    LogLevel, NO_DUPLICATES, Ordinal, POSITIVE_QUANTITY, Resources, StringMap,
-    default_is_empty_object, int, string_map,
+    LogLevel, NO_DUPLICATES_RULE, Ordinal, POSITIVE_QUANTITY_RULE, Resources, StringMap,
+    default_i32, default_is_empty_object, string_map_schema,
 };
 use super::placement::{Placement, PodMetadata};
 
@@ -24,7 +24,7 @@ use super::placement::{Placement, PodMetadata};
 pub struct KeyServers {
     /// Number of key servers. At most five are Raft voters; additional servers add registration
     /// capacity.
-    #[serde(default = "int::<3>")]
+    #[serde(default = "default_i32::<3>")]
     #[schemars(range(min = 1, max = 8))]
     pub replicas: i32,
     /// Priorities for becoming primary; the highest priority wins. Unlisted key servers default to
@@ -96,18 +96,18 @@ pub struct KeyServerService {
     #[serde(default, rename = "type")]
     pub service_type: ServiceType,
     /// UDP port for registration.
-    #[serde(default = "int::<848>")]
+    #[serde(default = "default_i32::<848>")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: i32,
     /// UDP port for NAT traversal. Must be 4500. Registrations through this Service use this port,
     /// because a Service performs NAT.
-    #[serde(default = "int::<4500>")]
+    #[serde(default = "default_i32::<4500>")]
     #[schemars(range(min = 1, max = 65535))]
     #[x_kube(validation = ("self == 4500", "must be 4500; members use only this port for NAT traversal"))]
     pub nat_traversal_port: i32,
     /// Annotations added to the Service, for example for a cloud's load balancer.
     #[serde(default, skip_serializing_if = "StringMap::is_empty")]
-    #[schemars(schema_with = "string_map::<32>")]
+    #[schemars(schema_with = "string_map_schema::<32>")]
     pub annotations: StringMap,
 }
 
@@ -137,7 +137,7 @@ pub struct KeyServerRegistration {
     /// servers are tried last, in ascending order. A GroupMember can override this order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
-    #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES)]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES_RULE)]
     pub default_order: Vec<Ordinal>,
     /// Strategy for selecting the first key server to try. `InOrder`: every member starts with the
     /// first key server. `Spread`: members start with different key servers and continue in order,
@@ -166,15 +166,15 @@ pub struct DeadPeerDetection {
     #[serde(default)]
     pub mode: DeadPeerDetectionMode,
     /// Seconds between liveness checks of an idle key server.
-    #[serde(default = "int::<10>")]
+    #[serde(default = "default_i32::<10>")]
     #[schemars(range(min = 10, max = 3600))]
     pub period_seconds: i32,
     /// Seconds before an unanswered check is retried.
-    #[serde(default = "int::<2>")]
+    #[serde(default = "default_i32::<2>")]
     #[schemars(range(min = 2, max = 60))]
     pub retry_period_seconds: i32,
     /// Number of unanswered retries after which a key server is considered dead.
-    #[serde(default = "int::<5>")]
+    #[serde(default = "default_i32::<5>")]
     #[schemars(range(min = 1, max = 10))]
     pub retry_limit: i32,
 }
@@ -201,9 +201,9 @@ pub enum DeadPeerDetectionMode {
 )]
 pub struct Storage {
     /// Size of the volume, a quantity such as `1Gi`. It can grow, but not shrink.
-    #[serde(default = "default_size")]
+    #[serde(default = "default_volume_size")]
     #[schemars(length(min = 1, max = 32))]
-    #[x_kube(validation = POSITIVE_QUANTITY)]
+    #[x_kube(validation = POSITIVE_QUANTITY_RULE)]
     pub size: String,
     /// Storage class of the volume; absent for the cluster's default. It cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -215,7 +215,7 @@ pub struct Storage {
     pub retention: Retention,
 }
 
-fn default_size() -> String {
+fn default_volume_size() -> String {
     "1Gi".to_owned()
 }
 

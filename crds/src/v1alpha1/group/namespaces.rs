@@ -4,13 +4,13 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::only_when;
+use super::super::field::allow_field_only_if;
 use super::super::group_member::MemberPlacement;
 use super::super::pod_flow::LabelSelector;
 
 /// CEL rule that requires valid namespace names. This keeps out `*`, which would act as a wildcard
 /// in the identity patterns built from these names.
-const VALID_NAMESPACE_NAMES: (&str, &str) = (
+const NAMESPACE_NAMES_RULE: (&str, &str) = (
     "self.all(name, name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$'))",
     "must be names of namespaces; to allow all, set `from` to 'All'",
 );
@@ -19,8 +19,8 @@ const VALID_NAMESPACE_NAMES: (&str, &str) = (
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = only_when("selector", "from", "Selector"),
-    validation = only_when("names", "from", "Selector"),
+    validation = allow_field_only_if("selector", "from", "Selector"),
+    validation = allow_field_only_if("names", "from", "Selector"),
     validation = Rule::new("self.from != 'Selector' || has(self.selector) || has(self.names)")
         .message("`selector` or `names` must be set when `from` is 'Selector'"),
 )]
@@ -32,7 +32,7 @@ pub struct AllowedNamespaces {
     /// Names of allowed namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1000), inner(length(min = 1, max = 63)))]
-    #[x_kube(merge_strategy = ListMerge::Set, validation = VALID_NAMESPACE_NAMES)]
+    #[x_kube(merge_strategy = ListMerge::Set, validation = NAMESPACE_NAMES_RULE)]
     pub names: Option<Vec<String>>,
     /// Selects allowed namespaces by label. Any user who can label a namespace can then add it to
     /// the group.

@@ -6,7 +6,9 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{StringMap, default_is_empty_object, exactly_when, int, string_map};
+use super::super::field::{
+    StringMap, default_i32, default_is_empty_object, require_field_iff, string_map_schema,
+};
 
 /// Labels and annotations of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
@@ -14,11 +16,11 @@ use super::super::field::{StringMap, default_is_empty_object, exactly_when, int,
 pub struct PodMetadata {
     /// Additional pod labels. Labels set by the operator take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "string_map::<32>")]
+    #[schemars(schema_with = "string_map_schema::<32>")]
     pub labels: StringMap,
     /// Additional pod annotations. Annotations set by the operator take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "string_map::<32>")]
+    #[schemars(schema_with = "string_map_schema::<32>")]
     pub annotations: StringMap,
 }
 
@@ -28,7 +30,7 @@ pub struct PodMetadata {
 pub struct Placement {
     /// Labels a node must have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "string_map::<32>")]
+    #[schemars(schema_with = "string_map_schema::<32>")]
     pub node_selector: StringMap,
     /// Taints that the pods tolerate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -46,7 +48,7 @@ pub struct Placement {
 /// A taint that pods tolerate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = exactly_when("value", "operator", "Equal"))]
+#[x_kube(validation = require_field_iff("value", "operator", "Equal"))]
 pub struct Toleration {
     /// Key of the taint. If absent, all keys match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -98,7 +100,7 @@ pub struct TopologySpread {
     #[schemars(length(min = 1, max = 316))]
     pub topology_key: String,
     /// Maximum difference in the number of pods between two topology domains.
-    #[serde(default = "int::<1>")]
+    #[serde(default = "default_i32::<1>")]
     #[schemars(range(min = 1, max = 8))]
     pub max_skew: i32,
     /// Handling of a pod that would exceed `maxSkew`: `ScheduleAnyway` or `DoNotSchedule`.

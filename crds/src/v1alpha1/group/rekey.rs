@@ -4,12 +4,12 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{SecretRef, default_is_empty_object, exactly_when, int};
+use super::super::field::{SecretRef, default_i32, default_is_empty_object, require_field_iff};
 
 /// Settings for delivering new keys to the members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = exactly_when("multicast", "transport", "Multicast"))]
+#[x_kube(validation = require_field_iff("multicast", "transport", "Multicast"))]
 pub struct Rekey {
     /// Transport of rekey messages. `Unicast`: every member gets its own copy and acknowledges it.
     /// `Multicast`: all members get the same packet. Multicast needs network support, which most
@@ -20,12 +20,12 @@ pub struct Rekey {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast: Option<MulticastRekey>,
     /// Lifetime in seconds of the key encryption key (KEK), which protects rekey messages.
-    #[serde(default = "int::<86400>")]
+    #[serde(default = "default_i32::<86400>")]
     #[schemars(range(min = 300, max = 86400))]
     pub kek_lifetime_seconds: i32,
     /// Rekey margin: a replacement key is sent at least this many seconds before the old key
     /// expires.
-    #[serde(default = "int::<120>")]
+    #[serde(default = "default_i32::<120>")]
     #[schemars(range(min = 10, max = 3600))]
     pub lead_time_seconds: i32,
     /// Retransmission of rekeys.
@@ -78,7 +78,7 @@ pub struct MulticastRekey {
         "must be a routable multicast address: IPv4 in 224.0.1.0-239.255.255.255 or IPv6 in ff00::/8"))]
     pub address: String,
     /// UDP port the rekeys are sent to.
-    #[serde(default = "int::<848>")]
+    #[serde(default = "default_i32::<848>")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: i32,
     /// Network interface on which the key servers send rekeys. Defaults to the interface that has
@@ -87,7 +87,7 @@ pub struct MulticastRekey {
     #[schemars(length(min = 1, max = 15))]
     pub interface_name: Option<String>,
     /// IP TTL or hop limit of rekey packets.
-    #[serde(default = "int::<32>")]
+    #[serde(default = "default_i32::<32>")]
     #[schemars(range(min = 1, max = 255))]
     pub hop_limit: i32,
     /// Sources from which members accept multicast rekeys. `Any`: every source, since rekeys are
@@ -111,11 +111,11 @@ pub enum RekeySources {
 #[serde(rename_all = "camelCase")]
 pub struct Retransmit {
     /// Number of retransmissions after the initial rekey.
-    #[serde(default = "int::<2>")]
+    #[serde(default = "default_i32::<2>")]
     #[schemars(range(min = 0, max = 10))]
     pub attempts: i32,
     /// Seconds between retransmissions.
-    #[serde(default = "int::<10>")]
+    #[serde(default = "default_i32::<10>")]
     #[schemars(range(min = 10, max = 60))]
     pub period_seconds: i32,
 }
@@ -125,15 +125,15 @@ pub struct Retransmit {
 #[serde(rename_all = "camelCase")]
 pub struct UnicastRekey {
     /// Number of members per batch of a unicast rekey.
-    #[serde(default = "int::<30>")]
+    #[serde(default = "default_i32::<30>")]
     #[schemars(range(min = 1, max = 1000))]
     pub batch_size: i32,
     /// Seconds to wait for a member's acknowledgement before retransmitting the rekey.
-    #[serde(default = "int::<10>")]
+    #[serde(default = "default_i32::<10>")]
     #[schemars(range(min = 1, max = 60))]
     pub acknowledgement_timeout_seconds: i32,
     /// Number of consecutive unacknowledged rekeys that forces a member to re-register.
-    #[serde(default = "int::<3>")]
+    #[serde(default = "default_i32::<3>")]
     #[schemars(range(min = 1, max = 10))]
     pub eviction_threshold: i32,
 }
@@ -152,7 +152,7 @@ pub enum RekeySignature {
 /// The key that signs rekeys. All key servers of the group hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = exactly_when("secretRef", "source", "Secret"))]
+#[x_kube(validation = require_field_iff("secretRef", "source", "Secret"))]
 pub struct SigningKey {
     /// Source of the signing key. `Generated`: the key servers generate the key once and share it.
     /// `Secret`: you provide the key.

@@ -7,8 +7,10 @@ use kube::KubeSchema;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::super::condition::{conditions, date_time, never_observed, observed_generation};
-use super::super::field::{Ordinal, StringMap, default_is_empty_object, string_map};
+use super::super::condition::{
+    conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
+};
+use super::super::field::{Ordinal, StringMap, default_is_empty_object, string_map_schema};
 use super::super::migration::MigrationStatus;
 
 /// State of a group.
@@ -16,7 +18,7 @@ use super::super::migration::MigrationStatus;
 #[serde(rename_all = "camelCase")]
 pub struct GetVpnGroupStatus {
     /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
-    #[serde(default = "never_observed")]
+    #[serde(default = "default_observed_generation")]
     #[schemars(schema_with = "observed_generation_schema")]
     pub observed_generation: i64,
     /// Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
@@ -52,7 +54,7 @@ pub struct GetVpnGroupStatus {
     /// that lack a sidecar. Each map key is one label from the selector, such as `app=web`.
     /// Selectors that match all pods are under the empty key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(schema_with = "by_label")]
+    #[schemars(schema_with = "pod_selectors_schema")]
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
     /// Namespaces that take part in the group. The group's own namespace is always listed. Another
     /// namespace is listed if it is allowed and has a GroupMember for this group. Absent if
@@ -72,7 +74,7 @@ pub struct GetVpnGroupStatus {
 }
 
 /// Returns the schema of `podSelectors`, a map from a label to a list of selectors.
-fn by_label(generator: &mut SchemaGenerator) -> Schema {
+fn pod_selectors_schema(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
         "maxProperties": 5000,
@@ -103,7 +105,7 @@ pub struct MemberSelector {
     pub group_member: String,
     /// Labels that a pod must have. If empty, all pods match.
     #[serde(default, skip_serializing_if = "StringMap::is_empty")]
-    #[schemars(schema_with = "string_map::<64>")]
+    #[schemars(schema_with = "string_map_schema::<64>")]
     pub match_labels: StringMap,
 }
 
@@ -295,11 +297,11 @@ pub struct KeysStatus {
     pub epoch: i64,
     /// Time of the last rekey.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub last_rekey_time: Option<Time>,
     /// Time of the next scheduled rekey.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub next_rekey_time: Option<Time>,
     /// Members that acknowledged the last rekey, such as `12/12`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -319,6 +321,6 @@ pub struct SigningKeyStatus {
     pub bits: i32,
     /// Creation time of the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "date_time")]
+    #[schemars(schema_with = "date_time_schema")]
     pub created_time: Option<Time>,
 }

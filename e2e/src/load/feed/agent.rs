@@ -8,12 +8,14 @@ use anyhow::{Context, Result};
 use crds::enrolment::{
     GroupReport, MAX_WAIT_SECONDS, MemberReport, WATCH, WatchRequest, WatchResponse,
 };
-use crds::feed::{Flow, IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Report, Request, Response, encode};
+use crds::feed::{
+    Flow, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Report, Request, Response, encode,
+};
 use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
-use gm_sidecar::pod::NodePlacement;
+use gm_sidecar::pod::NodeModePod;
 use gm_sidecar::pod::operator::OperatorClient;
-use runtime::json_lines::{self, Outgoing, Sender};
+use runtime::json_lines::{self, SendQueueReceiver, Sender};
 use tempfile::TempDir;
 use testbed::namespace::run_in;
 use tokio::task::JoinSet;
@@ -45,7 +47,7 @@ impl Agents {
 }
 
 fn join_request(pod: &SimulatedPod, confirmed: bool) -> Request {
-    Request::Join(Join {
+    Request::Join(JoinRequest {
         pod: pod.name.uid.clone(),
         addresses: vec![pod.address.into()],
         confirmed,
@@ -113,7 +115,11 @@ pub(super) fn start(cluster: &Cluster, population: &SimulatedCluster) -> Result<
     Ok(Agents(agents))
 }
 
-async fn follow_feed(operator: OperatorClient, sender: Sender, outgoing: Outgoing) -> Result<()> {
+async fn follow_feed(
+    operator: OperatorClient,
+    sender: Sender,
+    outgoing: SendQueueReceiver,
+) -> Result<()> {
     let stream = operator
         .subscribe(&format!("{OPERATOR_NAMESPACE}/cluster"))
         .await?;
@@ -123,7 +129,7 @@ async fn follow_feed(operator: OperatorClient, sender: Sender, outgoing: Outgoin
             .try_send(encode(&Request::Ack))
             .map_err(io::Error::other),
     };
-    Ok(json_lines::exchange(
+    Ok(json_lines::run_stream(
         stream,
         outgoing,
         MAX_RESPONSE_BYTES,
@@ -166,7 +172,7 @@ async fn poll_configuration(
     pod: SimulatedPod,
     delay: Duration,
 ) -> Result<()> {
-    let operator = operator.on_behalf_of(Some(NodePlacement {
+    let operator = operator.on_behalf_of(Some(NodeModePod {
         pod: pod.name,
         addresses: pod.address.to_string(),
     }));

@@ -5,7 +5,7 @@ use crds::member_config::FailureMode;
 use std::time::Duration;
 
 use crds::policy::ValidatedPolicy;
-use gikev2::rekey::RESET_ACTIVATION_DELAY;
+use gikev2::rekey::COLD_START_ACTIVATION_DELAY;
 use keyserver_core::server::AdminRequest;
 
 use super::World;
@@ -63,7 +63,7 @@ impl World {
                 self.expect_no_loss = true;
                 self.inject_fault(Fault::Restore { first: 0, count: 3 });
                 let restored = self.now;
-                self.run_until(self.now + RESET_ACTIVATION_DELAY + RECOVERY_TIMEOUT)?;
+                self.run_until(self.now + COLD_START_ACTIVATION_DELAY + RECOVERY_TIMEOUT)?;
                 restored
             }
             Disruption::NewEpoch => {

@@ -52,7 +52,7 @@ impl World {
                     let trusted =
                         self.consensus.witnessed || self.bug == Some(InjectedBug::RolledBackDisk);
                     if role == Role::Primary && !trusted {
-                        self.servers[number].core.start_reset();
+                        self.servers[number].core.start_key_reset();
                     }
                     self.servers[number].set_role(self.now, role, term, &mut self.entropy);
                 }
@@ -124,7 +124,7 @@ impl World {
         if replicated {
             let now = self.servers[number].local_time(self.now);
             let core = &mut self.servers[number].core;
-            core.handle_replicated(now, index, &mut self.entropy);
+            core.update_replicated_index(now, index, &mut self.entropy);
         }
         replicated
     }
@@ -204,7 +204,7 @@ impl World {
                     )
                 });
                 let groups = self.servers[number].core.state().groups().values();
-                for identity in groups.flat_map(|group| group.members.evicted()) {
+                for identity in groups.flat_map(|group| group.members.evicted_identities()) {
                     let mut sites = 0..self.sites.len();
                     if let Some(site) = sites.find(|site| identity.matches_name(&site::name(*site)))
                     {

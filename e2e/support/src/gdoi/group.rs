@@ -36,7 +36,7 @@ static SIGNATURE_KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 pub fn kek_policy(spi: RekeySpi, signature_hash: HashAlgorithm) -> KekPolicy {
-    let endpoint = |address: [u8; 4]| Endpoint::single(address.into(), 848);
+    let endpoint = |address: [u8; 4]| Endpoint::from_single_address(address.into(), 848);
     KekPolicy {
         source: endpoint([172, 20, 0, 2]),
         destination: endpoint([239, 192, 1, 1]),

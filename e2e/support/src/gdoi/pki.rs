@@ -63,8 +63,10 @@ impl TestCa {
     pub fn credentials(&self, name: &str, seconds: u64) -> Credentials {
         let key = rsa_key();
         let identity = name.parse();
-        let identity =
-            identity.map_or_else(|_| Identification::fqdn(name), Identification::address);
+        let identity = identity.map_or_else(
+            |_| Identification::fqdn(name),
+            Identification::from_ip_address,
+        );
         self.custom_credentials(identity, &self.issue(name, &key, seconds), &key)
     }
 }

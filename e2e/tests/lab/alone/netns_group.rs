@@ -10,7 +10,7 @@ use crds::admin::request::RekeyRequest;
 use crds::admin::status::ServerRole;
 use e2e::rig::{Rig, example_path};
 use nix::sys::signal::Signal;
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 use testbed::network::{self, PartitionScope};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -149,7 +149,7 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
     // Use unscaled timers, because zero loss is only guaranteed if the activation delay is longer
     // than a failover.
     let mut rig = Rig::up_scaled("quickstart.yaml", "failover", Some(2), "1").expect("lab");
-    let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
     let registrations = rig.registrations().expect("status");
     let watch = rig.start_audit().expect("capture");
     let traffic = rig

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use e2e::gdoi_peer::{DEFAULT_PSK, GdoiPeer};
 use e2e::rig::Rig;
 use testbed::address::NodeAddresses;
-use testbed::network::{self, Attachment};
+use testbed::network::{self, CoreRouterLink};
 
 /// The network namespace and address of a simulated router.
 pub(crate) struct RouterHost {
@@ -19,7 +19,7 @@ impl RouterHost {
     pub(crate) fn attach(rig: &Rig, number: u16) -> Self {
         let (lab, node) = (rig.lab.lab_name(), format!("r-{number}"));
         let addresses = NodeAddresses::member(200 + number);
-        let attachment = Attachment {
+        let attachment = CoreRouterLink {
             node: &node,
             addresses,
         };

@@ -11,7 +11,7 @@ use crate::group_keys::{self, DownloadKind};
 use crate::push::{PushError, SIGNATURE_PREFIX, acknowledgement};
 use crate::wire::{
     Delete, ExchangeType, GroupPolicy, HEADER_LENGTH, Header, KeyDownload, PayloadType, Payloads,
-    TekSelector, Trailer,
+    TekSelector, TrailingBytes,
 };
 
 /// Result of successfully processing a GROUPKEY-PUSH datagram.
@@ -41,7 +41,7 @@ pub struct AcceptedPush {
     /// SPI of the new KEK, which is already installed in the [`Receiver`].
     pub new_kek: Option<RekeySpi>,
     /// SAs to delete.
-    pub deletes: Deletes,
+    pub deletes: DeletedSas,
     /// Acknowledgement to send within 5 seconds, without the non-ESP marker. Send it back to the
     /// rekey's sender. Use the local address that the rekey arrived on.
     pub acknowledgement: Option<Vec<u8>>,
@@ -49,7 +49,7 @@ pub struct AcceptedPush {
 
 /// SAs named in Delete payloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Deletes {
+pub struct DeletedSas {
     /// SPIs of the TEKs to delete once the group's deactivation time delay has passed.
     pub teks: Vec<Spi>,
     /// Whether all TEKs are to be deleted.
@@ -65,7 +65,11 @@ impl Receiver {
     /// # Errors
     /// [`PushError`] if the message is rejected. The receiver is unchanged unless the variant
     /// documents otherwise.
-    pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<PushOutcome, PushError> {
+    pub fn handle_message(
+        &mut self,
+        now: Instant,
+        message: &[u8],
+    ) -> Result<PushOutcome, PushError> {
         let header = Header::parse(message).map_err(|_| PushError::Header)?;
         if header.exchange != ExchangeType::GROUPKEY_PUSH || !header.is_encrypted() {
             return Err(PushError::Header);
@@ -87,10 +91,14 @@ impl Receiver {
         let encrypted = message.get(HEADER_LENGTH..).unwrap_or_default();
         let decrypted = state.kek.key.decrypt(&state.kek.iv, encrypted);
         let bytes = decrypted.ok_or(PushError::Malformed)?;
-        let payloads =
-            Payloads::parse(header.next_payload, &bytes, HEADER_LENGTH, Trailer::Padding)
-                .map_err(|_| PushError::Malformed)?;
-        let sequence = state.verify(&header, message.len(), &payloads)?;
+        let payloads = Payloads::parse(
+            header.next_payload,
+            &bytes,
+            HEADER_LENGTH,
+            TrailingBytes::Padding,
+        )
+        .map_err(|_| PushError::Malformed)?;
+        let sequence = state.verify_rekey(&header, message.len(), &payloads)?;
         // The signature is valid, so consume the sequence number even if the content is rejected
         // below.
         state.last_sequence = Some(sequence);
@@ -98,7 +106,7 @@ impl Receiver {
         let content = content
             .inspect_err(|_| self.rejected_traffic = TekSelector::from_payloads(&payloads))?;
         Ok(PushOutcome::Accepted(Box::new(
-            self.apply(now, index, sequence, message, content),
+            self.apply_rekey(now, index, sequence, message, content),
         )))
     }
 
@@ -129,7 +137,7 @@ impl Receiver {
         let keys = keys.as_ref().map(KeyDownload::parse).transpose()?;
         let keys = keys.unwrap_or_default();
         let empty_policy = GroupPolicy::default();
-        group_keys::validate(
+        group_keys::validate_key_download(
             policy.as_ref().unwrap_or(&empty_policy),
             &keys,
             DownloadKind::Incremental,
@@ -140,7 +148,7 @@ impl Receiver {
             Some(kek) => match (self.kek_index(kek.spi), &keys.kek) {
                 (Some(known), Some(keys)) => {
                     let known = self.keks.get(known);
-                    if !known.is_some_and(|known| known.kek.matches(&keys.iv_and_key)) {
+                    if !known.is_some_and(|known| known.kek.has_iv_and_key(&keys.iv_and_key)) {
                         return Err(PushError::Content(
                             "the rekey reuses an existing KEK's SPI with different key material",
                         ));
@@ -164,7 +172,7 @@ impl Receiver {
     }
 
     /// Applies a validated rekey to the KEK list. This step cannot fail.
-    fn apply(
+    fn apply_rekey(
         &mut self,
         now: Instant,
         index: usize,
@@ -179,7 +187,7 @@ impl Receiver {
             state.last_applied = Some((sequence, sha256(&[message])));
             state.kek.spi
         });
-        let mut deletes = Deletes::default();
+        let mut deletes = DeletedSas::default();
         for delete in content.deletes {
             match delete {
                 Delete::Teks(spis) => {
@@ -199,7 +207,7 @@ impl Receiver {
         }
         let installed = content.new_kek.as_ref().map(|state| state.kek.spi);
         if let Some(new) = content.new_kek {
-            self.install(new);
+            self.install_kek(new);
         }
         deletes.no_kek = self.active_kek().is_none();
         AcceptedPush {
@@ -229,7 +237,7 @@ struct PushContent {
 
 impl KekState {
     /// Checks a rekey message for replay and verifies its signature. Returns the sequence number.
-    fn verify(
+    fn verify_rekey(
         &self,
         header: &Header,
         length: usize,

@@ -15,7 +15,7 @@ const SERVER: &str = "ks-0.example";
 
 fn member(credentials: Credentials) -> initiator::Config {
     let mut config =
-        initiator::Config::with_certificate(credentials, NOW, Identification::group(GROUP));
+        initiator::Config::with_certificate(credentials, NOW, Identification::from_group_id(GROUP));
     config.key_server_identities = vec![Identification::fqdn(SERVER)];
     config
 }

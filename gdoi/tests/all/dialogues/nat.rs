@@ -55,11 +55,13 @@ fn register(
             Some(responder::Event::Registration { handle, request }) => {
                 seen_request = Some(*request);
                 server
-                    .offer(handle, group::policy(), entropy)
+                    .send_policy(handle, group::policy(), entropy)
                     .expect("a pending registration");
             }
             Some(responder::Event::Accepted { handle, .. }) => {
-                server.deliver(handle, &group::keys(), 0).expect("it waits");
+                server
+                    .send_keys(handle, &group::keys(), 0)
+                    .expect("it waits");
             }
             _ => {}
         }
@@ -69,7 +71,7 @@ fn register(
         assert_eq!((response.local, response.remote), (local, source));
         member.handle_datagram(now, sent.local, sent.remote, &response.payload, entropy);
         match member.poll_event() {
-            Some(initiator::Event::Policy(_)) => assert!(member.accept(now, 1, entropy)),
+            Some(initiator::Event::Policy(_)) => assert!(member.accept_policy(now, 1, entropy)),
             Some(initiator::Event::Registered(_)) => registered = true,
             other => assert!(other.is_none(), "{other:?}"),
         }
@@ -105,12 +107,12 @@ fn member_behind_nat_uses_port_4500_and_is_identified_by_nat_address() {
             server: server_address().ip(),
         };
         let mut config = nat_traversal_config();
-        config.identity = Some(Identification::address([192, 0, 2, 1].into()));
+        config.identity = Some(Identification::from_ip_address([192, 0, 2, 1].into()));
         let (initiator, request) = register(config, &mapping);
         let request = request.expect("registered");
         assert_eq!(
             request.identity,
-            Identification::address(NAT_ADDRESS.into())
+            Identification::from_ip_address(NAT_ADDRESS.into())
         );
         let (local, remote) = initiator.addresses();
         assert_eq!((local.port(), remote.port()), (4500, 4500));
@@ -127,7 +129,10 @@ fn key_server_behind_nat_requires_nat_detection() {
     };
     let (member, request) = register(nat_traversal_config(), &mapping);
     let identity = request.expect("registered").identity;
-    assert_eq!(identity, Identification::address(member_address().ip()));
+    assert_eq!(
+        identity,
+        Identification::from_ip_address(member_address().ip())
+    );
     assert_eq!(member.addresses().1, (SERVICE_ADDRESS, 4500).into());
     assert!(!member.is_behind_nat());
     assert_eq!(register(member_config(), &mapping).1, None);

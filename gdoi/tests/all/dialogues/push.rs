@@ -75,8 +75,8 @@ fn applies_rekey_once_and_acknowledges_duplicates() {
             update: Some((&policy, &keys)),
         },
     );
-    assert!(member.matches_message(&datagram));
-    let first = expect_accepted(member.handle(now, &datagram));
+    assert!(member.matches_message_spi(&datagram));
+    let first = expect_accepted(member.handle_message(now, &datagram));
     assert_eq!((first.spi, first.sequence), (KEK, 5));
     assert_eq!(first.policy.as_ref(), Some(&policy));
     assert!(first.keys == keys);
@@ -88,11 +88,11 @@ fn applies_rekey_once_and_acknowledges_duplicates() {
         .expect("the KEK policy requests acknowledgements");
     let parsed = acknowledgement::parse(&ack).expect("well-formed");
     assert_eq!((parsed.spi, parsed.sequence), (KEK, 5));
-    let identity = Identification::address(member_address().ip());
+    let identity = Identification::from_ip_address(member_address().ip());
     assert_eq!(parsed.identity, identity);
     assert!(parsed.verify(&kek(KEK)));
     assert!(!parsed.verify(&kek(NEW_KEK)));
-    match member.handle(now, &datagram) {
+    match member.handle_message(now, &datagram) {
         Ok(PushOutcome::Duplicate { acknowledgement }) => assert_eq!(acknowledgement, Some(ack)),
         other => panic!("not a duplicate: {other:?}"),
     }
@@ -114,12 +114,12 @@ fn tracks_sequence_numbers_per_kek() {
         )
     };
     for (sequence, last) in [(4, 4), (3, 4)] {
-        let replayed = member.handle(now, &tek(KEK, sequence)).err();
+        let replayed = member.handle_message(now, &tek(KEK, sequence)).err();
         assert_eq!(replayed, Some(PushError::Replayed { sequence, last }));
     }
-    expect_accepted(member.handle(now, &tek(KEK, 9)));
+    expect_accepted(member.handle_message(now, &tek(KEK, 9)));
     let (sequence, last) = (8, 9);
-    let late = member.handle(now, &tek(KEK, 8)).err();
+    let late = member.handle_message(now, &tek(KEK, 8)).err();
     assert_eq!(late, Some(PushError::Replayed { sequence, last }));
 
     // Send a new KEK under the old KEK. The signature key is omitted, so the new KEK inherits it.
@@ -137,24 +137,24 @@ fn tracks_sequence_numbers_per_kek() {
         deletes: &[],
         update,
     };
-    let unknown = member.handle(now, &tek(NEW_KEK, 0)).err();
+    let unknown = member.handle_message(now, &tek(NEW_KEK, 0)).err();
     assert_eq!(unknown, Some(PushError::UnknownSpi));
-    let new = expect_accepted(member.handle(now, &build(KEK, &message)));
+    let new = expect_accepted(member.handle_message(now, &build(KEK, &message)));
     assert_eq!(new.new_kek, Some(NEW_KEK));
     assert_eq!(member.active_kek().map(|(spi, _)| spi), Some(NEW_KEK));
-    let first = expect_accepted(member.handle(now, &tek(NEW_KEK, 0)));
+    let first = expect_accepted(member.handle_message(now, &tek(NEW_KEK, 0)));
     assert_eq!(first.sequence, 0);
     // The old KEK remains usable until it is deleted.
-    expect_accepted(member.handle(now, &tek(KEK, 11)));
+    expect_accepted(member.handle_message(now, &tek(KEK, 11)));
     let deletes = [Delete::Keks(vec![KEK])];
     let message = PushMessage {
         sequence: 1,
         deletes: &deletes,
         update: None,
     };
-    let deleted = expect_accepted(member.handle(now, &build(NEW_KEK, &message)));
+    let deleted = expect_accepted(member.handle_message(now, &build(NEW_KEK, &message)));
     assert!(!deleted.deletes.no_kek);
-    let gone = member.handle(now, &tek(KEK, 12)).err();
+    let gone = member.handle_message(now, &tek(KEK, 12)).err();
     assert_eq!(gone, Some(PushError::UnknownSpi));
 }
 
@@ -171,11 +171,11 @@ fn delete_all_is_acknowledged_and_removes_every_kek() {
         update: None,
     };
     let datagram = build(KEK, &message);
-    let all = expect_accepted(member.handle(now, &datagram));
+    let all = expect_accepted(member.handle_message(now, &datagram));
     assert!(all.deletes.all_teks && all.deletes.no_kek);
     assert!(all.acknowledgement.is_some());
     assert_eq!(member.active_kek(), None);
-    let copy = member.handle(now, &datagram);
+    let copy = member.handle_message(now, &datagram);
     assert!(matches!(
         copy,
         Ok(PushOutcome::Duplicate {
@@ -198,10 +198,10 @@ fn rejects_corrupted_push_without_consuming_sequence_number() {
     for offset in (0..datagram.len()).step_by(3) {
         let mut corrupted = datagram.clone();
         corrupted[offset] ^= 0x40;
-        let received = member.handle(now, &corrupted);
+        let received = member.handle_message(now, &corrupted);
         assert!(received.is_err(), "byte {offset}: {received:?}");
     }
-    expect_accepted(member.handle(now, &datagram));
+    expect_accepted(member.handle_message(now, &datagram));
 }
 
 #[test]
@@ -218,11 +218,13 @@ fn signature_must_use_hash_from_kek_policy() {
     };
     let sha1 = |encoding| signing_key(HashAlgorithm::Sha1, encoding);
     for encoding in [DigestEncoding::DigestInfo, DigestEncoding::BareHash] {
-        let error = member.handle(now, &signed(5, &sha1(encoding))).err();
+        let error = member
+            .handle_message(now, &signed(5, &sha1(encoding)))
+            .err();
         assert_eq!(error, Some(PushError::Signature));
     }
     let bare = signing_key(HashAlgorithm::Sha256, DigestEncoding::BareHash);
-    expect_accepted(member.handle(now, &signed(5, &bare)));
+    expect_accepted(member.handle_message(now, &signed(5, &bare)));
 
     let policy = GroupPolicy {
         kek: Some(kek_policy(NEW_KEK, HashAlgorithm::Sha1)),
@@ -238,7 +240,7 @@ fn signature_must_use_hash_from_kek_policy() {
         deletes: &[],
         update,
     };
-    expect_accepted(member.handle(now, &build(KEK, &message)));
+    expect_accepted(member.handle_message(now, &build(KEK, &message)));
     for (sequence, encoding) in [
         (1, DigestEncoding::DigestInfo),
         (2, DigestEncoding::BareHash),
@@ -250,7 +252,7 @@ fn signature_must_use_hash_from_kek_policy() {
         };
         let (kek, key) = (kek(NEW_KEK), sha1(encoding));
         let datagram = sender::build(&message, &kek, &key, &mut SeededEntropy::new(5));
-        expect_accepted(member.handle(now, &datagram.expect("a message")));
+        expect_accepted(member.handle_message(now, &datagram.expect("a message")));
     }
 }
 
@@ -268,11 +270,11 @@ fn stale_registration_does_not_roll_back_replay_state() {
         deletes: &deletes,
         update: None,
     };
-    expect_accepted(member.handle(now, &build(KEK, &message(6))));
+    expect_accepted(member.handle_message(now, &build(KEK, &message(6))));
     member
         .apply_registration(now, &registration)
         .expect("the same KEK");
-    let late = member.handle(now, &build(KEK, &message(5))).err();
+    let late = member.handle_message(now, &build(KEK, &message(5))).err();
     let (sequence, last) = (5, 6);
     assert_eq!(late, Some(PushError::Replayed { sequence, last }));
 
@@ -282,7 +284,7 @@ fn stale_registration_does_not_roll_back_replay_state() {
         deletes: &deletes,
         update: None,
     };
-    expect_accepted(member.handle(now, &build(KEK, &message)));
+    expect_accepted(member.handle_message(now, &build(KEK, &message)));
     let again = member.apply_registration(now, &registration);
     again.expect("the same KEK");
     assert_eq!(member.active_kek(), None);
@@ -299,9 +301,9 @@ fn expired_kek_is_usable_only_during_retention() {
         deletes: &deletes,
         update: None,
     };
-    expect_accepted(member.handle(end + Duration::from_secs(20), &build(KEK, &message(5))));
+    expect_accepted(member.handle_message(end + Duration::from_secs(20), &build(KEK, &message(5))));
     let (due, _) = member.poll_timeout().expect("an end");
-    let too_late = member.handle(due, &build(KEK, &message(6))).err();
+    let too_late = member.handle_message(due, &build(KEK, &message(6))).err();
     assert_eq!(too_late, Some(PushError::UnknownSpi));
     member.handle_timeout(due);
     assert_eq!(member.active_kek(), None);
@@ -319,7 +321,7 @@ fn build_rejects_keys_that_violate_policy() {
         ("has no matching policy", |policy, _| policy.teks.clear()),
         ("have the same key", |policy, keys| {
             policy.teks.push(tek_policy(TEK));
-            let encryption = keys.teks[0].encryption.duplicate();
+            let encryption = keys.teks[0].encryption.clone_secret();
             keys.teks.push(TekKeys {
                 encryption,
                 ..tek_keys(TEK)

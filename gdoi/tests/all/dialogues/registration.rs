@@ -6,7 +6,7 @@ use gdoi::crypto::{AesKeyLength, HashAlgorithm, KeyExchangeGroup};
 use gdoi::initiator;
 use gdoi::phase1::Proposal;
 use gdoi::responder;
-use gdoi::wire::{KeyDownload, NotifyType, VERSION, VERSION_OFFSET};
+use gdoi::wire::{ISAKMP_VERSION, KeyDownload, NotifyType, VERSION_OFFSET};
 use gikev2::wire::Identification;
 
 use crate::support::{
@@ -22,22 +22,22 @@ fn registration_authenticates_member_and_delivers_policy_and_keys() {
     assert_eq!(registration.sequence, Some(4));
     assert_eq!(
         registration.peer,
-        Identification::address(server_address().ip())
+        Identification::from_ip_address(server_address().ip())
     );
     let [request] = &pair.requests[..] else {
         panic!("one request")
     };
     assert_eq!(
         request.identity,
-        Identification::address(member_address().ip())
+        Identification::from_ip_address(member_address().ip())
     );
-    assert_eq!(request.group, Identification::group(GROUP));
+    assert_eq!(request.group, Identification::from_group_id(GROUP));
     assert_eq!(request.remote, member_address());
     assert_eq!(pair.accepted, [1]);
     assert_eq!(pair.server.association_counts(), (1, 0));
     // Expect exactly six main mode messages and four GROUPKEY-PULL messages.
     assert_eq!(pair.wire.len(), 10);
-    let version = |message: &(bool, Vec<u8>)| message.1[VERSION_OFFSET] == VERSION;
+    let version = |message: &(bool, Vec<u8>)| message.1[VERSION_OFFSET] == ISAKMP_VERSION;
     assert!(pair.wire.iter().all(version));
 }
 
@@ -68,7 +68,7 @@ fn requests_multiple_sender_ids_and_reregisters_on_same_sa() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.requested_sender_ids = 3;
     pair.expect_registration();
-    let group = Identification::group(GROUP);
+    let group = Identification::from_group_id(GROUP);
     let again = pair.member.register(pair.now, group, &mut pair.entropy);
     assert!(again);
     pair.expect_registration();
@@ -79,12 +79,12 @@ fn requests_multiple_sender_ids_and_reregisters_on_same_sa() {
 #[test]
 fn sa_stays_usable_after_unknown_group_is_rejected() {
     let mut member = member_config();
-    member.group = Identification::group(99);
+    member.group = Identification::from_group_id(99);
     let mut pair = Pair::new(member, server_config());
     let outcome = pair.run_until_event();
     let expected = NotifyType::INVALID_ID_INFORMATION;
     assert!(matches!(outcome, initiator::Event::Rejected(reason) if reason == expected));
-    let group = Identification::group(GROUP);
+    let group = Identification::from_group_id(GROUP);
     assert!(pair.member.register(pair.now, group, &mut pair.entropy));
     pair.expect_registration();
 }

@@ -38,7 +38,7 @@ fn registers_over_unreliable_link() {
 fn retransmits_lost_rejection() {
     for seed in 1..30 {
         let mut member = member_config();
-        member.group = Identification::group(99);
+        member.group = Identification::from_group_id(99);
         let mut pair = Pair::with_seed(member, server_config(), seed);
         pair.link.loss_percent = 30;
         let outcome = pair.run_until_event();

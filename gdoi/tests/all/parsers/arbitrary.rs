@@ -1,7 +1,7 @@
 //! Property tests with arbitrary values and arbitrary bytes.
 
 use gdoi::push::acknowledgement;
-use gdoi::wire::{ExchangeType, Header, PayloadChain, PayloadType, Payloads, Trailer};
+use gdoi::wire::{ExchangeType, Header, PayloadChain, PayloadType, Payloads, TrailingBytes};
 use gikev2::wire::ParseError;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -41,12 +41,12 @@ proptest! {
             chain.push_bytes(PayloadType(*payload_type), body).expect("fits");
         }
         let bytes = [chain.as_bytes(), &vec![0; padding]].concat();
-        let payloads = Payloads::parse(chain.first_payload_type(), &bytes, 0, Trailer::Padding);
+        let payloads = Payloads::parse(chain.first_payload_type(), &bytes, 0, TrailingBytes::Padding);
         let payloads = payloads.map_err(|error| TestCaseError::fail(error.to_string()))?;
         prop_assert_eq!(payloads.as_bytes(), chain.as_bytes());
         let found: Vec<_> = payloads.iter().map(|it| (it.payload_type.0, it.body().to_vec())).collect();
         prop_assert_eq!(found, bodies);
-        let exact = Payloads::parse(chain.first_payload_type(), &bytes, 0, Trailer::Forbidden);
+        let exact = Payloads::parse(chain.first_payload_type(), &bytes, 0, TrailingBytes::Forbidden);
         prop_assert_eq!(exact.is_ok(), padding == 0);
     }
 }
@@ -58,7 +58,7 @@ proptest! {
     fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300), first in any::<u8>()) {
         let _ = Header::parse(&bytes);
         let _ = acknowledgement::parse(&bytes);
-        for end in [Trailer::Forbidden, Trailer::Padding] {
+        for end in [TrailingBytes::Forbidden, TrailingBytes::Padding] {
             let _ = Payloads::parse(PayloadType(first), &bytes, 0, end);
         }
     }

@@ -216,9 +216,9 @@ fn notification() -> impl Strategy<Value = Notification> {
 
 fn identification() -> impl Strategy<Value = Identification> {
     prop_oneof![
-        any::<[u8; 4]>().prop_map(|address| Identification::address(address.into())),
+        any::<[u8; 4]>().prop_map(|address| Identification::from_ip_address(address.into())),
         any::<[u8; 16]>().prop_map(|address| Identification::new(IdType::IPV6_ADDRESS, &address)),
-        vec(any::<u8>(), 1..40).prop_map(|data| Identification::key_id(&data)),
+        vec(any::<u8>(), 1..40).prop_map(|data| Identification::from_key_id(&data)),
     ]
 }
 

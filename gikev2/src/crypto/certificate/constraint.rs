@@ -32,7 +32,7 @@ pub(super) fn check_name_constraints(
     for name in subject_name.iter().chain(alt_names) {
         let match_subtrees = |trees: Option<&[GeneralSubtree<'_>]>| -> Vec<Option<bool>> {
             let trees = trees.unwrap_or_default().iter();
-            let trees = trees.filter(|it| is_same_kind(&it.base, name));
+            let trees = trees.filter(|it| is_same_name_type(&it.base, name));
             trees.map(|it| is_in_subtree(name, &it.base)).collect()
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
@@ -46,7 +46,7 @@ pub(super) fn check_name_constraints(
     Ok(())
 }
 
-fn is_same_kind(left: &GeneralName<'_>, right: &GeneralName<'_>) -> bool {
+fn is_same_name_type(left: &GeneralName<'_>, right: &GeneralName<'_>) -> bool {
     std::mem::discriminant(left) == std::mem::discriminant(right)
 }
 
@@ -55,7 +55,7 @@ fn is_same_kind(left: &GeneralName<'_>, right: &GeneralName<'_>) -> bool {
 fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
-            Some(is_host_within(name, base, true))
+            Some(host_matches_constraint(name, base, true))
         }
         (GeneralName::RFC822Name(name), GeneralName::RFC822Name(base)) => {
             let host = name.rsplit_once('@').map_or(*name, |(_, host)| host);
@@ -66,7 +66,7 @@ fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool>
                         .and_then(|local_part| local_part.strip_suffix('@'));
                     local_part == Some(mailbox) && host.eq_ignore_ascii_case(domain)
                 }
-                None => is_host_within(host, base, false),
+                None => host_matches_constraint(host, base, false),
             })
         }
         (GeneralName::IPAddress(name), GeneralName::IPAddress(base)) => {
@@ -90,7 +90,7 @@ fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool>
 ///
 /// The constraint `example.com` matches that exact host. It also matches subdomains if
 /// `allow_subdomains` is true. The constraint `.example.com` matches only subdomains.
-fn is_host_within(name: &str, base: &str, allow_subdomains: bool) -> bool {
+fn host_matches_constraint(name: &str, base: &str, allow_subdomains: bool) -> bool {
     let (name, base) = (name.to_ascii_lowercase(), base.to_ascii_lowercase());
     if base.is_empty() || base == name {
         return true;

@@ -55,7 +55,7 @@ pub enum LocalCertificateError {
 impl LocalCertificateError {
     /// Returns whether the key and certificate files are malformed or do not match each other.
     /// Returns `false` if the certificate only has the wrong name or key usage.
-    pub fn is_file_error(&self) -> bool {
+    pub fn is_malformed_or_mismatched_file(&self) -> bool {
         match self {
             Self::WrongOrder { .. } | Self::KeyMismatch { .. } => true,
             Self::IsCa { .. } | Self::IdentityMismatch { .. } => false,
@@ -113,7 +113,7 @@ pub(crate) fn check_local_certificate(
     identity_check.map_err(|_| LocalCertificateError::IdentityMismatch {
         subject: subject(leaf),
         identity: identity.clone(),
-        names: leaf_info.names().to_vec(),
+        names: leaf_info.subject_alt_names().to_vec(),
     })
 }
 

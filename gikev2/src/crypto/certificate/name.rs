@@ -68,7 +68,7 @@ fn format_value(value: &Any<'_>) -> String {
         _ => None,
     };
     match text {
-        Some(text) => escape(&text),
+        Some(text) => escape_attribute_value(&text),
         None => {
             let der = value.to_der_vec().unwrap_or_default();
             format!("#{}", encode_hex("", &der))
@@ -80,7 +80,7 @@ fn format_value(value: &Any<'_>) -> String {
 ///
 /// An escaped value never contains a literal `,`, `+` or `=`, so a pattern such as `*,OU=Branches`
 /// cannot match inside a value.
-fn escape(text: &str) -> String {
+fn escape_attribute_value(text: &str) -> String {
     text.char_indices()
         .map(|(index, character)| {
             let special = match character {

@@ -38,7 +38,7 @@ impl PeerCertificate {
     }
 
     /// Returns the subjectAltName entries that can be used as an IKE identity.
-    pub fn names(&self) -> &[Identification] {
+    pub fn subject_alt_names(&self) -> &[Identification] {
         &self.names
     }
 

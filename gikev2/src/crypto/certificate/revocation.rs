@@ -10,7 +10,7 @@ use crate::crypto::public_key::{PublicKey, sequence_contents};
 
 use super::CertificateError;
 use super::name;
-use super::validation::{public_key, signature_algorithm, subject};
+use super::validation::{parse_signature_algorithm, public_key, subject};
 
 /// The parts of a CRL that revocation checks need.
 #[derive(Debug, Clone)]
@@ -85,8 +85,8 @@ impl RevocationList {
 
     fn is_signed_by(&self, key: &PublicKey) -> bool {
         self.verified_by.as_ref() == Some(key)
-            || signature_algorithm(key, &self.after_tbs).is_some_and(|algorithm| {
-                key.verify_with(algorithm, &self.tbs_cert_list, &self.signature)
+            || parse_signature_algorithm(key, &self.after_tbs).is_some_and(|algorithm| {
+                key.verify_with_algorithm(algorithm, &self.tbs_cert_list, &self.signature)
                     .is_ok()
             })
     }

@@ -72,17 +72,19 @@ pub(super) fn is_issuer_of(
     let signed: &[u8] = certificate.tbs_certificate.as_ref();
     let after_tbs =
         sequence_contents(certificate.as_raw()).and_then(|fields| fields.get(signed.len()..));
-    let Some(algorithm) = after_tbs.and_then(|after_tbs| signature_algorithm(&key, after_tbs))
+    let Some(algorithm) =
+        after_tbs.and_then(|after_tbs| parse_signature_algorithm(&key, after_tbs))
     else {
         return false;
     };
     let signature = &certificate.signature_value.data;
-    key.verify_with(algorithm, signed, signature).is_ok()
+    key.verify_with_algorithm(algorithm, signed, signature)
+        .is_ok()
 }
 
 /// Builds the error for a certificate without a valid issuer. Reports a bad signature if the issuer
 /// name matches a CA in `known`. Otherwise reports an unknown issuer.
-pub(super) fn issuer_error<'a, 'c: 'a>(
+pub(super) fn build_issuer_error<'a, 'c: 'a>(
     certificate: &X509Certificate<'_>,
     mut known: impl Iterator<Item = &'a X509Certificate<'c>>,
 ) -> CertificateError {
@@ -97,11 +99,11 @@ pub(super) fn issuer_error<'a, 'c: 'a>(
 /// Parses a certificate's signature algorithm. `after_tbs` holds the bytes after tbsCertificate.
 ///
 /// Accepts PKCS#1 v1.5 with SHA-2, because CAs use it. AUTH payloads must not use PKCS#1 v1.5.
-pub(super) fn signature_algorithm(
+pub(super) fn parse_signature_algorithm(
     key: &PublicKey,
     after_tbs: &[u8],
 ) -> Option<&'static dyn VerificationAlgorithm> {
-    PKCS1
+    PKCS1_ALGORITHMS
         .into_iter()
         .find(|(identifier, _)| key.is_rsa() && after_tbs.starts_with(identifier))
         .map(|(_, algorithm)| algorithm)
@@ -109,13 +111,13 @@ pub(super) fn signature_algorithm(
 }
 
 /// RSASSA-PKCS1-v1_5 with SHA-256, SHA-384 and SHA-512 (RFC 4055 §5).
-const PKCS1: [([u8; 15], &dyn VerificationAlgorithm); 3] = [
-    (pkcs1_identifier(11), &RSA_PKCS1_2048_8192_SHA256),
-    (pkcs1_identifier(12), &RSA_PKCS1_2048_8192_SHA384),
-    (pkcs1_identifier(13), &RSA_PKCS1_2048_8192_SHA512),
+const PKCS1_ALGORITHMS: [([u8; 15], &dyn VerificationAlgorithm); 3] = [
+    (pkcs1_algorithm_identifier(11), &RSA_PKCS1_2048_8192_SHA256),
+    (pkcs1_algorithm_identifier(12), &RSA_PKCS1_2048_8192_SHA384),
+    (pkcs1_algorithm_identifier(13), &RSA_PKCS1_2048_8192_SHA512),
 ];
 
-const fn pkcs1_identifier(hash: u8) -> [u8; 15] {
+const fn pkcs1_algorithm_identifier(hash: u8) -> [u8; 15] {
     [
         0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, hash, 0x05, 0x00,
     ]
@@ -147,12 +149,13 @@ pub(super) fn check_validity(
 /// Rejects unsupported critical extensions (RFC 5280 §4.2). Extended key usage counts as
 /// unsupported.
 pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
-    const SUPPORTED_OIDS: [&str; 4] = ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
+    const SUPPORTED_EXTENSION_OIDS: [&str; 4] =
+        ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
     let all_supported = certificate
         .extensions()
         .iter()
         .filter(|extension| extension.critical)
-        .all(|extension| SUPPORTED_OIDS.contains(&extension.oid.to_id_string().as_str()));
+        .all(|extension| SUPPORTED_EXTENSION_OIDS.contains(&extension.oid.to_id_string().as_str()));
     if all_supported {
         return Ok(());
     }

@@ -105,15 +105,15 @@ impl fmt::Display for IkeProposal {
     "invalid IKE proposal: expected \
      AES256GCM-<SHA256|SHA384|SHA512>-<X25519MLKEM768|X25519|ECP256|ECP384>"
 )]
-pub struct UnknownProposal;
+pub struct ParseProposalError;
 
 impl FromStr for IkeProposal {
-    type Err = UnknownProposal;
+    type Err = ParseProposalError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Self::all()
             .find(|proposal| proposal.to_string() == text)
-            .ok_or(UnknownProposal)
+            .ok_or(ParseProposalError)
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
             assert_eq!(text.parse(), Ok(proposal));
         }
         for wrong in ["", "AES256GCM-SHA384", "AES128GCM-SHA384-X25519"] {
-            assert_eq!(wrong.parse::<IkeProposal>(), Err(UnknownProposal));
+            assert_eq!(wrong.parse::<IkeProposal>(), Err(ParseProposalError));
         }
     }
 }

@@ -73,7 +73,7 @@ fn each_proposal_matches_only_itself() {
         let offered = build_offer(&[proposal], false);
         let (suite, response) =
             select_proposal(&offered, criteria_for(&[proposal])).expect("a choice");
-        assert_eq!(suite.proposal(), Some(proposal));
+        assert_eq!(suite.ike_proposal(), Some(proposal));
         assert_eq!(validate_selection(&offered, &[response]), Some(suite));
         let others: Vec<IkeProposal> = IkeProposal::all().filter(|it| *it != proposal).collect();
         assert!(
@@ -87,7 +87,7 @@ fn each_proposal_matches_only_itself() {
 fn follows_initiator_preference_order() {
     let offered = build_offer(&[PROPOSALS[3], PROPOSALS[1]], false);
     let (suite, _) = select_proposal(&offered, criteria_for(&PROPOSALS)).expect("a choice");
-    assert_eq!(suite.proposal(), Some(PROPOSALS[3]));
+    assert_eq!(suite.ike_proposal(), Some(PROPOSALS[3]));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_peer_without_the_intermediate_exchange_gets_a_plain_key_exchange() {
         ..criteria_for(&PROPOSALS)
     };
     let (suite, _) = select_proposal(&build_offer(&PROPOSALS, false), criteria).expect("a choice");
-    assert_eq!(suite.proposal(), Some(PROPOSALS[1]));
+    assert_eq!(suite.ike_proposal(), Some(PROPOSALS[1]));
     assert!(select_proposal(&build_offer(&PROPOSALS[..1], false), criteria).is_none());
 }
 

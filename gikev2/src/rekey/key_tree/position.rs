@@ -1,13 +1,13 @@
 //! Node positions in the key tree and their parent-child relationships.
 
 /// Maximum number of children per node.
-pub const DEGREE: u32 = 4;
+pub const TREE_DEGREE: u32 = 4;
 
 /// Number of levels below the root, which is also the level of the leaves.
-pub const DEPTH: u8 = 7;
+pub const TREE_DEPTH: u8 = 7;
 
 /// Number of leaves in a full tree. This is the maximum number of members in an LKH group.
-pub const MAX_LEAVES: u32 = DEGREE.pow(DEPTH as u32);
+pub const MAX_LEAVES: u32 = TREE_DEGREE.pow(TREE_DEPTH as u32);
 
 /// The position of a node in the key tree. Level 1 is directly below the root. The children of
 /// node *i* have indexes 4*i* to 4*i* + 3.
@@ -23,7 +23,7 @@ impl TreePosition {
     /// Returns the position of leaf number `leaf`.
     pub fn leaf(leaf: u32) -> Self {
         Self {
-            level: DEPTH,
+            level: TREE_DEPTH,
             index: leaf,
         }
     }
@@ -31,15 +31,15 @@ impl TreePosition {
     pub(super) fn parent(self) -> Option<Self> {
         (self.level > 1).then(|| Self {
             level: self.level - 1,
-            index: self.index / DEGREE,
+            index: self.index / TREE_DEGREE,
         })
     }
 
     pub(super) fn children(self) -> impl Iterator<Item = Self> {
         let level = self.level + 1;
-        (0..DEGREE).map(move |child| Self {
+        (0..TREE_DEGREE).map(move |child| Self {
             level,
-            index: self.index * DEGREE + child,
+            index: self.index * TREE_DEGREE + child,
         })
     }
 
@@ -49,6 +49,7 @@ impl TreePosition {
     }
 
     pub(super) fn is_valid(self) -> bool {
-        (1..=DEPTH).contains(&self.level) && self.index < DEGREE.pow(u32::from(self.level))
+        (1..=TREE_DEPTH).contains(&self.level)
+            && self.index < TREE_DEGREE.pow(u32::from(self.level))
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::Secret;
 use crate::crypto::PublicKey;
-use crate::exchange::delivery::Deletes;
+use crate::exchange::delivery::SaDeletions;
 use crate::exchange::payloads::Payloads;
 use crate::rekey::content;
 use crate::rekey::rekey_sa::{AuthOutcome, AuthenticatedRekey};
@@ -46,7 +46,7 @@ pub struct AcceptedRekey {
     /// The new Rekey SA, already installed in the [`Receiver`].
     pub new_rekey: Option<RekeySpi>,
     /// The SAs to delete.
-    pub deletes: Deletes,
+    pub deletes: SaDeletions,
     /// The message's Notify payloads.
     pub notifies: Vec<Notify>,
     /// The encoded acknowledgement, without the non-ESP marker. Apply the rekey first, then send
@@ -74,8 +74,12 @@ impl Receiver {
     /// # Errors
     ///
     /// See [`Self::handle_rekey_with_age_check`].
-    pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<RekeyOutcome, RekeyError> {
-        self.handle_at(now, None, message)
+    pub fn handle_rekey(
+        &mut self,
+        now: Instant,
+        message: &[u8],
+    ) -> Result<RekeyOutcome, RekeyError> {
+        self.handle_rekey_with_age_check(now, None, message)
     }
 
     /// Processes a GSA_REKEY message and rejects it if it is too old. `pseudotime_ms` is the
@@ -85,7 +89,7 @@ impl Receiver {
     ///
     /// [`RekeyError`] if the message is rejected. The receiver is unchanged unless the error
     /// variant says otherwise.
-    pub fn handle_at(
+    pub fn handle_rekey_with_age_check(
         &mut self,
         now: Instant,
         pseudotime_ms: Option<u64>,
@@ -149,7 +153,7 @@ impl Receiver {
             // member's clock may be wrong and about to be corrected. A rekey that an attacker
             // delayed will fail the age check again.
             if let Some(sa) = self.sas.get_mut(index) {
-                sa.roll_back(message_id);
+                sa.roll_back_replay_state(message_id);
             }
             if let Some(auth_key) = new_signer {
                 self.set_auth_key(&auth_key);
@@ -160,7 +164,7 @@ impl Receiver {
         // Mark the rekey as applied, since nothing below can fail. Do this first, because
         // installing a new Rekey SA may invalidate `index`.
         if let Some(sa) = self.sas.get_mut(index) {
-            sa.acknowledge_last(now);
+            sa.mark_last_rekey_acknowledged(now);
         }
         if let Some(gsa) = &content.gsa {
             self.record_next_spis_and_delay(gsa);
@@ -182,7 +186,7 @@ impl Receiver {
                 sa.next_auth_key.clone_from(&content.next_auth_key);
             }
         }
-        self.retire(now, &content.deletes, &content.deleted_rekey_sas);
+        self.retire_deleted_sas(now, &content.deletes, &content.deleted_rekey_sas);
         let acknowledgement = self.build_acknowledgement(spi, message_id);
         Ok(RekeyOutcome::Accepted(Box::new(AcceptedRekey {
             spi,

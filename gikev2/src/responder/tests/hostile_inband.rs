@@ -141,7 +141,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
         (
             "the data SAs are in transport mode, but only tunnel mode is supported",
             |_, _, others| {
-                let notify = Notify::empty(NotifyType::USE_TRANSPORT_MODE);
+                let notify = Notify::without_data(NotifyType::USE_TRANSPORT_MODE);
                 others.push(Payload::Notify(notify));
             },
         ),
@@ -165,7 +165,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
     ];
     let mut server = HostileKeyServer::with_registered_member();
     let message = |server: &mut HostileKeyServer, mutate: Mutation| {
-        let default = server.sa().schedule.key_wrap_key().expect("GSK_w");
+        let default = server.sa().schedule.derive_key_wrap_key().expect("GSK_w");
         let wrapped = |key: &[u8]| WrappedKey {
             key_id: 0,
             kwk_id: 0,

@@ -10,8 +10,8 @@ use crate::exchange::authentication::{AuthContext, PreSharedKeys, Transcript};
 use crate::exchange::key_schedule::{KeySchedule, Role, SaInitParams};
 use crate::exchange::payloads::Payloads;
 use crate::exchange::proposal::{self, IkeProposal, KeyExchangeChoice};
-use crate::exchange::protect::OpenOutcome;
-use crate::exchange::reassembly::Reassembly;
+use crate::exchange::protect::DecryptOutcome;
+use crate::exchange::reassembly::ReassemblyBuffer;
 use crate::wire::message::write_unencrypted;
 use crate::wire::payload::PayloadChain;
 use crate::wire::{
@@ -143,9 +143,9 @@ impl HostileInitiator {
             (message.header.message_id, message.header.exchange),
             (message_id, exchange)
         );
-        let OpenOutcome::Complete(chain, _) =
+        let DecryptOutcome::Complete(chain, _) =
             self.schedule
-                .open(self.now, &message, &mut Reassembly::default())
+                .open(self.now, &message, &mut ReassemblyBuffer::default())
         else {
             panic!("failed to decrypt the response");
         };
@@ -164,7 +164,7 @@ impl HostileInitiator {
         vec![
             Payload::IdentificationInitiator(identity),
             Payload::Authentication(authentication),
-            Payload::GroupIdentification(Identification::group(1234)),
+            Payload::GroupIdentification(Identification::from_group_id(1234)),
         ]
     }
 
@@ -216,7 +216,7 @@ fn raw_chain(first: u8, bytes: &[u8]) -> PayloadChain {
 #[test]
 fn drops_authentic_exchanges_in_wrong_state() {
     let mut hostile = HostileInitiator::new();
-    let group = Payload::GroupIdentification(Identification::group(1234));
+    let group = Payload::GroupIdentification(Identification::from_group_id(1234));
     let delete = Payload::Delete(Delete::IkeSa);
     for exchange in [34, 36, 37, 40, 41, 42, 43, 44, 99, 240] {
         let message = chain(&[group.clone(), delete.clone()]);
@@ -240,7 +240,7 @@ fn drops_authentic_exchanges_in_wrong_state() {
     // Further requests are dropped while the registration awaits the caller's decision.
     let leave = chain(&[
         group,
-        Payload::Notify(Notify::empty(NotifyType::REGISTRATION_FAILED)),
+        Payload::Notify(Notify::without_data(NotifyType::REGISTRATION_FAILED)),
     ]);
     assert!(
         hostile
@@ -271,7 +271,7 @@ fn unknown_critical_payload_is_reported_and_closes_half_open_sa() {
         .send_request(ExchangeType::GSA_AUTH, 1, &raw_chain(200, &[0, 0x80, 0, 4]))
         .expect("a response");
     let notify = response
-        .notify(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
+        .find_notify(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
         .expect("the reason");
     assert_eq!(notify.data, [200]);
     assert!(matches!(
@@ -341,8 +341,12 @@ fn auth_covers_reserved_id_bytes_as_sent() {
             message_id: 1,
         };
         let identity =
-            Identification::fqdn("m-1.member.getvpn").body_with_reserved(signed_reserved);
-        let mic = auth_context.compute_mic(Role::Initiator, &identity, &Secret::new(vec![7; 32]));
+            Identification::fqdn("m-1.member.getvpn").body_with_reserved_bytes(signed_reserved);
+        let mic = auth_context.compute_psk_auth_data(
+            Role::Initiator,
+            &identity,
+            &Secret::new(vec![7; 32]),
+        );
         payloads[1] = Payload::Authentication(Authentication::SharedKey(mic.as_bytes().to_vec()));
         let mut sent = chain(&payloads);
         sent.bytes[5..8].copy_from_slice(&[1, 2, 3]);
@@ -406,7 +410,7 @@ fn missing_null_and_unsupported_auth_fail_identically() {
         assert!(response.responder.is_none() && response.certificates.is_empty());
         responses.push(response.notifies);
     }
-    let failed = vec![Notify::empty(NotifyType::AUTHENTICATION_FAILED)];
+    let failed = vec![Notify::without_data(NotifyType::AUTHENTICATION_FAILED)];
     assert!(responses.iter().all(|response| *response == failed));
 }
 
@@ -490,7 +494,7 @@ fn rejects_create_child_sa() {
             .expect("a response");
         assert_eq!(
             response.notifies,
-            [Notify::empty(NotifyType::NO_ADDITIONAL_SAS)]
+            [Notify::without_data(NotifyType::NO_ADDITIONAL_SAS)]
         );
         assert!(response.security_association.is_none() && response.nonce.is_none());
         assert!(response.key_exchange.is_none() && !response.has_traffic_selectors);
@@ -501,8 +505,8 @@ fn rejects_create_child_sa() {
 #[test]
 fn accepts_ip_fqdn_and_email_group_ids() {
     for group in [
-        Identification::address([239, 1, 2, 3].into()),
-        Identification::address([0xff0e, 0, 0, 0, 0, 0, 0, 1].into()),
+        Identification::from_ip_address([239, 1, 2, 3].into()),
+        Identification::from_ip_address([0xff0e, 0, 0, 0, 0, 0, 0, 1].into()),
         Identification::fqdn("voice.example.org"),
         Identification::email("voice@example.org"),
     ] {

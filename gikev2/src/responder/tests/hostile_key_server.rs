@@ -8,10 +8,10 @@ use crate::exchange::authentication::{Credentials, PreSharedKeys};
 use crate::exchange::identity::IdentityPattern;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::proposal::{IkeProposal, KeyExchangeChoice};
-use crate::exchange::protect::OpenOutcome;
-use crate::exchange::reassembly::Reassembly;
+use crate::exchange::protect::DecryptOutcome;
+use crate::exchange::reassembly::ReassemblyBuffer;
 use crate::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::{
     AddressRange, Attribute, DataSaPolicy, EncryptionId, ExchangeType, GroupSecurityAssociation,
     GroupWidePolicy, IdType, Identification, Message, Notify, NotifyType, Payload, Proposal,
@@ -20,7 +20,9 @@ use crate::wire::{
 use crate::{Entropy, Secret};
 
 use crate::responder::ike_sa::IkeSa;
-use crate::responder::{Config, Event, Grant, GrantKeys, RegistrationHandle, Responder};
+use crate::responder::{
+    Config, Event, RegistrationHandle, RegistrationResponse, RegistrationResponseKeys, Responder,
+};
 
 pub(super) const SPI: Spi = Spi(0x1234);
 
@@ -74,7 +76,7 @@ impl HostileKeyServer {
             Credentials::PreSharedKey(key()),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
             IkeSaPurpose::Registration(RegistrationParameters {
-                group: Identification::group(1234),
+                group: Identification::from_group_id(1234),
                 capabilities: Vec::new(),
                 sender_ids: Some(1),
                 supports_rekey_acks: true,
@@ -142,8 +144,8 @@ impl HostileKeyServer {
         let opened = self
             .sa()
             .schedule
-            .open(now, &message, &mut Reassembly::default());
-        let OpenOutcome::Complete(chain, _) = opened else {
+            .open(now, &message, &mut ReassemblyBuffer::default());
+        let DecryptOutcome::Complete(chain, _) = opened else {
             panic!("failed to decrypt the member's message");
         };
         let payloads = Payloads::group_by_type(chain.parse().expect("parses")).expect("sorted");
@@ -159,7 +161,11 @@ impl HostileKeyServer {
         }
     }
 
-    fn accept(&mut self, handle: RegistrationHandle, grant: Grant) -> Option<initiator::Event> {
+    fn accept(
+        &mut self,
+        handle: RegistrationHandle,
+        grant: RegistrationResponse,
+    ) -> Option<initiator::Event> {
         self.responder
             .accept(self.now, handle, grant, &mut self.entropy)
             .expect("an open request");
@@ -177,12 +183,12 @@ impl HostileKeyServer {
     }
 }
 
-fn grant() -> Grant {
-    Grant {
+fn grant() -> RegistrationResponse {
+    RegistrationResponse {
         gsa: gsa(),
-        keys: GrantKeys {
+        keys: RegistrationResponseKeys {
             data: vec![(SPI, Secret::new(vec![5; 36]))],
-            ..GrantKeys::default()
+            ..RegistrationResponseKeys::default()
         },
         registration_id: 77,
     }
@@ -217,7 +223,7 @@ fn member_rejects_transport_mode_and_notifies_key_server() {
         if let crate::responder::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state
             && transport
         {
-            let notify = Notify::empty(NotifyType::USE_TRANSPORT_MODE);
+            let notify = Notify::without_data(NotifyType::USE_TRANSPORT_MODE);
             pending.auth_payloads.push(Payload::Notify(notify));
         }
         server.member_messages.clear();
@@ -240,7 +246,7 @@ fn member_rejects_transport_mode_and_notifies_key_server() {
             .last()
             .expect("a request to leave the group");
         assert_eq!(*exchange, ExchangeType::GSA_REGISTRATION);
-        assert_eq!(request.group, Some(Identification::group(1234)));
+        assert_eq!(request.group, Some(Identification::from_group_id(1234)));
         assert!(request.has_notify(NotifyType::NO_PROPOSAL_CHOSEN));
     }
 }
@@ -313,7 +319,7 @@ fn private_extensions_are_disabled_without_vendor_id() {
     if let crate::responder::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state {
         pending.supports_rekey_acks = true;
     }
-    let grant = Grant {
+    let grant = RegistrationResponse {
         gsa: gsa_with_private_attributes(),
         ..grant()
     };
@@ -322,7 +328,7 @@ fn private_extensions_are_disabled_without_vendor_id() {
         other => panic!("{other:?}"),
     };
     assert_eq!(registration.registration_id, None);
-    assert_eq!(registration.private, PrivateUse::ThirdParty);
+    assert_eq!(registration.private, PrivateUseMode::ThirdParty);
     let mut received = registration.gsa.clone();
     assert!(
         !data_policy(&mut received).unknown.is_empty(),

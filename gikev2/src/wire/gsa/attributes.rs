@@ -3,7 +3,7 @@
 //! Each attribute must use the correct format for its type, TV or TLV. A single-valued attribute
 //! must not repeat.
 
-use crate::wire::attribute::{Attribute, SHORT_FORM};
+use crate::wire::attribute::{ATTRIBUTE_FORMAT_BIT, Attribute};
 use crate::wire::error::{Field, ParseError};
 use crate::wire::reader::Reader;
 
@@ -29,25 +29,25 @@ impl<'a> RawAttribute<'a> {
     pub(crate) fn short_value(&self, field: &'static str) -> Result<u16, ParseError> {
         match &self.value {
             AttributeValue::Short(value) => Ok(*value),
-            AttributeValue::Long(_) => Err(self.wrong_form(field, "in the short form")),
+            AttributeValue::Long(_) => Err(self.wrong_format_error(field, "in the short form")),
         }
     }
 
     /// Returns a reader over the value of a long (TLV) attribute.
     pub(crate) fn long_value(&self, field: &'static str) -> Result<Reader<'a>, ParseError> {
         match &self.value {
-            AttributeValue::Short(_) => Err(self.wrong_form(field, "in the long form")),
+            AttributeValue::Short(_) => Err(self.wrong_format_error(field, "in the long form")),
             AttributeValue::Long(reader) => Ok(reader.clone()),
         }
     }
 
     /// Returns the value of a long (TLV) attribute, which must be exactly `N` bytes.
-    pub(crate) fn long_array<const N: usize>(
+    pub(crate) fn fixed_size_tlv_value<const N: usize>(
         &self,
         field: &'static str,
     ) -> Result<[u8; N], ParseError> {
         let mut reader = self.long_value(field)?;
-        let bytes = reader.array(field)?;
+        let bytes = reader.read_array(field)?;
         reader.finish(field)?;
         Ok(bytes)
     }
@@ -67,7 +67,7 @@ impl<'a> RawAttribute<'a> {
         slot: &mut Option<u32>,
         field: &'static str,
     ) -> Result<(), ParseError> {
-        let value = u32::from_be_bytes(self.long_array(field)?);
+        let value = u32::from_be_bytes(self.fixed_size_tlv_value(field)?);
         self.field(field).set_once(slot, value)
     }
 
@@ -77,7 +77,7 @@ impl<'a> RawAttribute<'a> {
         slot: &mut Option<u64>,
         field: &'static str,
     ) -> Result<(), ParseError> {
-        let value = u64::from_be_bytes(self.long_array(field)?);
+        let value = u64::from_be_bytes(self.fixed_size_tlv_value(field)?);
         self.field(field).set_once(slot, value)
     }
 
@@ -95,8 +95,9 @@ impl<'a> RawAttribute<'a> {
         }
     }
 
-    fn wrong_form(&self, field: &'static str, expected: &'static str) -> ParseError {
-        self.field(field).invalid(expected, self.attribute_type)
+    fn wrong_format_error(&self, field: &'static str, expected: &'static str) -> ParseError {
+        self.field(field)
+            .invalid_value_error(expected, self.attribute_type)
     }
 }
 
@@ -124,18 +125,18 @@ impl<'r, 'a> AttributeReader<'r, 'a> {
         }
         let offset = self.reader.offset();
         if self.count == self.limit {
-            return Err(Field::new("attributes", offset).too_many(self.limit));
+            return Err(Field::new("attributes", offset).too_many_items_error(self.limit));
         }
         self.count += 1;
-        let attribute_type = self.reader.u16("attribute type")?;
-        let value = if attribute_type & SHORT_FORM != 0 {
-            AttributeValue::Short(self.reader.u16("attribute value")?)
+        let attribute_type = self.reader.read_u16("attribute type")?;
+        let value = if attribute_type & ATTRIBUTE_FORMAT_BIT != 0 {
+            AttributeValue::Short(self.reader.read_u16("attribute value")?)
         } else {
-            let length = usize::from(self.reader.u16("attribute length")?);
+            let length = usize::from(self.reader.read_u16("attribute length")?);
             AttributeValue::Long(self.reader.sub_reader("attribute value", length)?)
         };
         Ok(Some(RawAttribute {
-            attribute_type: attribute_type & !SHORT_FORM,
+            attribute_type: attribute_type & !ATTRIBUTE_FORMAT_BIT,
             offset,
             value,
         }))

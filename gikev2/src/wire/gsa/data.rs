@@ -2,7 +2,7 @@
 
 use crate::wire::attribute::Attribute;
 use crate::wire::error::{ParseError, WriteError};
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::reader::Reader;
 use crate::wire::registry::{GsaAttributeType, ProtocolId, TransformType};
 use crate::wire::sa::{Transform, parse_transforms, write_transforms};
@@ -91,9 +91,9 @@ impl DataSaPolicy {
     pub(super) fn parse(
         protocol: ProtocolId,
         reader: &mut Reader<'_>,
-        private: PrivateUse,
+        private: PrivateUseMode,
     ) -> Result<Self, ParseError> {
-        let spi = Spi(reader.u32("data SA SPI")?);
+        let spi = Spi(reader.read_u32("data SA SPI")?);
         let source = TrafficSelector::parse(reader)?;
         let destination = TrafficSelector::parse(reader)?;
         let transforms = parse_transforms(reader)?;
@@ -103,7 +103,7 @@ impl DataSaPolicy {
         };
         let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
         while let Some(attribute) = attributes.next_attribute()? {
-            if private.should_skip(attribute.attribute_type) {
+            if private.should_skip_attribute(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
                 continue;
             }
@@ -113,10 +113,12 @@ impl DataSaPolicy {
                 }
                 GsaAttributeType::INITIAL_MESSAGE_ID => {
                     let field = attribute.field("GSA_INITIAL_MESSAGE_ID");
-                    return Err(field.invalid("only in a GIKE_UPDATE policy", protocol.0));
+                    return Err(
+                        field.invalid_value_error("only in a GIKE_UPDATE policy", protocol.0)
+                    );
                 }
                 GsaAttributeType::NEXT_SPI => {
-                    let spi = u32::from_be_bytes(attribute.long_array("GSA_NEXT_SPI")?);
+                    let spi = u32::from_be_bytes(attribute.fixed_size_tlv_value("GSA_NEXT_SPI")?);
                     policy.next_spis.push(Spi(spi));
                 }
                 GsaAttributeType::ACTIVATION_DELAY_MS => {
@@ -124,7 +126,7 @@ impl DataSaPolicy {
                 }
                 GsaAttributeType::ASSOCIATION => {
                     let field = attribute.field("ASSOCIATION");
-                    let number = u16::from_be_bytes(attribute.long_array(field.name)?);
+                    let number = u16::from_be_bytes(attribute.fixed_size_tlv_value(field.name)?);
                     field.set_once(&mut policy.association, number)?;
                 }
                 GsaAttributeType::PSEUDOTIME_WINDOW_MS => {
@@ -133,11 +135,12 @@ impl DataSaPolicy {
                 }
                 GsaAttributeType::ENCAPSULATION => {
                     let field = attribute.field("ENCAPSULATION");
-                    let value = match u16::from_be_bytes(attribute.long_array(field.name)?) {
-                        0 => Encapsulation::Raw,
-                        1 => Encapsulation::Udp,
-                        other => return Err(field.invalid("0 or 1", other)),
-                    };
+                    let value =
+                        match u16::from_be_bytes(attribute.fixed_size_tlv_value(field.name)?) {
+                            0 => Encapsulation::Raw,
+                            1 => Encapsulation::Udp,
+                            other => return Err(field.invalid_value_error("0 or 1", other)),
+                        };
                     field.set_once(&mut policy.encapsulation, value)?;
                 }
                 GsaAttributeType::LIFETIME_KILOBYTES => {
@@ -150,12 +153,12 @@ impl DataSaPolicy {
     }
 
     pub(super) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        writer.u32(self.spi.0);
+        writer.write_u32(self.spi.0);
         self.source.write(writer);
         self.destination.write(writer);
         write_transforms(writer, &self.transforms)?;
         let mut write_tlv = |attribute_type: GsaAttributeType, value: &[u8]| {
-            writer.long_attribute(attribute_type.0, value)
+            writer.write_long_attribute(attribute_type.0, value)
         };
         if let Some(seconds) = self.lifetime_seconds {
             write_tlv(GsaAttributeType::KEY_LIFETIME, &seconds.to_be_bytes())?;

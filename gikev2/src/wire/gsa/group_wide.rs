@@ -3,7 +3,7 @@
 use crate::wire::access_list::AccessList;
 use crate::wire::attribute::Attribute;
 use crate::wire::error::{ParseError, WriteError};
-use crate::wire::private::PrivateUse;
+use crate::wire::private::PrivateUseMode;
 use crate::wire::reader::Reader;
 use crate::wire::registry::GroupWideAttributeType;
 use crate::wire::writer::Writer;
@@ -52,11 +52,14 @@ pub struct GroupWidePolicy {
 }
 
 impl GroupWidePolicy {
-    pub(super) fn parse(reader: &mut Reader<'_>, private: PrivateUse) -> Result<Self, ParseError> {
+    pub(super) fn parse(
+        reader: &mut Reader<'_>,
+        private: PrivateUseMode,
+    ) -> Result<Self, ParseError> {
         let mut policy = Self::default();
         let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
         while let Some(attribute) = attributes.next_attribute()? {
-            if private.should_skip(attribute.attribute_type) {
+            if private.should_skip_attribute(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
                 continue;
             }
@@ -83,7 +86,7 @@ impl GroupWidePolicy {
                     let direction = match attribute.short_value(field.name)? {
                         0 => Direction::Both,
                         1 => Direction::ReceiveOnly,
-                        other => return Err(field.invalid("0 or 1", other)),
+                        other => return Err(field.invalid_value_error("0 or 1", other)),
                     };
                     field.set_once(&mut policy.direction, direction)?;
                 }
@@ -106,39 +109,40 @@ impl GroupWidePolicy {
 
     pub(super) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if let Some(seconds) = self.activation_delay_seconds {
-            writer.short_attribute(GroupWideAttributeType::ACTIVATION_TIME_DELAY.0, seconds);
+            writer.write_short_attribute(GroupWideAttributeType::ACTIVATION_TIME_DELAY.0, seconds);
         }
         if let Some(seconds) = self.deactivation_delay_seconds {
-            writer.short_attribute(GroupWideAttributeType::DEACTIVATION_TIME_DELAY.0, seconds);
+            writer
+                .write_short_attribute(GroupWideAttributeType::DEACTIVATION_TIME_DELAY.0, seconds);
         }
         if let Some(bits) = self.sender_id_bits {
-            writer.short_attribute(GroupWideAttributeType::SENDER_ID_BITS.0, bits);
+            writer.write_short_attribute(GroupWideAttributeType::SENDER_ID_BITS.0, bits);
         }
         if let Some(pseudotime) = self.pseudotime_ms {
             let value = pseudotime.to_be_bytes();
-            writer.long_attribute(GroupWideAttributeType::PSEUDOTIME.0, &value)?;
+            writer.write_long_attribute(GroupWideAttributeType::PSEUDOTIME.0, &value)?;
         }
         if let Some(list) = &self.access_list {
             let mut value = Writer::new();
             list.write(&mut value)?;
-            writer.long_attribute(GroupWideAttributeType::ACCESS_LIST.0, value.as_bytes())?;
+            writer.write_long_attribute(GroupWideAttributeType::ACCESS_LIST.0, value.as_bytes())?;
         }
         if let Some(direction) = self.direction {
             let value = match direction {
                 Direction::Both => 0,
                 Direction::ReceiveOnly => 1,
             };
-            writer.short_attribute(GroupWideAttributeType::DIRECTION.0, value);
+            writer.write_short_attribute(GroupWideAttributeType::DIRECTION.0, value);
         }
         if let Some(revision) = self.policy_revision {
             let value = revision.to_be_bytes();
-            writer.long_attribute(GroupWideAttributeType::POLICY_REVISION.0, &value)?;
+            writer.write_long_attribute(GroupWideAttributeType::POLICY_REVISION.0, &value)?;
         }
         if let Some(key) = &self.next_auth_key {
-            writer.long_attribute(GroupWideAttributeType::NEXT_AUTH_KEY.0, key)?;
+            writer.write_long_attribute(GroupWideAttributeType::NEXT_AUTH_KEY.0, key)?;
         }
         if let Some(seconds) = self.rekey_span_seconds {
-            writer.short_attribute(GroupWideAttributeType::REKEY_SPAN.0, seconds);
+            writer.write_short_attribute(GroupWideAttributeType::REKEY_SPAN.0, seconds);
         }
         Attribute::write_all(&self.unknown, writer)
     }

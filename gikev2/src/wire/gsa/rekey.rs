@@ -43,7 +43,7 @@ impl RekeySaPolicy {
 
     pub(super) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut policy = Self {
-            spi: RekeySpi(reader.array("GIKE_UPDATE SPI")?),
+            spi: RekeySpi(reader.read_array("GIKE_UPDATE SPI")?),
             source: TrafficSelector::parse(reader)?,
             destination: TrafficSelector::parse(reader)?,
             transforms: parse_transforms(reader)?,
@@ -64,7 +64,7 @@ impl RekeySaPolicy {
                 }
                 GsaAttributeType::NEXT_SPI => policy
                     .next_spis
-                    .push(RekeySpi(attribute.long_array("GSA_NEXT_SPI")?)),
+                    .push(RekeySpi(attribute.fixed_size_tlv_value("GSA_NEXT_SPI")?)),
                 _ => policy.unknown.push(attribute.to_attribute()),
             }
         }
@@ -72,21 +72,22 @@ impl RekeySaPolicy {
     }
 
     pub(super) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        writer.bytes(&self.spi.0);
+        writer.write_bytes(&self.spi.0);
         self.source.write(writer);
         self.destination.write(writer);
         write_transforms(writer, &self.transforms)?;
         if let Some(seconds) = self.lifetime_seconds {
-            writer.long_attribute(GsaAttributeType::KEY_LIFETIME.0, &seconds.to_be_bytes())?;
+            writer
+                .write_long_attribute(GsaAttributeType::KEY_LIFETIME.0, &seconds.to_be_bytes())?;
         }
         if let Some(message_id) = self.initial_message_id {
-            writer.long_attribute(
+            writer.write_long_attribute(
                 GsaAttributeType::INITIAL_MESSAGE_ID.0,
                 &message_id.to_be_bytes(),
             )?;
         }
         for spi in &self.next_spis {
-            writer.long_attribute(GsaAttributeType::NEXT_SPI.0, &spi.0)?;
+            writer.write_long_attribute(GsaAttributeType::NEXT_SPI.0, &spi.0)?;
         }
         Attribute::write_all(&self.unknown, writer)
     }

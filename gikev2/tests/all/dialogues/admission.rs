@@ -290,7 +290,7 @@ fn new_admission_settings_apply_only_to_new_ike_sas() {
         max_registrations: usize::MAX,
         threshold_percent: 75,
     };
-    pair.server.set_admission(admission);
+    pair.server.set_admission_settings(admission);
     let parameters = registration_parameters();
     assert!(
         pair.member

@@ -9,11 +9,11 @@ use gikev2::keys::tree::WorkingKeyPath;
 use gikev2::keys::wrap;
 use gikev2::rekey::RekeyError;
 use gikev2::rekey::key_tree::{
-    DEPTH, ExclusionKeys, KeyTree, KeyTreeError, MAX_LEAVES, TreeNode, TreePosition,
+    ExclusionKeys, KeyTree, KeyTreeError, MAX_LEAVES, TREE_DEPTH, TreeNode, TreePosition,
 };
 use gikev2::rekey::receiver::{Receiver, RekeyOutcome};
-use gikev2::rekey::sender::{self, KeyUpdate, NewRekeyKey, RekeyMessage};
-use gikev2::responder::{RekeyKey, RekeyKeyGrant};
+use gikev2::rekey::sender::{self, KeyUpdate, NewRekeySaKey, RekeyMessage};
+use gikev2::responder::{RekeySaKeyMaterial, RekeySaSpiAndKey};
 use gikev2::wire::{Delete, GroupSecurityAssociation, SaPolicy, Spi, WrappedKey};
 use gikev2::{Entropy, Secret};
 use proptest::prelude::*;
@@ -31,7 +31,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
     let change = tree.plan_join(leaf, &mut entropy).expect("a free leaf");
     tree.apply(&change).expect("a fresh plan");
     let keys = tree
-        .registration_keys(leaf, &grants::rekey_material())
+        .build_registration_keys(leaf, &grants::rekey_material())
         .expect("a member");
     let (algorithm, auth_key) = (
         signer.algorithm().algorithm_identifier(),
@@ -42,9 +42,9 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
     pair.decide = Box::new(move |_| {
         let keys = keys.take().expect("one registration");
         let mut grant = grants::with_auth_key(algorithm, auth_key.clone());
-        grant.keys.rekey = Some(RekeyKeyGrant {
+        grant.keys.rekey = Some(RekeySaSpiAndKey {
             spi: grants::REKEY_SPI,
-            key: RekeyKey::Wrapped(keys.sa_key),
+            key: RekeySaKeyMaterial::Wrapped(keys.sa_key),
         });
         grant.keys.wrap_keys = keys.wrap_keys;
         grant.keys.plain_wrap_keys = vec![(keys.leaf_key_id, keys.leaf_key)];
@@ -58,7 +58,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
     );
     assert_eq!(
         registration.working_key_path.key_ids().count(),
-        usize::from(DEPTH)
+        usize::from(TREE_DEPTH)
     );
     let receiver = Receiver::from_registration(pair.now, &mut registration)
         .expect("usable")
@@ -81,7 +81,7 @@ fn build_eviction(keys: ExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
         message_id: 0,
         gsa: Some(&gsa),
         keys: KeyUpdate {
-            rekey: Some((SECOND_REKEY_SPI, NewRekeyKey::Wrapped(keys.sa_keys))),
+            rekey: Some((SECOND_REKEY_SPI, NewRekeySaKey::Wrapped(keys.sa_keys))),
             wrap_keys: keys.wrap_keys,
             ..KeyUpdate::default()
         },
@@ -116,7 +116,8 @@ fn only_remaining_members_can_decrypt_after_eviction() {
     tree.apply(&change).expect("a fresh plan");
     let new_material = Secret::random(68, &mut entropy);
     let first = build_eviction(
-        tree.exclusion_keys(&change, &new_material).expect("keys"),
+        tree.build_exclusion_keys(&change, &new_material)
+            .expect("keys"),
         &signer,
     );
 
@@ -141,7 +142,7 @@ fn only_remaining_members_can_decrypt_after_eviction() {
     for (leaf, (now, receiver)) in &mut members {
         if evicted.contains(leaf) {
             assert_eq!(
-                receiver.handle(*now, &first[0]).err(),
+                receiver.handle_rekey(*now, &first[0]).err(),
                 Some(RekeyError::Excluded(SECOND_REKEY_SPI))
             );
             // The group's traffic must not be sent unencrypted until the member has registered
@@ -150,13 +151,13 @@ fn only_remaining_members_can_decrypt_after_eviction() {
             // The evicted member must not acknowledge, or the key server would assume that it has
             // the new keys.
             assert!(matches!(
-                receiver.handle(*now + Duration::from_secs(1), &first[0]),
+                receiver.handle_rekey(*now + Duration::from_secs(1), &first[0]),
                 Ok(RekeyOutcome::Duplicate {
                     acknowledgement: None
                 })
             ));
             assert_eq!(
-                receiver.handle(*now, &second[0]).err(),
+                receiver.handle_rekey(*now, &second[0]).err(),
                 Some(RekeyError::UnknownSpi { announced: false })
             );
             continue;
@@ -170,7 +171,7 @@ fn only_remaining_members_can_decrypt_after_eviction() {
             "leaf {leaf}"
         );
         assert!(matches!(
-            receiver.handle(*now, &second[0]),
+            receiver.handle_rekey(*now, &second[0]),
             Ok(RekeyOutcome::Duplicate { .. })
         ));
     }
@@ -186,13 +187,15 @@ fn evicted_members_keys_unwrap_no_new_key() {
         tree.apply(&change).expect("fresh");
     }
     let material = Secret::random(68, &mut entropy);
-    let member_keys = tree.registration_keys(7, &material).expect("a member");
+    let member_keys = tree
+        .build_registration_keys(7, &material)
+        .expect("a member");
     let mut known = vec![(member_keys.leaf_key_id, member_keys.leaf_key)];
     for wrapped in member_keys.wrap_keys.iter().rev() {
         let key = known
             .iter()
             .find(|(key_id, _)| *key_id == wrapped.kwk_id)
-            .map(|(_, key)| key.duplicate());
+            .map(|(_, key)| key.clone_secret());
         let key =
             wrap::unwrap(&key.expect("the child node's key"), &wrapped.encrypted).expect("unwraps");
         known.push((wrapped.key_id, key));
@@ -200,7 +203,7 @@ fn evicted_members_keys_unwrap_no_new_key() {
     let change = tree.plan_exclusion(&[7], &mut entropy).expect("a member");
     tree.apply(&change).expect("fresh");
     let keys = tree
-        .exclusion_keys(&change, &Secret::random(68, &mut entropy))
+        .build_exclusion_keys(&change, &Secret::random(68, &mut entropy))
         .expect("keys");
     let sent: Vec<&WrappedKey> = keys.sa_keys.iter().chain(&keys.wrap_keys).collect();
     assert!(!sent.is_empty());
@@ -223,7 +226,7 @@ fn eviction_from_full_subtree_sends_four_keys_per_level() {
     let change = tree.plan_exclusion(&[10], &mut entropy).expect("a member");
     tree.apply(&change).expect("fresh");
     let keys = tree
-        .exclusion_keys(&change, &Secret::random(68, &mut entropy))
+        .build_exclusion_keys(&change, &Secret::random(68, &mut entropy))
         .expect("keys");
     // Expect 3 keys for the sibling leaves, 4 for each of the two full levels above, and 1 for each
     // level with a single child.
@@ -244,7 +247,7 @@ fn prunes_empty_branches_and_reuses_leaves() {
         .plan_exclusion(&[5000], &mut entropy)
         .expect("a member");
     tree.apply(&change).expect("fresh");
-    assert_eq!(tree.export().count(), 2 + usize::from(DEPTH) - 1);
+    assert_eq!(tree.export().count(), 2 + usize::from(TREE_DEPTH) - 1);
     assert_eq!(tree.leaves().collect::<Vec<_>>(), [0, 1]);
     let change = tree.plan_exclusion(&[0, 1], &mut entropy).expect("members");
     tree.apply(&change).expect("fresh");
@@ -277,7 +280,7 @@ fn rejects_invalid_requests_and_stale_plans() {
         Some(KeyTreeError::LeafFree(4))
     );
     assert!(
-        tree.registration_keys(4, &grants::rekey_material())
+        tree.build_registration_keys(4, &grants::rekey_material())
             .is_err()
     );
 }
@@ -287,7 +290,7 @@ fn export_nodes(tree: &KeyTree) -> Vec<TreeNode> {
         .map(|(position, key_id, key)| TreeNode {
             position,
             key_id,
-            key: key.duplicate(),
+            key: key.clone_secret(),
         })
         .collect()
 }
@@ -303,8 +306,8 @@ fn export_round_trips_and_malformed_import_fails() {
     let copy = KeyTree::import(export_nodes(&tree), tree.next_key_id()).expect("a tree");
     let material = grants::rekey_material();
     let (one, other) = (
-        tree.registration_keys(9, &material).expect("keys"),
-        copy.registration_keys(9, &material).expect("keys"),
+        tree.build_registration_keys(9, &material).expect("keys"),
+        copy.build_registration_keys(9, &material).expect("keys"),
     );
     assert_eq!((one.sa_key, one.wrap_keys), (other.sa_key, other.wrap_keys));
 
@@ -344,7 +347,7 @@ impl TreeMember {
     fn join(tree: &mut KeyTree, leaf: u32, material: &Secret, entropy: &mut SeededEntropy) -> Self {
         let change = tree.plan_join(leaf, entropy).expect("free");
         tree.apply(&change).expect("fresh");
-        let keys = tree.registration_keys(leaf, material).expect("keys");
+        let keys = tree.build_registration_keys(leaf, material).expect("keys");
         let default_wrap_key = Secret::random(32, entropy);
         let encrypted = wrap::wrap(&default_wrap_key, keys.leaf_key.as_bytes()).expect("wraps");
         let mut wrap_keys = keys.wrap_keys;
@@ -389,7 +392,7 @@ proptest! {
             let change = tree.plan_exclusion(&[leaf], &mut entropy).expect("a member");
             tree.apply(&change).expect("fresh");
             let next = Secret::random(68, &mut entropy);
-            let keys = tree.exclusion_keys(&change, &next).expect("keys");
+            let keys = tree.build_exclusion_keys(&change, &next).expect("keys");
             for (leaf, member) in &mut members {
                 let unwrapped = member.path.unwrap_sa_key(&member.default_wrap_key, &keys.sa_keys, &keys.wrap_keys);
                 let unwrapped = unwrapped.map_err(|error| TestCaseError::fail(format!("leaf {leaf}: {error}")))?;
@@ -404,7 +407,7 @@ proptest! {
             material = next;
         }
         let nodes = tree.export().count();
-        prop_assert!(nodes <= members.len() * usize::from(DEPTH));
+        prop_assert!(nodes <= members.len() * usize::from(TREE_DEPTH));
         prop_assert_eq!(tree.leaves().count(), members.len());
         let mut bytes = [0; 1];
         entropy.fill(&mut bytes);

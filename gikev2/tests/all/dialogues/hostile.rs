@@ -163,7 +163,7 @@ proptest! {
             mutate(&mut forged, mutation);
         }
         prop_assume!(forged != genuine[0]);
-        prop_assert!(receiver.handle(pair.now, &forged).is_err());
+        prop_assert!(receiver.handle_rekey(pair.now, &forged).is_err());
         crate::support::group::expect_accepted(&mut receiver, pair.now, &genuine);
     }
 }

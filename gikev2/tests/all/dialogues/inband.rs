@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use gikev2::initiator::{Event, InbandRekey as Received};
-use gikev2::responder::{self, IkeSaHandle, InbandError, InbandRekey};
+use gikev2::responder::{self, IkeSaHandle, InbandRekey, InbandRekeyError};
 use gikev2::wire::{Delete, GroupSecurityAssociation, GroupWidePolicy, RekeySpi, SaPolicy, Spi};
 
 use crate::support::grants::{self, sequential_key};
@@ -34,9 +34,9 @@ fn new_key() -> InbandRekey {
     }
 }
 
-fn send(pair: &mut Pair, ike_sa: IkeSaHandle, rekey: &InbandRekey) -> Result<(), InbandError> {
+fn send(pair: &mut Pair, ike_sa: IkeSaHandle, rekey: &InbandRekey) -> Result<(), InbandRekeyError> {
     pair.server
-        .rekey_inband(pair.now, ike_sa, rekey, &mut pair.entropy)
+        .send_inband_rekey(pair.now, ike_sa, rekey, &mut pair.entropy)
 }
 
 fn expect_rekey(pair: &mut Pair) -> Box<Received> {
@@ -110,7 +110,7 @@ fn inband_rekey_is_applied_once_over_unreliable_link() {
         let again = send(&mut pair, ike_sa, &new_key());
         assert_eq!(
             again,
-            Err(InbandError::Unavailable),
+            Err(InbandRekeyError::Unavailable),
             "only one inband rekey may be outstanding"
         );
         expect_rekey(&mut pair);
@@ -160,14 +160,15 @@ fn fragments_large_inband_rekey() {
 fn inband_deletes_behave_like_rekey_deletes() {
     let (mut pair, ike_sa) = registered_pair();
     let empty = send(&mut pair, ike_sa, &InbandRekey::Deletes(Vec::new()));
-    assert!(matches!(empty, Err(InbandError::Content(_))));
+    assert!(matches!(empty, Err(InbandRekeyError::Content(_))));
     let named = InbandRekey::Deletes(vec![delete_data(grants::DATA_SPI)]);
     send(&mut pair, ike_sa, &named).expect("sent");
     let rekey = expect_rekey(&mut pair);
     assert!(rekey.gsa.is_none() && rekey.data.is_empty());
     assert_eq!(rekey.deletes.data, [grants::DATA_SPI]);
     pair.run_for(Duration::from_millis(100));
-    let exclusion = InbandRekey::Deletes(vec![Delete::all_data_sas(), Delete::exclusion()]);
+    let exclusion =
+        InbandRekey::Deletes(vec![Delete::all_data_sas(), Delete::exclude_from_group()]);
     send(&mut pair, ike_sa, &exclusion).expect("sent");
     let rekey = expect_rekey(&mut pair);
     assert!(rekey.deletes.all_data && rekey.deletes.excluded);
@@ -189,12 +190,14 @@ fn an_inband_rekey_can_replace_the_rekey_sa() {
     let material = sequential_key(0x55, 68);
     let rekey = InbandRekey::Keys {
         gsa,
-        rekey: Some((SECOND_REKEY_SPI, material.duplicate())),
+        rekey: Some((SECOND_REKEY_SPI, material.clone_secret())),
         data: Vec::new(),
     };
     send(&mut pair, ike_sa, &rekey).expect("sent");
     let rekey = expect_rekey(&mut pair);
-    let new = receiver.handle_inband(pair.now, &rekey).expect("usable");
+    let new = receiver
+        .handle_inband_rekey(pair.now, &rekey)
+        .expect("usable");
     assert_eq!(new, Some(SECOND_REKEY_SPI));
     assert_eq!(receiver.active_spi(), Some(SECOND_REKEY_SPI));
     let gsa = new_data_sa(Spi(0xc0ff_ee03));
@@ -223,8 +226,10 @@ fn an_inband_rekey_can_replace_the_rekey_sa() {
     let delete = InbandRekey::Deletes(vec![Delete::Rekey(vec![grants::REKEY_SPI])]);
     send(&mut pair, ike_sa, &delete).expect("sent");
     let rekey = expect_rekey(&mut pair);
-    receiver.handle_inband(pair.now, &rekey).expect("usable");
-    let late = receiver.handle(pair.now, &example_rekey(1, &signer, NO_FRAGMENTATION)[0]);
+    receiver
+        .handle_inband_rekey(pair.now, &rekey)
+        .expect("usable");
+    let late = receiver.handle_rekey(pair.now, &example_rekey(1, &signer, NO_FRAGMENTATION)[0]);
     assert!(late.is_err(), "{late:?}");
 }
 
@@ -269,7 +274,7 @@ fn key_server_rejects_attributes_forbidden_in_inband_rekey() {
     for (label, change) in changes {
         let outcome = send(&mut pair, ike_sa, &mutated_rekey(change));
         assert!(
-            matches!(outcome, Err(InbandError::Content(_))),
+            matches!(outcome, Err(InbandRekeyError::Content(_))),
             "{label}: {outcome:?}"
         );
     }
@@ -301,7 +306,7 @@ fn delete_waits_for_inband_response_and_timeout_drops_ike_sa() {
     assert_eq!(confirmations(&pair), 1);
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
     let gone = send(&mut pair, ike_sa, &new_key());
-    assert_eq!(gone, Err(InbandError::Unavailable));
+    assert_eq!(gone, Err(InbandRekeyError::Unavailable));
 
     let (mut pair, ike_sa) = registered_pair();
     pair.link.loss_percent = 100;
@@ -318,7 +323,7 @@ fn delete_waits_for_inband_response_and_timeout_drops_ike_sa() {
 fn keep_ike_sa_deadline_survives_other_exchanges() {
     let (mut pair, ike_sa) = registered_pair();
     let end = pair.now + Duration::from_secs(100);
-    pair.server.keep_ike_sa(ike_sa, end);
+    pair.server.keep_ike_sa_open_until(ike_sa, end);
     let parameters = crate::support::registration_parameters();
     // This duration exceeds the normal idle timeout of an IKE SA.
     let idle = Duration::from_secs(15);

@@ -3,7 +3,7 @@
 use gikev2::initiator::{Event, InitiatorError};
 use gikev2::rekey::RekeyError;
 use gikev2::rekey::receiver::Receiver;
-use gikev2::responder::Grant;
+use gikev2::responder::RegistrationResponse;
 use gikev2::wire::{
     DataSaPolicy, GroupControllerAuthenticationId, IntegrityId, KeyWrapId, ParseError, ProtocolId,
     RekeySaPolicy, RekeySpi, SaPolicy, Spi, Transform, TransformAttributeType, TransformType,
@@ -12,7 +12,9 @@ use gikev2::wire::{
 use crate::support::{Decision, Pair, grants, member_config, server_config};
 
 /// Registers with a grant modified by `change` and returns the member's resulting event.
-fn register_with_modified_grant(change: impl Fn(&mut Grant) + 'static) -> (Pair, Event) {
+fn register_with_modified_grant(
+    change: impl Fn(&mut RegistrationResponse) + 'static,
+) -> (Pair, Event) {
     let mut pair = Pair::new(member_config(), server_config());
     pair.decide = Box::new(move |_| {
         let mut grant = grants::default_grant();
@@ -24,25 +26,25 @@ fn register_with_modified_grant(change: impl Fn(&mut Grant) + 'static) -> (Pair,
 }
 
 /// Returns the rule that the member reports as violated by the modified grant.
-fn violated_rule(change: impl Fn(&mut Grant) + 'static) -> &'static str {
+fn violated_rule(change: impl Fn(&mut RegistrationResponse) + 'static) -> &'static str {
     match register_with_modified_grant(change).1 {
         Event::RegistrationUnusable(rule) => rule,
         other => panic!("{other:?}"),
     }
 }
 
-fn is_accepted(change: impl Fn(&mut Grant) + 'static) -> bool {
+fn is_accepted(change: impl Fn(&mut RegistrationResponse) + 'static) -> bool {
     matches!(register_with_modified_grant(change).1, Event::Registered(_))
 }
 
-fn rekey_policy_mut(grant: &mut Grant) -> &mut RekeySaPolicy {
+fn rekey_policy_mut(grant: &mut RegistrationResponse) -> &mut RekeySaPolicy {
     match grant.gsa.policies.first_mut() {
         Some(SaPolicy::Rekey(policy)) => policy,
         other => panic!("{other:?}"),
     }
 }
 
-fn data_policy_mut(grant: &mut Grant) -> &mut DataSaPolicy {
+fn data_policy_mut(grant: &mut RegistrationResponse) -> &mut DataSaPolicy {
     match grant.gsa.policies.get_mut(1) {
         Some(SaPolicy::Data(policy)) => policy,
         other => panic!("{other:?}"),
@@ -54,7 +56,7 @@ const FORBIDDEN_TRANSFORM_ERROR: &str =
     "an SA policy contains a transform type that is not allowed";
 
 /// Returns the error from setting up the Rekey SA of the modified grant.
-fn rekey_setup_error(change: impl Fn(&mut Grant) + 'static) -> &'static str {
+fn rekey_setup_error(change: impl Fn(&mut RegistrationResponse) + 'static) -> &'static str {
     let (pair, event) = register_with_modified_grant(change);
     let Event::Registered(mut registration) = event else {
         panic!("{event:?}");

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use gikev2::crypto::signature::Signer;
 use gikev2::initiator::Registration;
 use gikev2::rekey::receiver::Receiver;
-use gikev2::rekey::sender::{KeyUpdate, NewRekeyKey};
-use gikev2::responder::Grant;
-use gikev2::wire::private::{PrivateUse, VENDOR_ID};
+use gikev2::rekey::sender::{KeyUpdate, NewRekeySaKey};
+use gikev2::responder::RegistrationResponse;
+use gikev2::wire::private::{PrivateUseMode, VENDOR_ID};
 use gikev2::wire::{
     AccessList, Attribute, Direction, Encapsulation, GroupSecurityAssociation, GroupWidePolicy,
     RekeySpi, SaPolicy, Spi,
@@ -47,7 +47,7 @@ fn set_private_attributes(gsa: &mut GroupSecurityAssociation) {
     group_wide.unknown = vec![PRIVATE_ATTRIBUTE];
 }
 
-fn grant(signer: &dyn Signer) -> Grant {
+fn grant(signer: &dyn Signer) -> RegistrationResponse {
     let algorithm = signer.algorithm().algorithm_identifier();
     let mut grant = grants::with_auth_key(algorithm, signer.public_key_spki().to_vec());
     set_private_attributes(&mut grant.gsa);
@@ -114,7 +114,7 @@ fn register(is_getvpn: bool) -> (Instant, Box<Registration>, Receiver) {
 fn ignores_private_values_in_third_party_rekeys() {
     for is_getvpn in [true, false] {
         let (now, registration, mut receiver) = register(is_getvpn);
-        assert_eq!(registration.private, PrivateUse::for_peer(is_getvpn));
+        assert_eq!(registration.private, PrivateUseMode::for_peer(is_getvpn));
         let spi = Spi(0xc0ff_ee02);
         let mut gsa = new_data_sa(spi);
         set_private_attributes(&mut gsa);
@@ -159,7 +159,7 @@ fn third_party_rekey_sa_retires_immediately_without_explicit_delay() {
         };
         let material = grants::sequential_key(0x55, 68);
         let keys = KeyUpdate {
-            rekey: Some((successor, NewRekeyKey::Plain(&material))),
+            rekey: Some((successor, NewRekeySaKey::Plain(&material))),
             ..KeyUpdate::default()
         };
         let change = build_rekey(0, Some(&gsa), keys, &[], &signer);
@@ -167,6 +167,9 @@ fn third_party_rekey_sa_retires_immediately_without_explicit_delay() {
         let deletion = [delete_data(grants::DATA_SPI)];
         let rekey_on_old_sa = build_rekey(1, None, KeyUpdate::default(), &deletion, &signer);
         let later = now + Duration::from_secs(1);
-        assert_eq!(receiver.handle(later, &rekey_on_old_sa).is_ok(), is_getvpn);
+        assert_eq!(
+            receiver.handle_rekey(later, &rekey_on_old_sa).is_ok(),
+            is_getvpn
+        );
     }
 }

@@ -45,7 +45,10 @@ fn assert_registers(key_type: KeyType, choice: KeyExchangeChoice) {
         .certificate
         .as_ref()
         .expect("the member's certificate");
-    assert_eq!(certificate.names(), [Identification::fqdn(MEMBER)]);
+    assert_eq!(
+        certificate.subject_alt_names(),
+        [Identification::fqdn(MEMBER)]
+    );
 }
 
 #[test]

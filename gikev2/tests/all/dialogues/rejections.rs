@@ -41,7 +41,7 @@ fn rejection_reaches_member_and_keeps_ike_sa() {
 fn rejects_invalid_group_id_without_registration_event() {
     let mut member = member_config();
     if let gikev2::initiator::IkeSaPurpose::Registration(parameters) = &mut member.purpose {
-        parameters.group = Identification::key_id(b"abc");
+        parameters.group = Identification::from_key_id(b"abc");
     }
     let mut pair = Pair::new(member, server_config());
     assert!(matches!(
@@ -88,7 +88,7 @@ fn unencodable_grant_results_in_registration_failed() {
 /// Simulates a malicious or faulty key server whose keys do not match its policy.
 #[test]
 fn member_rejects_grant_with_mismatched_keys() {
-    type Case = (&'static str, fn() -> responder::Grant);
+    type Case = (&'static str, fn() -> responder::RegistrationResponse);
     let broken: Vec<Case> = vec![
         ("a data key is missing", || {
             let mut grant = grants::default_grant();
@@ -119,15 +119,15 @@ fn member_rejects_grant_with_mismatched_keys() {
         ("a Rekey SA key of the wrong length", || {
             let mut grant = grants::default_grant();
             let spi = grants::REKEY_SPI;
-            let key = responder::RekeyKey::Plain(grants::sequential_key(0, 36));
-            grant.keys.rekey = Some(responder::RekeyKeyGrant { spi, key });
+            let key = responder::RekeySaKeyMaterial::Plain(grants::sequential_key(0, 36));
+            grant.keys.rekey = Some(responder::RekeySaSpiAndKey { spi, key });
             grant
         }),
         ("a Rekey SA key for another SPI", || {
             let mut grant = grants::default_grant();
             let spi = gikev2::wire::RekeySpi([9; 16]);
-            let key = responder::RekeyKey::Plain(grants::rekey_material());
-            grant.keys.rekey = Some(responder::RekeyKeyGrant { spi, key });
+            let key = responder::RekeySaKeyMaterial::Plain(grants::rekey_material());
+            grant.keys.rekey = Some(responder::RekeySaSpiAndKey { spi, key });
             grant
         }),
         ("no Rekey SA key", || {
@@ -153,7 +153,7 @@ fn member_rejects_grant_with_mismatched_keys() {
         ("no SA at all", || {
             let mut grant = grants::default_grant();
             grant.gsa.policies.clear();
-            grant.keys = responder::GrantKeys::default();
+            grant.keys = responder::RegistrationResponseKeys::default();
             grant
         }),
         ("64-bit sequence numbers", || {
@@ -240,7 +240,7 @@ fn member_reports_unusable_policy_with_no_proposal_chosen() {
             matches!(pair.run_until_event(), Event::Left),
             "the key server must confirm the notification"
         );
-        let group = Identification::group(crate::support::GROUP);
+        let group = Identification::from_group_id(crate::support::GROUP);
         let notified = pair.server_events.iter().any(|event| {
             matches!(event, responder::Event::Left { group: left, reason, .. }
                 if *left == group && *reason == gikev2::wire::NotifyType::NO_PROPOSAL_CHOSEN)

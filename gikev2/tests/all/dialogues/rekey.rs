@@ -35,7 +35,7 @@ fn reference() -> Vec<u8> {
 }
 
 fn expect_rejected(receiver: &mut Receiver, now: Instant, datagram: &[u8]) -> RekeyError {
-    match receiver.handle(now, datagram) {
+    match receiver.handle_rekey(now, datagram) {
         Err(error) => error,
         Ok(other) => panic!("{other:?}"),
     }
@@ -56,7 +56,7 @@ fn the_sender_builds_the_reference_datagram() {
 #[test]
 fn the_receiver_accepts_the_reference_datagram() {
     let (pair, mut receiver) = registered_member(&ed25519_private_key(), 5);
-    assert!(receiver.matches_message(&reference()));
+    assert!(receiver.matches_message_spi(&reference()));
     let message = expect_accepted(&mut receiver, pair.now, &[reference()]);
     assert_eq!((message.spi, message.message_id), (grants::REKEY_SPI, 5));
     assert_eq!(message.data.len(), 1);
@@ -114,7 +114,7 @@ fn expired_rekey_sa_rejects_messages_and_is_removed() {
         Some(expires_at)
     );
     receiver.handle_timeout(expires_at);
-    assert!(!receiver.matches_message(&reference()));
+    assert!(!receiver.matches_message_spi(&reference()));
     assert_eq!((receiver.expires_at(), receiver.active_spi()), (None, None));
 }
 
@@ -155,7 +155,7 @@ fn only_exact_duplicate_of_last_rekey_is_acknowledged_again() {
         .acknowledgement
         .clone()
         .expect("the key server requested acknowledgements");
-    match receiver.handle(pair.now + Duration::from_secs(1), &reference()) {
+    match receiver.handle_rekey(pair.now + Duration::from_secs(1), &reference()) {
         Ok(RekeyOutcome::Duplicate {
             acknowledgement: Some(again),
         }) => assert_eq!(again, acknowledgement),
@@ -163,7 +163,7 @@ fn only_exact_duplicate_of_last_rekey_is_acknowledged_again() {
     }
     // An immediate second duplicate is not acknowledged, so the member cannot be used for
     // amplification.
-    match receiver.handle(pair.now + Duration::from_secs(1), &reference()) {
+    match receiver.handle_rekey(pair.now + Duration::from_secs(1), &reference()) {
         Ok(RekeyOutcome::Duplicate {
             acknowledgement: None,
         }) => {}
@@ -230,7 +230,10 @@ fn rejects_flipped_bits_without_changing_state() {
     for offset in 0..genuine.len() {
         let mut forged = genuine.clone();
         forged[offset] ^= 1 << (offset % 8);
-        assert!(receiver.handle(pair.now, &forged).is_err(), "byte {offset}");
+        assert!(
+            receiver.handle_rekey(pair.now, &forged).is_err(),
+            "byte {offset}"
+        );
     }
     expect_accepted(&mut receiver, pair.now, &[genuine]);
 }
@@ -309,7 +312,7 @@ fn reassembles_rekey_fragments_in_any_order() {
     let later = pair.now + Duration::from_secs(1);
     for fragment in &fragments {
         let first = fragment[32..34] == [0, 1];
-        match receiver.handle(later, fragment) {
+        match receiver.handle_rekey(later, fragment) {
             Ok(RekeyOutcome::Duplicate { acknowledgement }) => {
                 assert_eq!(acknowledgement.is_some(), first)
             }
@@ -321,7 +324,7 @@ fn reassembles_rekey_fragments_in_any_order() {
     let mut corrupted = datagrams[1].clone();
     corrupted[60] ^= 1;
     assert!(matches!(
-        receiver.handle(pair.now, &datagrams[0]),
+        receiver.handle_rekey(pair.now, &datagrams[0]),
         Ok(RekeyOutcome::Incomplete)
     ));
     assert_eq!(

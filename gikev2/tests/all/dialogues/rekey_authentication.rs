@@ -2,7 +2,7 @@
 //! the member's acknowledgements.
 
 use gikev2::crypto::signature::Signer;
-use gikev2::exchange::encrypted::{authenticated_bytes, seal};
+use gikev2::exchange::encrypted::{encode_authenticated_bytes, seal};
 use gikev2::keys::wrap;
 use gikev2::rekey::RekeyError;
 use gikev2::rekey::receiver::{Receiver, RekeyOutcome};
@@ -23,7 +23,7 @@ const SPI: Spi = Spi(0xc0ff_ee02);
 fn policy_and_keys(sender_ids: &[u32]) -> Vec<Payload> {
     let keys = rekey_sa_keys(&grants::rekey_material());
     let key = grants::sequential_key(7, 36);
-    let encrypted = wrap::wrap(keys.key_wrap(), key.as_bytes()).expect("a wrapped key");
+    let encrypted = wrap::wrap(keys.key_wrap_key(), key.as_bytes()).expect("a wrapped key");
     let mut bags = vec![KeyBag::Data(DataKeyBag {
         protocol: ProtocolId::ESP,
         spi: SPI,
@@ -64,14 +64,14 @@ fn seal_rekey(message_id: u32, mut payloads: Vec<Payload>, signer: Option<&dyn S
     }));
     let mut chain = PayloadChain::write(&payloads).expect("a chain");
     if let Some(signer) = signer {
-        let bytes = authenticated_bytes(&header, 0, &chain).expect("short");
+        let bytes = encode_authenticated_bytes(&header, 0, &chain).expect("short");
         let signature = signer.sign(&bytes).expect("a signature");
         let signature_range = chain.signature_range().expect("one AUTH").expect("AUTH");
         chain.bytes[signature_range].copy_from_slice(&signature);
     }
     let keys = rekey_sa_keys(&grants::rekey_material());
     let iv = (u64::from(message_id) << 32).to_be_bytes();
-    seal(&header, keys.encryption(), iv, &chain).expect("a message")
+    seal(&header, keys.encryption_key(), iv, &chain).expect("a message")
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn rejects_rekey_without_auth_payload() {
     let signer = ed25519_private_key();
     let (pair, mut receiver) = registered_member(&signer, 5);
     let unsigned = seal_rekey(5, policy_and_keys(&[]), None);
-    match receiver.handle(pair.now, &unsigned) {
+    match receiver.handle_rekey(pair.now, &unsigned) {
         Err(RekeyError::Signature(cause)) => assert!(cause.starts_with("no AUTH"), "{cause}"),
         other => panic!("{other:?}"),
     }
@@ -95,7 +95,7 @@ fn rejects_rekey_with_sender_id() {
     let signer = ed25519_private_key();
     let (pair, mut receiver) = registered_member(&signer, 5);
     let with_sender_id = seal_rekey(5, policy_and_keys(&[6]), Some(&signer));
-    match receiver.handle(pair.now, &with_sender_id) {
+    match receiver.handle_rekey(pair.now, &with_sender_id) {
         Err(RekeyError::Content(cause)) => assert!(cause.starts_with("GM_SENDER_ID"), "{cause}"),
         other => panic!("{other:?}"),
     }
@@ -115,10 +115,12 @@ fn rejected_rekey_consumes_message_id_and_is_never_acknowledged() {
     ];
     for (message_id, payloads, label) in cases {
         let message = seal_rekey(message_id, payloads, Some(&signer));
-        let error = receiver.handle(pair.now, &message).expect_err("refused");
+        let error = receiver
+            .handle_rekey(pair.now, &message)
+            .expect_err("refused");
         assert_eq!(error.label(), label);
         let later = pair.now + std::time::Duration::from_secs(1);
-        match receiver.handle(later, &message) {
+        match receiver.handle_rekey(later, &message) {
             Ok(RekeyOutcome::Duplicate {
                 acknowledgement: None,
             }) => {}
@@ -153,7 +155,7 @@ fn a_rekey_gets_no_response() {
     assert_eq!(message.acknowledgement, None);
     let later = pair.now + std::time::Duration::from_secs(1);
     assert!(matches!(
-        receiver.handle(later, &rekey[0]),
+        receiver.handle_rekey(later, &rekey[0]),
         Ok(RekeyOutcome::Duplicate {
             acknowledgement: None
         })

@@ -7,7 +7,7 @@ use gikev2::Secret;
 use gikev2::crypto::signature::Signer;
 use gikev2::rekey::RekeyError;
 use gikev2::rekey::receiver::{Receiver, RekeyOutcome};
-use gikev2::rekey::sender::{KeyUpdate, NewRekeyKey};
+use gikev2::rekey::sender::{KeyUpdate, NewRekeySaKey};
 use gikev2::wire::{
     Delete, GroupSecurityAssociation, Notify, NotifyType, RekeySpi, SaPolicy, Spi, Transform,
 };
@@ -20,7 +20,7 @@ use crate::support::group::{
 use crate::support::pki::{KeyType, private_key};
 
 fn expect_rejected(receiver: &mut Receiver, now: Instant, datagram: &[u8]) -> RekeyError {
-    match receiver.handle(now, datagram) {
+    match receiver.handle_rekey(now, datagram) {
         Err(error) => error,
         Ok(other) => panic!("{other:?}"),
     }
@@ -36,7 +36,7 @@ fn build_successor_rekey(message_id: u32, material: &Secret, signer: &dyn Signer
         group_wide: Some(grants::group_wide(false)),
     };
     let keys = KeyUpdate {
-        rekey: Some((SECOND_REKEY_SPI, NewRekeyKey::Plain(material))),
+        rekey: Some((SECOND_REKEY_SPI, NewRekeySaKey::Plain(material))),
         ..KeyUpdate::default()
     };
     build_rekey(message_id, Some(&gsa), keys, &[], signer)
@@ -67,7 +67,7 @@ fn new_rekey_sa_replaces_old_after_deactivation_delay() {
     );
     assert_eq!(error, RekeyError::UnknownSpi { announced: false });
     assert!(matches!(
-        receiver.handle(late, &example_rekey(1, &signer, NO_FRAGMENTATION)[0]),
+        receiver.handle_rekey(late, &example_rekey(1, &signer, NO_FRAGMENTATION)[0]),
         Ok(RekeyOutcome::Duplicate {
             acknowledgement: Some(_)
         })
@@ -93,7 +93,7 @@ fn new_rekey_sa_replaces_old_after_deactivation_delay() {
     expect_accepted(&mut receiver, late, &datagrams);
     receiver.handle_timeout(late + Duration::from_secs(120));
     assert!(
-        !receiver.matches_message(&change),
+        !receiver.matches_message_spi(&change),
         "the old Rekey SA must be removed"
     );
 }
@@ -161,9 +161,9 @@ fn rejects_rekey_with_transport_mode() {
         };
         let keys = rekey_sa_keys(&grants::rekey_material());
         let datagrams = gikev2::rekey::sender::build(&message, &keys, &signer, None);
-        receiver.handle(pair.now, &datagrams.expect("a message")[0])
+        receiver.handle_rekey(pair.now, &datagrams.expect("a message")[0])
     };
-    match rekey(0, &[Notify::empty(NotifyType::USE_TRANSPORT_MODE)]) {
+    match rekey(0, &[Notify::without_data(NotifyType::USE_TRANSPORT_MODE)]) {
         Err(RekeyError::Content(rule)) => assert!(rule.contains("transport mode"), "{rule}"),
         other => panic!("{other:?}"),
     }
@@ -196,7 +196,7 @@ fn handles_every_kind_of_delete() {
         (vec![], false, false),
         "an IKE SA delete in a rekey must be ignored"
     );
-    let exclusion = delete(3, &[Delete::all_data_sas(), Delete::exclusion()]);
+    let exclusion = delete(3, &[Delete::all_data_sas(), Delete::exclude_from_group()]);
     assert_eq!(
         (exclusion.data, exclusion.all_data, exclusion.excluded),
         (vec![], true, true)
@@ -242,7 +242,7 @@ fn authenticated_rekey_with_invalid_content_is_not_applied() {
         group_wide: None,
     };
     let rekey = |spi| KeyUpdate {
-        rekey: Some((spi, NewRekeyKey::Plain(&material))),
+        rekey: Some((spi, NewRekeySaKey::Plain(&material))),
         ..KeyUpdate::default()
     };
 
@@ -372,7 +372,7 @@ fn recognizes_announced_spi_after_missed_rekey() {
     };
     let material = sequential_key(0x55, 68);
     let keys = KeyUpdate {
-        rekey: Some((SECOND_REKEY_SPI, NewRekeyKey::Plain(&material))),
+        rekey: Some((SECOND_REKEY_SPI, NewRekeySaKey::Plain(&material))),
         ..KeyUpdate::default()
     };
     expect_accepted(
@@ -392,7 +392,7 @@ fn recognizes_announced_spi_after_missed_rekey() {
 fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
     let signer = ed25519_private_key();
     let key = sequential_key(0x55, 68);
-    let exclusion = [Delete::all_data_sas(), Delete::exclusion()];
+    let exclusion = [Delete::all_data_sas(), Delete::exclude_from_group()];
     let messages = [
         example_rekey(5, &signer, NO_FRAGMENTATION).remove(0),
         build_successor_rekey(5, &key, &signer),
@@ -406,10 +406,10 @@ fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
                 .register(pair.now, parameters, &mut pair.entropy)
         );
         let mut registration = pair.expect_registration();
-        assert!(!receiver.is_ahead_of(&registration), "nothing is newer");
+        assert!(!receiver.is_newer_than(&registration), "nothing is newer");
         let before = receiver.position();
         expect_accepted(&mut receiver, pair.now, &[message]);
-        assert!(receiver.is_ahead_of(&registration));
+        assert!(receiver.is_newer_than(&registration));
         assert_ne!(receiver.position(), before);
         // A registration whose initial Message ID accounts for the rekey is up to date, even for an
         // excluded member, unless the Rekey SA was replaced.
@@ -417,7 +417,7 @@ fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
             policy.initial_message_id = Some(6);
         }
         let replaced = receiver.active_spi() == Some(SECOND_REKEY_SPI);
-        assert_eq!(receiver.is_ahead_of(&registration), replaced);
+        assert_eq!(receiver.is_newer_than(&registration), replaced);
     }
 }
 
@@ -446,7 +446,7 @@ fn stale_registration_does_not_roll_back_replay_state() {
         .expect("the same group");
     let old = example_rekey(9, &signer, NO_FRAGMENTATION);
     assert!(matches!(
-        receiver.handle(pair.now + Duration::from_secs(1), &old[0]),
+        receiver.handle_rekey(pair.now + Duration::from_secs(1), &old[0]),
         Ok(RekeyOutcome::Duplicate { .. })
     ));
     let older = example_rekey(8, &signer, NO_FRAGMENTATION);

@@ -16,7 +16,7 @@ fn forge_fragment(genuine: &[u8], number: u16, total: u16) -> Vec<u8> {
     let keys = rekey_sa_keys(&grants::rekey_material());
     let position = FragmentNumber { number, total };
     let content = [0; 100];
-    let key = keys.encryption();
+    let key = keys.encryption_key();
     seal_fragment(
         &header,
         key,
@@ -38,7 +38,7 @@ fn earlier_forged_fragments_do_not_block_reassembly() {
     // count.
     for total in (total + 1..total + 9).chain([total]) {
         let forged = forge_fragment(&genuine[0], 1, total);
-        let received = receiver.handle(pair.now, &forged);
+        let received = receiver.handle_rekey(pair.now, &forged);
         assert!(
             matches!(received, Ok(RekeyOutcome::Incomplete)),
             "{received:?}"
@@ -54,7 +54,7 @@ fn forged_last_fragment_does_not_require_retransmission() {
     let genuine = fragmented_rekey(5);
     let total = u16::try_from(genuine.len()).expect("few");
     let forged = forge_fragment(&genuine[0], total, total);
-    let received = receiver.handle(pair.now, &forged);
+    let received = receiver.handle_rekey(pair.now, &forged);
     assert!(
         matches!(received, Ok(RekeyOutcome::Incomplete)),
         "{received:?}"
@@ -62,7 +62,7 @@ fn forged_last_fragment_does_not_require_retransmission() {
     let (last, others) = genuine.split_last().expect("fragments");
     let rejected = others
         .iter()
-        .filter(|datagram| receiver.handle(pair.now, datagram).is_err());
+        .filter(|datagram| receiver.handle_rekey(pair.now, datagram).is_err());
     assert_eq!(
         rejected.count(),
         1,
@@ -72,7 +72,7 @@ fn forged_last_fragment_does_not_require_retransmission() {
     assert_eq!(message.message_id, 5);
     // Every fragment of a retransmission is recognized as a duplicate.
     for datagram in &genuine {
-        let received = receiver.handle(pair.now, datagram);
+        let received = receiver.handle_rekey(pair.now, datagram);
         let duplicate = matches!(received, Ok(RekeyOutcome::Duplicate { .. }));
         assert!(duplicate, "{received:?}");
     }

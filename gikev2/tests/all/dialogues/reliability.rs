@@ -288,9 +288,9 @@ fn the_member_can_delete_probe_leave_and_register_again() {
     let mut pair = Pair::new(member_config(), server_config());
     let first = pair.expect_registration();
     let (now, group) = (pair.now, first.group.clone());
-    assert!(pair.member.probe(now, &mut pair.entropy));
+    assert!(pair.member.send_liveness_check(now, &mut pair.entropy));
     assert!(
-        !pair.member.probe(now, &mut pair.entropy),
+        !pair.member.send_liveness_check(now, &mut pair.entropy),
         "one request at a time"
     );
     pair.run_for(Duration::from_millis(100));
@@ -309,7 +309,7 @@ fn the_member_can_delete_probe_leave_and_register_again() {
     assert!(matches!(pair.run_until_event(), Event::Left));
     let left = pair.server_events.iter().any(|event| {
         matches!(event, responder::Event::Left { group, reason, .. }
-            if *group == Identification::group(crate::support::GROUP)
+            if *group == Identification::from_group_id(crate::support::GROUP)
                 && *reason == gikev2::wire::NotifyType::NO_PROPOSAL_CHOSEN)
     });
     assert!(left);
@@ -346,7 +346,7 @@ fn a_probe_of_a_dead_key_server_fails() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.expect_registration();
     pair.link.loss_percent = 100;
-    assert!(pair.member.probe(pair.now, &mut pair.entropy));
+    assert!(pair.member.send_liveness_check(pair.now, &mut pair.entropy));
     assert!(matches!(pair.run_until_event(), Event::Failed(_)));
 }
 

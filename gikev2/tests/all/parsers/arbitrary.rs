@@ -4,7 +4,7 @@ use gikev2::crypto::aead::{AeadAlgorithm, AeadKey};
 use gikev2::crypto::certificate::TrustAnchors;
 use gikev2::crypto::public_key::PublicKey;
 use gikev2::exchange::encrypted::seal_fragment;
-use gikev2::exchange::encrypted::{self, authenticated_bytes};
+use gikev2::exchange::encrypted::{self, encode_authenticated_bytes};
 use gikev2::wire::fragment::FragmentNumber;
 use gikev2::wire::message::write_unencrypted;
 use gikev2::wire::reader::Reader;
@@ -120,7 +120,7 @@ proptest! {
         payloads in vec(payload(), 1..3),
     ) {
         let chain = PayloadChain::write(&payloads).expect("fits");
-        let bytes = authenticated_bytes(&header, flags, &chain).expect("fits");
+        let bytes = encode_authenticated_bytes(&header, flags, &chain).expect("fits");
         prop_assert_eq!(bytes.len(), 32 + chain.bytes.len());
         let length = u32::try_from(bytes.len()).expect("short").to_be_bytes();
         prop_assert_eq!(&bytes[24..28], &length[..]);

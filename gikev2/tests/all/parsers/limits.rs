@@ -27,7 +27,7 @@ fn length_overflow_is_an_error() {
     assert!(too_long(Payload::VendorId(VendorId(bytes.clone()))));
     assert!(too_long(Payload::Certificate(Certificate::x509(&bytes))));
     assert!(too_long(Payload::GroupIdentification(
-        Identification::key_id(&bytes[..=MAX_IDENTIFICATION_LEN])
+        Identification::from_key_id(&bytes[..=MAX_IDENTIFICATION_LEN])
     )));
     assert!(too_long(Payload::Authentication(
         Authentication::Signature {
@@ -37,7 +37,7 @@ fn length_overflow_is_an_error() {
     )));
     assert!(too_long(Payload::Notify(Notify {
         spi: vec![0; 256],
-        ..Notify::empty(NotifyType::COOKIE)
+        ..Notify::without_data(NotifyType::COOKIE)
     })));
     assert!(too_long(Payload::Delete(Delete::Data {
         protocol: ProtocolId::ESP,
@@ -144,7 +144,7 @@ fn writer_rejects_unrepresentable_values() {
 #[test]
 fn parsers_enforce_count_limits() {
     let too_many = |chain: &PayloadChain, limit: usize| matches!(chain.parse(), Err(ParseError::TooMany { limit: found, .. }) if found == limit);
-    let notify = Payload::Notify(Notify::empty(NotifyType::INITIAL_CONTACT));
+    let notify = Payload::Notify(Notify::without_data(NotifyType::INITIAL_CONTACT));
     let at_limit = vec![notify.clone(); MAX_PAYLOADS];
     let mut chain = PayloadChain::write(&at_limit).expect("fits");
     assert_eq!(chain.parse(), Ok(at_limit));

@@ -150,7 +150,7 @@ fn unknown_payloads_are_skipped_unless_they_are_critical() {
         };
         assert_eq!(
             skipped.parse(),
-            Ok(vec![Payload::Notify(Notify::group_sender(1))])
+            Ok(vec![Payload::Notify(Notify::new_sender_id_request(1))])
         );
         let critical = PayloadChain {
             first: PayloadType(payload_type),
@@ -238,7 +238,7 @@ fn signature_range_finds_single_auth_at_any_position() {
         algorithm_identifier: vec![0x30, 5, 6, 3, 0x2b, 0x65, 0x70],
         signature: vec![0xaa; 64],
     });
-    let delete = Payload::Delete(Delete::exclusion());
+    let delete = Payload::Delete(Delete::exclude_from_group());
     for payloads in [
         vec![auth.clone(), delete.clone()],
         vec![delete.clone(), auth.clone()],

@@ -188,7 +188,7 @@ fn parses_sender_ids_of_one_to_four_bytes() {
             panic!("{attribute}: {parsed:?}")
         };
         assert_eq!(
-            download.member().map(|bag| bag.sender_ids.clone()),
+            download.member_key_bag().map(|bag| bag.sender_ids.clone()),
             Some(vec![expected])
         );
     }

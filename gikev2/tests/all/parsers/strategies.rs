@@ -94,11 +94,13 @@ fn security_association() -> impl Strategy<Value = SecurityAssociation> {
 
 fn identification() -> impl Strategy<Value = Identification> {
     prop_oneof![
-        any::<u32>().prop_map(Identification::group),
-        any::<u32>()
-            .prop_map(|address| Identification::address(IpAddr::from(Ipv4Addr::from(address)))),
-        any::<u128>()
-            .prop_map(|address| Identification::address(IpAddr::from(Ipv6Addr::from(address)))),
+        any::<u32>().prop_map(Identification::from_group_id),
+        any::<u32>().prop_map(|address| Identification::from_ip_address(IpAddr::from(
+            Ipv4Addr::from(address)
+        ))),
+        any::<u128>().prop_map(|address| Identification::from_ip_address(IpAddr::from(
+            Ipv6Addr::from(address)
+        ))),
         bytes(0..100).prop_map(|data| Identification::new(IdType::FQDN, &data)),
         bytes(0..300).prop_map(|der| Identification::distinguished_name(&der)),
     ]

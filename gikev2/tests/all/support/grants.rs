@@ -3,7 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use gikev2::Secret;
-use gikev2::responder::{Grant, GrantKeys, RekeyKey, RekeyKeyGrant};
+use gikev2::responder::{
+    RegistrationResponse, RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey,
+};
 use gikev2::wire::{
     AddressRange, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, KeyWrapId,
     PortRange, RekeySaPolicy, RekeySpi, SaPolicy, SequenceNumbersId, Spi, TrafficSelector,
@@ -87,8 +89,8 @@ pub(crate) fn group_wide(registration: bool) -> GroupWidePolicy {
 
 /// Returns a grant with a Rekey SA, one ESP SA and a Sender-ID. Rekeys are verified with
 /// `algorithm` and `auth_key`.
-pub(crate) fn with_auth_key(algorithm: &[u8], auth_key: Vec<u8>) -> Grant {
-    Grant {
+pub(crate) fn with_auth_key(algorithm: &[u8], auth_key: Vec<u8>) -> RegistrationResponse {
+    RegistrationResponse {
         gsa: GroupSecurityAssociation {
             policies: vec![
                 SaPolicy::Rekey(rekey_policy(REKEY_SPI, Some(algorithm))),
@@ -96,22 +98,22 @@ pub(crate) fn with_auth_key(algorithm: &[u8], auth_key: Vec<u8>) -> Grant {
             ],
             group_wide: Some(group_wide(true)),
         },
-        keys: GrantKeys {
-            rekey: Some(RekeyKeyGrant {
+        keys: RegistrationResponseKeys {
+            rekey: Some(RekeySaSpiAndKey {
                 spi: REKEY_SPI,
-                key: RekeyKey::Plain(rekey_material()),
+                key: RekeySaKeyMaterial::Plain(rekey_material()),
             }),
             data: vec![(DATA_SPI, data_material())],
             auth_key: Some(auth_key),
             sender_ids: vec![SENDER_ID],
-            ..GrantKeys::default()
+            ..RegistrationResponseKeys::default()
         },
         registration_id: REGISTRATION_ID,
     }
 }
 
 /// Returns the grant from [`with_auth_key`] for the Ed25519 key of RFC 8032 test 1.
-pub(crate) fn default_grant() -> Grant {
+pub(crate) fn default_grant() -> RegistrationResponse {
     with_auth_key(ED25519, ed25519_public_key())
 }
 

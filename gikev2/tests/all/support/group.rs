@@ -133,12 +133,12 @@ pub(crate) fn expect_accepted(
 ) -> Box<AcceptedRekey> {
     let (last, others) = datagrams.split_last().expect("a datagram");
     for datagram in others {
-        match receiver.handle(now, datagram) {
+        match receiver.handle_rekey(now, datagram) {
             Ok(RekeyOutcome::Incomplete) => {}
             other => panic!("{other:?}"),
         }
     }
-    match receiver.handle(now, last) {
+    match receiver.handle_rekey(now, last) {
         Ok(RekeyOutcome::Accepted(accepted)) => accepted,
         other => panic!("{other:?}"),
     }

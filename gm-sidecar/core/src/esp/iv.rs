@@ -21,7 +21,7 @@ impl IvFormat {
     }
 
     /// Returns whether `sender` fits in the Sender-ID field.
-    pub const fn fits(self, sender: SenderId) -> bool {
+    pub const fn can_encode_sender_id(self, sender: SenderId) -> bool {
         (sender.0 as u64) < 1 << self.sender_id_bits
     }
 
@@ -70,11 +70,11 @@ mod tests {
         for bits in [1, 8, 12, 16, 24, 32] {
             let format = IvFormat::new(bits).expect("a width");
             let sender = SenderId((u64::MAX >> (64 - u32::from(bits))) as u32);
-            assert!(format.fits(sender));
+            assert!(format.can_encode_sender_id(sender));
             let iv = format.write(sender, format.max_counter());
             assert_eq!(iv, [0xff; 8]);
             assert_eq!(format.read(iv), (sender, format.max_counter()));
-            assert!(bits == 32 || !format.fits(SenderId(sender.0 + 1)));
+            assert!(bits == 32 || !format.can_encode_sender_id(SenderId(sender.0 + 1)));
         }
         assert!(IvFormat::new(0).is_none() && IvFormat::new(33).is_none());
     }

@@ -40,21 +40,21 @@ impl Layout {
     /// Returns the padding length that aligns payload, padding and trailer to 4 bytes
     /// (RFC 4303 §2.4).
     #[inline]
-    pub const fn padding(self, inner: usize) -> usize {
+    pub const fn padding_length(self, inner_len: usize) -> usize {
         // Ignore the timestamp header, because its 12 bytes do not affect alignment.
-        (4 - (inner + ESP_TRAILER_LEN) % 4) % 4
+        (4 - (inner_len + ESP_TRAILER_LEN) % 4) % 4
     }
 
     /// Returns the length of the ESP packet that encapsulates `inner_len` bytes.
     #[inline]
-    pub const fn sealed_length(self, inner: usize) -> usize {
-        self.inner_offset() + inner + self.padding(inner) + ESP_TRAILER_LEN + ICV_LEN
+    pub const fn sealed_length(self, inner_len: usize) -> usize {
+        self.inner_offset() + inner_len + self.padding_length(inner_len) + ESP_TRAILER_LEN + ICV_LEN
     }
 
     /// Returns the length of the largest inner packet that fits in `mtu` bytes after encapsulation.
     pub const fn max_inner_len(
         self,
-        outer: usize,
+        mtu: usize,
         family: Family,
         encapsulation: Encapsulation,
     ) -> usize {
@@ -65,7 +65,7 @@ impl Layout {
             Encapsulation::Udp => UDP_HEADER_LEN,
             Encapsulation::Raw => 0,
         };
-        let ciphertext_len = outer.saturating_sub(outer_headers + self.inner_offset() + ICV_LEN);
+        let ciphertext_len = mtu.saturating_sub(outer_headers + self.inner_offset() + ICV_LEN);
         // Round the ciphertext length down to a multiple of 4, then subtract the 2-byte trailer.
         (ciphertext_len / 4 * 4).saturating_sub(ESP_TRAILER_LEN)
     }

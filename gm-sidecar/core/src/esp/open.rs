@@ -104,11 +104,11 @@ pub fn open(
                 inner: ESP_HEADER_LEN..ESP_HEADER_LEN + inner_length,
                 pseudotime: None,
             }),
-            protocol::EXPERIMENT => Err(DropReason::DelayHeader),
+            protocol::EXPERIMENTAL => Err(DropReason::DelayHeader),
             _ => Err(DropReason::UnexpectedNextHeader),
         };
     }
-    if next != protocol::EXPERIMENT {
+    if next != protocol::EXPERIMENTAL {
         return Err(DropReason::DelayHeader);
     }
     let (inner_protocol, milliseconds) = inner

@@ -41,11 +41,11 @@ impl Sealer {
     /// # Panics
     /// Panics unless `packet` is exactly [`Layout::sealed_length`] bytes long.
     #[inline]
-    pub fn seal(&self, aead: &dyn PacketAead, counter: u64, inner: usize, packet: &mut [u8]) {
+    pub fn seal(&self, aead: &dyn PacketAead, counter: u64, inner_len: usize, packet: &mut [u8]) {
         let layout = self.layout();
         assert_eq!(
             packet.len(),
-            layout.sealed_length(inner),
+            layout.sealed_length(inner_len),
             "buffer length must equal the sealed packet length"
         );
         let (header, rest) = packet.split_at_mut(ESP_HEADER_LEN);
@@ -63,9 +63,9 @@ impl Sealer {
                 next_header(self.family),
                 milliseconds,
             ));
-            next = protocol::EXPERIMENT;
+            next = protocol::EXPERIMENTAL;
         }
-        let padding = layout.padding(inner);
+        let padding = layout.padding_length(inner_len);
         let end = text.len();
         // Write up to three padding bytes with the values 1, 2 and 3 (RFC 4303 §2.4).
         text[end - 2 - padding..end - 2].copy_from_slice(&[1, 2, 3][..padding]);

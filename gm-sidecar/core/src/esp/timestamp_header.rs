@@ -48,7 +48,7 @@ pub fn read(bytes: &[u8; HEADER_LEN]) -> Option<(u8, u64)> {
 /// Returns whether a packet's timestamp is within `window` of the current time. `sent` and `now`
 /// are group clock values in milliseconds.
 #[inline]
-pub fn inside_window(sent: u64, now: u64, window: Duration) -> bool {
+pub fn is_within_time_window(sent: u64, now: u64, window: Duration) -> bool {
     u128::from(sent.abs_diff(now)) <= window.as_millis()
 }
 
@@ -62,11 +62,13 @@ mod tests {
     fn window_bounds_are_inclusive() {
         let window = Duration::from_millis(5000);
         let now = 1_000_000;
-        assert!(inside_window(now - 5000, now, window));
-        assert!(!inside_window(now - 5001, now, window));
-        assert!(inside_window(now + 5000, now, window));
-        assert!(!inside_window(now + 5001, now, window));
-        assert!(inside_window(0, 5000, window) && !inside_window(u64::MAX, 0, window));
+        assert!(is_within_time_window(now - 5000, now, window));
+        assert!(!is_within_time_window(now - 5001, now, window));
+        assert!(is_within_time_window(now + 5000, now, window));
+        assert!(!is_within_time_window(now + 5001, now, window));
+        assert!(
+            is_within_time_window(0, 5000, window) && !is_within_time_window(u64::MAX, 0, window)
+        );
     }
 
     #[test]

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crds::feed::{Join, Line, Publisher, Report, Request, Response, Update, encode};
+use crds::feed::{
+    EncodedMessage, JoinRequest, Publisher, Report, Request, Response, Update, encode,
+};
 
 /// An outgoing message of a [`Relay`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum RelayOutput {
     /// A message for the member with this subscriber ID.
-    Member(u64, Line),
+    Member(u64, EncodedMessage),
     /// A request to send to the operator. The caller discards it if there is no connection to the
     /// operator.
     Operator(Request),
@@ -20,28 +22,29 @@ pub enum Output {
 pub struct Relay {
     publisher: Publisher,
     /// The join request of each local pod, keyed by subscriber ID.
-    pods: BTreeMap<u64, Join>,
+    pods: BTreeMap<u64, JoinRequest>,
     /// The updates that this relay has not yet acknowledged to the operator. Each entry is the
     /// relay's own sequence number for the update.
     unacknowledged: VecDeque<u64>,
     /// The update sequence number at the last heartbeat. Used to detect an idle stream.
     heartbeat: u64,
-    outputs: Vec<Output>,
+    outputs: Vec<RelayOutput>,
 }
 
 impl Relay {
     pub fn subscribe(&mut self, id: u64) {
         let snapshot = self.publisher.subscribe(id);
         self.outputs
-            .extend(snapshot.map(|line| Output::Member(id, line)));
+            .extend(snapshot.map(|line| RelayOutput::Member(id, line)));
     }
 
     pub fn unsubscribe(&mut self, id: u64) {
         self.publisher.unsubscribe(id);
-        if let Some(Join { pod, .. }) = self.pods.remove(&id)
+        if let Some(JoinRequest { pod, .. }) = self.pods.remove(&id)
             && self.pods.values().all(|other| other.pod != pod)
         {
-            self.outputs.push(Output::Operator(Request::Leave(pod)));
+            self.outputs
+                .push(RelayOutput::Operator(Request::Leave(pod)));
         }
         self.acknowledge();
     }
@@ -55,12 +58,16 @@ impl Relay {
             }
             Request::Join(join) => {
                 self.pods.insert(id, join.clone());
-                self.outputs.push(Output::Operator(Request::Join(join)));
+                self.outputs
+                    .push(RelayOutput::Operator(Request::Join(join)));
             }
             Request::Report(report) => {
                 if let Some(pod) = self.pods.get(&id).map(|join| join.pod.clone()) {
                     self.outputs
-                        .push(Output::Operator(Request::Report(Report { pod, ..report })));
+                        .push(RelayOutput::Operator(Request::Report(Report {
+                            pod,
+                            ..report
+                        })));
                 }
             }
             // Ignore this request. A member leaves by closing its connection instead.
@@ -73,58 +80,64 @@ impl Relay {
     pub fn handle_connect(&mut self) {
         self.unacknowledged.clear();
         let joins = self.pods.values().cloned().map(Request::Join);
-        self.outputs.extend(joins.map(Output::Operator));
+        self.outputs.extend(joins.map(RelayOutput::Operator));
     }
 
     /// Handles a message from the operator.
     pub fn handle_response(&mut self, response: Response) {
         let line = match response {
-            Response::Snapshot(items) => Some(self.publisher.reset(items)),
-            Response::Update(update) => self.publisher.update(update),
+            Response::Snapshot(items) => Some(self.publisher.publish_snapshot(items)),
+            Response::Update(update) => self.publisher.publish_update(update),
             Response::Admitted {
                 ref pod,
                 ref behind,
             } => {
                 for (id, join) in self.pods.iter_mut().filter(|(_, join)| join.pod == *pod) {
                     join.confirmed = behind.is_empty();
-                    self.outputs.push(Output::Member(*id, encode(&response)));
+                    self.outputs
+                        .push(RelayOutput::Member(*id, encode(&response)));
                 }
                 None
             }
         };
         if let Some(line) = line {
             self.broadcast(&line);
-            self.unacknowledged.push_back(self.publisher.sequence());
+            self.unacknowledged
+                .push_back(self.publisher.last_sequence());
             self.acknowledge();
         }
     }
 
     /// Sends an empty update to the members as a keepalive. Does nothing if an update was forwarded
     /// since the last call.
-    pub fn heartbeat(&mut self) {
-        if self.heartbeat == self.publisher.sequence()
-            && let Some(line) = self.publisher.update(Update::default())
+    pub fn send_heartbeat_if_idle(&mut self) {
+        if self.heartbeat == self.publisher.last_sequence()
+            && let Some(line) = self.publisher.publish_update(Update::default())
         {
             self.broadcast(&line);
         }
-        self.heartbeat = self.publisher.sequence();
+        self.heartbeat = self.publisher.last_sequence();
     }
 
-    pub fn take_outputs(&mut self) -> Vec<Output> {
+    pub fn take_outputs(&mut self) -> Vec<RelayOutput> {
         std::mem::take(&mut self.outputs)
     }
 
-    fn broadcast(&mut self, line: &Line) {
+    fn broadcast(&mut self, line: &EncodedMessage) {
         let all = self.publisher.subscribers();
         self.outputs
-            .extend(all.map(|id| Output::Member(id, line.clone())));
+            .extend(all.map(|id| RelayOutput::Member(id, line.clone())));
     }
 
     fn acknowledge(&mut self) {
-        let applied = self.pods.keys().map(|id| self.publisher.applied(*id)).min();
+        let applied = self
+            .pods
+            .keys()
+            .map(|id| self.publisher.last_acked_sequence(*id))
+            .min();
         let is_applied = |sequence: &mut u64| applied.is_none_or(|applied| *sequence <= applied);
         while self.unacknowledged.pop_front_if(is_applied).is_some() {
-            self.outputs.push(Output::Operator(Request::Ack));
+            self.outputs.push(RelayOutput::Operator(Request::Ack));
         }
     }
 }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{Items, Response};
+use crds::feed::{FeedState, Response};
 use crds::v1alpha1::MigrationStep;
 
 /// The UDP port for connectivity probes and hellos. A hello is an empty datagram that announces a
@@ -23,7 +23,7 @@ use crds::v1alpha1::MigrationStep;
 pub const HELLO_PORT: u16 = 10_849;
 
 /// How long an unknown address counts as a group member after it sends an authenticated packet.
-pub const LEARNED_TIMEOUT: Duration = Duration::from_secs(10);
+pub const LEARNED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many times a new pod announces itself to other members before it may start.
 const INITIAL_HELLO_ROUNDS: u8 = 3;
@@ -33,12 +33,12 @@ const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Grace period before a member is removed because the operator's snapshot no longer lists it.
-const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
+const MEMBER_REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A local copy of one group's member list and Services, kept up to date by the operator.
 #[derive(Debug, Default)]
-pub struct Replica {
-    items: Option<Items>,
+pub struct GroupReplica {
+    items: Option<FeedState>,
     /// The scheduled removal time of each member that the operator's snapshot no longer lists.
     retained: BTreeMap<IpAddr, Instant>,
     /// The last known encryption migration step for each of this pod's addresses. Used at startup
@@ -53,7 +53,7 @@ pub struct Replica {
 
 /// The parts of the local group state that an operator update changed.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct ReplicaChanges {
     /// Whether a full resync is needed. If set, ignore the other fields.
     pub everything: bool,
     /// The addresses of members that joined or left the group.
@@ -65,8 +65,8 @@ pub struct Changes {
     pub addresses: bool,
 }
 
-impl Changes {
-    pub fn everything() -> Self {
+impl ReplicaChanges {
+    pub fn new_full_resync() -> Self {
         Self {
             everything: true,
             ..Self::default()
@@ -74,7 +74,7 @@ impl Changes {
     }
 }
 
-impl Replica {
+impl GroupReplica {
     /// Creates an empty replica for a pod with the given IP addresses. `step` is the pod's
     /// encryption migration step until the operator reports one.
     pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
@@ -86,7 +86,7 @@ impl Replica {
 
     /// Applies a message from the operator and returns the changes, if any. The caller must write
     /// the changes to the kernel, then acknowledge the message.
-    pub fn handle(&mut self, response: Response, now: Instant) -> Option<Changes> {
+    pub fn handle_response(&mut self, response: Response, now: Instant) -> Option<ReplicaChanges> {
         let changes = self.apply(response, now)?;
         let items = self.items.as_ref()?;
         for (address, step) in &mut self.own {
@@ -97,7 +97,7 @@ impl Replica {
         Some(changes)
     }
 
-    fn apply(&mut self, response: Response, now: Instant) -> Option<Changes> {
+    fn apply(&mut self, response: Response, now: Instant) -> Option<ReplicaChanges> {
         match response {
             Response::Snapshot(items) => {
                 let old = self.items.take().unwrap_or_default();
@@ -106,13 +106,13 @@ impl Replica {
                 let missing =
                     missing.filter(|it| old.steps.get(it) != Some(&MigrationStep::InboundOnly));
                 self.retained
-                    .extend(missing.map(|address| (*address, now + SNAPSHOT_GRACE)));
+                    .extend(missing.map(|address| (*address, now + MEMBER_REMOVAL_GRACE_PERIOD)));
                 self.items = Some(items);
-                Some(Changes::everything())
+                Some(ReplicaChanges::new_full_resync())
             }
             Response::Update(update) => {
                 self.items.as_mut()?.apply(&update);
-                let mut changes = Changes::default();
+                let mut changes = ReplicaChanges::default();
                 for items in [update.remove, update.add] {
                     changes.addresses |= !(items.nodes.is_empty()
                         && items.service_networks.is_empty()
@@ -135,7 +135,7 @@ impl Replica {
     }
 
     /// Returns the group's members and Services, or `None` before the operator's first snapshot.
-    pub fn items(&self) -> Option<&Items> {
+    pub fn group_state(&self) -> Option<&FeedState> {
         self.items.as_ref()
     }
 
@@ -153,7 +153,7 @@ impl Replica {
 
     /// Returns the encryption migration step for `address`, which may belong to this pod or to
     /// another member.
-    fn step(&self, address: IpAddr) -> Option<MigrationStep> {
+    fn migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
         let known = listed.or(self.own.get(&address)).copied();
         known.or_else(|| {
@@ -164,7 +164,7 @@ impl Replica {
 
     /// Returns the migration step of each member that has not yet reached full encryption
     /// (`Bidirectional`). If a member is in several groups, its most advanced step applies.
-    pub fn steps(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
+    pub fn migrating_members(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
         let addresses = replicas.iter().flat_map(|replica| {
             let listed = replica.items.iter().flat_map(|it| it.steps.keys());
             listed.chain(replica.own.keys()).copied()
@@ -172,7 +172,10 @@ impl Replica {
         let highest = |address| {
             Some((
                 address,
-                replicas.iter().filter_map(|it| it.step(address)).max()?,
+                replicas
+                    .iter()
+                    .filter_map(|it| it.migration_step(address))
+                    .max()?,
             ))
         };
         let steps = addresses.filter_map(highest);
@@ -183,22 +186,22 @@ impl Replica {
 
     /// Returns whether this pod may start. Either all members have acknowledged the new pod, or the
     /// pod has announced itself directly to the rest.
-    pub fn is_admitted(&self) -> bool {
+    pub fn can_pod_start(&self) -> bool {
         self.rounds >= INITIAL_HELLO_ROUNDS
     }
 
     /// Returns whether all members have acknowledged that this pod joined.
-    pub fn is_confirmed(&self) -> bool {
+    pub fn is_known_to_all_members(&self) -> bool {
         self.behind.as_ref().is_some_and(Vec::is_empty)
     }
 
     /// Removes members whose grace period has ended. The period starts when an operator snapshot
     /// omits the member.
-    pub fn expire(&mut self, now: Instant) -> Changes {
+    pub fn expire(&mut self, now: Instant) -> ReplicaChanges {
         let expired = self.retained.extract_if(.., |_, until| *until <= now);
-        Changes {
+        ReplicaChanges {
             members: expired.map(|(address, _)| address).collect(),
-            ..Changes::default()
+            ..ReplicaChanges::default()
         }
     }
 
@@ -209,12 +212,12 @@ impl Replica {
 
     /// Returns the members that are due an announcement datagram (hello) from this pod. Call this
     /// only while the pod can encrypt.
-    pub fn hellos(&mut self, now: Instant) -> Vec<IpAddr> {
+    pub fn poll_hello_recipients(&mut self, now: Instant) -> Vec<IpAddr> {
         if self.next_round.is_none_or(|due| due > now) {
             return Vec::new();
         }
         self.rounds = self.rounds.saturating_add(1);
-        let interval = if self.is_admitted() {
+        let interval = if self.can_pod_start() {
             HELLO_INTERVAL
         } else {
             INITIAL_HELLO_INTERVAL
@@ -225,7 +228,7 @@ impl Replica {
     }
 
     /// Returns when to call [`Self::poll_hello_recipients`] next.
-    pub fn next_hello(&self) -> Option<Instant> {
+    pub fn next_hello_deadline(&self) -> Option<Instant> {
         self.next_round
     }
 }
@@ -238,33 +241,45 @@ mod tests {
 
     const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 1));
 
-    fn apply_snapshot(replica: &mut Replica, members: &[IpAddr], step: Option<MigrationStep>) {
-        let items = Items {
+    fn apply_snapshot(replica: &mut GroupReplica, members: &[IpAddr], step: Option<MigrationStep>) {
+        let items = FeedState {
             members: members.iter().copied().collect(),
             steps: step.map(|it| (OWN, it)).into_iter().collect(),
-            ..Items::default()
+            ..FeedState::default()
         };
-        replica.handle(Response::Snapshot(items), Instant::now());
+        replica.handle_response(Response::Snapshot(items), Instant::now());
     }
 
     #[test]
     fn a_pod_keeps_its_step_while_the_roster_does_not_list_it() {
-        let mut replica = Replica::new(&[OWN], InboundOnly);
+        let mut replica = GroupReplica::new(&[OWN], InboundOnly);
         apply_snapshot(&mut replica, &[], None);
-        assert_eq!(Replica::steps(&[&replica]), [(OWN, InboundOnly)].into());
+        assert_eq!(
+            GroupReplica::migrating_members(&[&replica]),
+            [(OWN, InboundOnly)].into()
+        );
         for step in [Some(InboundOptional), None, Some(InboundOnly)] {
             apply_snapshot(&mut replica, &[OWN], step);
             apply_snapshot(&mut replica, &[], None);
-            assert_eq!(Replica::steps(&[&replica]).remove(&OWN), step);
+            assert_eq!(
+                GroupReplica::migrating_members(&[&replica]).remove(&OWN),
+                step
+            );
         }
     }
 
     #[test]
     fn the_migration_of_one_group_does_not_lower_the_step_in_another() {
-        let (mut migrating, mut complete) = (Replica::default(), Replica::default());
+        let (mut migrating, mut complete) = (GroupReplica::default(), GroupReplica::default());
         apply_snapshot(&mut migrating, &[OWN], Some(InboundOnly));
-        assert_eq!(Replica::steps(&[&migrating, &complete]).len(), 1);
+        assert_eq!(
+            GroupReplica::migrating_members(&[&migrating, &complete]).len(),
+            1
+        );
         apply_snapshot(&mut complete, &[OWN], None);
-        assert_eq!(Replica::steps(&[&migrating, &complete]).len(), 0);
+        assert_eq!(
+            GroupReplica::migrating_members(&[&migrating, &complete]).len(),
+            0
+        );
     }
 }

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{Frontend, Items, Port, Settings};
+use crds::feed::{FeedState, Frontend, PortMapping, SubscriptionSettings};
 use crds::services::{EndpointState, ServiceProtocol};
 
 use crate::ip::Family;
 
 /// A Service address, protocol and port that the pod DNATs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
+pub struct ServiceFrontend {
     pub family: Family,
     /// The Service address, or `None` for any node address (NodePort).
     pub address: Option<IpAddr>,
@@ -24,8 +24,8 @@ pub struct Target {
 /// With an empty endpoint list, the pod rejects connections. With `None`, the node performs the
 /// DNAT instead of the pod.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Change {
-    pub target: Target,
+pub struct DnatChange {
+    pub target: ServiceFrontend,
     pub before: Option<Vec<SocketAddr>>,
     pub after: Option<Vec<SocketAddr>>,
     /// The endpoints that remain valid for existing UDP flows. Flows to other endpoints need a new
@@ -35,10 +35,10 @@ pub struct Change {
 
 /// A pod's current Service DNAT table.
 #[derive(Debug, Default)]
-pub struct Translations {
+pub struct DnatTable {
     /// Per-pod hash seed for selecting the session affinity endpoint.
     seed: String,
-    entries: BTreeMap<Target, Entry>,
+    entries: BTreeMap<ServiceFrontend, Entry>,
 }
 
 #[derive(Debug)]
@@ -52,7 +52,7 @@ struct Entry {
     serving: BTreeSet<SocketAddr>,
 }
 
-impl Translations {
+impl DnatTable {
     pub fn new(seed: String) -> Self {
         Self {
             seed,
@@ -61,7 +61,7 @@ impl Translations {
     }
 
     /// Returns each Service address and port with its DNAT endpoints.
-    pub fn iter(&self) -> impl Iterator<Item = (Target, &[SocketAddr])> {
+    pub fn iter(&self) -> impl Iterator<Item = (ServiceFrontend, &[SocketAddr])> {
         let entries = self.entries.iter();
         entries.map(|(target, entry)| (*target, entry.slots.as_slice()))
     }
@@ -74,7 +74,7 @@ impl Translations {
         nodes: &BTreeSet<IpAddr>,
     ) -> Option<&[SocketAddr]> {
         let find = |at| {
-            self.entries.get(&Target {
+            self.entries.get(&ServiceFrontend {
                 family: Family::from_address(address.ip()),
                 address: at,
                 protocol: ServiceProtocol::Tcp,
@@ -91,21 +91,21 @@ impl Translations {
     /// If several Service ports share an address, protocol and port number, the first one wins.
     pub fn update(
         &mut self,
-        sources: &[&Items],
-        settings: &Settings,
+        sources: &[&FeedState],
+        settings: &SubscriptionSettings,
         has_changed: impl Fn(&str) -> bool,
-    ) -> Vec<Change> {
+    ) -> Vec<DnatChange> {
         let mut desired = BTreeMap::new();
         for (key, port) in sources.iter().flat_map(|items| &items.ports) {
-            for (target, frontend) in targets(port, settings) {
+            for (target, frontend) in dnat_frontends(port, settings) {
                 desired.entry(target).or_insert((key, port, frontend));
             }
         }
         let removed = self
             .entries
             .extract_if(.., |it, _| !desired.contains_key(it));
-        let mut changes: Vec<Change> = removed
-            .map(|(target, entry)| Change {
+        let mut changes: Vec<DnatChange> = removed
+            .map(|(target, entry)| DnatChange {
                 target,
                 before: Some(entry.slots),
                 after: None,
@@ -136,7 +136,7 @@ impl Translations {
             };
             let before = self.entries.insert(target, entry).map(|old| old.slots);
             if before.as_ref() != Some(&slots) || keep_flows.is_some() {
-                changes.push(Change {
+                changes.push(DnatChange {
                     target,
                     before,
                     after: Some(slots),
@@ -161,10 +161,10 @@ impl Translations {
 }
 
 /// Returns the frontends of a Service port that need a DNAT entry in this pod.
-fn targets<'a>(
-    port: &'a Port,
-    settings: &'a Settings,
-) -> impl Iterator<Item = (Target, &'a Frontend)> {
+fn dnat_frontends<'a>(
+    port: &'a PortMapping,
+    settings: &'a SubscriptionSettings,
+) -> impl Iterator<Item = (ServiceFrontend, &'a Frontend)> {
     let own = || {
         let all = port.frontends.iter();
         all.filter(|it| {
@@ -185,7 +185,7 @@ fn targets<'a>(
             };
             let families = [Family::V4, Family::V6].into_iter().filter(has_family);
             families.map(move |family| {
-                let target = Target {
+                let target = ServiceFrontend {
                     family,
                     address: frontend.address,
                     protocol: frontend.protocol,
@@ -199,10 +199,10 @@ fn targets<'a>(
 /// Selects two sets of endpoints: one for new connections and one for existing UDP flows.
 /// Terminating endpoints get new connections only if no endpoint is ready.
 fn select_endpoints(
-    target: Target,
-    port: &Port,
+    target: ServiceFrontend,
+    port: &PortMapping,
     frontend: &Frontend,
-    settings: &Settings,
+    settings: &SubscriptionSettings,
 ) -> (BTreeSet<SocketAddr>, BTreeSet<SocketAddr>) {
     let mut candidates =
         port.endpoints_for(frontend.local, &settings.node, settings.zone.as_deref());

@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::feed::{Flow, Problem, Report};
+use crds::feed::{Flow, MigrationProblem, Report};
 use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
 /// Maximum age of an unexpected plaintext packet, in seconds, for it to be reported as a problem.
 /// Applies to traffic between members that should already encrypt.
-const UNENCRYPTED_REPORT_SECS: u32 = 2;
+const UNENCRYPTED_REPORT_WINDOW_SECS: u32 = 2;
 
 /// Counts the probes that each peer has not answered.
 #[derive(Debug, Default)]
-pub struct Probes {
+pub struct ProbeTracker {
     peers: BTreeMap<IpAddr, Peer>,
     step: MigrationStep,
     rounds: u32,
@@ -27,7 +27,7 @@ struct Peer {
     outstanding: u32,
 }
 
-impl Probes {
+impl ProbeTracker {
     /// Records that the pod sends a probe to each of `peers`.
     pub fn start_round(&mut self, peers: &BTreeSet<IpAddr>) {
         self.peers.retain(|address, _| peers.contains(address));
@@ -53,14 +53,14 @@ impl Probes {
     }
 
     /// Adds the probe results to `report`.
-    pub fn add_to(&self, report: &mut Report) {
+    pub fn add_to_report(&self, report: &mut Report) {
         report.probe_rounds = self.rounds;
         for (address, peer) in &self.peers {
             let missed = peer.outstanding.saturating_sub(1);
             if missed > 0 || !peer.has_responded {
                 report
                     .problems
-                    .push((*address, Problem::Unanswered(missed)));
+                    .push((*address, MigrationProblem::Unanswered(missed)));
             }
         }
     }
@@ -71,37 +71,41 @@ impl Probes {
 /// `recorded` lists each flow with its idle time in seconds. `step_for_peer` maps a peer address to
 /// the encryption migration step for that peer. It returns `None` if the peer is not a group
 /// member.
-pub fn add_flows(
+pub fn report_unencrypted_flows(
     report: &mut Report,
     mut recorded: Vec<(Flow, u32)>,
-    step_with: impl Fn(IpAddr) -> Option<MigrationStep>,
+    step_for_peer: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
     // Keep only the most recent entry for each flow. The kernel adds another entry when a flow's
     // reason for being unencrypted changes.
     let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
     recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
     recorded.dedup_by_key(|(flow, _)| key(flow));
-    recorded.retain_mut(|(flow, idle)| match (flow.reason, step_with(flow.peer)) {
-        (ExposureReason::Outsider, None)
-            if report.denies_outsiders && flow.direction == FlowDirection::Inbound =>
-        {
-            flow.reason = ExposureReason::Refused;
-            true
-        }
-        (ExposureReason::Outsider, step) => step.is_none(),
-        (ExposureReason::Migrating, Some(MigrationStep::InboundOptional))
-            if *idle < UNENCRYPTED_REPORT_SECS =>
-        {
-            report.problems.push((flow.peer, Problem::Unencrypted));
-            true
-        }
-        (ExposureReason::Migrating, step) => step == Some(MigrationStep::InboundOnly),
-        _ => true,
-    });
+    recorded.retain_mut(
+        |(flow, idle)| match (flow.reason, step_for_peer(flow.peer)) {
+            (ExposureReason::Outsider, None)
+                if report.denies_outsiders && flow.direction == FlowDirection::Inbound =>
+            {
+                flow.reason = ExposureReason::Refused;
+                true
+            }
+            (ExposureReason::Outsider, step) => step.is_none(),
+            (ExposureReason::Migrating, Some(MigrationStep::InboundOptional))
+                if *idle < UNENCRYPTED_REPORT_WINDOW_SECS =>
+            {
+                report
+                    .problems
+                    .push((flow.peer, MigrationProblem::Unencrypted));
+                true
+            }
+            (ExposureReason::Migrating, step) => step == Some(MigrationStep::InboundOnly),
+            _ => true,
+        },
+    );
     recorded.sort_by_key(|(flow, idle)| (flow.reason, flow.direction, *idle));
-    let omitted = recorded.len().saturating_sub(Report::MAX_ITEMS);
+    let omitted = recorded.len().saturating_sub(Report::MAX_LIST_LEN);
     report.omitted_flows = u32::try_from(omitted).unwrap_or(u32::MAX);
-    recorded.truncate(Report::MAX_ITEMS);
+    recorded.truncate(Report::MAX_LIST_LEN);
     recorded.sort_unstable();
     report.flows = recorded;
 }
@@ -128,7 +132,7 @@ mod tests {
 
     #[test]
     fn reports_peer_while_probes_are_unanswered() {
-        let mut probes = Probes::default();
+        let mut probes = ProbeTracker::default();
         for (answers, expected) in [
             (false, Some(0)),
             (true, Some(1)),
@@ -138,10 +142,10 @@ mod tests {
         ] {
             let mut report = Report::default();
             probes.start_round(&[PEER].into());
-            probes.add_to(&mut report);
+            probes.add_to_report(&mut report);
             assert_eq!(
                 report.problems.pop(),
-                expected.map(|it| (PEER, Problem::Unanswered(it)))
+                expected.map(|it| (PEER, MigrationProblem::Unanswered(it)))
             );
             if answers {
                 probes.handle_response(PEER);
@@ -163,7 +167,7 @@ mod tests {
             let flows = recorded
                 .iter()
                 .map(|(reason, idle)| (flow(*reason, 80), *idle));
-            add_flows(&mut report, flows.collect(), |_| step);
+            report_unencrypted_flows(&mut report, flows.collect(), |_| step);
             let reasons: Vec<_> = report.flows.iter().map(|(it, _)| it.reason).collect();
             assert_eq!(
                 (&reasons[..], report.problems.len()),
@@ -177,7 +181,7 @@ mod tests {
     fn a_full_report_keeps_outsiders_and_fits_into_a_request() {
         let mut report = Report::default();
         let flows = (60_000..60_099).map(|port| (flow(Exception, port), 1000));
-        add_flows(
+        report_unencrypted_flows(
             &mut report,
             flows.chain([(flow(Outsider, 80), 3000)]).collect(),
             |_| None,
@@ -186,11 +190,11 @@ mod tests {
             (report.flows[0].0.reason, report.omitted_flows),
             (Outsider, 36)
         );
-        let problem = Problem::NotAdopted {
+        let problem = MigrationProblem::NotAdopted {
             port: u16::MAX,
             service: (PEER, u16::MAX).into(),
         };
-        report.problems = vec![(PEER, problem); Report::MAX_ITEMS];
+        report.problems = vec![(PEER, problem); Report::MAX_LIST_LEN];
         assert!((encode(&Request::Report(report)).len() as u64) < MAX_REQUEST_BYTES);
     }
 }

@@ -47,7 +47,7 @@ pub fn fold(sum: u64) -> u16 {
 /// Returns the pseudo-header sum. `addresses` holds the source and destination address as they
 /// appear in the IP header.
 #[inline]
-pub fn pseudo_header(addresses: &[u8], protocol: u8, length: usize) -> u64 {
+pub fn pseudo_header_sum(addresses: &[u8], protocol: u8, length: usize) -> u64 {
     // Sum the length as two 16-bit words, because it can exceed 65,535.
     let length = length as u32;
     sum(addresses)

@@ -11,7 +11,7 @@ const ECN_CE: u8 = 0b11;
 /// Combines the inner and outer ECN fields on decapsulation. Returns `None` if the packet must be
 /// dropped (RFC 6040 §4.2 figure 4).
 #[inline]
-pub const fn combine(inner: u8, outer: u8) -> Option<u8> {
+pub const fn combine_ecn(inner: u8, outer: u8) -> Option<u8> {
     match (inner & 0b11, outer & 0b11) {
         (NOT_ECT, ECN_CE) => None,
         (NOT_ECT, _) => Some(NOT_ECT),
@@ -65,7 +65,7 @@ mod tests {
         for (inner, row) in DECAPSULATION_TABLE {
             for (outer, expected) in [0b00, 0b10, 0b01, 0b11].into_iter().zip(row) {
                 assert_eq!(
-                    combine(inner, outer),
+                    combine_ecn(inner, outer),
                     expected,
                     "inner {inner:02b} outer {outer:02b}"
                 );

@@ -46,9 +46,13 @@ impl Flow {
     /// Returns a non-cryptographic hash of the flow, for caches and load distribution.
     #[inline]
     pub fn hash(&self) -> u64 {
-        const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+        const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut state = 0u64;
-        let mut mix = |value: u64| state = (state ^ value).wrapping_mul(MULTIPLIER).rotate_left(29);
+        let mut mix = |value: u64| {
+            state = (state ^ value)
+                .wrapping_mul(HASH_MULTIPLIER)
+                .rotate_left(29)
+        };
         mix(self.source as u64);
         mix((self.source >> 64) as u64);
         mix(self.destination as u64);
@@ -58,6 +62,6 @@ impl Flow {
             | u64::from(self.protocol) << 8
             | u64::from(self.has_ports) << 1
             | u64::from(self.later_fragment));
-        (state ^ (state >> 32)).wrapping_mul(MULTIPLIER)
+        (state ^ (state >> 32)).wrapping_mul(HASH_MULTIPLIER)
     }
 }

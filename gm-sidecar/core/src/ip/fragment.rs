@@ -4,7 +4,7 @@
 //! the pieces of one ESP packet could reach different members.
 
 use super::checksum;
-use super::header::{Header, IPV4_HEADER_LEN, Malformed};
+use super::header::{Header, IPV4_HEADER_LEN, MalformedPacket};
 
 const MORE_FRAGMENTS: u16 = 0x2000;
 const OFFSET_MASK: u16 = 0x1fff;
@@ -26,22 +26,22 @@ pub struct Fragments<'a> {
 impl<'a> Fragments<'a> {
     /// Splits an IPv4 packet into fragments of at most `mtu` bytes. Fails if the packet is
     /// malformed or has DF set, or if `mtu` leaves no space for payload.
-    pub fn new(packet: &'a [u8], header: &Header, mtu: usize) -> Result<Self, Malformed> {
+    pub fn new(packet: &'a [u8], header: &Header, mtu: usize) -> Result<Self, MalformedPacket> {
         let length = header.header_length;
         if header.dont_fragment || !(IPV4_HEADER_LEN..=60).contains(&length) {
-            return Err(Malformed);
+            return Err(MalformedPacket);
         }
-        let packet = packet.get(..header.total_length).ok_or(Malformed)?;
+        let packet = packet.get(..header.total_length).ok_or(MalformedPacket)?;
         let mut later = [0; 60];
         later[..IPV4_HEADER_LEN].copy_from_slice(&packet[..IPV4_HEADER_LEN]);
-        let options = packet.get(IPV4_HEADER_LEN..length).ok_or(Malformed)?;
+        let options = packet.get(IPV4_HEADER_LEN..length).ok_or(MalformedPacket)?;
         let later_length = IPV4_HEADER_LEN + copy_options(options, &mut later[IPV4_HEADER_LEN..])?;
         later[0] = 0x40 | (later_length / 4) as u8;
         let round_down_to_8 = |space: usize| space / 8 * 8;
         let first_payload = round_down_to_8(mtu.saturating_sub(length));
         let later_payload = round_down_to_8(mtu.saturating_sub(later_length));
         if first_payload == 0 || later_payload == 0 {
-            return Err(Malformed);
+            return Err(MalformedPacket);
         }
         Ok(Self {
             packet,
@@ -125,22 +125,22 @@ impl<'a> Fragments<'a> {
 
 /// Writes the IPv4 options that every fragment must repeat. Returns the number of bytes written to
 /// `out`, rounded up to a multiple of 4.
-fn copy_options(options: &[u8], out: &mut [u8]) -> Result<usize, Malformed> {
+fn copy_options(options: &[u8], out: &mut [u8]) -> Result<usize, MalformedPacket> {
     let mut from = 0;
     let mut to = 0;
     while let Some(&kind) = options.get(from) {
         let length = match kind {
             0 => break,
             1 => 1,
-            _ => usize::from(*options.get(from + 1).ok_or(Malformed)?),
+            _ => usize::from(*options.get(from + 1).ok_or(MalformedPacket)?),
         };
         let option = options
             .get(from..from + length)
             .filter(|_| length > 0)
-            .ok_or(Malformed)?;
+            .ok_or(MalformedPacket)?;
         if kind & OPTION_COPIED != 0 {
             out.get_mut(to..to + length)
-                .ok_or(Malformed)?
+                .ok_or(MalformedPacket)?
                 .copy_from_slice(option);
             to += length;
         }

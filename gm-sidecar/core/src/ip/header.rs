@@ -43,24 +43,24 @@ pub enum Fragment {
 /// Error for a malformed or unsupported IP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a well-formed IP packet")]
-pub struct Malformed;
+pub struct MalformedPacket;
 
 /// Length of an IPv4 header without options.
 pub const IPV4_HEADER_LEN: usize = 20;
 /// Length of an IPv6 header without extension headers.
 pub const IPV6_HEADER_LEN: usize = 40;
 /// Maximum number of IPv6 extension headers. Packets with more are rejected.
-const MAX_EXTENSIONS: usize = 8;
+const MAX_EXTENSION_HEADERS: usize = 8;
 
 impl Header {
     /// Parses the IP header of `packet`. Trailing padding is allowed. Fails if the packet is
     /// truncated, has inconsistent lengths, or has too many extension headers.
     #[inline]
-    pub fn parse(packet: &[u8]) -> Result<Self, Malformed> {
+    pub fn parse(packet: &[u8]) -> Result<Self, MalformedPacket> {
         match packet.first().map(|first| first >> 4) {
             Some(4) => parse_v4(packet),
             Some(6) => parse_v6(packet),
-            _ => Err(Malformed),
+            _ => Err(MalformedPacket),
         }
     }
 
@@ -76,7 +76,7 @@ pub(crate) fn read_u16(packet: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
 }
 
-fn ports(protocol: u8, fragment: Fragment, packet: &[u8], at: usize) -> Option<(u16, u16)> {
+fn parse_ports(protocol: u8, fragment: Fragment, packet: &[u8], at: usize) -> Option<(u16, u16)> {
     const DCCP: u8 = 33;
     const UDP_LITE: u8 = 136;
     match (fragment, protocol) {
@@ -88,15 +88,15 @@ fn ports(protocol: u8, fragment: Fragment, packet: &[u8], at: usize) -> Option<(
     }
 }
 
-fn parse_v4(packet: &[u8]) -> Result<Header, Malformed> {
-    let fixed: &[u8; IPV4_HEADER_LEN] = packet.first_chunk().ok_or(Malformed)?;
+fn parse_v4(packet: &[u8]) -> Result<Header, MalformedPacket> {
+    let fixed: &[u8; IPV4_HEADER_LEN] = packet.first_chunk().ok_or(MalformedPacket)?;
     let header_length = usize::from(fixed[0] & 0x0f) * 4;
     let total_length = usize::from(u16::from_be_bytes([fixed[2], fixed[3]]));
     if header_length < IPV4_HEADER_LEN
         || total_length < header_length
         || total_length > packet.len()
     {
-        return Err(Malformed);
+        return Err(MalformedPacket);
     }
     let packet = &packet[..total_length];
     let flags = u16::from_be_bytes([fixed[6], fixed[7]]);
@@ -117,30 +117,30 @@ fn parse_v4(packet: &[u8]) -> Result<Header, Malformed> {
         total_length,
         fragment,
         dont_fragment: flags & 0x4000 != 0,
-        ports: ports(protocol, fragment, packet, header_length),
+        ports: parse_ports(protocol, fragment, packet, header_length),
     })
 }
 
-fn parse_v6(packet: &[u8]) -> Result<Header, Malformed> {
-    const HOP_BY_HOP: u8 = 0;
-    const ROUTING: u8 = 43;
-    const FRAGMENT: u8 = 44;
-    const DESTINATION_OPTIONS: u8 = 60;
+fn parse_v6(packet: &[u8]) -> Result<Header, MalformedPacket> {
+    const NEXT_HEADER_HOP_BY_HOP: u8 = 0;
+    const NEXT_HEADER_ROUTING: u8 = 43;
+    const NEXT_HEADER_FRAGMENT: u8 = 44;
+    const NEXT_HEADER_DESTINATION_OPTIONS: u8 = 60;
 
-    let fixed: &[u8; IPV6_HEADER_LEN] = packet.first_chunk().ok_or(Malformed)?;
+    let fixed: &[u8; IPV6_HEADER_LEN] = packet.first_chunk().ok_or(MalformedPacket)?;
     let total_length = IPV6_HEADER_LEN + usize::from(u16::from_be_bytes([fixed[4], fixed[5]]));
-    let packet = packet.get(..total_length).ok_or(Malformed)?;
+    let packet = packet.get(..total_length).ok_or(MalformedPacket)?;
     let mut protocol = fixed[6];
     let mut at = IPV6_HEADER_LEN;
     let mut fragment = Fragment::Whole;
     let mut extensions = 0;
     while fragment != Fragment::Later {
         let length = match protocol {
-            HOP_BY_HOP | ROUTING | DESTINATION_OPTIONS => {
-                8 + 8 * usize::from(*packet.get(at + 1).ok_or(Malformed)?)
+            NEXT_HEADER_HOP_BY_HOP | NEXT_HEADER_ROUTING | NEXT_HEADER_DESTINATION_OPTIONS => {
+                8 + 8 * usize::from(*packet.get(at + 1).ok_or(MalformedPacket)?)
             }
-            FRAGMENT => {
-                let offset = read_u16(packet, at + 2).ok_or(Malformed)?;
+            NEXT_HEADER_FRAGMENT => {
+                let offset = read_u16(packet, at + 2).ok_or(MalformedPacket)?;
                 fragment = match (offset & 0xfff8, offset & 1) {
                     (0, 0) => fragment,
                     (0, _) => Fragment::First,
@@ -151,8 +151,8 @@ fn parse_v6(packet: &[u8]) -> Result<Header, Malformed> {
             _ => break,
         };
         extensions += 1;
-        if at + length > packet.len() || extensions > MAX_EXTENSIONS {
-            return Err(Malformed);
+        if at + length > packet.len() || extensions > MAX_EXTENSION_HEADERS {
+            return Err(MalformedPacket);
         }
         protocol = packet[at];
         at += length;
@@ -173,7 +173,7 @@ fn parse_v6(packet: &[u8]) -> Result<Header, Malformed> {
         total_length,
         fragment,
         dont_fragment: true,
-        ports: ports(protocol, fragment, packet, at),
+        ports: parse_ports(protocol, fragment, packet, at),
     })
 }
 

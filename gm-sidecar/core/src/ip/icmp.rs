@@ -8,8 +8,8 @@ use crate::ip::Family;
 
 /// Maximum length of an ICMP error: the IPv6 minimum MTU. IPv4 errors are limited to 576 bytes
 /// (RFC 1812 §4.3.2.3).
-pub const MAX_LENGTH: usize = 1280;
-const MAX_LENGTH_V4: usize = 576;
+pub const MAX_ERROR_LEN: usize = 1280;
+const MAX_ERROR_LEN_V4: usize = 576;
 const ICMP_HEADER_LEN: usize = 8;
 
 /// Writes an ICMP "packet too big" error in reply to `packet`. The error advertises `mtu`. Returns
@@ -20,11 +20,11 @@ const ICMP_HEADER_LEN: usize = 8;
 ///
 /// The error appears to come from the original destination, because the tunnel has no router
 /// address of its own.
-pub fn write_too_big(
+pub fn write_packet_too_big(
     packet: &[u8],
     header: &Header,
     mtu: usize,
-    out: &mut [u8; MAX_LENGTH],
+    out: &mut [u8; MAX_ERROR_LEN],
 ) -> Option<usize> {
     let is_error = match (header.protocol, packet.get(header.header_length)) {
         (protocol::ICMP, Some(kind)) => !matches!(kind, 0 | 8 | 13 | 14),
@@ -36,15 +36,19 @@ pub fn write_too_big(
     }
     match header.family {
         Family::V4 if header.is_multicast() => None,
-        Family::V4 => too_big_v4(packet, mtu, out),
-        Family::V6 => too_big_v6(packet, header, mtu, out),
+        Family::V4 => write_packet_too_big_v4(packet, mtu, out),
+        Family::V6 => write_packet_too_big_v6(packet, header, mtu, out),
     }
 }
 
-fn too_big_v4(packet: &[u8], mtu: usize, out: &mut [u8; MAX_LENGTH]) -> Option<usize> {
+fn write_packet_too_big_v4(
+    packet: &[u8],
+    mtu: usize,
+    out: &mut [u8; MAX_ERROR_LEN],
+) -> Option<usize> {
     let quoted = packet
         .len()
-        .min(MAX_LENGTH_V4 - IPV4_HEADER_LEN - ICMP_HEADER_LEN);
+        .min(MAX_ERROR_LEN_V4 - IPV4_HEADER_LEN - ICMP_HEADER_LEN);
     let length = IPV4_HEADER_LEN + ICMP_HEADER_LEN + quoted;
     let (head, body) = out[..length].split_at_mut(IPV4_HEADER_LEN);
     head.copy_from_slice(&[
@@ -83,15 +87,15 @@ fn too_big_v4(packet: &[u8], mtu: usize, out: &mut [u8; MAX_LENGTH]) -> Option<u
     Some(length)
 }
 
-fn too_big_v6(
+fn write_packet_too_big_v6(
     packet: &[u8],
     header: &Header,
     mtu: usize,
-    out: &mut [u8; MAX_LENGTH],
+    out: &mut [u8; MAX_ERROR_LEN],
 ) -> Option<usize> {
     let quoted = packet
         .len()
-        .min(MAX_LENGTH - IPV6_HEADER_LEN - ICMP_HEADER_LEN);
+        .min(MAX_ERROR_LEN - IPV6_HEADER_LEN - ICMP_HEADER_LEN);
     let length = IPV6_HEADER_LEN + ICMP_HEADER_LEN + quoted;
     let (head, body) = out[..length].split_at_mut(IPV6_HEADER_LEN);
     head[..8].copy_from_slice(&[0x60, 0, 0, 0, 0, 0, protocol::ICMPV6, 64]);
@@ -107,7 +111,7 @@ fn too_big_v6(
     body[..4].copy_from_slice(&[2, 0, 0, 0]);
     body[4..8].copy_from_slice(&u32::try_from(mtu).unwrap_or(u32::MAX).to_be_bytes());
     body[ICMP_HEADER_LEN..].copy_from_slice(packet.get(..quoted)?);
-    let pseudo = checksum::pseudo_header(&head[8..40], protocol::ICMPV6, body.len());
+    let pseudo = checksum::pseudo_header_sum(&head[8..40], protocol::ICMPV6, body.len());
     let sum = checksum::finish(pseudo + checksum::sum(body));
     body[2..4].copy_from_slice(&sum);
     Some(length)
@@ -122,8 +126,8 @@ mod tests {
         let mut packet = hex::decode("450007d012344000401100000a0000010a000002").expect("hex");
         packet.resize(2000, 7);
         let header = Header::parse(&packet).expect("well formed");
-        let mut out = [0; MAX_LENGTH];
-        let length = write_too_big(&packet, &header, 1400, &mut out).expect("an ICMP error");
+        let mut out = [0; MAX_ERROR_LEN];
+        let length = write_packet_too_big(&packet, &header, 1400, &mut out).expect("an ICMP error");
         let response = &out[..length];
         let read = Header::parse(response).expect("well formed");
         assert_eq!(
@@ -148,11 +152,14 @@ mod tests {
         packet.extend([0xfc; 16]);
         packet.resize(2000, 7);
         let header = Header::parse(&packet).expect("well formed");
-        let mut out = [0; MAX_LENGTH];
-        assert_eq!(write_too_big(&packet, &header, 1400, &mut out), Some(1280));
+        let mut out = [0; MAX_ERROR_LEN];
+        assert_eq!(
+            write_packet_too_big(&packet, &header, 1400, &mut out),
+            Some(1280)
+        );
         assert_eq!(out[40..48].first_chunk(), Some(&[2u8, 0]));
         assert_eq!(out[44..48], 1400u32.to_be_bytes());
-        let pseudo = checksum::pseudo_header(&out[8..40], 58, 1240);
+        let pseudo = checksum::pseudo_header_sum(&out[8..40], 58, 1240);
         assert_eq!(checksum::fold(pseudo + checksum::sum(&out[40..])), 0xffff);
     }
 
@@ -160,9 +167,9 @@ mod tests {
     fn no_icmp_error_for_errors_fragments_or_multicast() {
         let mut packet = hex::decode("4500003c12344000400100000a0000010a000002").expect("hex");
         packet.resize(60, 3); // ICMP type 3
-        let mut out = [0; MAX_LENGTH];
+        let mut out = [0; MAX_ERROR_LEN];
         let response = |packet: &[u8], out: &mut _| {
-            write_too_big(packet, &Header::parse(packet).expect("ip"), 40, out)
+            write_packet_too_big(packet, &Header::parse(packet).expect("ip"), 40, out)
         };
         assert_eq!(response(&packet, &mut out), None);
         packet[20] = 8; // echo

@@ -11,7 +11,7 @@ const OPTION_NOP: u8 = 1;
 const OPTION_MSS: u8 = 2;
 /// The option kind of the TCP Authentication Option (RFC 5925). Its MAC covers other TCP options,
 /// including the MSS.
-const OPTION_AUTHENTICATION: u8 = 29;
+const OPTION_TCP_AO: u8 = 29;
 /// Length of the TCP timestamp option, which every segment of a bulk flow carries.
 const TIMESTAMP_OPTION_LEN: u16 = 12;
 /// Alignment of a full TCP segment's payload size, in bytes. The MSS is rounded down to match.
@@ -61,7 +61,7 @@ pub fn clamp(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
         }
         match transport[at] {
             OPTION_MSS if length == 4 => segment_size = segment_size.or(Some(at + 2)),
-            OPTION_AUTHENTICATION => authenticated = true,
+            OPTION_TCP_AO => authenticated = true,
             _ => {}
         }
         at += length;
@@ -115,14 +115,14 @@ mod tests {
         packet.extend(options);
         let length = packet.len() as u16;
         packet[2..4].copy_from_slice(&length.to_be_bytes());
-        let pseudo = checksum::pseudo_header(&packet[12..20], 6, packet.len() - 20);
+        let pseudo = checksum::pseudo_header_sum(&packet[12..20], 6, packet.len() - 20);
         let sum = checksum::finish(pseudo + checksum::sum(&packet[20..]));
         packet[36..38].copy_from_slice(&sum);
         packet
     }
 
     fn has_valid_checksum(packet: &[u8]) -> bool {
-        let pseudo = checksum::pseudo_header(&packet[12..20], 6, packet.len() - 20);
+        let pseudo = checksum::pseudo_header_sum(&packet[12..20], 6, packet.len() - 20);
         checksum::fold(pseudo + checksum::sum(&packet[20..])) == 0xffff
     }
 
@@ -166,7 +166,7 @@ mod tests {
         let [announced, rounded] =
             [1386_u16, 1380].map(|size| [[2, 4], size.to_be_bytes()].concat());
         assert_eq!(clamp_options(&announced, 1426), (true, rounded));
-        let authenticated = [&announced[..], &[OPTION_AUTHENTICATION, 4, 0, 0]].concat();
+        let authenticated = [&announced[..], &[OPTION_TCP_AO, 4, 0, 0]].concat();
         assert!(!clamp_options(&authenticated, 1426).0);
         assert!(
             !clamp_options(&[2, 4, 0x02, 0x18], 1426).0,

@@ -3,7 +3,7 @@
 //! Each segment is written directly into the caller's encryption buffer, so it is copied only once.
 
 use super::checksum;
-use super::header::{Fragment, Header, Malformed};
+use super::header::{Fragment, Header, MalformedPacket};
 use super::protocol;
 use super::virtio::{Segmentation, VirtioHeader};
 use crate::ip::Family;
@@ -36,26 +36,26 @@ impl<'a> Segments<'a> {
         header: &Header,
         virtio: &VirtioHeader,
         mtu: usize,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, MalformedPacket> {
         let transport = header.header_length;
         let (tcp, family) = match virtio.segmentation {
             Segmentation::TcpV4 => (true, Family::V4),
             Segmentation::TcpV6 => (true, Family::V6),
             Segmentation::Udp => (false, header.family),
-            Segmentation::None => return Err(Malformed),
+            Segmentation::None => return Err(MalformedPacket),
         };
         let expected = if tcp { protocol::TCP } else { protocol::UDP };
         if family != header.family
             || header.protocol != expected
             || header.total_length != packet.len()
         {
-            return Err(Malformed);
+            return Err(MalformedPacket);
         }
-        let rest = packet.get(transport..).ok_or(Malformed)?;
+        let rest = packet.get(transport..).ok_or(MalformedPacket)?;
         let transport_length = if tcp {
-            let length = usize::from(rest.get(12).ok_or(Malformed)? >> 4) * 4;
+            let length = usize::from(rest.get(12).ok_or(MalformedPacket)? >> 4) * 4;
             if length < TCP_HEADER_LEN {
-                return Err(Malformed);
+                return Err(MalformedPacket);
             }
             length
         } else {
@@ -67,7 +67,7 @@ impl<'a> Segments<'a> {
             payload_per_segment = payload_per_segment.min(mtu.saturating_sub(headers));
         }
         if packet.len() <= headers || payload_per_segment == 0 {
-            return Err(Malformed);
+            return Err(MalformedPacket);
         }
         Ok(Self {
             packet,
@@ -94,7 +94,7 @@ impl<'a> Segments<'a> {
         let virtio = VirtioHeader {
             segmentation,
             segment_size: u16::MAX,
-            ..VirtioHeader::PLAIN
+            ..VirtioHeader::NO_OFFLOAD
         };
         let segments = Self::new(packet, header, &virtio, mtu).ok()?;
         let addresses = match header.family {
@@ -103,9 +103,9 @@ impl<'a> Segments<'a> {
         };
         let transport = packet.get(header.header_length..)?;
         let options = packet.get(header.header_length + TCP_HEADER_LEN..segments.headers)?;
-        let pseudo = checksum::pseudo_header(addresses, protocol::TCP, transport.len());
+        let pseudo = checksum::pseudo_header_sum(addresses, protocol::TCP, transport.len());
         let checksum_ok = checksum::fold(pseudo + checksum::sum(transport)) == u16::MAX;
-        (checksum_ok && !is_signed(options)).then_some(segments)
+        (checksum_ok && !has_tcp_auth_option(options)).then_some(segments)
     }
 
     /// Returns the number of segments, which is at least 1.
@@ -172,7 +172,7 @@ impl<'a> Segments<'a> {
         };
         transport[checksum_at..checksum_at + 2].fill(0);
         let mut sum = checksum::finish(
-            checksum::pseudo_header(pseudo, number, transport_length)
+            checksum::pseudo_header_sum(pseudo, number, transport_length)
                 + checksum::sum(transport)
                 + checksum::sum(payload),
         );
@@ -185,16 +185,16 @@ impl<'a> Segments<'a> {
 
 /// Returns whether the TCP options include TCP-MD5 or TCP-AO. Also returns true for malformed
 /// options.
-fn is_signed(mut options: &[u8]) -> bool {
-    const END: u8 = 0;
-    const NOP: u8 = 1;
-    const MD5: u8 = 19;
-    const TCP_AO: u8 = 29;
+fn has_tcp_auth_option(mut options: &[u8]) -> bool {
+    const OPTION_END: u8 = 0;
+    const OPTION_NOP: u8 = 1;
+    const OPTION_TCP_MD5: u8 = 19;
+    const OPTION_TCP_AO: u8 = 29;
     while let Some((&kind, rest)) = options.split_first() {
         options = match kind {
-            END => return false,
-            NOP => rest,
-            MD5 | TCP_AO => return true,
+            OPTION_END => return false,
+            OPTION_NOP => rest,
+            OPTION_TCP_MD5 | OPTION_TCP_AO => return true,
             _ => match rest
                 .first()
                 .and_then(|length| options.get(usize::from(*length)..))
@@ -209,14 +209,14 @@ fn is_signed(mut options: &[u8]) -> bool {
 
 /// Completes the offloaded transport checksum of a non-GSO packet. Fails if the offsets in the
 /// virtio header are out of bounds.
-pub fn complete_checksum(packet: &mut [u8], virtio: &VirtioHeader) -> Result<(), Malformed> {
+pub fn complete_checksum(packet: &mut [u8], virtio: &VirtioHeader) -> Result<(), MalformedPacket> {
     if !virtio.needs_checksum {
         return Ok(());
     }
     let start = usize::from(virtio.checksum_start);
     let at = start + usize::from(virtio.checksum_offset);
     if start < 20 || at + 2 > packet.len() {
-        return Err(Malformed);
+        return Err(MalformedPacket);
     }
     let mut sum = checksum::finish(checksum::sum(&packet[start..]));
     if sum == [0, 0] && usize::from(virtio.checksum_offset) == UDP_CHECKSUM_OFFSET {

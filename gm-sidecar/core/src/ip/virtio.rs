@@ -40,7 +40,7 @@ pub struct VirtioHeader {
 
 impl VirtioHeader {
     /// The header for a non-GSO packet with a complete checksum.
-    pub const PLAIN: Self = Self {
+    pub const NO_OFFLOAD: Self = Self {
         needs_checksum: false,
         segmentation: Segmentation::None,
         header_length: 0,
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(VirtioHeader::parse(&header.write()), Some(header));
         assert_eq!(
             VirtioHeader::parse(&[0; HEADER_LEN]),
-            Some(VirtioHeader::PLAIN)
+            Some(VirtioHeader::NO_OFFLOAD)
         );
         assert_eq!(
             VirtioHeader::parse(&[0, 3, 0, 0, 0, 0, 0, 0, 0, 0]),

@@ -13,8 +13,8 @@
 use std::time::{Duration, Instant};
 
 use crate::ip::Family;
-use crate::member::pseudotime::Correction;
-use crate::member::traffic_plan::{Origin, PlanEntry, Treatment};
+use crate::member::pseudotime::ClockCorrection;
+use crate::member::traffic_plan::{FlowAction, Origin, PlanEntry};
 use crate::spd::{Action, Rule, Selector};
 
 /// Grace period after switching to a new access list. During this time, packets that match the old
@@ -23,7 +23,7 @@ const SWITCHOVER_GRACE: Duration = Duration::from_secs(1);
 
 /// Maximum time to postpone a new access list until its keys become active. Equals the longest
 /// activation delay that a group can have.
-const MAX_KEY_WAIT: Duration = Duration::from_secs(60);
+const MAX_KEY_ACTIVATION_WAIT: Duration = Duration::from_secs(60);
 
 /// Maximum number of rules when the old and new access lists are merged. Above this limit, the new
 /// list applies immediately.
@@ -31,7 +31,7 @@ const MAX_TRANSITION_RULES: usize = 1024;
 
 /// The currently active access list of one group.
 #[derive(Debug, Default)]
-pub(super) struct ActiveList {
+pub(super) struct ActiveAccessList {
     entries: Vec<ListEntry>,
     /// Flows that peers may encrypt during an access list change, although this member's current
     /// list does not.
@@ -67,14 +67,14 @@ struct ListEntry {
     accepts_both: bool,
 }
 
-impl ActiveList {
+impl ActiveAccessList {
     /// Schedules the switch to a new access list. `renumbered` holds an (old, new) pair for each SA
     /// whose association number changes.
-    pub(super) fn schedule_switch(&mut self, at: Instant, replaced: &[(u16, u16)]) {
+    pub(super) fn schedule_switch(&mut self, at: Instant, renumbered: &[(u16, u16)]) {
         let mut old_rules = self.rules();
         for rule in &mut old_rules {
             if let Action::Protect { association } = &mut rule.action
-                && let Some((_, new)) = replaced.iter().find(|(old, _)| old == association)
+                && let Some((_, new)) = renumbered.iter().find(|(old, _)| old == association)
             {
                 *association = *new;
             }
@@ -98,8 +98,8 @@ impl ActiveList {
         });
     }
 
-    /// Recomputes the currently active access list rules. The `active_since` callback returns an
-    /// SA's key activation time, or `None` for an SA without keys.
+    /// Recomputes the currently active access list rules. The `earliest_activation_time` callback
+    /// returns an SA's key activation time, or `None` for an SA without keys.
     pub(super) fn update(
         &mut self,
         announced: &[Rule],
@@ -118,7 +118,7 @@ impl ActiveList {
             let starts = announced
                 .iter()
                 .filter_map(first_use)
-                .filter(|since| *since <= transition.at + MAX_KEY_WAIT)
+                .filter(|since| *since <= transition.at + MAX_KEY_ACTIVATION_WAIT)
                 .fold(transition.at, Instant::max);
             let ends = starts + SWITCHOVER_GRACE;
             if now < ends {
@@ -127,7 +127,7 @@ impl ActiveList {
                 } else {
                     (announced, transition.old_rules.as_slice(), ends)
                 };
-                (self.entries, self.inbound_only) = merge_lists(ours, other);
+                (self.entries, self.inbound_only) = merge_access_lists(ours, other);
                 if self.entries.len() <= MAX_TRANSITION_RULES {
                     self.transition_rules = Some(other.to_vec());
                     self.due = Some(due);
@@ -148,7 +148,7 @@ impl ActiveList {
 
     /// Shifts a scheduled access list switch after the group clock is corrected. Key timers are
     /// shifted in the same way.
-    pub(super) fn apply_correction(&mut self, correction: Correction, now: Instant) {
+    pub(super) fn apply_clock_correction(&mut self, correction: ClockCorrection, now: Instant) {
         if let Some(transition) = &mut self.transition {
             correction.apply(&mut transition.at, now);
         }
@@ -164,7 +164,7 @@ impl ActiveList {
 
     /// Returns the policy entries for the kernel to enforce. If `outbound` is set, the member
     /// encrypts outgoing traffic. If `inbound` is set, it rejects incoming plaintext.
-    pub(super) fn plan(
+    pub(super) fn kernel_policy_entries(
         &self,
         group_id: u32,
         outbound: bool,
@@ -174,8 +174,8 @@ impl ActiveList {
             origin: Origin::Group(group_id),
             treatment: match entry.rule.action {
                 Action::Clear if entry.accepts_both => SEND_PLAINTEXT_ACCEPT_BOTH,
-                Action::Clear => Treatment::Plaintext,
-                Action::Protect { .. } => Treatment::Protect {
+                Action::Clear => FlowAction::Plaintext,
+                Action::Protect { .. } => FlowAction::Protect {
                     outbound,
                     inbound: inbound && !entry.accepts_both,
                 },
@@ -186,7 +186,7 @@ impl ActiveList {
 }
 
 /// The policy that sends plaintext but accepts both plaintext and encrypted packets.
-const SEND_PLAINTEXT_ACCEPT_BOTH: Treatment = Treatment::Protect {
+const SEND_PLAINTEXT_ACCEPT_BOTH: FlowAction = FlowAction::Protect {
     outbound: false,
     inbound: false,
 };
@@ -195,7 +195,7 @@ const SEND_PLAINTEXT_ACCEPT_BOTH: Treatment = Treatment::Protect {
 ///
 /// Splits each rule in `ours` into parts, and marks the parts where `other` disagrees about
 /// encryption. Also returns the flows that are encrypted in `other` but not covered in `ours`.
-fn merge_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>) {
+fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
     let reverse = reverse_rules(other);
     let mut entries = Vec::new();
@@ -251,7 +251,7 @@ fn reverse_rules(rules: &[Rule]) -> Vec<Rule> {
     rules
         .iter()
         .map(|rule| Rule {
-            selector: rule.selector.mirrored(),
+            selector: rule.selector.reversed(),
             action: rule.action,
         })
         .filter(|mirrored| !rules.iter().any(|rule| rule.selector == mirrored.selector))

@@ -13,7 +13,7 @@ pub const ANY_PORT: RangeInclusive<u16> = 0..=u16::MAX;
 
 impl Selector {
     /// Returns a selector that matches all packets from `source` to `destination`.
-    pub fn between(source: AddressRange, destination: AddressRange) -> Self {
+    pub fn from_address_ranges(source: AddressRange, destination: AddressRange) -> Self {
         Self {
             source,
             destination,
@@ -39,8 +39,11 @@ impl Selector {
             source: self.source.intersection(&other.source)?,
             destination: self.destination.intersection(&other.destination)?,
             protocol,
-            source_ports: common_ports(&self.source_ports, &other.source_ports)?,
-            destination_ports: common_ports(&self.destination_ports, &other.destination_ports)?,
+            source_ports: intersect_port_ranges(&self.source_ports, &other.source_ports)?,
+            destination_ports: intersect_port_ranges(
+                &self.destination_ports,
+                &other.destination_ports,
+            )?,
         })
     }
 
@@ -50,7 +53,7 @@ impl Selector {
     }
 
     /// Returns the selector for the reverse direction, with source and destination swapped.
-    pub fn mirrored(&self) -> Self {
+    pub fn reversed(&self) -> Self {
         Self {
             source: self.destination,
             destination: self.source,
@@ -61,7 +64,7 @@ impl Selector {
     }
 }
 
-fn common_ports(
+fn intersect_port_ranges(
     left: &RangeInclusive<u16>,
     right: &RangeInclusive<u16>,
 ) -> Option<RangeInclusive<u16>> {
@@ -147,7 +150,7 @@ mod tests {
     fn intersection_matches_common_packets() {
         let between = |first: &str, last: &str| {
             let addresses = range(first, last);
-            Selector::between(addresses, addresses)
+            Selector::from_address_ranges(addresses, addresses)
         };
         let mut web = between("10.0.0.0", "10.0.255.255");
         web.protocol = Some(6);
@@ -172,17 +175,17 @@ mod tests {
 
     #[test]
     fn mirroring_exchanges_addresses_and_ports() {
-        let mut flow = Selector::between(
+        let mut flow = Selector::from_address_ranges(
             range("10.1.0.0", "10.1.255.255"),
             range("10.2.0.0", "10.2.255.255"),
         );
         flow.protocol = Some(6);
         flow.destination_ports = 22..=22;
-        let mirrored = flow.mirrored();
+        let mirrored = flow.reversed();
         assert_eq!(
             mirrored.to_string(),
             "IPv4 10.2.0.0/16 -> 10.1.0.0/16 protocol 6 source ports 22-22"
         );
-        assert_eq!(mirrored.mirrored(), flow);
+        assert_eq!(mirrored.reversed(), flow);
     }
 }

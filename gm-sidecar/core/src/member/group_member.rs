@@ -17,7 +17,7 @@ use super::clock_skew::{Skew, SkewDetector};
 use super::event::MemberEvent;
 use super::membership::Membership;
 use super::settings::GroupSettings;
-use super::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
+use super::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
 use crate::data_plane::DataPlane;
 use crate::esp::Spi;
 use crate::spd::Selector;
@@ -44,7 +44,7 @@ pub struct GroupMember {
 
 /// The IDs of the groups affected by a reconfiguration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reconfigured {
+pub struct ReconfigureOutcome {
     /// Added groups. Each registers immediately.
     pub added: Vec<u32>,
     /// Removed groups. Their keys have been deleted.
@@ -79,13 +79,13 @@ impl GroupMember {
 
     /// Sets whether this member receives the roster (the list of member addresses).
     /// Member-to-member rules apply only if it does.
-    pub fn with_roster(self, has_roster: bool) -> Self {
+    pub fn with_member_to_member_rules(self, has_roster: bool) -> Self {
         Self { has_roster, ..self }
     }
 
     /// Makes an unregistered member fail open until the given deadline. This avoids an outage on a
     /// host that was already sending plaintext.
-    pub fn open_until(self, open_until: Option<Instant>) -> Self {
+    pub fn with_fail_open_deadline(self, open_until: Option<Instant>) -> Self {
         Self { open_until, ..self }
     }
 
@@ -94,7 +94,7 @@ impl GroupMember {
             .map_or(self.failure_mode, |_| FailureMode::FailOpen)
     }
 
-    fn applies(&self, selector: &Selector) -> bool {
+    fn is_selector_enabled(&self, selector: &Selector) -> bool {
         self.has_roster || !selector.is_between_members()
     }
 
@@ -110,13 +110,13 @@ impl GroupMember {
         allow_plaintext: Vec<Selector>,
         now: Instant,
         entropy: &mut dyn Entropy,
-    ) -> Reconfigured {
+    ) -> ReconfigureOutcome {
         let open = !self
             .memberships
             .iter()
-            .any(|it| it.is_closed(self.failure_mode));
+            .any(|it| it.is_failing_closed(self.failure_mode));
         let order: Vec<u32> = self.memberships.iter().map(Membership::group_id).collect();
-        let mut result = Reconfigured::default();
+        let mut result = ReconfigureOutcome::default();
         let mut old = std::mem::take(&mut self.memberships);
         for settings in groups {
             let group_id = settings.group_id;
@@ -215,7 +215,8 @@ impl GroupMember {
         if exchange == Some(&ExchangeType::GETVPN_PSEUDOTIME.0) {
             for membership in &mut self.memberships {
                 membership.handle_time_response(now, local, remote, datagram);
-                membership.handle_check_response(now, local, remote, datagram, entropy);
+                membership
+                    .handle_registration_check_response(now, local, remote, datagram, entropy);
             }
             return;
         }
@@ -289,7 +290,7 @@ impl GroupMember {
     ///
     /// If some packets fail the check, the member requests the pseudotime from a key server. If
     /// most packets fail, the member also re-registers.
-    pub fn observe_packets(
+    pub fn check_clock_skew(
         &mut self,
         now: Instant,
         rejected: u64,
@@ -340,22 +341,22 @@ impl GroupMember {
 
     /// Returns whether all traffic must be dropped (fail-close) because some group's policy is not
     /// yet known.
-    pub fn is_closed(&self) -> bool {
+    pub fn is_failing_closed(&self) -> bool {
         self.memberships
             .iter()
-            .any(|membership| membership.is_closed(self.current_failure_mode()))
+            .any(|membership| membership.is_failing_closed(self.current_failure_mode()))
     }
 
     /// Returns whether protected traffic may leave unencrypted because some group's policy is not
     /// yet known.
-    pub fn is_exposed(&self) -> bool {
+    pub fn is_failing_open(&self) -> bool {
         // Return `false` if any group is failing closed, because that blocks the traffic of all
         // groups.
-        !self.is_closed()
+        !self.is_failing_closed()
             && self
                 .memberships
                 .iter()
-                .any(|membership| membership.is_exposed(self.current_failure_mode()))
+                .any(|membership| membership.is_failing_open(self.current_failure_mode()))
     }
 
     /// Returns the merged policy that the firewall and routes must enforce.
@@ -364,20 +365,26 @@ impl GroupMember {
         let bypass = all().flat_map(|membership| &membership.settings.bypass);
         let local = bypass.map(|selector| PlanEntry {
             origin: Origin::Local,
-            treatment: Treatment::Plaintext,
+            treatment: FlowAction::Plaintext,
             selector: selector.clone(),
         });
         // Skip groups that are failing closed. Their traffic is already dropped, and their drop
         // entries would override `allow_plaintext`.
-        let open = all().filter(|membership| !membership.is_closed(self.current_failure_mode()));
+        let open =
+            all().filter(|membership| !membership.is_failing_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.inbound_only);
-        let entries = local.chain(open.flat_map(Membership::plan));
+        let entries = local.chain(open.flat_map(Membership::traffic_plan_entries));
         TrafficPlan {
-            closed: self.is_closed(),
-            exposed: self.is_exposed(),
+            closed: self.is_failing_closed(),
+            exposed: self.is_failing_open(),
             allow_plaintext: self.allow_plaintext.clone(),
-            entries: entries.filter(|it| self.applies(&it.selector)).collect(),
-            inbound_only: received.filter(|it| self.applies(it)).cloned().collect(),
+            entries: entries
+                .filter(|it| self.is_selector_enabled(&it.selector))
+                .collect(),
+            inbound_only: received
+                .filter(|it| self.is_selector_enabled(it))
+                .cloned()
+                .collect(),
         }
     }
 
@@ -389,7 +396,7 @@ impl GroupMember {
             plane.local_bypass.extend_from_slice(bypass);
             let mut policy = membership.data_plane_group();
             for rules in std::iter::once(&mut policy.rules).chain(&mut policy.transition_rules) {
-                rules.retain(|rule| self.applies(&rule.selector));
+                rules.retain(|rule| self.is_selector_enabled(&rule.selector));
             }
             plane.groups.push(policy);
             plane

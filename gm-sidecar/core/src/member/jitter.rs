@@ -6,7 +6,7 @@ use std::time::Duration;
 use gikev2::Entropy;
 
 /// Returns a uniformly random duration between zero and `max`.
-pub fn up_to(max: Duration, entropy: &mut dyn Entropy) -> Duration {
+pub fn random_delay(max: Duration, entropy: &mut dyn Entropy) -> Duration {
     let mut random = [0; 4];
     entropy.fill(&mut random);
     let fraction = u64::from(u32::from_be_bytes(random));
@@ -36,7 +36,7 @@ impl BackOff {
 
     /// Returns the next jittered delay and doubles the nominal delay.
     pub fn next_delay(&mut self, entropy: &mut dyn Entropy) -> Duration {
-        let wait = self.next / 2 + up_to(self.next, entropy);
+        let wait = self.next / 2 + random_delay(self.next, entropy);
         self.next = self.next.saturating_mul(2).min(self.max);
         wait
     }
@@ -71,7 +71,10 @@ mod tests {
     #[test]
     fn a_delay_lies_between_zero_and_its_limit() {
         let limit = Duration::from_secs(10);
-        assert_eq!(up_to(limit, &mut constant_entropy(0)), Duration::ZERO);
-        assert_eq!(up_to(limit, &mut constant_entropy(0xff)), limit);
+        assert_eq!(
+            random_delay(limit, &mut constant_entropy(0)),
+            Duration::ZERO
+        );
+        assert_eq!(random_delay(limit, &mut constant_entropy(0xff)), limit);
     }
 }

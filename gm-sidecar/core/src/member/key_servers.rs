@@ -38,7 +38,7 @@ impl KeyServerList {
 
     /// Returns how many times the whole list has been tried without success since the last
     /// [`KeyServerList::reset`].
-    pub(super) fn failed_rounds(&self) -> u32 {
+    pub(super) fn failed_round_count(&self) -> u32 {
         self.rounds
     }
 
@@ -53,7 +53,7 @@ impl KeyServerList {
         }
         let rounds = self.rounds.saturating_add(1);
         let unresponsive = std::mem::take(&mut self.unresponsive);
-        self.restart();
+        self.reset();
         self.servers
             .sort_by_key(|server| unresponsive.contains(server));
         self.rounds = rounds;
@@ -61,7 +61,7 @@ impl KeyServerList {
     }
 
     /// Resets the list to the most preferred key server.
-    pub(super) fn restart(&mut self) {
+    pub(super) fn reset(&mut self) {
         *self = Self::new(std::mem::take(&mut self.preferred));
     }
 }
@@ -81,13 +81,13 @@ mod tests {
         assert_eq!(list.current(), Some(servers[1]));
         assert!(!list.advance(true));
         assert_eq!(
-            (list.current(), list.failed_rounds()),
+            (list.current(), list.failed_round_count()),
             (Some(servers[0]), 1)
         );
         list.advance(true);
-        list.restart();
+        list.reset();
         assert_eq!(
-            (list.current(), list.failed_rounds()),
+            (list.current(), list.failed_round_count()),
             (Some(servers[0]), 0)
         );
     }

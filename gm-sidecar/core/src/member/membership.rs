@@ -38,19 +38,19 @@ use gikev2::wire::{GroupSecurityAssociation, Identification};
 use gikev2::{Entropy, Transmit};
 
 use keep_alive::KeepAlive;
-use protocol::{Receiver, RekeyPosition};
+use protocol::{RekeyPosition, RekeyReceiver};
 use registration_check::RegistrationCheck;
 use session::Session;
 use time_check::TimeQuery;
 
-use super::active_list::ActiveList;
+use super::active_list::ActiveAccessList;
 use super::event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 use super::jitter::{self, BackOff};
 use super::key_servers::KeyServerList;
 use super::policy::GroupPolicy;
 use super::pseudotime::PseudotimeEstimate;
 use super::settings::GroupSettings;
-use super::traffic_keys::{TrafficKeys, soft_limit};
+use super::traffic_keys::{TrafficKeys, compute_soft_expiry};
 use super::traffic_plan::PlanEntry;
 use crate::data_plane;
 use crate::esp::Spi;
@@ -70,12 +70,12 @@ pub struct Membership {
     policy: GroupPolicy,
     /// The access list that is currently enforced. After a policy change, it can briefly lag behind
     /// `policy`.
-    pub(super) list: ActiveList,
+    pub(super) list: ActiveAccessList,
     pub(super) keys: TrafficKeys,
-    receiver: Option<Receiver>,
+    receiver: Option<RekeyReceiver>,
     /// Soft expiry of the KEK, at which the member re-registers.
     kek_soft_expiry: Option<Instant>,
-    rekey_group: Option<SocketAddr>,
+    rekey_multicast_address: Option<SocketAddr>,
     keep_alive: Option<KeepAlive>,
     pseudotime: PseudotimeEstimate,
     time_query: Option<TimeQuery>,
@@ -128,7 +128,7 @@ struct RegistrationInfo {
 impl RegistrationInfo {
     /// Returns the `(local, remote)` addresses to use when sending to `key_server` without an IKE
     /// SA.
-    fn path_to(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
+    fn endpoints_for(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
         if self.local.port() == NAT_TRAVERSAL_PORT {
             key_server.set_port(NAT_TRAVERSAL_PORT);
         }
@@ -172,11 +172,11 @@ impl Membership {
                 not_before: None,
             },
             policy: GroupPolicy::default(),
-            list: ActiveList::default(),
+            list: ActiveAccessList::default(),
             keys: TrafficKeys::default(),
             receiver: None,
             kek_soft_expiry: None,
-            rekey_group: None,
+            rekey_multicast_address: None,
             keep_alive: None,
             pseudotime: PseudotimeEstimate::default(),
             time_query: None,
@@ -224,7 +224,7 @@ impl Membership {
     /// Returns whether this member's first keys are not active yet. This happens if it joins just
     /// after the group has replaced all keys. Existing members then still send with the old keys,
     /// which this member lacks.
-    pub fn awaits_activation(&self) -> bool {
+    pub fn is_awaiting_key_activation(&self) -> bool {
         self.awaited_activation.is_some()
     }
 
@@ -235,14 +235,14 @@ impl Membership {
 
     /// Returns whether all traffic must be dropped (fail-close) because the group's policy is not
     /// yet known.
-    pub fn is_closed(&self, mode: FailureMode) -> bool {
+    pub fn is_failing_closed(&self, mode: FailureMode) -> bool {
         mode == FailureMode::FailClosed && self.registered.is_none() && !self.added_later
     }
 
     /// Returns whether the group's traffic can be sent as plaintext (fail-open) because the group's
     /// policy is not yet known.
-    pub fn is_exposed(&self, mode: FailureMode) -> bool {
-        self.registered.is_none() && !self.is_closed(mode)
+    pub fn is_failing_open(&self, mode: FailureMode) -> bool {
+        self.registered.is_none() && !self.is_failing_closed(mode)
     }
 
     /// Runs the timers that have expired by `now`.
@@ -254,12 +254,12 @@ impl Membership {
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
         }
-        if self.keys.expire(now) || self.list.due.is_some_and(|at| at <= now) {
+        if self.keys.remove_expired(now) || self.list.due.is_some_and(|at| at <= now) {
             self.refresh_keys_and_rules(now);
         }
         self.check_key_expiry(now, entropy);
         self.send_keep_alives(now);
-        self.probe_key_server(now, entropy);
+        self.send_liveness_check(now, entropy);
         self.retry_time_query(now, entropy);
         self.send_registration_check(now, entropy);
         self.changed |= self.awaited_activation.take_if(|at| *at <= now).is_some();
@@ -283,7 +283,7 @@ impl Membership {
         let always = [
             session.and_then(|session| session.initiator.poll_timeout()),
             named(session.and_then(|session| session.next_probe), "liveness"),
-            self.receiver.as_ref().and_then(Receiver::poll_timeout),
+            self.receiver.as_ref().and_then(RekeyReceiver::poll_timeout),
             named(self.keep_alive.as_ref().map(|path| path.due), "keep-alive"),
             named(query, "pseudotime query"),
             named(self.registration_check.due, "registration check"),
@@ -326,11 +326,11 @@ impl Membership {
     ///
     /// If `fresh` is set, first discards the policy and keys. The member is then unregistered and
     /// fails closed if so configured.
-    pub fn register_again(&mut self, now: Instant, fresh: bool) {
+    pub fn force_reregistration(&mut self, now: Instant, fresh: bool) {
         if fresh {
             self.keys.clear();
             self.policy = GroupPolicy::default();
-            self.list = ActiveList::default();
+            self.list = ActiveAccessList::default();
             self.receiver = None;
             self.kek_soft_expiry = None;
             self.registered = None;
@@ -339,7 +339,7 @@ impl Membership {
             self.pending_connect = None;
             self.refresh_keys_and_rules(now);
         }
-        self.servers.restart();
+        self.servers.reset();
         self.back_off.reset();
         self.request_registration(now, RegistrationReason::Administrator, Duration::ZERO);
     }
@@ -348,15 +348,18 @@ impl Membership {
     /// key server.
     pub fn leave(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let group = self.group_identification();
-        let ike_sa = self.session.as_mut().and_then(Session::ike_sa);
+        let ike_sa = self
+            .session
+            .as_mut()
+            .and_then(Session::gikev2_initiator_mut);
         let sent = ike_sa.is_some_and(|ike_sa| ike_sa.leave(now, &group, false, entropy));
         self.drain_session(now, entropy);
         sent
     }
 
     /// Returns the multicast address and port for rekeys, or `None` if rekeys are unicast.
-    pub fn rekey_group(&self) -> Option<SocketAddr> {
-        self.rekey_group
+    pub fn rekey_multicast_address(&self) -> Option<SocketAddr> {
+        self.rekey_multicast_address
     }
 
     /// Returns the group's policy for the packet path.
@@ -371,30 +374,32 @@ impl Membership {
     }
 
     /// Returns the group's access list as entries for the kernel to enforce.
-    pub(super) fn plan(&self) -> impl Iterator<Item = PlanEntry> {
+    pub(super) fn traffic_plan_entries(&self) -> impl Iterator<Item = PlanEntry> {
         let direction = self.settings.direction;
         let encrypts = self.policy.direction(direction) == data_plane::Direction::Both;
         let rejects_plaintext = self.policy.rejects_plaintext(direction);
-        self.list.plan(self.group_id(), encrypts, rejects_plaintext)
+        self.list
+            .kernel_policy_entries(self.group_id(), encrypts, rejects_plaintext)
     }
 
     fn rekey_sa_expiry(&self) -> Option<Instant> {
-        self.receiver.as_ref().and_then(Receiver::expires)
+        self.receiver.as_ref().and_then(RekeyReceiver::expires_at)
     }
 
     /// Schedules a re-registration before the current Rekey SA expires.
     fn schedule_kek_refresh(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let expires = self.rekey_sa_expiry();
-        self.kek_soft_expiry = expires.and_then(|at| soft_limit(now, at, Duration::ZERO, entropy));
+        self.kek_soft_expiry =
+            expires.and_then(|at| compute_soft_expiry(now, at, Duration::ZERO, entropy));
     }
 
     /// Updates the multicast rekey address from the Rekey SA policy in `gsa`.
-    fn update_rekey_group(&mut self, gsa: &GroupSecurityAssociation) {
+    fn update_rekey_multicast_address(&mut self, gsa: &GroupSecurityAssociation) {
         let Some(policy) = gsa.rekey() else { return };
         let destination = &policy.destination;
         let address = destination.addresses.start();
         let single = address == destination.addresses.end();
-        self.rekey_group = (single && address.is_multicast())
+        self.rekey_multicast_address = (single && address.is_multicast())
             .then(|| SocketAddr::new(address, destination.ports.start));
     }
 
@@ -432,23 +437,23 @@ impl Membership {
     /// Recomputes the key schedule and the active access list after a change.
     fn refresh_keys_and_rules(&mut self, now: Instant) {
         self.keys.update_schedule(self.policy.deactivation_delay);
-        self.keys.expire(now);
-        let since = |association, family| self.keys.active_since(association, family);
+        self.keys.remove_expired(now);
+        let since = |association, family| self.keys.earliest_activation_time(association, family);
         self.list.update(&self.policy.rules, now, since);
         // Update `could_send` now, because the active key might expire before the next timer fires.
-        self.could_send |= self.keys.has_active(now);
+        self.could_send |= self.keys.has_active_key(now);
         self.changed = true;
     }
 
     fn check_key_expiry(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let can_send = self.keys.has_active(now);
+        let can_send = self.keys.has_active_key(now);
         if self.could_send && !can_send {
             self.events.push_back(MemberEventKind::KeysExpired);
             if self.keys.is_empty() && self.next_attempt.is_none() {
                 // Schedule a registration now. None was scheduled at soft expiry, because the keys
                 // arrived with too little lifetime left.
                 let timing = self.settings.timing;
-                let delay = timing.retry_initial + jitter::up_to(timing.jitter, entropy);
+                let delay = timing.retry_initial + jitter::random_delay(timing.jitter, entropy);
                 self.request_registration(now, RegistrationReason::TrafficKeyExpiry, delay);
             }
         }

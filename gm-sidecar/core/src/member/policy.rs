@@ -60,10 +60,11 @@ impl GroupPolicy {
             self.rules = list.entries.iter().filter_map(rule_from_entry).collect();
             let marker = AddressRange::from_network(crds::policy::ACCEPT_UNENCRYPTED);
             let is_marker = |it: &mut Rule| {
-                it.action == Action::Clear && it.selector == Selector::between(marker, marker)
+                it.action == Action::Clear
+                    && it.selector == Selector::from_address_ranges(marker, marker)
             };
             self.accepts_unencrypted = self.rules.extract_if(.., is_marker).count() > 0;
-            allow_hellos(&mut self.rules);
+            ensure_hello_port_protected(&mut self.rules);
             self.has_access_list = true;
         } else if !self.has_access_list {
             self.add_rules_from_selectors(gsa);
@@ -124,7 +125,7 @@ impl GroupPolicy {
     ///
     /// The number comes from a getvpn-specific attribute. If the attribute is missing, policies
     /// with equal selectors share a number, even across messages.
-    pub(super) fn associations<'a>(
+    pub(super) fn numbered_sa_policies<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,
     ) -> Vec<(u16, &'a DataSaPolicy)> {
@@ -144,7 +145,7 @@ impl GroupPolicy {
     /// Adds a protect rule for the selectors of each data SA. Without a rule, the SA's traffic
     /// would leave unencrypted.
     fn add_rules_from_selectors(&mut self, gsa: &GroupSecurityAssociation) {
-        for (association, policy) in self.associations(gsa) {
+        for (association, policy) in self.numbered_sa_policies(gsa) {
             let protocol = match (policy.source.protocol, policy.destination.protocol) {
                 (0, destination) => destination,
                 (source, _) => source,
@@ -154,7 +155,7 @@ impl GroupPolicy {
             let has_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].contains(&protocol);
             let ports = |ports| if has_ports { ports } else { PortRange::ANY };
             let side = |side: TrafficSelector| (side.addresses, ports(side.ports));
-            let selector = selector(protocol, side(policy.source), side(policy.destination));
+            let selector = build_selector(protocol, side(policy.source), side(policy.destination));
             let rule = selector.map(|selector| Rule {
                 selector,
                 action: Action::Protect { association },
@@ -220,7 +221,7 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
 ///
 /// This applies to each address family that has a member-to-member rule, even a rule limited to
 /// other ports.
-fn allow_hellos(rules: &mut Vec<Rule>) {
+fn ensure_hello_port_protected(rules: &mut Vec<Rule>) {
     for family in [Family::V4, Family::V6] {
         let mut of_family = rules.iter().filter(|it| it.selector.family() == family);
         let is_first = |it: &Rule| it.selector.is_between_members() || it.action == Action::Clear;
@@ -231,7 +232,7 @@ fn allow_hellos(rules: &mut Vec<Rule>) {
         let selector = Selector {
             protocol: Some(protocol::UDP),
             destination_ports: HELLO_PORT..=HELLO_PORT,
-            ..Selector::between(members.selector.source, members.selector.destination)
+            ..Selector::from_address_ranges(members.selector.source, members.selector.destination)
         };
         if first != Some(members) || !members.selector.covers(&selector) {
             let action = members.action;
@@ -253,11 +254,11 @@ fn rule_from_entry(entry: &AccessEntry) -> Option<Rule> {
     }
     let source = (entry.source, entry.source_ports);
     let destination = (entry.destination, entry.destination_ports);
-    let selector = selector(entry.protocol, source, destination)?;
+    let selector = build_selector(entry.protocol, source, destination)?;
     Some(Rule { selector, action })
 }
 
-fn selector(
+fn build_selector(
     protocol: u8,
     (source, source_ports): (AddressRange, PortRange),
     (destination, destination_ports): (AddressRange, PortRange),

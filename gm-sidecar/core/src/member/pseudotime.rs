@@ -25,14 +25,14 @@ pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Correction {
+pub(super) enum ClockCorrection {
     /// The local pseudotime was ahead of the key server's. Deadlines move later by this amount.
     Later(Duration),
     /// The local pseudotime was behind the key server's. Deadlines move earlier by this amount.
     Earlier(Duration),
 }
 
-impl Correction {
+impl ClockCorrection {
     /// Shifts the deadline `at` if it is still in the future.
     pub(super) fn apply(self, at: &mut Instant, now: Instant) {
         if *at > now {
@@ -84,7 +84,7 @@ impl PseudotimeEstimate {
         sent_at: Instant,
         now: Instant,
         milliseconds: u64,
-    ) -> Option<Correction> {
+    ) -> Option<ClockCorrection> {
         let rtt = now.saturating_duration_since(sent_at);
         let ours = self.current?.milliseconds_at(now);
         // The response was generated at an unknown point during the round trip, so assume the
@@ -97,9 +97,9 @@ impl PseudotimeEstimate {
         self.set(now, theirs);
         let offset = Duration::from_millis(ours.abs_diff(theirs));
         Some(if ours > theirs {
-            Correction::Later(offset)
+            ClockCorrection::Later(offset)
         } else {
-            Correction::Earlier(offset)
+            ClockCorrection::Earlier(offset)
         })
     }
 }
@@ -139,11 +139,11 @@ mod tests {
         let mut estimate = PseudotimeEstimate::default();
         estimate.set(start, 20_000);
         let early = estimate.correct(start, after(100), 15_050);
-        assert_eq!(early, Some(Correction::Later(Duration::from_secs(5))));
+        assert_eq!(early, Some(ClockCorrection::Later(Duration::from_secs(5))));
         assert_eq!(estimate_at(&estimate, after(100)), Some(15_100));
         let late = estimate.correct(after(100), after(200), 18_000);
         let by = Duration::from_millis(2_850);
-        assert_eq!(late, Some(Correction::Earlier(by)));
+        assert_eq!(late, Some(ClockCorrection::Earlier(by)));
         assert_eq!(estimate_at(&estimate, after(200)), Some(18_050));
         assert_eq!(estimate.correct(after(200), after(1_201), 10_000), None);
         // An error within half the round-trip time needs no correction.

@@ -10,7 +10,7 @@ use gikev2::exchange::proposal::IkeProposal;
 use gikev2::initiator::NatTraversal;
 use gikev2::wire::Identification;
 
-use crate::sad::Queues;
+use crate::sad::QueueCount;
 use crate::spd::Selector;
 
 /// Settings for joining one group.
@@ -38,8 +38,8 @@ pub struct GroupSettings {
     /// The directions in which this member uses the group's SAs.
     pub direction: MemberDirection,
     /// The packet path's queues. Each send queue needs its own Sender-ID.
-    pub queues: Queues,
-    pub timing: Timing,
+    pub queues: QueueCount,
+    pub timing: RetryTiming,
 }
 
 /// The key management protocol of a group. A member never falls back to the other protocol, because
@@ -73,7 +73,7 @@ impl Protocol {
 
 /// Retry delays and jitter of a membership. The defaults suit groups with thousands of members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timing {
+pub struct RetryTiming {
     /// Initial backoff after all key servers have failed. It doubles with each round.
     pub retry_initial: Duration,
     /// Maximum backoff after all key servers have failed, before ±50% jitter is applied. This
@@ -89,7 +89,7 @@ pub struct Timing {
     pub unknown_spi_interval: Duration,
 }
 
-impl Default for Timing {
+impl Default for RetryTiming {
     fn default() -> Self {
         Self {
             retry_initial: Duration::from_secs(1),
@@ -136,9 +136,9 @@ impl GroupSettings {
     }
 
     /// Returns a copy of the credentials for a new IKE SA.
-    pub(super) fn duplicate_credentials(&self) -> Credentials {
+    pub(super) fn clone_credentials(&self) -> Credentials {
         match &self.credentials {
-            Credentials::PreSharedKey(key) => Credentials::PreSharedKey(key.duplicate()),
+            Credentials::PreSharedKey(key) => Credentials::PreSharedKey(key.clone_secret()),
             Credentials::Certificate(certificate) => Credentials::Certificate(certificate.clone()),
         }
     }

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use gikev2::Secret;
 
-pub(super) use self::candidate::{CandidateKey, KeyDelays, UnusablePolicy, soft_limit};
+pub(super) use self::candidate::{CandidateKey, KeyDelays, UnusablePolicy, compute_soft_expiry};
 
-use super::pseudotime::Correction;
+use super::pseudotime::ClockCorrection;
 use super::{KeyPhase, TrafficKeyReport};
 use crate::data_plane::{AntiReplay, SecurityAssociation};
 use crate::esp::{Algorithm, Encapsulation, KeyMaterial, SenderId, SequenceNumbering, Spi};
@@ -28,14 +28,14 @@ const MAX_EXPIRED_SPIS: usize = 256;
 
 /// Maximum number of packets that a single-sender SA may carry before it must be replaced
 /// (RFC 9838 §2.6).
-const MAX_PACKETS: u64 = 1 << 32;
+const MAX_PACKETS_PER_SA: u64 = 1 << 32;
 
 /// Time within which a rekey is assumed to reach all members.
 const REKEY_PROPAGATION_TIME: Duration = Duration::from_secs(2);
 
 /// The volume limit of a TEK and its usage tracking.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Volume {
+pub(super) struct VolumeLifetime {
     /// Maximum number of plaintext bytes that the key may encrypt, or `None` if unlimited.
     pub(super) limit: Option<u64>,
     /// Soft limit as a per-mille fraction of the hard byte and packet limits (800 means 80%). The
@@ -51,7 +51,7 @@ pub(super) struct Volume {
 
 /// Total packets and bytes encrypted with one SA.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SealedTotals {
+pub struct SaUsage {
     pub packets: u64,
     /// Total size of the inner packets.
     pub bytes: u64,
@@ -72,8 +72,8 @@ struct TrafficKey {
     /// If `false`, several SAs coexist, for example one per sender. Each stays valid for receiving
     /// until it is deleted or expires (RFC 9838 §2.6).
     replaceable: bool,
-    senders: SenderIdGrant,
-    volume: Volume,
+    senders: AssignedSenderIds,
+    volume: VolumeLifetime,
     /// Time at which the key was received.
     received: Instant,
     activate_at: Instant,
@@ -97,7 +97,7 @@ struct TrafficKey {
 pub(super) struct TrafficKeys {
     keys: Vec<TrafficKey>,
     /// Sender-IDs from the latest registration, used for newly installed keys.
-    senders: SenderIdGrant,
+    senders: AssignedSenderIds,
     /// SPIs of expired keys, oldest first.
     expired_spis: VecDeque<Spi>,
 }
@@ -105,12 +105,12 @@ pub(super) struct TrafficKeys {
 impl TrafficKey {
     /// Returns the association number and address family. At rollover, a key only replaces keys
     /// with the same pair of values.
-    fn lineage(&self) -> (u16, Family) {
+    fn association_and_family(&self) -> (u16, Family) {
         (self.association, self.family)
     }
 
     fn is_active(&self, now: Instant) -> bool {
-        self.sends_from() <= now && now < self.stop_sending_at
+        self.effective_activation_time() <= now && now < self.stop_sending_at
     }
 
     /// Schedules the key's deletion for `at`, unless an earlier deletion is already scheduled.
@@ -119,7 +119,7 @@ impl TrafficKey {
     }
 
     /// Returns the time at which this member starts sending with the key.
-    fn sends_from(&self) -> Instant {
+    fn effective_activation_time(&self) -> Instant {
         self.early_activation
             .map_or(self.activate_at, |at| at.min(self.activate_at))
     }
@@ -142,7 +142,9 @@ impl TrafficKeys {
     pub(super) fn is_superseded(&self, candidate: &CandidateKey, now: Instant) -> bool {
         let CandidateKey(old) = candidate;
         let succeeds = |key: &TrafficKey| {
-            old.replaceable && key.lineage() == old.lineage() && key.is_active(now)
+            old.replaceable
+                && key.association_and_family() == old.association_and_family()
+                && key.is_active(now)
         };
         self.is_expired_spi(old.spi) && !self.contains(old.spi) && self.keys.iter().any(succeeds)
     }
@@ -167,7 +169,7 @@ impl TrafficKeys {
                 new.early_activation = existing.early_activation;
                 new.received = existing.received;
                 new.senders = existing.senders.clone();
-                new.volume = Volume {
+                new.volume = VolumeLifetime {
                     limit: new.volume.limit,
                     ..existing.volume
                 };
@@ -185,7 +187,7 @@ impl TrafficKeys {
     ///
     /// The new access list uses only the new numbers. Renumbering lets the old keys carry traffic
     /// until the new keys activate.
-    pub(super) fn renumber(&mut self, replaced: &[(u16, u16)]) {
+    pub(super) fn renumber_associations(&mut self, replaced: &[(u16, u16)]) {
         for key in &mut self.keys {
             if let Some((_, new)) = replaced.iter().find(|(old, _)| *old == key.association) {
                 key.association = *new;
@@ -205,7 +207,7 @@ impl TrafficKeys {
     ///
     /// After a policy change or a group reset, the new keys might not be active yet. All members
     /// then keep sending with the current keys until a new key activates.
-    pub(super) fn retire_others(
+    pub(super) fn retire_all_except(
         &mut self,
         candidates: &[CandidateKey],
         now: Instant,
@@ -217,11 +219,11 @@ impl TrafficKeys {
             }
             let following = candidates
                 .iter()
-                .filter(|new| new.0.lineage() == key.lineage());
-            let first = following.map(CandidateKey::activate_at).min();
+                .filter(|new| new.0.association_and_family() == key.association_and_family());
+            let first = following.map(CandidateKey::activation_time).min();
             let keeps_sending = match first {
-                Some(first) => first > now && key.sends_from() < first,
-                None => key.sends_from() <= now,
+                Some(first) => first > now && key.effective_activation_time() < first,
+                None => key.effective_activation_time() <= now,
             };
             if !keeps_sending {
                 key.retired = Some(now);
@@ -253,7 +255,7 @@ impl TrafficKeys {
     /// Removes all keys and Sender-IDs immediately.
     pub(super) fn clear(&mut self) {
         self.keys.clear();
-        self.senders = SenderIdGrant::default();
+        self.senders = AssignedSenderIds::default();
     }
 
     /// Sorts the keys and recomputes `stop_sending_at` and `delete_at` for each. Call after every
@@ -261,27 +263,33 @@ impl TrafficKeys {
     pub(super) fn update_schedule(&mut self, deactivation_delay: Option<Duration>) {
         self.retire_superseded(deactivation_delay.unwrap_or_default());
         // Among keys with the same activation time, treat the key that expires last as the newest.
-        self.keys
-            .sort_by_key(|key| (key.lineage(), key.activate_at, key.expires, key.spi));
+        self.keys.sort_by_key(|key| {
+            (
+                key.association_and_family(),
+                key.activate_at,
+                key.expires,
+                key.spi,
+            )
+        });
         for index in 0..self.keys.len() {
             let (head, tail) = self.keys.split_at_mut(index + 1);
             let Some(key) = head.last_mut() else { continue };
             let successor = tail
                 .iter()
-                .take_while(|next| next.lineage() == key.lineage())
+                .take_while(|next| next.association_and_family() == key.association_and_family())
                 .find(|next| next.will_be_used());
             let delay = deactivation_delay.filter(|_| key.replaceable);
             let replaced = successor.and_then(|next| Some(next.activate_at + delay?));
             let ends = [replaced, key.deleted].into_iter().flatten();
             key.delete_at = ends.fold(key.expires, Instant::min);
-            let followed = successor.map(TrafficKey::sends_from);
+            let followed = successor.map(TrafficKey::effective_activation_time);
             let stops = [followed, key.retired].into_iter().flatten();
             key.stop_sending_at = stops.fold(key.delete_at, Instant::min);
         }
     }
 
     /// Shifts all future key deadlines by a pseudotime correction.
-    pub(super) fn apply_correction(&mut self, correction: Correction, now: Instant) {
+    pub(super) fn apply_correction(&mut self, correction: ClockCorrection, now: Instant) {
         for key in &mut self.keys {
             let times = [&mut key.activate_at, &mut key.expires].into_iter();
             let others = key.soft_expiry.iter_mut().chain(&mut key.deleted);
@@ -296,7 +304,7 @@ impl TrafficKeys {
     }
 
     /// Removes and zeroizes expired keys. Returns whether any key was removed.
-    pub(super) fn expire(&mut self, now: Instant) -> bool {
+    pub(super) fn remove_expired(&mut self, now: Instant) -> bool {
         let removed = self.keys.extract_if(.., |key| now >= key.delete_at);
         let before = self.expired_spis.len();
         self.expired_spis.extend(removed.map(|key| key.spi));
@@ -320,12 +328,16 @@ impl TrafficKeys {
 
     /// Returns the earliest time at which the association has a key for sending, or `None` if it
     /// has no such key.
-    pub(super) fn active_since(&self, association: u16, family: Family) -> Option<Instant> {
+    pub(super) fn earliest_activation_time(
+        &self,
+        association: u16,
+        family: Family,
+    ) -> Option<Instant> {
         self.keys
             .iter()
-            .filter(|key| key.lineage() == (association, family))
-            .filter(|key| key.sends_from() < key.stop_sending_at)
-            .map(TrafficKey::sends_from)
+            .filter(|key| key.association_and_family() == (association, family))
+            .filter(|key| key.effective_activation_time() < key.stop_sending_at)
+            .map(TrafficKey::effective_activation_time)
             .min()
     }
 
@@ -334,14 +346,17 @@ impl TrafficKeys {
     pub(super) fn soft_expiry(&self) -> Option<Instant> {
         let is_last = |key: &&TrafficKey| {
             let mut others = self.keys.iter();
-            !others.any(|other| other.lineage() == key.lineage() && other.expires > key.expires)
+            !others.any(|other| {
+                other.association_and_family() == key.association_and_family()
+                    && other.expires > key.expires
+            })
         };
         let last = self.keys.iter().filter(is_last);
         last.filter_map(|key| key.soft_expiry).min()
     }
 
     /// Returns whether any key is usable for sending at `now`.
-    pub(super) fn has_active(&self, now: Instant) -> bool {
+    pub(super) fn has_active_key(&self, now: Instant) -> bool {
         self.keys.iter().any(|key| key.is_active(now))
     }
 
@@ -359,14 +374,14 @@ impl TrafficKeys {
             ip_version: if key.family == Family::V4 { 4 } else { 6 },
             algorithm: format!("{:?}", key.algorithm),
             time_window_milliseconds: key.anti_replay.time_window.and_then(milliseconds),
-            phase: if now < key.sends_from() {
+            phase: if now < key.effective_activation_time() {
                 KeyPhase::Staged
             } else if now < key.stop_sending_at {
                 KeyPhase::Active
             } else {
                 KeyPhase::Retiring
             },
-            activates_in_seconds: until(key.sends_from()),
+            activates_in_seconds: until(key.effective_activation_time()),
             stops_in_seconds: until(key.stop_sending_at),
             remaining_seconds: until(key.delete_at),
             ..TrafficKeyReport::default()
@@ -381,7 +396,7 @@ impl TrafficKeys {
             .iter()
             .filter_map(|key| {
                 let material = KeyMaterial::new(key.algorithm, key.secret.as_bytes()).ok()?;
-                let SenderIdGrant { ids, bits } = &key.senders;
+                let AssignedSenderIds { ids, bits } = &key.senders;
                 let mut anti_replay = key.anti_replay;
                 anti_replay.sender_window &=
                     bits.is_some() || key.numbering == SequenceNumbering::Sequential;
@@ -397,7 +412,7 @@ impl TrafficKeys {
                         None => Vec::new(),
                     },
                     byte_limit: key.volume.limit,
-                    activate_at: key.sends_from(),
+                    activate_at: key.effective_activation_time(),
                     stop_sending_at: key.stop_sending_at,
                     delete_at: key.delete_at,
                     anti_replay,
@@ -414,7 +429,7 @@ impl TrafficKeys {
 /// the same IDs with older keys. Key servers restart Sender-ID allocation after a group reset,
 /// while the old keys can still be in use (RFC 9838 §2.5).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct SenderIdGrant {
+pub(super) struct AssignedSenderIds {
     /// One Sender-ID per queue of the packet path.
     pub(super) ids: Vec<SenderId>,
     /// Width of the Sender-ID field in the IV. If `None`, senders cannot be distinguished.

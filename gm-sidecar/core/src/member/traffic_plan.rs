@@ -7,7 +7,7 @@ use crate::spd::Selector;
 
 /// The action of an entry in the merged access list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Treatment {
+pub enum FlowAction {
     /// The flow is not encrypted, because of a group Deny rule or a local bypass.
     Plaintext,
     /// The flow is protected by a group.
@@ -35,7 +35,7 @@ pub enum Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanEntry {
     pub origin: Origin,
-    pub treatment: Treatment,
+    pub treatment: FlowAction,
     pub selector: Selector,
 }
 
@@ -78,11 +78,11 @@ impl TrafficPlan {
     /// are routed to the TUN device.
     ///
     /// Receive-only flows are sent as plaintext, so `encrypt` is false for them.
-    pub fn outbound(&self) -> impl Iterator<Item = (bool, &Selector)> {
+    pub fn outbound_rules(&self) -> impl Iterator<Item = (bool, &Selector)> {
         self.entries.iter().map(|entry| {
             let protect = match entry.treatment {
-                Treatment::Plaintext => false,
-                Treatment::Protect { outbound, .. } => outbound,
+                FlowAction::Plaintext => false,
+                FlowAction::Protect { outbound, .. } => outbound,
             };
             (protect, &entry.selector)
         })
@@ -95,7 +95,7 @@ impl TrafficPlan {
     }
 
     /// Returns whether switching to `next` could turn a currently encrypted flow into plaintext.
-    pub fn is_loosened_by(&self, next: &Self) -> bool {
+    pub fn may_encrypt_more_than(&self, next: &Self) -> bool {
         let no_longer_protected = |flow: &Selector| {
             !next
                 .outbound_selectors(true)
@@ -116,13 +116,13 @@ impl TrafficPlan {
     /// Returns the selectors of the flows that are sent encrypted or, if `encrypted` is false, as
     /// plaintext.
     fn outbound_selectors(&self, encrypted: bool) -> impl Iterator<Item = &Selector> {
-        self.outbound()
+        self.outbound_rules()
             .filter(move |(protect, _)| *protect == encrypted)
             .map(|(_, selector)| selector)
     }
 
     /// Returns the IDs of the groups that have a member-to-member rule.
-    pub fn roster_groups(&self) -> impl Iterator<Item = u32> {
+    pub fn member_to_member_group_ids(&self) -> impl Iterator<Item = u32> {
         let entries = self.entries.iter();
         entries.filter_map(|entry| match entry.origin {
             Origin::Group(number) if entry.selector.is_between_members() => Some(number),
@@ -131,10 +131,10 @@ impl TrafficPlan {
     }
 
     /// Returns the selectors of all flows that are protected in either direction.
-    pub fn protected(&self) -> impl Iterator<Item = &Selector> {
+    pub fn protected_selectors(&self) -> impl Iterator<Item = &Selector> {
         self.entries
             .iter()
-            .filter(|entry| matches!(entry.treatment, Treatment::Protect { .. }))
+            .filter(|entry| matches!(entry.treatment, FlowAction::Protect { .. }))
             .map(|entry| &entry.selector)
             .chain(&self.inbound_only)
     }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 /// its member is down.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
 /// Time between SIGTERM and SIGKILL.
-const GRACE_PERIOD: Duration = Duration::from_secs(3);
+const TERMINATION_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The state of one supervised member.
 #[derive(Debug, Default)]
 pub struct Lifecycle {
     process: Process,
-    mode: Mode,
+    mode: SupervisionState,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ enum Process {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Mode {
+enum SupervisionState {
     /// The process is restarted whenever it exits.
     #[default]
     Supervised,
@@ -68,7 +68,7 @@ impl Lifecycle {
     /// Returns the next step in keeping the member running.
     pub fn poll_start(&self, now: Instant) -> StartAction {
         match self.process {
-            _ if self.is_retired() => StartAction::Done,
+            _ if self.is_restart_disabled() => StartAction::Done,
             Process::Running { .. } => StartAction::Done,
             Process::Exited { restart_at } if now < restart_at => {
                 StartAction::Backoff(restart_at.duration_since(now))
@@ -79,23 +79,23 @@ impl Lifecycle {
 
     /// Disables restarts and returns the next action for stopping the process.
     pub fn poll_stop(&mut self, now: Instant) -> StopAction {
-        self.retire();
+        self.disable_restarts();
         let Process::Running { pid } = self.process else {
             return StopAction::Done;
         };
         match self.mode {
-            Mode::Supervised | Mode::Retired => {
-                self.mode = Mode::Terminating {
-                    kill_at: now + GRACE_PERIOD,
+            SupervisionState::Supervised | SupervisionState::Retired => {
+                self.mode = SupervisionState::Terminating {
+                    kill_at: now + TERMINATION_GRACE_PERIOD,
                 };
                 StopAction::Terminate(pid)
             }
-            Mode::Terminating { kill_at } if now < kill_at => StopAction::Wait,
-            Mode::Terminating { .. } => {
-                self.mode = Mode::Killed;
+            SupervisionState::Terminating { kill_at } if now < kill_at => StopAction::Wait,
+            SupervisionState::Terminating { .. } => {
+                self.mode = SupervisionState::Killed;
                 StopAction::Kill(pid)
             }
-            Mode::Killed => StopAction::Done,
+            SupervisionState::Killed => StopAction::Done,
         }
     }
 
@@ -113,19 +113,19 @@ impl Lifecycle {
 
     /// Disables restarts. A running process keeps handling traffic until a new node agent replaces
     /// it.
-    pub fn retire(&mut self) {
-        if self.mode == Mode::Supervised {
-            self.mode = Mode::Retired;
+    pub fn disable_restarts(&mut self) {
+        if self.mode == SupervisionState::Supervised {
+            self.mode = SupervisionState::Retired;
         }
     }
 
     /// Returns whether restarts are disabled.
-    pub fn is_retired(&self) -> bool {
-        self.mode != Mode::Supervised
+    pub fn is_restart_disabled(&self) -> bool {
+        self.mode != SupervisionState::Supervised
     }
 
     /// Returns whether `pid` is the running process of this member.
-    pub fn owns(&self, pid: i32) -> bool {
+    pub fn has_pid(&self, pid: i32) -> bool {
         self.process == Process::Running { pid }
     }
 }
@@ -154,15 +154,15 @@ mod tests {
             now += RESTART_BACKOFF;
             assert_eq!(member.poll_start(now), StartAction::Spawn);
             member.handle_spawn(pid);
-            assert!(member.owns(pid) && !member.owns(pid - 1));
+            assert!(member.has_pid(pid) && !member.has_pid(pid - 1));
         }
     }
 
     #[test]
     fn a_retired_member_keeps_running_but_is_not_restarted() {
         let (mut member, now) = running();
-        member.retire();
-        assert!(member.owns(7));
+        member.disable_restarts();
+        assert!(member.has_pid(7));
         member.handle_exit(now);
         assert_eq!(member.poll_start(now + RESTART_BACKOFF), StartAction::Done);
     }
@@ -171,9 +171,18 @@ mod tests {
     fn a_process_that_ignores_sigterm_is_killed_after_the_grace_period() {
         let (mut member, now) = running();
         assert_eq!(member.poll_stop(now), StopAction::Terminate(7));
-        assert_eq!(member.poll_stop(now + GRACE_PERIOD / 2), StopAction::Wait);
-        assert_eq!(member.poll_stop(now + GRACE_PERIOD), StopAction::Kill(7));
-        assert_eq!(member.poll_stop(now + GRACE_PERIOD), StopAction::Done);
+        assert_eq!(
+            member.poll_stop(now + TERMINATION_GRACE_PERIOD / 2),
+            StopAction::Wait
+        );
+        assert_eq!(
+            member.poll_stop(now + TERMINATION_GRACE_PERIOD),
+            StopAction::Kill(7)
+        );
+        assert_eq!(
+            member.poll_stop(now + TERMINATION_GRACE_PERIOD),
+            StopAction::Done
+        );
     }
 
     #[test]
@@ -181,7 +190,10 @@ mod tests {
         let (mut member, now) = running();
         assert_eq!(member.poll_stop(now), StopAction::Terminate(7));
         member.handle_exit(now);
-        assert_eq!(member.poll_stop(now + GRACE_PERIOD), StopAction::Done);
+        assert_eq!(
+            member.poll_stop(now + TERMINATION_GRACE_PERIOD),
+            StopAction::Done
+        );
     }
 
     #[test]

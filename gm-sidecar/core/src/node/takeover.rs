@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::KEYS_TIMEOUT;
+use super::KEY_WAIT_TIMEOUT;
 
 /// Maximum number of member processes to replace concurrently. The limit avoids CPU contention,
 /// which could stall a member halfway through a firewall update.
-const MAX_CONCURRENT: usize = 4;
+const MAX_CONCURRENT_STARTS: usize = 4;
 /// Maximum time to wait for one member's keys before starting the next member.
-const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State of a rolling restart that replaces the old node agent's member processes. `M` is the
 /// caller's handle to a started member.
@@ -25,16 +25,16 @@ impl<M> Takeover<M> {
     /// running its member processes.
     pub fn new(now: Instant, has_predecessor: bool) -> Self {
         Self {
-            deadline: has_predecessor.then(|| now + KEYS_TIMEOUT),
+            deadline: has_predecessor.then(|| now + KEY_WAIT_TIMEOUT),
             started: Vec::new(),
         }
     }
 
     /// Returns a member to wait for, and a deadline. Start the next member once the returned member
     /// has keys or the deadline passes.
-    pub fn blocker(&self, now: Instant) -> Option<(&M, Instant)> {
-        let member = self.started.iter().rev().nth(MAX_CONCURRENT - 1)?;
-        Some((member, self.deadline?.min(now + STEP_TIMEOUT)))
+    pub fn member_to_wait_for(&self, now: Instant) -> Option<(&M, Instant)> {
+        let member = self.started.iter().rev().nth(MAX_CONCURRENT_STARTS - 1)?;
+        Some((member, self.deadline?.min(now + MEMBER_START_TIMEOUT)))
     }
 
     /// Records that a member was started.
@@ -58,13 +58,16 @@ mod tests {
         let now = Instant::now();
         let mut takeover = Takeover::new(now, true);
         for member in 0..4 {
-            assert_eq!(takeover.blocker(now), None);
+            assert_eq!(takeover.member_to_wait_for(now), None);
             takeover.handle_start(member);
         }
-        assert_eq!(takeover.blocker(now), Some((&0, now + STEP_TIMEOUT)));
+        assert_eq!(
+            takeover.member_to_wait_for(now),
+            Some((&0, now + MEMBER_START_TIMEOUT))
+        );
         takeover.handle_start(4);
-        let deadline = now + KEYS_TIMEOUT;
-        assert_eq!(takeover.blocker(deadline), Some((&1, deadline)));
+        let deadline = now + KEY_WAIT_TIMEOUT;
+        assert_eq!(takeover.member_to_wait_for(deadline), Some((&1, deadline)));
         assert_eq!(takeover.finish(), Some((vec![0, 1, 2, 3, 4], deadline)));
     }
 
@@ -74,7 +77,7 @@ mod tests {
         let mut takeover = Takeover::new(now, false);
         for member in 0..10 {
             takeover.handle_start(member);
-            assert_eq!(takeover.blocker(now), None);
+            assert_eq!(takeover.member_to_wait_for(now), None);
         }
         assert_eq!(takeover.finish(), None);
     }

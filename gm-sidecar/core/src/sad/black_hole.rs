@@ -146,15 +146,15 @@ fn observe_slow_path(
     };
     let idle = now.saturating_duration_since(tracked.last_sent);
     tracked.last_sent = now;
-    if !is_before(segment.start, tracked.next) {
+    if !is_tcp_seq_before(segment.start, tracked.next) {
         tracked.next = segment.end;
         tracked.retransmissions = 0;
         return SegmentAction::SendWhole;
     }
-    if is_before(tracked.next, segment.end) {
+    if is_tcp_seq_before(tracked.next, segment.end) {
         tracked.next = segment.end;
     }
-    if tracked.probe_size != 0 && is_before(tracked.stalled_seq, segment.start) {
+    if tracked.probe_size != 0 && is_tcp_seq_before(tracked.stalled_seq, segment.start) {
         tracked.successful_probe = Some((tracked.probe_size, now));
         tracked.probe_size = 0;
     }
@@ -198,7 +198,7 @@ fn next_probe_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
 
 /// Returns whether the first TCP sequence number precedes the second, allowing for wraparound
 /// (RFC 9293 §3.4).
-fn is_before(left: u32, right: u32) -> bool {
+fn is_tcp_seq_before(left: u32, right: u32) -> bool {
     left.wrapping_sub(right).cast_signed() < 0
 }
 

@@ -101,7 +101,7 @@ impl Burst {
     }
 }
 
-pub(super) struct Bursts {
+pub(super) struct BurstPool {
     bursts: Vec<Burst>,
     /// Index of the most recently used burst, which most packets are appended to.
     recent: usize,
@@ -111,7 +111,7 @@ pub(super) struct Bursts {
     packets_since_flush: usize,
 }
 
-impl Bursts {
+impl BurstPool {
     pub(super) fn new() -> Self {
         Self {
             bursts: vec![Burst::new()],
@@ -123,7 +123,7 @@ impl Bursts {
 
     /// Returns a burst with space for a packet of `length` bytes on `route`. Calls `send` for any
     /// bursts that must be flushed first.
-    pub(super) fn burst_for(
+    pub(super) fn acquire_burst(
         &mut self,
         route: &Route,
         length: usize,

@@ -23,7 +23,7 @@ pub struct SenderCounter {
 /// The IV counter is exhausted. This Sender-ID must not seal with this key again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the IV counter for this key and Sender-ID is exhausted")]
-pub struct Exhausted;
+pub struct IvCounterExhausted;
 
 impl SenderCounter {
     fn new(last: u64) -> Self {
@@ -36,15 +36,15 @@ impl SenderCounter {
     /// Atomically reserves `count` unused counter values. Fails without reserving any if too few
     /// remain.
     #[inline]
-    pub fn reserve(&self, count: usize) -> Result<Range<u64>, Exhausted> {
-        let count = u64::try_from(count).map_err(|_| Exhausted)?;
+    pub fn reserve(&self, count: usize) -> Result<Range<u64>, IvCounterExhausted> {
+        let count = u64::try_from(count).map_err(|_| IvCounterExhausted)?;
         let first = self
             .next
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |next| {
                 // Leave the maximum value unused, so that the end of the range cannot wrap.
                 next.checked_add(count).filter(|&end| end <= self.last)
             })
-            .map_err(|_| Exhausted)?;
+            .map_err(|_| IvCounterExhausted)?;
         Ok(first..first + count)
     }
 
@@ -74,8 +74,8 @@ impl TrafficCounters {
         self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub fn read(&self) -> Totals {
-        Totals {
+    pub fn read(&self) -> TrafficTotals {
+        TrafficTotals {
             sent_packets: self.sent_packets.load(Ordering::Relaxed),
             sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
             received_packets: self.received_packets.load(Ordering::Relaxed),
@@ -86,7 +86,7 @@ impl TrafficCounters {
 
 /// Cumulative traffic of one key or one queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct TrafficTotals {
     /// Number of packets encrypted.
     pub sent_packets: u64,
     /// Bytes sent, measured before encryption.
@@ -133,7 +133,7 @@ impl CounterRegistry {
             .clone()
     }
 
-    pub fn totals(&mut self, key: KeyFingerprint) -> Arc<TrafficCounters> {
+    pub fn traffic_counters(&mut self, key: KeyFingerprint) -> Arc<TrafficCounters> {
         self.totals.entry(key).or_default().clone()
     }
 }
@@ -160,7 +160,7 @@ mod tests {
         let all = usize::try_from(u32::MAX - 1).expect("64-bit");
         assert_eq!(counter.reserve(all), Ok(1..u64::from(u32::MAX)));
         for count in [1, 2, usize::MAX] {
-            assert_eq!(counter.reserve(count), Err(Exhausted));
+            assert_eq!(counter.reserve(count), Err(IvCounterExhausted));
         }
         assert_eq!(counter.remaining(), 0);
     }
@@ -231,6 +231,6 @@ mod tests {
         assert_eq!(counter(7, Sequential).reserve(1), Ok(2..3));
         let rest = usize::try_from(u32::MAX - 13).expect("64-bit");
         assert!(counter(5, Sequential).reserve(rest).is_ok());
-        assert_eq!(counter(8, Sequential).reserve(1), Err(Exhausted));
+        assert_eq!(counter(8, Sequential).reserve(1), Err(IvCounterExhausted));
     }
 }

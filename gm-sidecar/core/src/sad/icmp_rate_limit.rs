@@ -18,7 +18,7 @@ const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct IcmpRateLimiter {
     interval_start: Option<Instant>,
     count: u32,
-    buffer: Box<[u8; icmp::MAX_LENGTH]>,
+    buffer: Box<[u8; icmp::MAX_ERROR_LEN]>,
 }
 
 impl IcmpRateLimiter {
@@ -26,7 +26,7 @@ impl IcmpRateLimiter {
         Self {
             interval_start: None,
             count: 0,
-            buffer: Box::new([0; icmp::MAX_LENGTH]),
+            buffer: Box::new([0; icmp::MAX_ERROR_LEN]),
         }
     }
 
@@ -50,7 +50,7 @@ impl IcmpRateLimiter {
             Family::V6 => mtu.max(IPV6_MIN_MTU),
         };
         if self.count <= MAX_ERRORS_PER_INTERVAL
-            && let Some(length) = icmp::write_too_big(packet, header, mtu, &mut self.buffer)
+            && let Some(length) = icmp::write_packet_too_big(packet, header, mtu, &mut self.buffer)
         {
             sink.reply(&self.buffer[..length]);
         }

@@ -4,8 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::replay_attribution::{AttributionLimiter, SuspectPacket};
-use super::{InstalledPlane, InstalledSa, OuterHeader, Queues, ReplayWindows, TrafficCounters};
+use super::replay_attribution::{ReplayDecryptionLimiter, SuspectedReplay};
+use super::{
+    InstalledDataPlane, InstalledSa, OuterHeader, QueueCount, ReplayWindows, TrafficCounters,
+};
 use crate::drop_reason::DropReason;
 use crate::drop_sources::{Offence, Offender};
 use crate::esp::open::{EspHeader, open};
@@ -35,7 +37,7 @@ pub struct Inbound {
     /// Whether to accept multicast inner packets inside unicast ESP packets.
     unicast_copies: bool,
     pending_totals: Option<PendingTotals>,
-    attribution_limiter: AttributionLimiter,
+    attribution_limiter: ReplayDecryptionLimiter,
     /// The sender of the current packet, if the packet failed an anti-replay check.
     offender: Option<Offender>,
 }
@@ -50,7 +52,7 @@ struct PendingTotals {
 impl Inbound {
     /// Creates the inbound path for a single queue, with at most `senders` replay windows.
     pub fn new(senders: usize) -> Self {
-        Self::for_queue(Arc::new(ReplayWindows::new(senders, Queues::ONE)), 0)
+        Self::for_queue(Arc::new(ReplayWindows::new(senders, QueueCount::ONE)), 0)
     }
 
     /// Creates the inbound path for one of several queues that share `windows`.
@@ -61,7 +63,7 @@ impl Inbound {
             verdicts: FlowCache::new(),
             unicast_copies: false,
             pending_totals: None,
-            attribution_limiter: AttributionLimiter::default(),
+            attribution_limiter: ReplayDecryptionLimiter::default(),
             offender: None,
         }
     }
@@ -70,15 +72,15 @@ impl Inbound {
     ///
     /// Senders use such packets on networks without multicast support. They are dropped by default,
     /// because the outer and inner destinations differ (RFC 5374 §3.1, address preservation).
-    pub fn accept_unicast_copies(&mut self, copies: bool) {
+    pub fn set_accept_multicast_over_unicast(&mut self, copies: bool) {
         self.unicast_copies = copies;
     }
 
     /// Removes the replay windows of SAs that are no longer installed. This is safe, because a
     /// removed key is never reinstalled with the same SPI.
-    pub fn retain(&mut self, installed: &InstalledPlane) {
+    pub fn prune_replay_windows(&mut self, installed: &InstalledDataPlane) {
         self.windows
-            .retain(self.queue, |owner| installed.has_window_owner(owner));
+            .retain(self.queue, |owner| installed.contains_sa(owner));
     }
 
     /// Adds the accepted traffic to the SAs' shared counters. Call after every batch. Updates are
@@ -91,7 +93,7 @@ impl Inbound {
         }
     }
 
-    fn count(&mut self, sa: &InstalledSa, bytes: u64) {
+    fn record_accepted_packet(&mut self, sa: &InstalledSa, bytes: u64) {
         match &mut self.pending_totals {
             Some(pending) if Arc::ptr_eq(&pending.counters, &sa.counters) => {
                 pending.packets += 1;
@@ -110,9 +112,9 @@ impl Inbound {
 
     /// Decrypts one ESP packet in place and returns the byte range of the inner packet.
     #[inline]
-    pub fn handle(
+    pub fn process_packet(
         &mut self,
-        installed: &InstalledPlane,
+        installed: &InstalledDataPlane,
         now: Instant,
         outer: &OuterHeader,
         packet: &mut [u8],
@@ -134,7 +136,7 @@ impl Inbound {
 
     fn open(
         &mut self,
-        installed: &InstalledPlane,
+        installed: &InstalledDataPlane,
         now: Instant,
         outer: &OuterHeader,
         esp_header: &EspHeader,
@@ -161,7 +163,7 @@ impl Inbound {
             .anti_replay
             .sender_window
             .then(|| self.windows.table_for(window_sender));
-        let suspect = || SuspectPacket {
+        let suspect = || SuspectedReplay {
             installed,
             sa,
             sender,
@@ -172,7 +174,7 @@ impl Inbound {
             && !replay.check(sa.windows, window_sender, number)
         {
             if self.attribution_limiter.try_acquire(now) {
-                self.offender = suspect().attribute_replay(esp_header, packet);
+                self.offender = suspect().identify_sender(esp_header, packet);
             }
             return Err(DropReason::Replayed);
         }
@@ -190,7 +192,7 @@ impl Inbound {
             let ours = installed
                 .pseudotime(sa.group, now)
                 .ok_or(DropReason::NoPseudotime)?;
-            if !timestamp_header::inside_window(sent, ours, window) {
+            if !timestamp_header::is_within_time_window(sent, ours, window) {
                 let offence = if sent < ours {
                     Offence::TooOld
                 } else {
@@ -220,12 +222,12 @@ impl Inbound {
             return Err(DropReason::AddressMismatch);
         }
         self.check_selectors(installed, sa, &Flow::from_header(&header))?;
-        let field = congestion::combine(header.traffic_class, outer.traffic_class)
+        let field = congestion::combine_ecn(header.traffic_class, outer.traffic_class)
             .ok_or(DropReason::IllegalCongestionMark)?;
         if field != header.traffic_class & 0b11 {
             congestion::set_ecn(inner, field);
         }
-        self.count(sa, header.total_length as u64);
+        self.record_accepted_packet(sa, header.total_length as u64);
         // Strip any traffic flow confidentiality padding after the inner packet (RFC 4303 §2.7).
         Ok(opened.inner.start..opened.inner.start + header.total_length)
     }
@@ -234,7 +236,7 @@ impl Inbound {
     /// step 4).
     fn check_selectors(
         &mut self,
-        installed: &InstalledPlane,
+        installed: &InstalledDataPlane,
         sa: &InstalledSa,
         flow: &Flow,
     ) -> Result<(), DropReason> {
@@ -256,12 +258,12 @@ impl Inbound {
 /// Two groups can use the same SPI. In that case, this function picks the group whose rules match
 /// the outer addresses. This works because the outer addresses are copies of the inner ones.
 fn find_sa<'i>(
-    installed: &'i InstalledPlane,
+    installed: &'i InstalledDataPlane,
     outer: &OuterHeader,
     spi: Spi,
 ) -> Result<&'i InstalledSa, DropReason> {
     let family = outer.family();
-    let candidates = installed.by_spi(spi);
+    let candidates = installed.find_by_spi(spi);
     match candidates {
         [] => Err(DropReason::UnknownSpi),
         [only] if only.family == family => Ok(only),
@@ -274,7 +276,7 @@ fn find_sa<'i>(
             let list = installed.access_list();
             let of_family = || several.iter().filter(|sa| sa.family == family);
             of_family()
-                .find(|sa| list.covers(family, source, destination, sa.group))
+                .find(|sa| list.protects_addresses(family, source, destination, sa.group))
                 .or_else(|| of_family().find(|sa| list.has_member_rule(family, sa.group)))
                 .ok_or(DropReason::UnknownSpi)
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::{CounterRegistry, SenderCounter, TrafficCounters, WindowOwner};
+use super::{CounterRegistry, ReplaySaId, SenderCounter, TrafficCounters};
 use crate::data_plane::{AntiReplay, DataPlane, Direction, Pseudotime, SecurityAssociation};
 use crate::esp::iv::IvFormat;
 use crate::esp::{
@@ -61,7 +61,7 @@ pub struct InstalledSa {
     /// The ESP sequence numbering scheme.
     pub numbering: SequenceNumbering,
     /// The lookup key for this SA's replay windows.
-    pub windows: WindowOwner,
+    pub windows: ReplaySaId,
     /// Whether packets are sent as ESP-in-UDP or raw ESP.
     pub encapsulation: Encapsulation,
     byte_limit: u64,
@@ -82,7 +82,11 @@ impl InstalledSa {
             bits: sa.sender_id_bits,
         };
         let iv = IvFormat::new(sa.sender_id_bits).ok_or_else(|| error(None))?;
-        if let Some(sender) = sa.sender_ids.iter().find(|sender| !iv.fits(**sender)) {
+        if let Some(sender) = sa
+            .sender_ids
+            .iter()
+            .find(|sender| !iv.can_encode_sender_id(**sender))
+        {
             return Err(error(Some(*sender)));
         }
         let key = provider.fingerprint(&sa.key);
@@ -110,10 +114,10 @@ impl InstalledSa {
             iv,
             aead: provider.expand(&sa.key),
             senders,
-            counters: registry.totals(key),
+            counters: registry.traffic_counters(key),
             anti_replay: sa.anti_replay,
             numbering: sa.key.numbering(),
-            windows: WindowOwner::new(sa.spi, key),
+            windows: ReplaySaId::new(sa.spi, key),
             encapsulation: sa.encapsulation,
             byte_limit: sa.byte_limit.unwrap_or(u64::MAX),
             activate_at: sa.activate_at,
@@ -125,7 +129,7 @@ impl InstalledSa {
     /// Returns the Sender-ID and IV counter for `queue`, or `None` if this member does not send
     /// with the SA. Falls back to the first Sender-ID if there are more queues than Sender-IDs.
     #[inline]
-    pub fn sender(&self, queue: usize) -> Option<&(SenderId, Arc<SenderCounter>)> {
+    pub fn sender_for_queue(&self, queue: usize) -> Option<&(SenderId, Arc<SenderCounter>)> {
         self.senders.get(queue).or_else(|| self.senders.first())
     }
 
@@ -139,7 +143,7 @@ impl InstalledSa {
     /// Returns whether the SA can encrypt this many additional bytes without exceeding its volume
     /// limit.
     #[inline]
-    pub fn has_volume_for(&self, bytes: usize) -> bool {
+    pub fn fits_volume_limit(&self, bytes: usize) -> bool {
         let sealed = self.counters.sent_bytes.load(Ordering::Relaxed);
         sealed.saturating_add(bytes as u64) <= self.byte_limit
     }
@@ -165,7 +169,7 @@ struct InstalledGroup {
 
 /// A compiled data plane, with expanded keys, flattened rules, and SAs sorted for inbound and
 /// outbound lookup.
-pub struct InstalledPlane {
+pub struct InstalledDataPlane {
     generation: u64,
     access_list: AccessList,
     /// The previous or upcoming access list of each group that is switching lists, as
@@ -175,14 +179,14 @@ pub struct InstalledPlane {
     by_spi: Vec<InstalledSa>,
     /// Indices into `by_spi` of the SAs usable for sending. Sorted by group, association and
     /// family, then by newest activation.
-    sealing: Vec<(SealingKey, usize)>,
+    sealing: Vec<(OutboundSaLookupKey, usize)>,
     link_mtu: u16,
     inner_mtu: u16,
 }
 
-type SealingKey = (u16, u16, Family);
+type OutboundSaLookupKey = (u16, u16, Family);
 
-impl InstalledPlane {
+impl InstalledDataPlane {
     /// Returns an empty data plane, which drops every packet.
     pub fn empty(link_mtu: u16) -> Self {
         Self {
@@ -340,7 +344,7 @@ impl InstalledPlane {
 
     /// Returns the SAs with this SPI, at most one per group.
     #[inline]
-    pub fn by_spi(&self, spi: Spi) -> &[InstalledSa] {
+    pub fn find_by_spi(&self, spi: Spi) -> &[InstalledSa] {
         let from = self.by_spi.partition_point(|sa| sa.spi < spi);
         let rest = &self.by_spi[from..];
         let count = rest.iter().take_while(|sa| sa.spi == spi).count();
@@ -348,8 +352,8 @@ impl InstalledPlane {
     }
 
     /// Returns whether the SA identified by `owner` is installed.
-    pub(super) fn has_window_owner(&self, owner: WindowOwner) -> bool {
-        self.by_spi(owner.spi())
+    pub(super) fn contains_sa(&self, owner: ReplaySaId) -> bool {
+        self.find_by_spi(owner.spi())
             .iter()
             .any(|sa| sa.windows == owner)
     }

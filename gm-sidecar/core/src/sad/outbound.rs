@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::black_hole::{BlackHoleDetector, LARGE_PACKET_THRESHOLD, Segment, SegmentAction};
-use super::burst::Bursts;
+use super::burst::BurstPool;
 use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
 use super::pmtu_probes::PmtuProbes;
 use super::send_stats::SendStats;
-use super::{InstalledPlane, InstalledSa, PacketSink, Route, SenderCounter};
+use super::{InstalledDataPlane, InstalledSa, PacketSink, Route, SenderCounter};
 use crate::drop_reason::{DropCounters, DropReason};
 use crate::esp::seal::Sealer;
 use crate::ip::Family;
@@ -30,7 +30,7 @@ const MAX_PACKET_LEN: usize = 65_535;
 
 /// The result of processing an outbound packet from the TUN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OutboundOutcome {
     /// The packet was sealed into this many ESP packets.
     Sealed(usize),
     Dropped(DropReason),
@@ -41,7 +41,7 @@ pub enum Outcome {
 
 /// The sending half of the packet path; owned by one thread.
 pub struct Outbound {
-    bursts: Bursts,
+    bursts: BurstPool,
     verdicts: FlowCache<Verdict>,
     source_ports: u32,
     queue: usize,
@@ -81,7 +81,7 @@ impl Outbound {
     /// `source_ports` is the number of UDP source ports used for load balancing.
     pub fn new(drops: Arc<DropCounters>, source_ports: u32) -> Self {
         Self {
-            bursts: Bursts::new(),
+            bursts: BurstPool::new(),
             verdicts: FlowCache::new(),
             source_ports: source_ports.max(1),
             queue: 0,
@@ -114,19 +114,19 @@ impl Outbound {
     /// Processes one read from the TUN device: a virtio header followed by a packet. May modify the
     /// packet in place.
     #[inline]
-    pub fn handle(
+    pub fn process_packet(
         &mut self,
-        installed: &InstalledPlane,
+        installed: &InstalledDataPlane,
         now: Instant,
         read: &mut [u8],
         sink: &mut dyn PacketSink,
-    ) -> Outcome {
+    ) -> OutboundOutcome {
         match self.seal(installed, now, read, sink) {
-            Ok(packets) => Outcome::Sealed(packets),
-            Err(DropReason::NoPolicy) if is_igmp_or_mld(read) => Outcome::Ignored,
+            Ok(packets) => OutboundOutcome::Sealed(packets),
+            Err(DropReason::NoPolicy) if is_igmp_or_mld(read) => OutboundOutcome::Ignored,
             Err(reason) => {
                 self.stats.drops.add(reason, 1);
-                Outcome::Dropped(reason)
+                OutboundOutcome::Dropped(reason)
             }
         }
     }
@@ -138,7 +138,7 @@ impl Outbound {
 
     fn seal(
         &mut self,
-        installed: &InstalledPlane,
+        installed: &InstalledDataPlane,
         now: Instant,
         read: &mut [u8],
         sink: &mut dyn PacketSink,
@@ -161,9 +161,9 @@ impl Outbound {
                 && let Some(probe_size) = self.check_black_hole(&mut context, now, packet, &header)
                 && let Some(segments) = Segments::from_oversized_tcp(packet, &header, probe_size)
             {
-                return self.push_segments(&context, now, sink, &segments);
+                return self.seal_segments(&context, now, sink, &segments);
             }
-            return self.seal_single(&context, now, packet, &header, sink);
+            return self.seal_non_gso_packet(&context, now, packet, &header, sink);
         }
         let is_large_tcp = header.protocol == protocol::TCP
             && usize::from(virtio.segment_size) > LARGE_PACKET_THRESHOLD;
@@ -175,7 +175,7 @@ impl Outbound {
         let mtu = probe_size.unwrap_or(context.inner_mtu);
         let segments = Segments::new(packet, &header, &virtio, mtu).map_err(|_| malformed)?;
         if segments.length(0) <= mtu {
-            return self.push_segments(&context, now, sink, &segments);
+            return self.seal_segments(&context, now, sink, &segments);
         }
         // The UDP segments exceed the path MTU, so handle each as a separate oversized packet.
         let mut datagram = std::mem::take(&mut self.datagram);
@@ -185,7 +185,7 @@ impl Outbound {
                 .ok_or(malformed)?;
             segments.write(index, datagram);
             let header = Header::parse(datagram).map_err(|_| malformed)?;
-            Ok(sum + self.seal_single(&context, now, datagram, &header, sink)?)
+            Ok(sum + self.seal_non_gso_packet(&context, now, datagram, &header, sink)?)
         });
         self.datagram = datagram;
         sealed
@@ -222,7 +222,7 @@ impl Outbound {
     /// Looks up the policy, SA and route for a packet, or returns the reason to drop it.
     fn classify<'a>(
         &mut self,
-        installed: &'a InstalledPlane,
+        installed: &'a InstalledDataPlane,
         now: Instant,
         header: &Header,
     ) -> Result<SealContext<'a>, DropReason> {
@@ -242,9 +242,9 @@ impl Outbound {
             .outbound_sa(group, association, header.family, now)
             .ok_or(DropReason::NoSecurityAssociation)?;
         let (sender, counter) = sa
-            .sender(self.queue)
+            .sender_for_queue(self.queue)
             .ok_or(DropReason::NoSecurityAssociation)?;
-        if !sa.has_volume_for(header.total_length) {
+        if !sa.fits_volume_limit(header.total_length) {
             return Err(DropReason::VolumeExhausted);
         }
         let pseudotime = match sa.anti_replay.time_window {
@@ -267,7 +267,7 @@ impl Outbound {
         let is_probe = !header.dont_fragment
             && path.is_none()
             && header.total_length > LARGE_PACKET_THRESHOLD
-            && self.pmtu_probes.is_due(header.destination, now);
+            && self.pmtu_probes.try_start_probe(header.destination, now);
         Ok(SealContext {
             inner_mtu: sa.layout().max_inner_len(
                 usize::from(outer_mtu),
@@ -302,7 +302,7 @@ impl Outbound {
     }
 
     /// Seals a non-GSO packet. An oversized packet is segmented, fragmented or dropped.
-    fn seal_single(
+    fn seal_non_gso_packet(
         &mut self,
         context: &SealContext<'_>,
         now: Instant,
@@ -311,7 +311,7 @@ impl Outbound {
         sink: &mut dyn PacketSink,
     ) -> Result<usize, DropReason> {
         if packet.len() <= context.inner_mtu {
-            return self.push(
+            return self.seal_and_enqueue(
                 context,
                 now,
                 sink,
@@ -328,7 +328,7 @@ impl Outbound {
                 self.icmp_errors
                     .send_too_big(packet, header, mtu, now, sink);
             }
-            return self.push_segments(context, now, sink, &segments);
+            return self.seal_segments(context, now, sink, &segments);
         }
         if is_within_ipv6_min_mtu(packet, header) {
             let route = Route {
@@ -336,7 +336,7 @@ impl Outbound {
                 ..context.route
             };
             let context = SealContext { route, ..*context };
-            return self.push(
+            return self.seal_and_enqueue(
                 &context,
                 now,
                 sink,
@@ -355,7 +355,7 @@ impl Outbound {
         // (RFC 4301 §8.2).
         let fragments =
             Fragments::new(packet, header, context.inner_mtu).map_err(|_| DropReason::TooBig)?;
-        self.push(
+        self.seal_and_enqueue(
             context,
             now,
             sink,
@@ -368,14 +368,14 @@ impl Outbound {
     }
 
     #[inline]
-    fn push_segments(
+    fn seal_segments(
         &mut self,
         context: &SealContext<'_>,
         now: Instant,
         sink: &mut dyn PacketSink,
         segments: &Segments<'_>,
     ) -> Result<usize, DropReason> {
-        self.push(
+        self.seal_and_enqueue(
             context,
             now,
             sink,
@@ -390,7 +390,7 @@ impl Outbound {
     /// Seals `count` inner packets. Given a packet's index, `length` returns its size and `write`
     /// fills its buffer.
     #[inline]
-    fn push(
+    fn seal_and_enqueue(
         &mut self,
         context: &SealContext<'_>,
         now: Instant,
@@ -408,7 +408,7 @@ impl Outbound {
         for (index, counter) in counters.enumerate() {
             let inner = length(index);
             let sealed = layout.sealed_length(inner);
-            let burst = self.bursts.burst_for(&context.route, sealed, |burst| {
+            let burst = self.bursts.acquire_burst(&context.route, sealed, |burst| {
                 self.stats.send(burst, now, sink)
             });
             let slot = burst.append_slot(sealed, inner);

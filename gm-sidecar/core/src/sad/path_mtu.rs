@@ -16,11 +16,11 @@ const MIN_MTU_V6: u16 = 1280;
 
 /// A small cache of outer path MTUs by destination.
 #[derive(Debug, Default)]
-pub struct PathMtu {
+pub struct PathMtuCache {
     paths: Vec<(u128, u16, Instant)>,
 }
 
-impl PathMtu {
+impl PathMtuCache {
     /// Records the path MTU to `destination`, evicting the oldest entry if the cache is full. An
     /// entry can only be lowered, so an increase takes effect after the entry expires.
     pub fn learn(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
@@ -63,9 +63,9 @@ mod tests {
 
     #[test]
     fn entries_expire_and_cache_is_bounded() {
-        let mut paths = PathMtu::default();
+        let mut paths = PathMtuCache::default();
         let now = Instant::now();
-        let get = |paths: &PathMtu, last, at| paths.get(address_to_u128(host(last)), at);
+        let get = |paths: &PathMtuCache, last, at| paths.get(address_to_u128(host(last)), at);
         paths.learn(host(7), 1300, now);
         assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME / 2), Some(1300));
         assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME), None);
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn mtu_never_rises_before_expiry_or_falls_below_minimum() {
-        let mut paths = PathMtu::default();
+        let mut paths = PathMtuCache::default();
         let now = Instant::now();
         let v6 = IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, 1]);
         for (destination, floor) in [(host(7), MIN_MTU_V4), (v6, MIN_MTU_V6)] {

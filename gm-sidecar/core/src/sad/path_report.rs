@@ -10,7 +10,7 @@
 
 use std::net::IpAddr;
 
-use super::InstalledPlane;
+use super::InstalledDataPlane;
 use crate::esp::Encapsulation;
 use crate::esp::Spi;
 use crate::ip::Family;
@@ -25,7 +25,7 @@ const MTU_PLATEAUS: [u16; 6] = [8166, 4352, 2002, 1492, 1006, 576];
 
 /// An ICMP "packet too big" error that quotes an ESP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PathMtuReport {
+pub struct IcmpPacketTooBig {
     /// Outer source address of the ESP packet that caused the ICMP error.
     pub source: IpAddr,
     pub destination: IpAddr,
@@ -37,7 +37,7 @@ pub struct PathMtuReport {
     pub mtu: u16,
 }
 
-impl PathMtuReport {
+impl IcmpPacketTooBig {
     /// Parses an IP packet as an ICMP "packet too big" error. Returns `None` if the packet is of
     /// another type, is corrupt, or is too short to contain the original packet's SPI.
     pub fn parse(packet: &[u8]) -> Option<Self> {
@@ -53,7 +53,7 @@ impl PathMtuReport {
             }
             (Family::V6, protocol::ICMPV6, &[2, 0, _, _, a, b, c, d]) => {
                 let addresses = packet.get(8..IPV6_HEADER_LEN)?;
-                let pseudo = checksum::pseudo_header(addresses, protocol::ICMPV6, body.len());
+                let pseudo = checksum::pseudo_header_sum(addresses, protocol::ICMPV6, body.len());
                 let mtu = u32::from_be_bytes([a, b, c, d]);
                 (pseudo, parse_quote_v6(quoted)?, u16::try_from(mtu).ok()?)
             }
@@ -86,20 +86,20 @@ impl PathMtuReport {
     }
 
     /// Returns whether this member could have sent the packet that caused the ICMP error.
-    pub fn quotes_own_packet(&self, installed: &InstalledPlane) -> bool {
+    pub fn matches_own_traffic(&self, installed: &InstalledDataPlane) -> bool {
         let family = Family::from_address(self.destination);
         let (source, destination) = (
             address_to_u128(self.source),
             address_to_u128(self.destination),
         );
-        installed.by_spi(self.spi).iter().any(|sa| {
+        installed.find_by_spi(self.spi).iter().any(|sa| {
             let ours = |iv| sa.senders.iter().any(|(own, _)| *own == sa.iv.read(iv).0);
             sa.family == family
                 && sa.encapsulation == self.encapsulation
                 && self.iv.map_or(!sa.senders.is_empty(), ours)
                 && installed
                     .access_list()
-                    .covers(family, source, destination, sa.group)
+                    .protects_addresses(family, source, destination, sa.group)
         })
     }
 }

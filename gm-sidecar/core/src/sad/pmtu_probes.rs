@@ -27,7 +27,7 @@ impl PmtuProbes {
 
     /// Returns whether a path MTU probe to `destination` is due. If so, records that a probe was
     /// sent.
-    pub(super) fn is_due(&mut self, destination: IpAddr, now: Instant) -> bool {
+    pub(super) fn try_start_probe(&mut self, destination: IpAddr, now: Instant) -> bool {
         if destination.is_multicast() {
             // Never probe a multicast destination, because routers send no ICMP errors for IPv4
             // multicast.

@@ -38,15 +38,15 @@ impl SenderWindow {
         }
     }
 
-    pub fn highest(&self) -> u64 {
+    pub fn highest_counter(&self) -> u64 {
         self.highest
     }
 
-    pub fn accepted(&self) -> u64 {
+    pub fn accepted_packets(&self) -> u64 {
         self.accepted
     }
 
-    pub fn replayed(&self) -> u64 {
+    pub fn replayed_packets(&self) -> u64 {
         self.replayed
     }
 
@@ -97,9 +97,9 @@ impl SenderWindow {
 /// prefix of the key fingerprint. The SPI alone is not enough, because SPIs can be reused or
 /// collide across groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WindowOwner(u64);
+pub struct ReplaySaId(u64);
 
-impl WindowOwner {
+impl ReplaySaId {
     /// Creates the identifier for the SA with this SPI and key.
     pub fn new(spi: Spi, key: KeyFingerprint) -> Self {
         let [a, b, c, d, ..] = key.0;
@@ -112,20 +112,20 @@ impl WindowOwner {
 }
 
 /// Builds an SA identifier from an SPI, without a key fingerprint.
-impl From<Spi> for WindowOwner {
+impl From<Spi> for ReplaySaId {
     fn from(spi: Spi) -> Self {
         Self(u64::from(spi.0) << 32)
     }
 }
 
 struct Entry {
-    key: (WindowOwner, SenderId),
+    key: (ReplaySaId, SenderId),
     used: bool,
     window: SenderWindow,
 }
 
 pub struct ReplayTable {
-    indices: BTreeMap<(WindowOwner, SenderId), usize>,
+    indices: BTreeMap<(ReplaySaId, SenderId), usize>,
     entries: Vec<Entry>,
     capacity: usize,
     clock_hand: usize,
@@ -138,7 +138,7 @@ impl ReplayTable {
     /// Maximum memory per replay window, in bytes. It includes the overhead of the B-tree index,
     /// assuming half-empty nodes.
     pub const BYTES_PER_WINDOW: usize =
-        size_of::<Entry>() + 3 * size_of::<((WindowOwner, SenderId), usize)>();
+        size_of::<Entry>() + 3 * size_of::<((ReplaySaId, SenderId), usize)>();
 
     /// Creates an empty table. `capacity` is the maximum number of replay windows and is raised to
     /// at least 1. Each window needs up to [`Self::BYTES_PER_WINDOW`].
@@ -153,7 +153,7 @@ impl ReplayTable {
         }
     }
 
-    fn find(&self, key: (WindowOwner, SenderId)) -> Option<usize> {
+    fn find(&self, key: (ReplaySaId, SenderId)) -> Option<usize> {
         match self.entries.get(self.recent) {
             Some(entry) if entry.key == key => Some(self.recent),
             _ => self.indices.get(&key).copied(),
@@ -163,7 +163,7 @@ impl ReplayTable {
     /// Returns whether `counter` passes the replay check, without advancing the window. Used before
     /// decryption. Counts a replay on failure.
     #[inline]
-    pub fn check(&mut self, sa: impl Into<WindowOwner>, sender: SenderId, counter: u64) -> bool {
+    pub fn check(&mut self, sa: impl Into<ReplaySaId>, sender: SenderId, counter: u64) -> bool {
         let Some(index) = self.find((sa.into(), sender)) else {
             return true;
         };
@@ -177,7 +177,7 @@ impl ReplayTable {
 
     /// Records an authenticated packet. Returns `false` if it is a replay.
     #[inline]
-    pub fn accept(&mut self, sa: impl Into<WindowOwner>, sender: SenderId, counter: u64) -> bool {
+    pub fn accept(&mut self, sa: impl Into<ReplaySaId>, sender: SenderId, counter: u64) -> bool {
         let key = (sa.into(), sender);
         let index = match self.find(key) {
             Some(index) => index,
@@ -190,7 +190,7 @@ impl ReplayTable {
         })
     }
 
-    fn insert(&mut self, key: (WindowOwner, SenderId)) -> usize {
+    fn insert(&mut self, key: (ReplaySaId, SenderId)) -> usize {
         let fresh = Entry {
             key,
             used: true,
@@ -217,7 +217,7 @@ impl ReplayTable {
     }
 
     /// Removes the windows of all SAs for which `keep` returns `false`.
-    pub fn retain(&mut self, mut keep: impl FnMut(WindowOwner) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(ReplaySaId) -> bool) {
         self.entries.retain(|entry| keep(entry.key.0));
         self.indices = self
             .entries
@@ -235,7 +235,7 @@ impl ReplayTable {
     }
 
     /// Returns the total number of evicted windows.
-    pub fn evicted(&self) -> u64 {
+    pub fn eviction_count(&self) -> u64 {
         self.evicted
     }
 
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(
             table
                 .iter()
-                .map(|(.., window)| window.replayed())
+                .map(|(.., window)| window.replayed_packets())
                 .sum::<u64>(),
             4
         );
@@ -343,7 +343,7 @@ mod tests {
         assert!(!table.accept(Spi(1), SenderId(1), 1));
         assert!(table.accept(Spi(1), SenderId(4), 1));
         assert!(!table.accept(Spi(1), SenderId(1), 1), "still remembered");
-        assert_eq!((table.evicted(), table.count()), (2, 3));
+        assert_eq!((table.eviction_count(), table.count()), (2, 3));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{InstalledPlane, InstalledSa, OuterHeader};
+use super::{InstalledDataPlane, InstalledSa, OuterHeader};
 use crate::drop_sources::{Offence, Offender};
 use crate::esp::SenderId;
 use crate::esp::open::{EspHeader, OpenedPacket, open};
@@ -13,23 +13,23 @@ use crate::ip::header::Header;
 
 /// Maximum number of replayed packets decrypted per [`RATE_LIMIT_INTERVAL`]. This is enough to
 /// identify senders without significant CPU load.
-const MAX_OPENED_PER_INTERVAL: u32 = 1000;
+const MAX_DECRYPTIONS_PER_INTERVAL: u32 = 1000;
 const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A packet that failed an anti-replay check.
-pub(super) struct SuspectPacket<'a> {
-    pub(super) installed: &'a InstalledPlane,
+pub(super) struct SuspectedReplay<'a> {
+    pub(super) installed: &'a InstalledDataPlane,
     pub(super) sa: &'a InstalledSa,
     pub(super) sender: SenderId,
     pub(super) outer: &'a OuterHeader,
     pub(super) now: Instant,
 }
 
-impl SuspectPacket<'_> {
+impl SuspectedReplay<'_> {
     /// Authenticates a packet with a replayed counter and returns its sender, or `None` if the
     /// packet is forged.
     #[cold]
-    pub(super) fn attribute_replay(
+    pub(super) fn identify_sender(
         &self,
         esp_header: &EspHeader,
         packet: &mut [u8],
@@ -73,12 +73,12 @@ impl SuspectPacket<'_> {
 
 /// Rate limiter for decrypting replayed packets to identify their sender.
 #[derive(Debug, Default)]
-pub(super) struct AttributionLimiter {
+pub(super) struct ReplayDecryptionLimiter {
     interval_start: Option<Instant>,
     packets: u32,
 }
 
-impl AttributionLimiter {
+impl ReplayDecryptionLimiter {
     /// Returns whether the rate limit allows decrypting another packet, and counts the packet if
     /// so.
     pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
@@ -89,7 +89,7 @@ impl AttributionLimiter {
                 packets: 0,
             };
         }
-        let allowed = self.packets < MAX_OPENED_PER_INTERVAL;
+        let allowed = self.packets < MAX_DECRYPTIONS_PER_INTERVAL;
         self.packets += u32::from(allowed);
         allowed
     }

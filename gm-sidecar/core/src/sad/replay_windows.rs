@@ -6,15 +6,15 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::{ReplayTable, SenderWindow, WindowOwner};
+use super::{ReplaySaId, ReplayTable, SenderWindow};
 use crate::esp::{SenderId, Spi};
 
 /// The number of packet path queues: a power of two from 1 to 16. Each queue has a sending and a
 /// receiving thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Queues(u8);
+pub struct QueueCount(u8);
 
-impl Queues {
+impl QueueCount {
     /// A single queue, with one thread per direction.
     pub const ONE: Self = Self(1);
 
@@ -31,7 +31,7 @@ impl Queues {
     }
 
     /// Returns the index of the queue that receives packets from `sender`.
-    pub fn for_sender(self, sender: SenderId) -> usize {
+    pub fn queue_for_sender(self, sender: SenderId) -> usize {
         sender.0 as usize & (usize::from(self.0) - 1)
     }
 }
@@ -47,14 +47,14 @@ pub struct WindowUsage {
 
 /// All replay windows of a packet path.
 pub struct ReplayWindows {
-    queues: Queues,
+    queues: QueueCount,
     tables: Vec<Mutex<ReplayTable>>,
 }
 
 impl ReplayWindows {
     /// Creates one replay table per queue. `senders` is the maximum number of replay windows across
     /// all tables.
-    pub fn new(senders: usize, queues: Queues) -> Self {
+    pub fn new(senders: usize, queues: QueueCount) -> Self {
         let count = usize::from(queues.count());
         let table = || Mutex::new(ReplayTable::new(senders.div_ceil(count)));
         Self {
@@ -66,11 +66,11 @@ impl ReplayWindows {
     /// Locks the table that holds the windows of `sender`.
     #[inline]
     pub(super) fn table_for(&self, sender: SenderId) -> MutexGuard<'_, ReplayTable> {
-        self.table(self.queues.for_sender(sender))
+        self.table(self.queues.queue_for_sender(sender))
     }
 
     /// Prunes one queue's replay windows. A window is removed if `keep` returns `false` for its SA.
-    pub(super) fn retain(&self, queue: usize, keep: impl FnMut(WindowOwner) -> bool) {
+    pub(super) fn retain(&self, queue: usize, keep: impl FnMut(ReplaySaId) -> bool) {
         self.table(queue).retain(keep);
     }
 
@@ -95,7 +95,7 @@ impl ReplayWindows {
         for queue in 0..self.tables.len() {
             let table = self.table(queue);
             usage.kept += table.count();
-            usage.evicted += table.evicted();
+            usage.evicted += table.eviction_count();
         }
         usage
     }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn threads_share_one_window_per_sender() {
-        let windows = ReplayWindows::new(64, Queues::new(4).expect("a power of two"));
+        let windows = ReplayWindows::new(64, QueueCount::new(4).expect("a power of two"));
         for sender in 0..8 {
             assert!(
                 windows
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn usage_sums_evictions_across_queues() {
-        let windows = ReplayWindows::new(4, Queues::new(2).expect("a power of two"));
+        let windows = ReplayWindows::new(4, QueueCount::new(2).expect("a power of two"));
         for sender in (0..8).map(SenderId) {
             assert!(windows.table_for(sender).accept(Spi(1), sender, 7));
         }
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn queue_count_must_be_power_of_two() {
         let valid: Vec<u8> = (0..=u8::MAX)
-            .filter(|&count| Queues::new(count).is_some())
+            .filter(|&count| QueueCount::new(count).is_some())
             .collect();
         assert_eq!(valid, [1, 2, 4, 8, 16]);
     }

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::burst::Burst;
-use super::{PacketSink, PathMtu, SendOutcome};
+use super::{PacketSink, PathMtuCache, SendOutcome};
 use crate::drop_reason::{DropCounters, DropReason};
 
 /// Send and drop counters, and the learned path MTUs.
 pub(super) struct SendStats {
     pub(super) drops: Arc<DropCounters>,
-    pub(super) paths: PathMtu,
+    pub(super) paths: PathMtuCache,
     pub(super) sent_packets: u64,
     pub(super) sent_bytes: u64,
 }
@@ -19,7 +19,7 @@ impl SendStats {
     pub(super) fn new(drops: Arc<DropCounters>) -> Self {
         Self {
             drops,
-            paths: PathMtu::default(),
+            paths: PathMtuCache::default(),
             sent_packets: 0,
             sent_bytes: 0,
         }

@@ -26,13 +26,13 @@ const OTHER_HOST: [u8; 4] = [10, 3, 0, 1];
 
 fn tek_for_other_host(spi: Spi) -> TekPolicy {
     TekPolicy {
-        destination: Endpoint::single(OTHER_HOST.into(), 0),
+        destination: Endpoint::from_single_address(OTHER_HOST.into(), 0),
         ..tek_policy(spi)
     }
 }
 
 fn register_again(world: &mut World) {
-    world.member.memberships_mut()[0].register_again(world.now, false);
+    world.member.memberships_mut()[0].force_reregistration(world.now, false);
     world.run(1);
 }
 
@@ -40,7 +40,7 @@ fn register_again(world: &mut World) {
 fn registration_provides_rules_keys_sender_id_and_rekey_address() {
     let mut world = World::new(FailureMode::FailClosed);
     world.policy.kek.as_mut().expect("a KEK").destination.port = 0;
-    assert!(world.member.is_closed());
+    assert!(world.member.is_failing_closed());
     world.run(1);
     let status = world.status();
     assert_eq!((status.protocol, status.reason), (KeyProtocol::Gdoi, None));
@@ -49,7 +49,11 @@ fn registration_provides_rules_keys_sender_id_and_rekey_address() {
             .proposals
             .contains(&"AES256CBC-SHA256-MODP2048".to_owned())
     );
-    assert!(!world.member.is_closed() && world.protects(FIRST_HOST) && !world.protects(OTHER_HOST));
+    assert!(
+        !world.member.is_failing_closed()
+            && world.protects(FIRST_HOST)
+            && !world.protects(OTHER_HOST)
+    );
     let sa = &world.member.data_plane().associations[0];
     assert_eq!(
         (sa.spi.0, sa.encapsulation),
@@ -59,7 +63,7 @@ fn registration_provides_rules_keys_sender_id_and_rekey_address() {
         (sa.sender_id_bits, &sa.sender_ids[..]),
         (12, &[SenderId(1)][..])
     );
-    let rekeys = world.member.memberships()[0].rekey_group();
+    let rekeys = world.member.memberships()[0].rekey_multicast_address();
     assert_eq!(rekeys, "239.192.1.1:848".parse().ok());
 }
 
@@ -192,7 +196,7 @@ fn distinguishes_timeouts_from_rejections_without_protocol_fallback() {
         change(&mut world);
         // `run` panics if the member sends anything other than GDOI.
         world.run(60);
-        assert!(world.member.is_closed());
+        assert!(world.member.is_failing_closed());
         world.status().reason.expect("a reason")
     };
     assert_eq!(

@@ -22,7 +22,7 @@ fn clone_blocks_traffic_until_it_has_new_sender_id() {
     assert!(world.spis().is_empty(), "keys are discarded immediately");
     world.run_for(Duration::from_secs(10));
     assert!(world.spis().is_empty());
-    assert!(!world.member.is_exposed());
+    assert!(!world.member.is_failing_open());
     let plan = world.member.traffic_plan();
     assert!(!plan.entries.is_empty(), "the policy stays active");
     world.set_servers_up(true);

@@ -7,8 +7,11 @@ use gikev2::Secret;
 use gikev2::crypto::aead::AeadAlgorithm;
 use gikev2::crypto::signature::{PrivateKey, Signer};
 use gikev2::keys::group::RekeySaKeys;
-use gikev2::rekey::sender::{KeyUpdate, NewRekeyKey, RekeyMessage, build};
-use gikev2::responder::{Grant, GrantKeys, InbandRekey, RekeyKey, RekeyKeyGrant};
+use gikev2::rekey::sender::{KeyUpdate, NewRekeySaKey, RekeyMessage, build};
+use gikev2::responder::{
+    InbandRekey, RegistrationResponse, RegistrationResponseKeys, RekeySaKeyMaterial,
+    RekeySaSpiAndKey,
+};
 use gikev2::wire::{
     AccessAction, AccessEntry, AccessList, AddressRange, DataSaPolicy, Delete, Direction,
     Encapsulation, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, KeyWrapId, PortRange,
@@ -126,7 +129,7 @@ impl Group {
     }
 
     /// Builds the response to a registration at `now`.
-    pub(crate) fn grant(&mut self, now: Instant) -> Grant {
+    pub(crate) fn grant(&mut self, now: Instant) -> RegistrationResponse {
         let live: Vec<&Tek> = self.teks.iter().filter(|tek| now < tek.end).collect();
         let mut rekey = self.rekey_policy(now, true);
         rekey.initial_message_id = (self.message_id != 0).then_some(self.message_id);
@@ -135,10 +138,10 @@ impl Group {
             policies.push(SaPolicy::Rekey(rekey));
         }
         policies.extend(live.iter().map(|tek| SaPolicy::Data(data_policy(tek, now))));
-        let keys = GrantKeys {
-            rekey: self.has_rekey_sa.then(|| RekeyKeyGrant {
+        let keys = RegistrationResponseKeys {
+            rekey: self.has_rekey_sa.then(|| RekeySaSpiAndKey {
                 spi: self.rekey_spi(),
-                key: RekeyKey::Plain(self.rekey_material()),
+                key: RekeySaKeyMaterial::Plain(self.rekey_material()),
             }),
             data: live
                 .iter()
@@ -150,10 +153,10 @@ impl Group {
                 .then_some(self.next_sender_id)
                 .into_iter()
                 .collect(),
-            ..GrantKeys::default()
+            ..RegistrationResponseKeys::default()
         };
         self.next_sender_id += 1;
-        Grant {
+        RegistrationResponse {
             gsa: self.payload(policies, now, true),
             keys,
             registration_id: 77,
@@ -185,7 +188,7 @@ impl Group {
         let mut keys = KeyUpdate::default();
         if options.new_rekey_sa {
             policies.push(SaPolicy::Rekey(self.rekey_policy(now, false)));
-            keys.rekey = Some((self.rekey_spi(), NewRekeyKey::Plain(&new_material)));
+            keys.rekey = Some((self.rekey_spi(), NewRekeySaKey::Plain(&new_material)));
         }
         policies.extend(
             selected

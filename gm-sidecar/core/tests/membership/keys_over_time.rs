@@ -242,7 +242,7 @@ fn rejected_member_reports_reason_and_keeps_its_keys() {
     assert!(world.member.take_changed());
     world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
     let now = world.now;
-    world.member.memberships_mut()[0].register_again(now, false);
+    world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_for(seconds(5));
     assert!(
         world.member.take_changed(),
@@ -254,7 +254,7 @@ fn rejected_member_reports_reason_and_keeps_its_keys() {
         (false, Some("NotAuthorized"))
     );
     assert_eq!(world.spis(), [0x1700]);
-    assert!(!world.member.is_closed());
+    assert!(!world.member.is_failing_closed());
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn registration_retires_keys_that_it_omits() {
     world.groups[0].teks.clear();
     let now = world.now;
     world.groups[0].add_tek(0x7000, now, seconds(3600));
-    world.member.memberships_mut()[0].register_again(now, false);
+    world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     let old = sa(&world, 0x1700);
     assert!(old.stop_sending_at <= world.now, "no longer used");
@@ -390,7 +390,7 @@ fn registration_replaces_key_with_same_spi() {
     let before = key(&world);
     // A key server that lost its state may reuse SPIs.
     world.groups[0].teks[0].key ^= 1;
-    world.member.memberships_mut()[0].register_again(world.now, false);
+    world.member.memberships_mut()[0].force_reregistration(world.now, false);
     world.run_until_registered();
     assert_ne!(key(&world), before);
     assert_eq!(world.spis(), [0x1700]);

@@ -37,7 +37,7 @@ fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     world.run_for(Duration::from_secs(60));
     let (epoch, group) = (world.now, &mut world.groups[0]);
     let extra = RekeyOptions {
-        deletes: vec![Delete::exclusion()],
+        deletes: vec![Delete::exclude_from_group()],
         ..RekeyOptions::default()
     };
     let datagrams = group.rekey(epoch, &[], &extra);

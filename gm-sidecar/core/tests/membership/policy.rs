@@ -11,7 +11,7 @@ use gikev2::wire::{
 use gm_core::data_plane::Direction;
 use gm_core::esp::SenderId;
 use gm_core::member::MemberEventKind;
-use gm_core::member::traffic_plan::{Origin, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin};
 use gm_core::spd::{Action, AddressRange, Selector};
 
 use super::group::{RekeyOptions, deny, permit};
@@ -21,7 +21,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-pub(crate) fn treatments(world: &World) -> Vec<(Origin, Treatment)> {
+pub(crate) fn treatments(world: &World) -> Vec<(Origin, FlowAction)> {
     let plan = world.member.traffic_plan();
     plan.entries
         .iter()
@@ -29,11 +29,11 @@ pub(crate) fn treatments(world: &World) -> Vec<(Origin, Treatment)> {
         .collect()
 }
 
-pub(crate) const PROTECT_BOTH: Treatment = Treatment::Protect {
+pub(crate) const PROTECT_BOTH: FlowAction = FlowAction::Protect {
     outbound: true,
     inbound: true,
 };
-const PROTECT_NEITHER: Treatment = Treatment::Protect {
+const PROTECT_NEITHER: FlowAction = FlowAction::Protect {
     outbound: false,
     inbound: false,
 };
@@ -43,7 +43,7 @@ const PROTECT_NEITHER: Treatment = Treatment::Protect {
 fn local_bypass_comes_first_then_each_groups_list_in_order() {
     let mut first = settings(7, 1);
     let network = AddressRange::from_network("10.9.0.0/16".parse().expect("network"));
-    first.bypass = vec![Selector::between(network, network)];
+    first.bypass = vec![Selector::from_address_ranges(network, network)];
     let mut world = World::with_settings(vec![first, settings(8, 1)], 1);
     world.groups[0].access_list = AccessList {
         entries: vec![deny([10, 1, 9, 0], 24), permit([10, 1, 0, 0], 16)],
@@ -52,8 +52,8 @@ fn local_bypass_comes_first_then_each_groups_list_in_order() {
     assert_eq!(
         treatments(&world),
         [
-            (Origin::Local, Treatment::Plaintext),
-            (Origin::Group(7), Treatment::Plaintext),
+            (Origin::Local, FlowAction::Plaintext),
+            (Origin::Group(7), FlowAction::Plaintext),
             (Origin::Group(7), PROTECT_BOTH),
             (Origin::Group(8), PROTECT_BOTH),
         ]
@@ -70,20 +70,20 @@ fn local_bypass_comes_first_then_each_groups_list_in_order() {
 fn only_local_bypass_remains_after_fresh_registration_is_rejected() {
     let mut own = settings(7, 1);
     let network = AddressRange::from_network("10.9.0.0/16".parse().expect("network"));
-    own.bypass = vec![Selector::between(network, network)];
+    own.bypass = vec![Selector::from_address_ranges(network, network)];
     let mut world = World::with_settings(vec![own], 1);
     world.run_until_registered();
-    let local = (Origin::Local, Treatment::Plaintext);
+    let local = (Origin::Local, FlowAction::Plaintext);
     assert_eq!(
         treatments(&world),
         [local, (Origin::Group(7), PROTECT_BOTH)]
     );
 
     world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
-    world.member.memberships_mut()[0].register_again(world.now, true);
+    world.member.memberships_mut()[0].force_reregistration(world.now, true);
     world.run_for(seconds(60));
     assert_eq!(treatments(&world), [local]);
-    assert!(world.spis().is_empty() && world.member.is_closed());
+    assert!(world.spis().is_empty() && world.member.is_failing_closed());
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn directions_follow_the_group_unless_the_member_overrides_them() {
             WireDirection::Both,
             MemberDirection::InboundOptional,
             Direction::Both,
-            Treatment::Protect {
+            FlowAction::Protect {
                 outbound: true,
                 inbound: false,
             },
@@ -199,7 +199,7 @@ fn a_rekey_can_change_list_and_direction() {
     assert_eq!(
         treatments(&world),
         [
-            (Origin::Group(7), Treatment::Plaintext),
+            (Origin::Group(7), FlowAction::Plaintext),
             (Origin::Group(7), PROTECT_BOTH)
         ]
     );
@@ -224,7 +224,7 @@ fn newly_protected_flow_stays_plaintext_until_its_key_activates() {
     assert_eq!(world.member.data_plane().groups[0].rules.len(), 1);
     let plan = world.member.traffic_plan();
     assert_eq!(
-        plan.protected().count(),
+        plan.protected_selectors().count(),
         2,
         "other members may switch earlier"
     );
@@ -234,7 +234,7 @@ fn newly_protected_flow_stays_plaintext_until_its_key_activates() {
         world.member.take_changed(),
         "a timer triggers the switchover"
     );
-    let sent_encrypted = Treatment::Protect {
+    let sent_encrypted = FlowAction::Protect {
         outbound: true,
         inbound: false,
     };
@@ -298,7 +298,7 @@ fn registration_during_policy_change_keeps_old_key_until_switchover() {
     group.add_tek(0x2000, now + seconds(5), seconds(3600));
     group.teks[0].association = 2;
     group.access_list.entries[0].action = AccessAction::Permit { association: 2 };
-    world.member.memberships_mut()[0].register_again(now, false);
+    world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     let plane = world.member.data_plane();
     let [old, new] = &plane.associations[..] else {
@@ -325,7 +325,7 @@ fn old_epoch_key_keeps_its_original_sender_id() {
     group.add_tek(0x2000, now + seconds(5), seconds(3600));
     group.teks[0].association = 2;
     group.access_list.entries[0].action = AccessAction::Permit { association: 2 };
-    world.member.memberships_mut()[0].register_again(now, false);
+    world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     let sealing = |world: &World| -> Vec<_> {
         let plane = world.member.data_plane();
@@ -395,10 +395,13 @@ fn rejects_sender_id_wider_than_its_field() {
 #[test]
 fn registration_provides_multicast_rekey_address() {
     let mut world = World::new(1);
-    assert_eq!(world.member.memberships()[0].rekey_group(), None);
+    assert_eq!(
+        world.member.memberships()[0].rekey_multicast_address(),
+        None
+    );
     world.run_until_registered();
     assert_eq!(
-        world.member.memberships()[0].rekey_group(),
+        world.member.memberships()[0].rekey_multicast_address(),
         Some("239.192.0.1:848".parse().expect("address"))
     );
 }

@@ -206,7 +206,7 @@ fn anti_replay_settings_are_per_sa() {
         listed,
         [
             (1, AntiReplay::with_time_window(seconds(5))),
-            (2, AntiReplay::COUNTER)
+            (2, AntiReplay::COUNTER_BASED)
         ]
     );
 }

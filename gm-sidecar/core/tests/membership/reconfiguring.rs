@@ -14,7 +14,7 @@ use gikev2::wire::{IdType, Identification};
 use gm_core::data_plane::Direction;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::Origin;
-use gm_core::member::{GroupSettings, MemberEventKind, Reconfigured, RegistrationReason};
+use gm_core::member::{GroupSettings, MemberEventKind, ReconfigureOutcome, RegistrationReason};
 use gm_core::spd::Selector;
 
 use super::world::{World, server_address, settings};
@@ -28,11 +28,11 @@ fn flow() -> Selector {
     Selector {
         protocol: Some(6),
         source_ports: 8080..=8080,
-        ..Selector::between(any, any)
+        ..Selector::from_address_ranges(any, any)
     }
 }
 
-fn reconfigure(world: &mut World, groups: Vec<GroupSettings>) -> Reconfigured {
+fn reconfigure(world: &mut World, groups: Vec<GroupSettings>) -> ReconfigureOutcome {
     reconfigure_with(world, groups, Vec::new())
 }
 
@@ -40,7 +40,7 @@ fn reconfigure_with(
     world: &mut World,
     groups: Vec<GroupSettings>,
     allow_plaintext: Vec<Selector>,
-) -> Reconfigured {
+) -> ReconfigureOutcome {
     let now = world.now;
     let mut entropy = test_support::SeededEntropy::new(99);
     world.member.reconfigure(
@@ -63,7 +63,7 @@ fn bypass_and_direction_changes_apply_without_registration() {
     new.direction = MemberDirection::InboundOnly;
     assert_eq!(
         reconfigure_with(&mut world, vec![new], vec![flow()]),
-        Reconfigured::default()
+        ReconfigureOutcome::default()
     );
     assert!(world.member.take_changed());
     let plan = world.member.traffic_plan();
@@ -83,7 +83,7 @@ fn the_same_settings_again_change_nothing() {
     world.member.take_changed();
     assert_eq!(
         reconfigure(&mut world, vec![settings(7, 1)]),
-        Reconfigured::default()
+        ReconfigureOutcome::default()
     );
     assert!(!world.member.take_changed());
 }
@@ -96,12 +96,15 @@ fn new_credentials_and_key_servers_wait_for_the_next_registration() {
     let mut new = settings(7, 2);
     new.credentials = Credentials::PreSharedKey(Secret::from_slice(b"renewed, and as good as old"));
     new.key_servers.reverse();
-    assert_eq!(reconfigure(&mut world, vec![new]), Reconfigured::default());
+    assert_eq!(
+        reconfigure(&mut world, vec![new]),
+        ReconfigureOutcome::default()
+    );
     world.run_for(seconds(60));
     assert_eq!(world.attempts.len(), attempts);
     // Force a new IKE SA, which must start with the first key server of the new list.
     let now = world.now;
-    world.member.memberships_mut()[0].register_again(now, true);
+    world.member.memberships_mut()[0].force_reregistration(now, true);
     world.run_for(seconds(1));
     assert_eq!(world.attempts[attempts].1, server_address(1));
 }
@@ -118,7 +121,10 @@ fn new_certificate_triggers_registration_and_keeps_keys() {
         signer: Arc::new(PrivateKey::from_pkcs8(&key).expect("a key")),
         trust_anchors: Arc::default(),
     });
-    assert_eq!(reconfigure(&mut world, vec![new]), Reconfigured::default());
+    assert_eq!(
+        reconfigure(&mut world, vec![new]),
+        ReconfigureOutcome::default()
+    );
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(4));
     assert!(world.attempts.len() > attempts);
@@ -137,9 +143,12 @@ fn new_proposals_apply_to_next_registration() {
     assert_eq!(offered(&world), (3, Some(hybrid)));
     let mut new = settings(7, 1);
     new.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::P384)];
-    assert_eq!(reconfigure(&mut world, vec![new]), Reconfigured::default());
+    assert_eq!(
+        reconfigure(&mut world, vec![new]),
+        ReconfigureOutcome::default()
+    );
     let now = world.now;
-    world.member.memberships_mut()[0].register_again(now, false);
+    world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     let plain = "AES256GCM-SHA384-ECP384".to_owned();
     assert_eq!(offered(&world), (1, Some(plain)));
@@ -152,9 +161,12 @@ fn new_nat_traversal_mode_applies_to_next_registration() {
         nat_traversal: NatTraversal::Required,
         ..settings(7, 1)
     };
-    assert_eq!(reconfigure(&mut world, vec![new]), Reconfigured::default());
+    assert_eq!(
+        reconfigure(&mut world, vec![new]),
+        ReconfigureOutcome::default()
+    );
     let now = world.now;
-    world.member.memberships_mut()[0].register_again(now, false);
+    world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     world.run_for(seconds(25));
     assert_eq!(
@@ -183,7 +195,7 @@ fn identity_change_triggers_registration_and_keeps_keys() {
     )));
     assert_eq!(world.spis(), [0x1700]);
     assert_eq!(world.left.len(), 1, "the old identity left the group");
-    assert!(!world.member.is_closed());
+    assert!(!world.member.is_failing_closed());
 }
 
 #[test]
@@ -203,7 +215,10 @@ fn adding_group_at_runtime_does_not_block_traffic() {
     let result = reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     assert_eq!(result.added, [8]);
     assert!(world.member.take_changed());
-    assert!(!world.member.is_closed(), "traffic of group 7 continues");
+    assert!(
+        !world.member.is_failing_closed(),
+        "traffic of group 7 continues"
+    );
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(2));
     assert!(world.member.memberships()[1].is_registered());
@@ -220,7 +235,7 @@ fn adding_group_at_runtime_does_not_block_traffic() {
 #[test]
 fn a_group_added_later_is_exposed_until_a_key_server_admits_the_member() {
     let mut world = World::registered_with_spare_group(1, 8);
-    assert!(!world.member.is_exposed());
+    assert!(!world.member.is_failing_open());
     world.set_servers_up(false);
     reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     world.run_for(seconds(30));
@@ -228,7 +243,7 @@ fn a_group_added_later_is_exposed_until_a_key_server_admits_the_member() {
     assert!(plan.exposed && !plan.closed);
     // Once the first group fails closed, all traffic is blocked.
     let now = world.now;
-    world.member.memberships_mut()[0].register_again(now, true);
+    world.member.memberships_mut()[0].force_reregistration(now, true);
     let plan = world.member.traffic_plan();
     assert!(plan.closed && !plan.exposed);
     world.set_servers_up(true);
@@ -241,9 +256,9 @@ fn a_group_added_later_is_exposed_until_a_key_server_admits_the_member() {
 fn group_added_before_first_registration_fails_closed() {
     let mut world = World::with_spare_group(1, 8);
     reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
-    assert!(world.member.is_closed());
+    assert!(world.member.is_failing_closed());
     world.run_for(seconds(2));
-    assert!(!world.member.is_closed());
+    assert!(!world.member.is_failing_closed());
 }
 
 // GET VPN rows 12, 107, 147

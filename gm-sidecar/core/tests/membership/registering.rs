@@ -10,7 +10,7 @@ use gikev2::exchange::authentication::Credentials;
 use gikev2::initiator::NatTraversal;
 use gikev2::responder::RegistrationRejection;
 use gm_core::esp::{SenderId, Spi};
-use gm_core::member::traffic_plan::Treatment;
+use gm_core::member::traffic_plan::FlowAction;
 use gm_core::member::{GroupMember, GroupSettings, MemberEventKind, RegistrationReason};
 
 use super::world::{World, server_address, settings};
@@ -64,12 +64,14 @@ fn a_member_that_fails_open_is_exposed_until_a_key_server_admits_it() {
 fn a_member_that_starts_open_closes_at_its_deadline_if_it_has_no_keys() {
     let mut world = World::new(1);
     world.exact_timers = true;
-    world.member = world.member.open_until(Some(world.now + seconds(5)));
+    world.member = world
+        .member
+        .with_fail_open_deadline(Some(world.now + seconds(5)));
     world.set_servers_up(false);
     world.run_for(Duration::from_millis(4_900));
-    assert!(world.member.is_exposed() && !world.member.is_closed());
+    assert!(world.member.is_failing_open() && !world.member.is_failing_closed());
     world.run_for(Duration::from_millis(200));
-    assert!(world.member.is_closed());
+    assert!(world.member.is_failing_closed());
 }
 
 // GET VPN row 30
@@ -150,14 +152,14 @@ fn failed_reregistration_keeps_keys_and_policy() {
     let mut world = World::registered(1);
     let plan = world.member.traffic_plan();
     assert!(!plan.closed && !plan.exposed);
-    let encrypted = Treatment::Protect {
+    let encrypted = FlowAction::Protect {
         outbound: true,
         inbound: true,
     };
     let treatments: Vec<_> = plan.entries.iter().map(|entry| entry.treatment).collect();
     assert_eq!(treatments, [encrypted]);
     world.set_servers_up(false);
-    world.member.memberships_mut()[0].register_again(world.now, false);
+    world.member.memberships_mut()[0].force_reregistration(world.now, false);
     // Run for much longer than the lifetime of the registration's IKE SA.
     world.run_for(seconds(120));
     assert!(world.has_event(|event| matches!(event, MemberEventKind::RegistrationFailed { .. })));
@@ -170,7 +172,7 @@ fn failed_reregistration_keeps_keys_and_policy() {
 fn fresh_registration_clears_state_and_fails_closed() {
     let mut world = World::registered(1);
     world.set_servers_up(false);
-    world.member.memberships_mut()[0].register_again(world.now, true);
+    world.member.memberships_mut()[0].force_reregistration(world.now, true);
     assert!(world.member.traffic_plan().closed);
     assert!(world.spis().is_empty());
     world.run_for(seconds(120));

@@ -155,7 +155,7 @@ fn registration_without_rekey_sa_is_accepted_only_if_up_to_date() {
             world.groups[0].teks.truncate(1);
         }
         let now = world.now;
-        world.member.memberships_mut()[0].register_again(now, false);
+        world.member.memberships_mut()[0].force_reregistration(now, false);
         world.run_for(seconds(1));
         let status = world.status();
         assert_eq!(status.registrations, 2 - u64::from(missed));
@@ -169,7 +169,7 @@ fn stale_registration_response_does_not_undo_rekey() {
     for new_rekey_sa in [false, true] {
         let mut world = World::registered(1);
         let now = world.now;
-        world.member.memberships_mut()[0].register_again(now, false);
+        world.member.memberships_mut()[0].force_reregistration(now, false);
         world.run_for(Duration::from_millis(7));
         assert_eq!(world.reported_spis.len(), 2, "the response is in flight");
         let activation = world.now + seconds(1);
@@ -217,7 +217,7 @@ fn accepts_state_of_key_servers_restored_from_backup() {
         (group.rekey_spi, group.message_id) = backup;
         group.teks.truncate(1);
         let now = world.now;
-        world.member.memberships_mut()[0].register_again(now, false);
+        world.member.memberships_mut()[0].force_reregistration(now, false);
         world.run_until_registered();
         assert_eq!(world.status().failed_attempts, 0);
 

@@ -8,7 +8,7 @@ use gikev2::wire::{Delete, EncryptionId, ProtocolId, SequenceNumbersId, Spi, Tra
 use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
 use gm_core::esp::SequenceNumbering;
-use gm_core::member::traffic_plan::{Origin, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin};
 use gm_core::spd::Action;
 
 use super::group::RekeyOptions;
@@ -90,7 +90,7 @@ fn keys_are_matched_by_selectors_not_by_message_order() {
     assert_eq!(networks_by_spi(&world), all);
     // The order of the keys in a registration does not matter either.
     world.groups[0].teks.reverse();
-    world.member.memberships_mut()[0].register_again(now, false);
+    world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     assert_eq!(world.status().registrations, 2);
     all.retain(|(spi, _)| world.spis().contains(spi));
@@ -108,7 +108,7 @@ fn new_flow_is_blocked_until_its_first_key_activates() {
     let group = Origin::Group(7);
     // Inbound plaintext is accepted for a while, because other members may not have received the
     // rekey yet.
-    let outbound_only = Treatment::Protect {
+    let outbound_only = FlowAction::Protect {
         outbound: true,
         inbound: false,
     };
@@ -176,14 +176,14 @@ fn blocks_traffic_of_unsupported_policy() {
             let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
             world.deliver_rekey(&datagrams);
         } else {
-            world.member.memberships_mut()[0].register_again(now, false);
+            world.member.memberships_mut()[0].force_reregistration(now, false);
         }
         world.run_for(seconds(2));
         assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 3]);
         assert_eq!(world.spis(), [0x1700, 0x1800]);
         // A supported policy replaces the rejected policy and unblocks the flow.
         world.groups[0].teks.pop();
-        world.member.memberships_mut()[0].register_again(world.now, false);
+        world.member.memberships_mut()[0].force_reregistration(world.now, false);
         world.run_until_registered();
         world.run_for(seconds(2));
         assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 2]);
@@ -208,7 +208,11 @@ fn replay_window_applies_only_to_single_sender_sa() {
         counted,
         [
             (0x1700, SequenceNumbering::PerSender, AntiReplay::NONE),
-            (0x1800, SequenceNumbering::Sequential, AntiReplay::COUNTER)
+            (
+                0x1800,
+                SequenceNumbering::Sequential,
+                AntiReplay::COUNTER_BASED
+            )
         ]
     );
     // A new Sender-ID would not reset sequential sequence numbers, so the member must not

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use gm_core::esp::Spi;
-use gm_core::member::{MemberEventKind, RegistrationReason, SealedTotals};
+use gm_core::member::{MemberEventKind, RegistrationReason, SaUsage};
 
 use super::group::RekeyOptions;
 use super::world::World;
@@ -35,8 +35,8 @@ fn world_with_staged_tek(kilobytes: Option<u64>) -> World {
 /// Reports the active TEK's cumulative usage to the member and runs the simulation for one second.
 fn observe(world: &mut World, packets: u64, bytes: u64) {
     let now = world.now;
-    let sealed = [(Spi(ACTIVE_SPI), SealedTotals { packets, bytes })];
-    world.member.memberships_mut()[0].observe_sealed(now, &sealed);
+    let sealed = [(Spi(ACTIVE_SPI), SaUsage { packets, bytes })];
+    world.member.memberships_mut()[0].check_volume_limits(now, &sealed);
     world.run_for(seconds(1));
 }
 

@@ -15,9 +15,9 @@ use gikev2::responder::{self, RegistrationRejection, Responder};
 use gikev2::wire::{IdType, Identification, NotifyType, Proposal};
 use gikev2::{Secret, Transmit};
 use gm_core::member::{
-    GroupMember, GroupReport, GroupSettings, MemberEvent, MemberEventKind, Protocol, Timing,
+    GroupMember, GroupReport, GroupSettings, MemberEvent, MemberEventKind, Protocol, RetryTiming,
 };
-use gm_core::sad::Queues;
+use gm_core::sad::QueueCount;
 
 use super::group::Group;
 
@@ -120,8 +120,8 @@ pub(crate) fn settings(group_id: u32, servers: u8) -> GroupSettings {
         nat_traversal: NatTraversal::Auto,
         bypass: Vec::new(),
         direction: MemberDirection::Inherit,
-        queues: Queues::ONE,
-        timing: Timing::default(),
+        queues: QueueCount::ONE,
+        timing: RetryTiming::default(),
     }
 }
 
@@ -268,7 +268,7 @@ impl World {
         let ike_sa = self.ike_sa.expect("a registration");
         self.servers[0]
             .responder
-            .rekey_inband(self.now, ike_sa, rekey, &mut self.entropy)
+            .send_inband_rekey(self.now, ike_sa, rekey, &mut self.entropy)
             .expect("an established IKE SA");
         self.run_for(4 * NETWORK_DELAY);
     }
@@ -356,7 +356,7 @@ impl World {
     fn handle_server_event(&mut self, index: usize, event: responder::Event) {
         match event {
             responder::Event::Registration { handle, request } => {
-                self.acknowledgement_key = Some(request.acknowledgement_key.duplicate());
+                self.acknowledgement_key = Some(request.acknowledgement_key.clone_secret());
                 self.ike_sa = (index == 0).then(|| handle.ike_sa());
                 let used = request.used_traffic_keys.iter().map(|spi| spi.0);
                 self.reported_spis.push(used.collect());
@@ -366,7 +366,7 @@ impl World {
                 let group = self
                     .groups
                     .iter_mut()
-                    .find(|group| Identification::group(group.id) == request.group);
+                    .find(|group| Identification::from_group_id(group.id) == request.group);
                 let result = match (server.rejection, group) {
                     (Some(rejection), _) => server
                         .responder

@@ -5,7 +5,7 @@ use std::time::Instant;
 use gm_core::esp::Encapsulation;
 use gm_core::ip::coalesce::next_run;
 use gm_core::ip::virtio;
-use gm_core::sad::{Outcome, OuterHeader};
+use gm_core::sad::{OutboundOutcome, OuterHeader};
 use proptest::prelude::*;
 
 use super::segments::{TCP_AND_UDP, gso_packet, plans};
@@ -16,7 +16,7 @@ proptest! {
     fn arbitrary_tun_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let mut member = Member::new(1, Instant::now());
         let mut read = bytes;
-        member.outbound.handle(&member.installed, member.now, &mut read, &mut member.wire);
+        member.outbound.process_packet(&member.installed, member.now, &mut read, &mut member.wire);
         member.outbound.flush(member.now, &mut member.wire);
     }
 
@@ -36,9 +36,9 @@ proptest! {
         }
         read.truncate(read.len() - truncate_by.min(read.len()));
         let mut member = Member::new(1, Instant::now());
-        let outcome = member.outbound.handle(&member.installed, member.now, &mut read, &mut member.wire);
+        let outcome = member.outbound.process_packet(&member.installed, member.now, &mut read, &mut member.wire);
         member.outbound.flush(member.now, &mut member.wire);
-        if let Outcome::Sealed(count) = outcome {
+        if let OutboundOutcome::Sealed(count) = outcome {
             prop_assert_eq!(member.wire.packets().len(), count);
             prop_assert!(member.wire.packets().iter().all(|packet| packet.len() + 28 <= 1500));
         }
@@ -76,7 +76,7 @@ proptest! {
         }
         let run = next_run(&buffer, &ranges, TCP_AND_UDP);
         prop_assert!(run.packets >= 1 && run.packets <= ranges.len());
-        prop_assert!(run.head().len() >= virtio::HEADER_LEN);
+        prop_assert!(run.headers().len() >= virtio::HEADER_LEN);
         prop_assert!(ranges[..run.packets].iter().all(|range| range.len() >= run.skip));
     }
 }

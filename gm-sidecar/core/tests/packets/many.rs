@@ -9,7 +9,7 @@ use gm_core::esp::AeadProvider;
 use gm_core::esp::open::{EspHeader, open};
 use gm_core::esp::{Algorithm, KeyMaterial, Spi};
 use gm_core::ip::Family;
-use gm_core::sad::{Inbound, Outcome, Queues, ReplayTable, ReplayWindows};
+use gm_core::sad::{Inbound, OutboundOutcome, QueueCount, ReplayTable, ReplayWindows};
 use gm_core::spd::{Action, Rule};
 
 use super::cipher::RustCrypto;
@@ -64,18 +64,18 @@ fn each_flow_uses_sa_of_its_own_group() {
     member.plane.associations = vec![of_group(0x1001, 0), of_group(0x2002, 1)];
     member.install();
     for (port, spi) in [(5001, 0x1001), (6001, 0x2002), (5001, 0x1001)] {
-        assert_eq!(member.seal(&datagram_to(port)), Outcome::Sealed(1));
+        assert_eq!(member.seal(&datagram_to(port)), OutboundOutcome::Sealed(1));
         assert_eq!(take_sent_spi(&mut member), spi, "port {port}");
     }
     // After the first group is removed, the second group keeps using its SA.
     member.plane.groups.remove(0);
     member.plane.associations = vec![of_group(0x2002, 0)];
     member.install();
-    assert_eq!(member.seal(&datagram_to(6001)), Outcome::Sealed(1));
+    assert_eq!(member.seal(&datagram_to(6001)), OutboundOutcome::Sealed(1));
     assert_eq!(take_sent_spi(&mut member), 0x2002);
     assert_eq!(
         member.seal(&datagram_to(5001)),
-        Outcome::Dropped(DropReason::NoPolicy)
+        OutboundOutcome::Dropped(DropReason::NoPolicy)
     );
 }
 
@@ -94,7 +94,7 @@ fn each_association_uses_its_own_cipher() {
     member.install();
     for (port, spi, key) in [(5001, 0x1001, &aes256.key), (6001, 0x2002, &aes128.key)] {
         let plain = datagram_to(port);
-        assert_eq!(member.seal(&plain), Outcome::Sealed(1));
+        assert_eq!(member.seal(&plain), OutboundOutcome::Sealed(1));
         let mut packet = member.wire.packets().remove(0);
         assert_eq!(take_sent_spi(&mut member), spi);
         let esp_header = EspHeader::parse(&packet).expect("an ESP packet");
@@ -135,7 +135,7 @@ fn ten_thousand_senders_share_one_sa_with_one_window_each() {
     const SENDERS: u32 = 10_000;
     let now = Instant::now();
     let (mut sender, mut receiver) = (Member::new(1, now), Member::new(SENDERS + 1, now));
-    let windows = Arc::new(ReplayWindows::new(65_536, Queues::ONE));
+    let windows = Arc::new(ReplayWindows::new(65_536, QueueCount::ONE));
     receiver.inbound = Inbound::for_queue(Arc::clone(&windows), 0);
     let packet = PacketSpec::default().build();
     for id in 1..=SENDERS {
@@ -177,7 +177,7 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
         put_u16(&mut packet, 10, sum);
         // Disable the UDP checksum (RFC 768), because the destination address was changed above.
         put_u16(&mut packet, 26, 0);
-        assert_eq!(sender.seal(&packet), Outcome::Sealed(1));
+        assert_eq!(sender.seal(&packet), OutboundOutcome::Sealed(1));
         let (route, sealed, _) = sender.wire.bursts.last().cloned().expect("sealed");
         assert_eq!(route.destination, std::net::IpAddr::from([239, 1, 1, 1]));
         for receiver in &mut receivers {

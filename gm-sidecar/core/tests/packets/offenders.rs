@@ -27,7 +27,7 @@ fn expect_rejection(
     let mut packet = packet.to_vec();
     let rejected = receiver
         .inbound
-        .handle(&receiver.installed, receiver.now, outer, &mut packet)
+        .process_packet(&receiver.installed, receiver.now, outer, &mut packet)
         .expect_err("the packet is rejected");
     let reported = rejected.offender.map(|offender| {
         let sender_id = offender.sender_id.expect("an ESP offender has a Sender-ID");

@@ -8,7 +8,7 @@ use gm_core::esp::Encapsulation;
 use gm_core::esp::{SenderId, Spi};
 use gm_core::ip::header::Header;
 use gm_core::ip::icmp;
-use gm_core::sad::{Outcome, PathMtuReport};
+use gm_core::sad::{IcmpPacketTooBig, OutboundOutcome};
 use gm_core::spd::{Action, Rule};
 
 use super::packet::{PacketSpec, V4, checksum, put_u16};
@@ -30,7 +30,7 @@ fn address(text: &str) -> IpAddr {
 
 #[test]
 fn parses_icmp_errors_from_linux() {
-    let read = |text| PathMtuReport::parse(&decode_hex(text)).expect("a report");
+    let read = |text| IcmpPacketTooBig::parse(&decode_hex(text)).expect("a report");
     let v4 = read(LINUX_V4);
     assert_eq!(
         (v4.source, v4.destination),
@@ -51,9 +51,9 @@ fn parses_icmp_errors_from_linux() {
             // Corruption in the outer IP header may go undetected. Only its structural fields and,
             // for IPv6, its addresses are checked.
             if at >= 40 {
-                assert_eq!(PathMtuReport::parse(&damaged), None, "byte {at}");
+                assert_eq!(IcmpPacketTooBig::parse(&damaged), None, "byte {at}");
             }
-            let _ = PathMtuReport::parse(&report[..at]);
+            let _ = IcmpPacketTooBig::parse(&report[..at]);
         }
     }
 }
@@ -99,9 +99,10 @@ fn too_big_error(member: &Member, mtu: usize) -> Vec<u8> {
         _ => panic!("source and destination must have the same IP version"),
     };
     packet.extend(upper);
-    let mut buffer = [0; icmp::MAX_LENGTH];
+    let mut buffer = [0; icmp::MAX_ERROR_LEN];
     let header = Header::parse(&packet).expect("a packet");
-    let length = icmp::write_too_big(&packet, &header, mtu, &mut buffer).expect("an ICMP error");
+    let length =
+        icmp::write_packet_too_big(&packet, &header, mtu, &mut buffer).expect("an ICMP error");
     buffer[..length].to_vec()
 }
 
@@ -121,25 +122,25 @@ fn accepts_only_icmp_errors_that_quote_own_packet() {
             member.reinstall_sas(|sa| sa.encapsulation = encapsulation);
             member.seal(&large_packet(v6).build());
             let error = too_big_error(&member, 1400);
-            let parsed = PathMtuReport::parse(&error).expect("a report");
-            assert!(parsed.quotes_own_packet(&member.installed));
+            let parsed = IcmpPacketTooBig::parse(&error).expect("a report");
+            assert!(parsed.matches_own_traffic(&member.installed));
             assert_eq!(parsed.mtu, 1400);
             assert_eq!(
-                PathMtuReport::parse(&too_big_error(&member, 1500)),
+                IcmpPacketTooBig::parse(&too_big_error(&member, 1500)),
                 None,
                 "the packet fits the reported MTU"
             );
 
             let forged = [
-                PathMtuReport {
+                IcmpPacketTooBig {
                     spi: Spi(parsed.spi.0 + 1),
                     ..parsed
                 },
-                PathMtuReport {
+                IcmpPacketTooBig {
                     iv: Some([0, 0, 9, 0, 0, 0, 0, 1]),
                     ..parsed
                 },
-                PathMtuReport {
+                IcmpPacketTooBig {
                     encapsulation: match encapsulation {
                         Encapsulation::Udp => Encapsulation::Raw,
                         Encapsulation::Raw => Encapsulation::Udp,
@@ -150,16 +151,16 @@ fn accepts_only_icmp_errors_that_quote_own_packet() {
             assert!(
                 !forged
                     .iter()
-                    .any(|report| report.quotes_own_packet(&member.installed))
+                    .any(|report| report.matches_own_traffic(&member.installed))
             );
             // A router may truncate the quote before the IV.
-            assert!(PathMtuReport { iv: None, ..parsed }.quotes_own_packet(&member.installed));
+            assert!(IcmpPacketTooBig { iv: None, ..parsed }.matches_own_traffic(&member.installed));
             member.reinstall_sas(|sa| {
                 sa.encapsulation = encapsulation;
                 sa.sender_ids = vec![SenderId(77)];
             });
             assert!(
-                !parsed.quotes_own_packet(&member.installed),
+                !parsed.matches_own_traffic(&member.installed),
                 "the Sender-ID belongs to another member"
             );
         }
@@ -170,7 +171,7 @@ fn accepts_only_icmp_errors_that_quote_own_packet() {
 fn ignores_icmp_error_for_unprotected_addresses() {
     let mut member = member();
     member.seal(&large_packet(false).build());
-    let read = PathMtuReport::parse(&too_big_error(&member, 1400)).expect("a report");
+    let read = IcmpPacketTooBig::parse(&too_big_error(&member, 1400)).expect("a report");
     let (here, there) = (V4.0.into(), V4.1.into());
     let permit = |from: IpAddr, to: IpAddr| Rule {
         selector: selector([from, to], [from, to]),
@@ -178,10 +179,10 @@ fn ignores_icmp_error_for_unprotected_addresses() {
     };
     member.plane.groups[0].rules = vec![permit(here, there)];
     member.install();
-    assert!(read.quotes_own_packet(&member.installed));
+    assert!(read.matches_own_traffic(&member.installed));
     member.plane.groups[0].rules = vec![permit(there, here)];
     member.install();
-    assert!(!read.quotes_own_packet(&member.installed));
+    assert!(!read.matches_own_traffic(&member.installed));
 }
 
 #[test]
@@ -193,12 +194,15 @@ fn reports_inner_mtu_to_sender_and_splits_tcp_immediately() {
             .outbound
             .learn_path_mtu(destination, 1380, member.now);
         let datagram = large_packet(v6).build();
-        assert_eq!(member.seal(&datagram), Outcome::Dropped(DropReason::TooBig));
+        assert_eq!(
+            member.seal(&datagram),
+            OutboundOutcome::Dropped(DropReason::TooBig)
+        );
         let segment = PacketSpec {
             tcp: true,
             ..large_packet(v6)
         };
-        assert_eq!(member.seal(&segment.build()), Outcome::Sealed(2));
+        assert_eq!(member.seal(&segment.build()), OutboundOutcome::Sealed(2));
         let pieces = decrypt_sent(&member);
         let headers = if v6 { 60 } else { 40 };
         let payload: Vec<u8> = pieces
@@ -229,10 +233,10 @@ fn signed_or_corrupt_tcp_is_not_split() {
         options: [&[1, 1, kind, 18][..], &[7; 16]].concat(),
         ..plain.clone()
     };
-    let too_big = Outcome::Dropped(DropReason::TooBig);
+    let too_big = OutboundOutcome::Dropped(DropReason::TooBig);
     assert_eq!(member.seal(&signed(19).build()), too_big);
     assert_eq!(member.seal(&signed(29).build()), too_big);
-    assert_eq!(member.seal(&signed(30).build()), Outcome::Sealed(2));
+    assert_eq!(member.seal(&signed(30).build()), OutboundOutcome::Sealed(2));
     let mut damaged = plain.build();
     damaged[700] ^= 1;
     assert_eq!(member.seal(&damaged), too_big);
@@ -255,12 +259,16 @@ fn detects_black_hole_from_retransmissions() {
             member.seal(&segment(number))
         };
         for number in 0..10 {
-            assert_eq!(send(0, number), Outcome::Sealed(1));
+            assert_eq!(send(0, number), OutboundOutcome::Sealed(1));
         }
-        assert_eq!(send(200, 0), Outcome::Sealed(1));
-        assert_eq!(send(400, 0), Outcome::Sealed(2), "the segment is split");
-        assert_eq!(send(1, 10), Outcome::Sealed(1));
-        assert_eq!(send(200, 1), Outcome::Sealed(2));
+        assert_eq!(send(200, 0), OutboundOutcome::Sealed(1));
+        assert_eq!(
+            send(400, 0),
+            OutboundOutcome::Sealed(2),
+            "the segment is split"
+        );
+        assert_eq!(send(1, 10), OutboundOutcome::Sealed(1));
+        assert_eq!(send(200, 1), OutboundOutcome::Sealed(2));
         let reply = &member.wire.replies[0];
         assert_eq!(
             reply[if v6 { 6 } else { 9 }],

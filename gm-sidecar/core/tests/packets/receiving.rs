@@ -74,7 +74,9 @@ fn replay_window_survives_data_plane_update() {
     let (outer, packet) = pair.seal(&PacketSpec::default());
     assert!(pair.receiver.open(&outer, &packet).is_ok());
     pair.receiver.reinstall_sas(|_| {});
-    pair.receiver.inbound.retain(&pair.receiver.installed);
+    pair.receiver
+        .inbound
+        .prune_replay_windows(&pair.receiver.installed);
     assert_eq!(
         pair.receiver.open(&outer, &packet),
         Err(DropReason::Replayed)
@@ -99,7 +101,7 @@ fn three_senders_on_one_key_do_not_disturb_each_other() {
     let now = Instant::now();
     for protection in [
         AntiReplay::with_time_window(Duration::from_secs(5)),
-        AntiReplay::COUNTER,
+        AntiReplay::COUNTER_BASED,
     ] {
         let member = |sender| {
             let mut member = Member::new(sender, now);
@@ -190,7 +192,7 @@ fn pseudotime_header_presence_must_match_sa() {
             if on {
                 AntiReplay::with_time_window(Duration::from_secs(5))
             } else {
-                AntiReplay::COUNTER
+                AntiReplay::COUNTER_BASED
             }
         };
         pair.sender
@@ -253,7 +255,7 @@ fn unicast_copy_of_multicast_is_accepted_only_if_enabled() {
         Err(DropReason::AddressMismatch)
     );
     let mut receiver = Member::new(2, pair.sender.now);
-    receiver.inbound.accept_unicast_copies(true);
+    receiver.inbound.set_accept_multicast_over_unicast(true);
     assert!(receiver.open(&copy, &packet).is_ok());
     // The same packet is a replay even if it now arrives by multicast.
     assert_eq!(receiver.open(&outer, &packet), Err(DropReason::Replayed));

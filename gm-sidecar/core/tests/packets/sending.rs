@@ -8,7 +8,7 @@ use gm_core::DropReason;
 use gm_core::data_plane::{AntiReplay, Direction};
 use gm_core::ip::Family;
 use gm_core::ip::virtio::VirtioHeader;
-use gm_core::sad::{MAX_SEGMENTS, Outcome};
+use gm_core::sad::{MAX_SEGMENTS, OutboundOutcome};
 use gm_core::spd::{Action, Rule};
 
 use super::packet::{PacketSpec, V4};
@@ -58,7 +58,10 @@ fn gso_packet_is_sent_as_one_burst() {
             ..PacketSpec::default()
         };
         let (virtio, packet) = gso_packet(&plan, 1300);
-        assert_eq!(member.seal_with(virtio, &packet), Outcome::Sealed(16));
+        assert_eq!(
+            member.seal_with(virtio, &packet),
+            OutboundOutcome::Sealed(16)
+        );
         assert_eq!(member.wire.bursts.len(), 1);
         assert_eq!(decrypt_sent(&member), reference_segments(&plan, 1300));
     }
@@ -75,7 +78,10 @@ fn burst_respects_segment_and_size_limits() {
             ..PacketSpec::default()
         };
         let (virtio, packet) = gso_packet(&plan, size);
-        assert_eq!(member.seal_with(virtio, &packet), Outcome::Sealed(count));
+        assert_eq!(
+            member.seal_with(virtio, &packet),
+            OutboundOutcome::Sealed(count)
+        );
         for (_, burst, segment) in &member.wire.bursts {
             assert!(burst.len() <= 65_507 && burst.len().div_ceil(*segment) <= MAX_SEGMENTS);
         }
@@ -97,11 +103,14 @@ fn interleaved_destinations_are_batched_in_order() {
             .build();
             packet[19] = 2 + host;
             sent.push(packet.clone());
-            let mut read = VirtioHeader::PLAIN.write().to_vec();
+            let mut read = VirtioHeader::NO_OFFLOAD.write().to_vec();
             read.extend(packet);
-            member
-                .outbound
-                .handle(&member.installed, member.now, &mut read, &mut member.wire);
+            member.outbound.process_packet(
+                &member.installed,
+                member.now,
+                &mut read,
+                &mut member.wire,
+            );
         }
     }
     member.outbound.flush(member.now, &mut member.wire);
@@ -128,11 +137,11 @@ fn interleaved_destinations_are_batched_in_order() {
         }
         .build();
         packet[19] = 2 + at % 6;
-        let mut read = VirtioHeader::PLAIN.write().to_vec();
+        let mut read = VirtioHeader::NO_OFFLOAD.write().to_vec();
         read.extend(packet);
         member
             .outbound
-            .handle(&member.installed, member.now, &mut read, &mut member.wire);
+            .process_packet(&member.installed, member.now, &mut read, &mut member.wire);
     }
     member.outbound.flush(member.now, &mut member.wire);
     assert_eq!(member.wire.bursts.len(), 6);
@@ -156,14 +165,14 @@ fn pending_packet_is_flushed_during_bulk_transfer() {
         },
         1000,
     );
-    for (virtio, packet) in std::iter::once((VirtioHeader::PLAIN, single))
+    for (virtio, packet) in std::iter::once((VirtioHeader::NO_OFFLOAD, single))
         .chain(std::iter::repeat_n((virtio, bulk), 60))
     {
         let mut read = virtio.write().to_vec();
         read.extend(packet);
         member
             .outbound
-            .handle(&member.installed, member.now, &mut read, &mut member.wire);
+            .process_packet(&member.installed, member.now, &mut read, &mut member.wire);
     }
     member.outbound.flush(member.now, &mut member.wire);
     let mut highest = 0;
@@ -233,7 +242,7 @@ fn drops_have_specific_reasons() {
     let case = |prepare: &dyn Fn(&mut Member), reason: DropReason| {
         let mut member = member();
         prepare(&mut member);
-        assert_eq!(member.seal(&packet), Outcome::Dropped(reason));
+        assert_eq!(member.seal(&packet), OutboundOutcome::Dropped(reason));
         assert_eq!(member.drops.get(reason), 1);
         assert!(member.wire.bursts.is_empty());
     };
@@ -305,11 +314,11 @@ fn outbound_sa_follows_activation_and_expiry_times() {
         member.now = start + after;
         member.wire.bursts.clear();
         match member.seal(&packet) {
-            Outcome::Sealed(_) => {
+            OutboundOutcome::Sealed(_) => {
                 u32::from_be_bytes(*member.wire.packets()[0].first_chunk().expect("an SPI"))
             }
             other => {
-                let missing = Outcome::Dropped(DropReason::NoSecurityAssociation);
+                let missing = OutboundOutcome::Dropped(DropReason::NoSecurityAssociation);
                 assert_eq!(other, missing);
                 0
             }
@@ -329,17 +338,17 @@ fn exhausted_counter_drops_packets() {
     member.reinstall_sas(|sa| sa.sender_id_bits = 32);
     // Reserve all but the last two values of the 32-bit counter.
     let sa = member.installed.outbound_sa(0, 1, Family::V4, member.now);
-    let (_, counter) = sa.expect("an SA").sender(0).expect("a Sender-ID");
+    let (_, counter) = sa.expect("an SA").sender_for_queue(0).expect("a Sender-ID");
     counter
         .reserve(usize::try_from(counter.remaining()).expect("64 bits") - 2)
         .expect("counter is not exhausted");
     let packet = PacketSpec::default().build();
-    assert_eq!(member.seal(&packet), Outcome::Sealed(1));
-    assert_eq!(member.seal(&packet), Outcome::Sealed(1));
+    assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
+    assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
     for _ in 0..3 {
         assert_eq!(
             member.seal(&packet),
-            Outcome::Dropped(DropReason::CounterExhausted)
+            OutboundOutcome::Dropped(DropReason::CounterExhausted)
         );
     }
 }
@@ -352,12 +361,12 @@ fn enforces_volume_limit() {
     let inner = packet.len() as u64;
     member.reinstall_sas(|sa| sa.byte_limit = Some(inner * 3 + inner / 2));
     for _ in 0..3 {
-        assert_eq!(member.seal(&packet), Outcome::Sealed(1));
+        assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
     }
     for _ in 0..3 {
         assert_eq!(
             member.seal(&packet),
-            Outcome::Dropped(DropReason::VolumeExhausted)
+            OutboundOutcome::Dropped(DropReason::VolumeExhausted)
         );
     }
 }
@@ -379,14 +388,14 @@ fn unmatched_igmp_and_mld_are_not_counted_as_drops() {
         packet
     };
     let mut member = member();
-    assert_eq!(member.seal(&igmp(2)), Outcome::Sealed(1));
-    assert_eq!(member.seal(&mld(143)), Outcome::Sealed(1));
+    assert_eq!(member.seal(&igmp(2)), OutboundOutcome::Sealed(1));
+    assert_eq!(member.seal(&mld(143)), OutboundOutcome::Sealed(1));
     member.plane.groups[0].rules.clear();
     member.install();
     for report in [igmp(2), mld(130), mld(131), mld(132), mld(143)] {
-        assert_eq!(member.seal(&report), Outcome::Ignored);
+        assert_eq!(member.seal(&report), OutboundOutcome::Ignored);
     }
-    let dropped = Outcome::Dropped(DropReason::NoPolicy);
+    let dropped = OutboundOutcome::Dropped(DropReason::NoPolicy);
     assert_eq!(member.seal(&igmp(89)), dropped, "OSPF counts as a drop");
     assert_eq!(
         member.seal(&mld(128)),

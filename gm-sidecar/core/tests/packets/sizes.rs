@@ -5,7 +5,7 @@ use std::time::Duration;
 use gm_core::DropReason;
 use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
-use gm_core::sad::{InstalledPlane, Outcome, SendOutcome};
+use gm_core::sad::{InstalledDataPlane, OutboundOutcome, SendOutcome};
 
 use super::packet::PacketSpec;
 use super::segments::gso_packet;
@@ -15,7 +15,7 @@ use super::world::LINK_MTU;
 #[test]
 fn fragments_before_sealing_unless_df_is_set() {
     for (encapsulation, protection) in [
-        (Encapsulation::Udp, AntiReplay::COUNTER),
+        (Encapsulation::Udp, AntiReplay::COUNTER_BASED),
         (
             Encapsulation::Raw,
             AntiReplay::with_time_window(Duration::from_secs(5)),
@@ -28,7 +28,7 @@ fn fragments_before_sealing_unless_df_is_set() {
             payload: vec![3; 4000],
             ..PacketSpec::default()
         };
-        assert_eq!(member.seal(&plan.build()), Outcome::Sealed(3));
+        assert_eq!(member.seal(&plan.build()), OutboundOutcome::Sealed(3));
         let outer_headers = 20
             + if encapsulation == Encapsulation::Udp {
                 8
@@ -54,7 +54,10 @@ fn fragments_before_sealing_unless_df_is_set() {
             ..plan
         }
         .build();
-        assert_eq!(member.seal(&with_df), Outcome::Dropped(DropReason::TooBig));
+        assert_eq!(
+            member.seal(&with_df),
+            OutboundOutcome::Dropped(DropReason::TooBig)
+        );
         let reply = &member.wire.replies[0];
         assert_eq!(
             (reply[9], &reply[20..22]),
@@ -69,7 +72,7 @@ fn fragments_before_sealing_unless_df_is_set() {
         .build();
         assert_eq!(
             member.seal(&fits),
-            Outcome::Sealed(1),
+            OutboundOutcome::Sealed(1),
             "a packet of the reported MTU fits"
         );
         let one_more = PacketSpec {
@@ -79,7 +82,7 @@ fn fragments_before_sealing_unless_df_is_set() {
         .build();
         assert_eq!(
             member.seal(&one_more),
-            Outcome::Dropped(DropReason::TooBig),
+            OutboundOutcome::Dropped(DropReason::TooBig),
             "a packet above the reported MTU is dropped"
         );
     }
@@ -98,7 +101,7 @@ fn ipv6_packets_within_minimum_mtu_always_pass() {
     member.seal(&packet);
     member.wire.send_outcome = None;
     member.wire.bursts.clear();
-    assert_eq!(member.seal(&packet), Outcome::Sealed(1));
+    assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
     assert!(member.wire.bursts[0].0.fragment_outer);
     let larger = PacketSpec {
         v6: true,
@@ -106,13 +109,16 @@ fn ipv6_packets_within_minimum_mtu_always_pass() {
         ..PacketSpec::default()
     }
     .build();
-    assert_eq!(member.seal(&larger), Outcome::Dropped(DropReason::TooBig));
+    assert_eq!(
+        member.seal(&larger),
+        OutboundOutcome::Dropped(DropReason::TooBig)
+    );
     assert_eq!(member.wire.replies[0][44..48], 1280u32.to_be_bytes());
 }
 
 #[test]
 fn tun_mtu_never_falls_below_ipv6_minimum() {
-    assert_eq!(InstalledPlane::empty(1280).inner_mtu(), 1280);
+    assert_eq!(InstalledDataPlane::empty(1280).inner_mtu(), 1280);
     let mut member = member();
     member.link_mtu = 1300;
     member.install();
@@ -122,7 +128,7 @@ fn tun_mtu_never_falls_below_ipv6_minimum() {
         payload: vec![1; 1280 - 48],
         ..PacketSpec::default()
     };
-    assert_eq!(member.seal(&packet.build()), Outcome::Sealed(1));
+    assert_eq!(member.seal(&packet.build()), OutboundOutcome::Sealed(1));
     assert!(member.wire.bursts[0].0.fragment_outer);
 }
 
@@ -164,7 +170,10 @@ fn oversized_udp_gso_segments_are_fragmented_individually() {
         ..PacketSpec::default()
     };
     let (virtio, packet) = gso_packet(&plan, 2000);
-    assert_eq!(member.seal_with(virtio, &packet), Outcome::Sealed(6));
+    assert_eq!(
+        member.seal_with(virtio, &packet),
+        OutboundOutcome::Sealed(6)
+    );
     assert_eq!(decrypt_sent(&member).len(), 6);
 }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{Frontend, Items, Port, Settings};
+use crds::feed::{FeedState, Frontend, PortMapping, SubscriptionSettings};
 use crds::services::ServiceProtocol;
-use gm_core::feed::Translations;
+use gm_core::feed::DnatTable;
 
 const CLUSTER_IP: [u8; 4] = [10, 96, 0, 7];
 
@@ -15,21 +15,21 @@ fn frontend() -> Frontend {
 
 /// Updates the Service, and returns the ports of the selected endpoints. `None` means that the node
 /// translates it.
-fn select(translations: &mut Translations, frontend: &Frontend, ports: &[u16]) -> Option<Vec<u16>> {
+fn select(translations: &mut DnatTable, frontend: &Frontend, ports: &[u16]) -> Option<Vec<u16>> {
     let endpoint =
         |port: &u16| SocketAddr::from(([10, 244, 0, port.to_le_bytes()[0]], *port)).into();
-    let port = Port {
+    let port = PortMapping {
         frontends: [frontend.clone()].into(),
         endpoints: ports.iter().map(endpoint).collect(),
     };
-    let items = Items {
+    let items = FeedState {
         ports: [("web".to_owned(), port)].into(),
-        ..Items::default()
+        ..FeedState::default()
     };
-    let settings = Settings {
+    let settings = SubscriptionSettings {
         namespace: "shop".to_owned(),
         left_to_node: vec![IpAddr::from(CLUSTER_IP)],
-        ..Settings::default()
+        ..SubscriptionSettings::default()
     };
     translations.update(&[&items], &settings, |_| true);
     let (_, endpoints) = translations.iter().next()?;
@@ -44,7 +44,7 @@ fn session_affinity_survives_changes_to_other_endpoints() {
     };
     let mut used = BTreeSet::new();
     for client in 0..30 {
-        let mut translations = Translations::new(client.to_string());
+        let mut translations = DnatTable::new(client.to_string());
         let first = select(&mut translations, &sticky, &[1, 2, 3]).expect("translated");
         let [own] = first[..] else {
             panic!("{first:?}")
@@ -61,7 +61,7 @@ fn session_affinity_survives_changes_to_other_endpoints() {
 
 #[test]
 fn endpoints_keep_their_index() {
-    let mut translations = Translations::default();
+    let mut translations = DnatTable::default();
     select(&mut translations, &frontend(), &[1, 2, 3, 4]);
     assert_eq!(
         select(&mut translations, &frontend(), &[2, 3, 4]),
@@ -84,9 +84,6 @@ fn external_addresses_of_other_namespaces_and_optional_exceptions_are_left_to_th
         (in_namespace("other"), None),
         (optional, None),
     ] {
-        assert_eq!(
-            select(&mut Translations::default(), &frontend, &[1]),
-            expected
-        );
+        assert_eq!(select(&mut DnatTable::default(), &frontend, &[1]), expected);
     }
 }

@@ -14,8 +14,8 @@ use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 use gm_core::ip::virtio::VirtioHeader;
 use gm_core::sad::{
-    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink, Route,
-    SendOutcome,
+    CounterRegistry, Inbound, InstalledDataPlane, Outbound, OutboundOutcome, OuterHeader,
+    PacketSink, Route, SendOutcome,
 };
 use gm_core::spd::{Action, AddressRange, Rule, Selector};
 
@@ -57,7 +57,7 @@ pub(crate) struct Member {
     pub(crate) plane: DataPlane,
     pub(crate) link_mtu: u16,
     pub(crate) registry: CounterRegistry,
-    pub(crate) installed: InstalledPlane,
+    pub(crate) installed: InstalledDataPlane,
     pub(crate) outbound: Outbound,
     pub(crate) inbound: Inbound,
     pub(crate) drops: Arc<DropCounters>,
@@ -111,7 +111,7 @@ pub(crate) fn association(
         activate_at: now,
         stop_sending_at: now + hour,
         delete_at: now + hour,
-        anti_replay: AntiReplay::COUNTER,
+        anti_replay: AntiReplay::COUNTER_BASED,
         encapsulation: Encapsulation::Udp,
     }
 }
@@ -141,7 +141,7 @@ impl Member {
         let mut member = Self {
             plane,
             registry: CounterRegistry::default(),
-            installed: InstalledPlane::empty(LINK_MTU),
+            installed: InstalledDataPlane::empty(LINK_MTU),
             outbound: Outbound::new(Arc::clone(&drops), 1),
             inbound: Inbound::new(16),
             drops,
@@ -157,7 +157,7 @@ impl Member {
     /// Compiles and installs `self.plane`.
     pub(crate) fn install(&mut self) {
         self.generation += 1;
-        self.installed = InstalledPlane::new(
+        self.installed = InstalledDataPlane::new(
             &self.plane,
             self.generation,
             self.link_mtu,
@@ -187,18 +187,18 @@ impl Member {
     }
 
     /// Processes a packet as if read from the TUN device, then flushes.
-    pub(crate) fn seal_with(&mut self, virtio: VirtioHeader, packet: &[u8]) -> Outcome {
+    pub(crate) fn seal_with(&mut self, virtio: VirtioHeader, packet: &[u8]) -> OutboundOutcome {
         let mut read = virtio.write().to_vec();
         read.extend_from_slice(packet);
-        let outcome = self
-            .outbound
-            .handle(&self.installed, self.now, &mut read, &mut self.wire);
+        let outcome =
+            self.outbound
+                .process_packet(&self.installed, self.now, &mut read, &mut self.wire);
         self.outbound.flush(self.now, &mut self.wire);
         outcome
     }
 
-    pub(crate) fn seal(&mut self, packet: &[u8]) -> Outcome {
-        self.seal_with(VirtioHeader::PLAIN, packet)
+    pub(crate) fn seal(&mut self, packet: &[u8]) -> OutboundOutcome {
+        self.seal_with(VirtioHeader::NO_OFFLOAD, packet)
     }
 
     /// Processes an inbound ESP packet. Returns the inner packet or the drop reason.
@@ -210,7 +210,7 @@ impl Member {
         let mut packet = packet.to_vec();
         let range: Range<usize> = self
             .inbound
-            .handle(&self.installed, self.now, outer, &mut packet)
+            .process_packet(&self.installed, self.now, outer, &mut packet)
             .map_err(|rejected| rejected.reason)?;
         Ok(packet[range].to_vec())
     }

@@ -5,7 +5,7 @@ use std::mem::{size_of, size_of_val, zeroed};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::RawFd;
 
-use super::{CMSG_BUFFER_LEN, CmsgBuffer, check, check_size, ethernet_sockaddr};
+use super::{CMSG_BUFFER_LEN, CmsgBuffer, check_syscall, check_syscall_size, ethernet_sockaddr};
 
 /// Metadata of a received datagram or GRO batch.
 #[derive(Debug, Clone, Copy)]
@@ -45,14 +45,14 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
     message.msg_controllen = control.used;
     // SAFETY: all buffers that `message` points to outlive the call and have the stated lengths.
     let length =
-        check_size(unsafe { libc::recvmsg(socket, &raw mut message, libc::MSG_DONTWAIT) })?;
+        check_syscall_size(unsafe { libc::recvmsg(socket, &raw mut message, libc::MSG_DONTWAIT) })?;
     let source = socket_address(&name)
         .ok_or_else(|| io::Error::other("recvmsg returned no source address"))?;
     let mut received = RecvMeta {
         length,
         segment_size: length,
         source,
-        destination: unspecified_like(source.ip()),
+        destination: unspecified_address_of_same_family(source.ip()),
         traffic_class: 0,
         truncated: message.msg_flags & libc::MSG_TRUNC != 0,
     };
@@ -99,7 +99,7 @@ pub(in crate::datapath) const MAX_RECV_BATCH: usize = 64;
 pub(in crate::datapath) fn bind_ipv4_packet_socket(socket: RawFd) -> io::Result<()> {
     let address = ethernet_sockaddr(0, [0; 6]);
     // SAFETY: `address` outlives the call, and the length passed is its size.
-    check(unsafe {
+    check_syscall(unsafe {
         libc::bind(
             socket,
             (&raw const address).cast(),
@@ -159,7 +159,7 @@ pub(in crate::datapath) fn receive_batch<'a>(
     Ok(lengths.get(..received).unwrap_or_default())
 }
 
-fn unspecified_like(address: IpAddr) -> IpAddr {
+fn unspecified_address_of_same_family(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

@@ -8,7 +8,7 @@ use std::os::fd::RawFd;
 use gm_core::ip::header::IPV4_HEADER_LEN;
 use gm_core::sad::MAX_SEGMENTS;
 
-use super::{CMSG_BUFFER_LEN, CmsgBuffer, check_size};
+use super::{CMSG_BUFFER_LEN, CmsgBuffer, check_syscall_size};
 
 /// Hop limit of IKE messages, equal to the kernel's default.
 const IKE_HOP_LIMIT: u8 = 64;
@@ -38,7 +38,8 @@ pub(in crate::datapath) fn send(
     let message = build_msghdr(&address, &mut control, &mut iov);
     // SAFETY: name, iovec and control data outlive the call and have the lengths given; the kernel
     // only reads them.
-    check_size(unsafe { libc::sendmsg(socket, &raw const message, libc::MSG_NOSIGNAL) }).map(drop)
+    check_syscall_size(unsafe { libc::sendmsg(socket, &raw const message, libc::MSG_NOSIGNAL) })
+        .map(drop)
 }
 
 /// Sends an IKE message from the local address `source`, overriding the kernel's source address
@@ -62,7 +63,7 @@ pub(crate) fn send_ike(
 /// Splits `burst` into datagrams of `segment_size` bytes (the last may be shorter) and sends them
 /// with `sendmmsg`. Errors: Returns the OS error for the first datagram that fails. Earlier
 /// datagrams have been sent.
-pub(in crate::datapath) fn send_each(
+pub(in crate::datapath) fn send_without_gso(
     socket: RawFd,
     to: SocketAddr,
     options: &SendOptions,

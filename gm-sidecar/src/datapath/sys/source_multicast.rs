@@ -7,11 +7,11 @@ use std::os::fd::AsRawFd;
 
 use socket2::{SockAddr, Socket};
 
-use super::check;
+use super::check_syscall;
 
 /// Joins the source-specific multicast channel (`source`, `group`) on the interface with index
 /// `interface`.
-pub(crate) fn join_source(
+pub(crate) fn join_source_specific_multicast(
     socket: &Socket,
     group: IpAddr,
     source: IpAddr,
@@ -36,7 +36,7 @@ pub(crate) fn join_source(
             size_of_val(&request) as libc::socklen_t,
         )
     };
-    check(result).map(drop)
+    check_syscall(result).map(drop)
 }
 
 fn to_sockaddr_storage(address: IpAddr) -> libc::sockaddr_storage {

@@ -10,23 +10,23 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, 
 
 use super::routing::{destination_of, table_of};
 use super::{
-    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, ip_address, to_network_error,
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, to_ip_address, to_network_error,
 };
 use crate::network::NetworkError;
 use crate::network::egress_map::{EgressMap, EgressRoute};
 use crate::network::interface_address::local_address;
 use crate::network::routing_plan::{
-    HostNetwork, MAIN_TABLE, NextHop, Route, RouteKind, is_link_local, subtract_protected,
+    HostNetwork, MAIN_TABLE, NextHop, Route, RouteKind, is_link_local, subtract_protected_subnets,
 };
 
 impl RtnetlinkClient {
     /// Reads the host's addresses and main routing table. Classifies each entry by whether its
     /// interface is protected. Also returns the number of routes that this member installed.
-    pub(in crate::network) async fn read_host(
+    pub(in crate::network) async fn read_host_network(
         &self,
         interfaces: &[String],
     ) -> Result<(HostNetwork, usize), NetworkError> {
-        let indices = self.indices_of(interfaces).await?;
+        let indices = self.interface_indices(interfaces).await?;
         let found = collect_dump(self.handle.address().get().execute(), "show addresses").await?;
         let (addresses, other_addresses) = found
             .iter()
@@ -53,7 +53,7 @@ impl RtnetlinkClient {
             let networks = matching.map(|egress| egress.network);
             networks.filter(|it| it.prefix_len() != 0).collect()
         };
-        let mut unprotected = subtract_protected(&networks(true), &networks(false));
+        let mut unprotected = subtract_protected_subnets(&networks(true), &networks(false));
         unprotected.sort_unstable();
         unprotected.dedup();
         let host = HostNetwork {
@@ -80,7 +80,9 @@ impl RtnetlinkClient {
     }
 
     /// Returns the indices of the interfaces that have an address other than a link-local one.
-    pub(in crate::network) async fn addressed_interfaces(&self) -> Result<Vec<u32>, NetworkError> {
+    pub(in crate::network) async fn interfaces_with_addresses(
+        &self,
+    ) -> Result<Vec<u32>, NetworkError> {
         let mut found =
             collect_dump(self.handle.address().get().execute(), "show addresses").await?;
         found.retain(|found| local_address(found).is_some_and(|address| !is_link_local(address)));
@@ -88,11 +90,11 @@ impl RtnetlinkClient {
     }
 
     /// Returns the addresses of `interface`, in the kernel's order.
-    pub(in crate::network) async fn addresses_of(
+    pub(in crate::network) async fn interface_addresses(
         &self,
         interface: &str,
     ) -> Result<Vec<AddressMessage>, NetworkError> {
-        let index = self.index_of(interface).await?;
+        let index = self.interface_index(interface).await?;
         let request = self.handle.address().get().set_link_index_filter(index);
         collect_dump(request.execute(), "show addresses").await
     }
@@ -121,7 +123,7 @@ impl RtnetlinkClient {
             .attributes
             .iter()
             .find_map(|attribute| match attribute {
-                RouteAttribute::PrefSource(address) => ip_address(address),
+                RouteAttribute::PrefSource(address) => to_ip_address(address),
                 _ => None,
             });
         source.ok_or_else(|| NetworkError::Rejected {
@@ -167,8 +169,8 @@ fn convert_route(route: &RouteMessage) -> Option<(u32, Route)> {
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => device = Some(*index),
-            RouteAttribute::Gateway(address) => gateway = ip_address(address),
-            RouteAttribute::PrefSource(address) => preferred_source = ip_address(address),
+            RouteAttribute::Gateway(address) => gateway = to_ip_address(address),
+            RouteAttribute::PrefSource(address) => preferred_source = to_ip_address(address),
             RouteAttribute::Priority(number) => metric = *number,
             RouteAttribute::Metrics(metrics) => {
                 mtu = metrics.iter().find_map(|metric| match metric {

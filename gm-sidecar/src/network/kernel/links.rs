@@ -8,7 +8,7 @@ use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
 
-use super::{RtnetlinkClient, check_result, collect_dump, errno, to_network_error};
+use super::{RtnetlinkClient, collect_dump, convert_netlink_result, errno, to_network_error};
 use crate::network::NetworkError;
 use crate::network::link_attributes::{kind, name};
 
@@ -17,23 +17,29 @@ const IFLA_INET_CONF: u16 = 1;
 const DEVCONF_RP_FILTER: u16 = 8;
 
 impl RtnetlinkClient {
-    pub(in crate::network) async fn index_of(&self, interface: &str) -> Result<u32, NetworkError> {
-        Ok(self.link(interface).await?.header.index)
+    pub(in crate::network) async fn interface_index(
+        &self,
+        interface: &str,
+    ) -> Result<u32, NetworkError> {
+        Ok(self.link_by_name(interface).await?.header.index)
     }
 
-    pub(in crate::network) async fn indices_of(
+    pub(in crate::network) async fn interface_indices(
         &self,
         interfaces: &[String],
     ) -> Result<Vec<u32>, NetworkError> {
         let mut indices = Vec::new();
         for interface in interfaces {
-            indices.push(self.index_of(interface).await?);
+            indices.push(self.interface_index(interface).await?);
         }
         Ok(indices)
     }
 
-    pub(in crate::network) async fn mtu_of(&self, interface: &str) -> Result<u32, NetworkError> {
-        let link = self.link(interface).await?;
+    pub(in crate::network) async fn interface_mtu(
+        &self,
+        interface: &str,
+    ) -> Result<u32, NetworkError> {
+        let link = self.link_by_name(interface).await?;
         let mtu = link
             .attributes
             .iter()
@@ -49,7 +55,7 @@ impl RtnetlinkClient {
         &self,
         interface: &str,
     ) -> Result<bool, NetworkError> {
-        let flags = self.link(interface).await?.header.flags;
+        let flags = self.link_by_name(interface).await?.header.flags;
         Ok(flags.contains(LinkFlags::Multicast))
     }
 
@@ -70,7 +76,7 @@ impl RtnetlinkClient {
         collect_dump(self.handle.link().get().execute(), "show interfaces").await
     }
 
-    async fn link(&self, interface: &str) -> Result<LinkMessage, NetworkError> {
+    async fn link_by_name(&self, interface: &str) -> Result<LinkMessage, NetworkError> {
         let request = self.handle.link().get().match_name(interface.to_owned());
         let mut links = std::pin::pin!(request.execute());
         match links.next().await {
@@ -93,7 +99,7 @@ impl RtnetlinkClient {
         {
             return Ok(false);
         }
-        check_result(result, &[], || format!("bring up device {device}")).map(|()| true)
+        convert_netlink_result(result, &[], || format!("bring up device {device}")).map(|()| true)
     }
 
     /// Sets the device's maximum GSO size, in bytes.
@@ -105,7 +111,7 @@ impl RtnetlinkClient {
         let mut message = LinkUnspec::new_with_index(device).build();
         message.attributes.push(LinkAttribute::GsoMaxSize(bytes));
         let result = self.handle.link().set(message).execute().await;
-        check_result(result, &[], || {
+        convert_netlink_result(result, &[], || {
             format!("limit segmentation offload of device {device}")
         })
     }
@@ -126,14 +132,14 @@ impl RtnetlinkClient {
         let af_spec = LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![settings])]);
         message.attributes.push(af_spec);
         let result = self.handle.link().set(message).execute().await;
-        check_result(result, &[], || {
+        convert_netlink_result(result, &[], || {
             format!("relax the reverse-path check of device {device}")
         })
     }
 
     /// Deletes the device `name` if it exists and is a TUN device.
     pub(in crate::network) async fn delete_tun(&self, name: &str) -> Result<(), NetworkError> {
-        let link = match self.link(name).await {
+        let link = match self.link_by_name(name).await {
             Ok(link) => link,
             Err(NetworkError::NoInterface(_)) => return Ok(()),
             Err(error) => return Err(error),
@@ -142,7 +148,7 @@ impl RtnetlinkClient {
             return Ok(());
         }
         let deleted = self.handle.link().del(link.header.index).execute().await;
-        check_result(deleted, &[ENODEV, ENOENT], || {
+        convert_netlink_result(deleted, &[ENODEV, ENOENT], || {
             format!("delete device {name}")
         })
     }

@@ -6,7 +6,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 
 use super::routing::table_of;
-use super::{RtnetlinkClient, ip_address};
+use super::{RtnetlinkClient, to_ip_address};
 use crate::network::NetworkError;
 use crate::network::routing_plan::{MAIN_TABLE, is_link_local};
 
@@ -18,7 +18,7 @@ impl RtnetlinkClient {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let routes = self.routes(family).await?;
             let main = routes.iter().filter(|route| table_of(route) == MAIN_TABLE);
-            found.extend(main.flat_map(gateways));
+            found.extend(main.flat_map(gateway_addresses));
         }
         found.retain(|address| !is_link_local(*address));
         found.sort_unstable();
@@ -28,9 +28,9 @@ impl RtnetlinkClient {
 }
 
 /// Returns the gateway addresses of a route, including those of multipath next hops.
-fn gateways(route: &RouteMessage) -> Vec<IpAddr> {
+fn gateway_addresses(route: &RouteMessage) -> Vec<IpAddr> {
     let gateway = |attribute: &RouteAttribute| match attribute {
-        RouteAttribute::Gateway(address) => ip_address(address),
+        RouteAttribute::Gateway(address) => to_ip_address(address),
         _ => None,
     };
     let multipath = route

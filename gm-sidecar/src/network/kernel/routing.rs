@@ -14,7 +14,8 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, Rule
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
 use super::{
-    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, check_result, collect_dump, ip_address,
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, convert_netlink_result,
+    to_ip_address,
 };
 use crate::network::NetworkError;
 use crate::network::routing_plan::{Route, RouteKind, Rule};
@@ -32,8 +33,8 @@ impl RtnetlinkClient {
         preference: u32,
     ) -> Result<(), NetworkError> {
         let mut request = self.handle.rule().add();
-        *request.message_mut() = rule_message(rule, preference);
-        check_result(request.execute().await, &[EEXIST, EAFNOSUPPORT], || {
+        *request.message_mut() = build_rule_message(rule, preference);
+        convert_netlink_result(request.execute().await, &[EEXIST, EAFNOSUPPORT], || {
             format!("add routing rule {preference}")
         })
     }
@@ -43,8 +44,8 @@ impl RtnetlinkClient {
         rule: &Rule,
         preference: u32,
     ) -> Result<(), NetworkError> {
-        let request = self.handle.rule().del(rule_message(rule, preference));
-        check_result(request.execute().await, &[ENOENT, EAFNOSUPPORT], || {
+        let request = self.handle.rule().del(build_rule_message(rule, preference));
+        convert_netlink_result(request.execute().await, &[ENOENT, EAFNOSUPPORT], || {
             format!("delete routing rule {preference}")
         })
     }
@@ -54,10 +55,14 @@ impl RtnetlinkClient {
         route: &Route,
         tun: u32,
     ) -> Result<(), NetworkError> {
-        let request = self.handle.route().add(route_message(route, tun)).replace();
+        let request = self
+            .handle
+            .route()
+            .add(build_route_message(route, tun))
+            .replace();
         let (destination, table) = (route.destination, route.table);
         let action = || format!("add a route to {destination} in table {table}");
-        check_result(request.execute().await, &[EAFNOSUPPORT], action)
+        convert_netlink_result(request.execute().await, &[EAFNOSUPPORT], action)
     }
 
     pub(in crate::network) async fn delete_route(
@@ -65,16 +70,19 @@ impl RtnetlinkClient {
         route: &Route,
         tun: u32,
     ) -> Result<(), NetworkError> {
-        let request = self.handle.route().del(route_message(route, tun));
+        let request = self.handle.route().del(build_route_message(route, tun));
         let (destination, table) = (route.destination, route.table);
         let action = || format!("delete the route to {destination} in table {table}");
         let deleted = request.execute().await;
-        check_result(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
+        convert_netlink_result(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
     }
 
     /// Removes all rules and routes that carry the member's routing protocol number. Also flushes
     /// the routing tables with IDs `table` and `table + 1`.
-    pub(in crate::network) async fn remove_owned(&self, table: u32) -> Result<(), NetworkError> {
+    pub(in crate::network) async fn remove_member_routing(
+        &self,
+        table: u32,
+    ) -> Result<(), NetworkError> {
         self.remove_rules(|_| true).await?;
         self.remove_routes(|route| {
             let in_our_tables = table_of(route) == table || table_of(route) == table + 1;
@@ -85,7 +93,7 @@ impl RtnetlinkClient {
 
     /// Removes the leftovers of a failed update: our rules outside `preferences`, and our routes
     /// that are not in `routes`.
-    pub(in crate::network) async fn remove_owned_except(
+    pub(in crate::network) async fn remove_member_routing_except(
         &self,
         preferences: &Range<u32>,
         routes: &[Route],
@@ -111,7 +119,7 @@ impl RtnetlinkClient {
         let rules = self.rules().await?.into_iter().rev().filter(is_ours);
         for rule in rules.filter(should_remove) {
             let deleted = self.handle.rule().del(rule).execute().await;
-            check_result(deleted, &[ENOENT], || "delete a routing rule".to_owned())?;
+            convert_netlink_result(deleted, &[ENOENT], || "delete a routing rule".to_owned())?;
         }
         Ok(())
     }
@@ -128,7 +136,7 @@ impl RtnetlinkClient {
                 .filter(&should_remove)
             {
                 let deleted = self.handle.route().del(route).execute().await;
-                check_result(deleted, &[ESRCH, ENODEV], || "delete a route".to_owned())?;
+                convert_netlink_result(deleted, &[ESRCH, ENODEV], || "delete a route".to_owned())?;
             }
         }
         Ok(())
@@ -182,7 +190,7 @@ fn has_preference(rule: &RuleMessage, range: &Range<u32>) -> bool {
     )
 }
 
-fn rule_message(rule: &Rule, preference: u32) -> RuleMessage {
+fn build_rule_message(rule: &Rule, preference: u32) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = match rule.family {
         Family::V4 => AddressFamily::Inet,
@@ -224,7 +232,7 @@ fn rule_message(rule: &Rule, preference: u32) -> RuleMessage {
     message
 }
 
-fn route_message(route: &Route, tun: u32) -> RouteMessage {
+fn build_route_message(route: &Route, tun: u32) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = match route.destination {
         IpNet::V4(_) => AddressFamily::Inet,
@@ -278,7 +286,7 @@ pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
         .attributes
         .iter()
         .find_map(|attribute| match attribute {
-            RouteAttribute::Destination(address) => ip_address(address),
+            RouteAttribute::Destination(address) => to_ip_address(address),
             _ => None,
         });
     // Fall back to the unspecified address, because a default route has no destination attribute.

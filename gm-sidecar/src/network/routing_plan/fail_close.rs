@@ -11,8 +11,8 @@ use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
 use super::{
-    HostNetwork, MAIN_TABLE, Route, RouteKind, RoutingParams, RoutingPlan, Rule, default_prefix,
-    entry_rules, rule_sources,
+    HostNetwork, MAIN_TABLE, Route, RouteKind, RoutingParams, RoutingPlan, Rule,
+    build_acl_entry_rules, default_route_prefix, source_prefixes_to_match,
 };
 
 /// IPv4 multicast range (RFC 5771 §3), which is exempt from fail-close routing.
@@ -40,22 +40,26 @@ impl RoutingPlan {
 
 /// Builds the fail-close routing rules, which go last in the rule list. They route traffic into the
 /// TUN device unless `plan.allow_plaintext` exempts it.
-pub(super) fn rules(
+pub(super) fn build_rules(
     plan: &TrafficPlan,
-    names: &RoutingParams,
+    params: &RoutingParams,
     host: &HostNetwork,
     family: Family,
-    exactly: bool,
+    match_source: bool,
 ) -> Vec<Rule> {
-    let closed = destinations(host, family);
+    let closed = networks_to_block(host, family);
     if closed.is_empty() {
         return Vec::new();
     }
-    let clear = plan.allow_plaintext.iter();
-    let mut rules: Vec<Rule> = clear
+    let plaintext = plan.allow_plaintext.iter();
+    let mut rules: Vec<Rule> = plaintext
         .filter(|selector| selector.family() == family)
         .flat_map(|selector| {
-            entry_rules(selector, MAIN_TABLE, &rule_sources(selector, host, exactly))
+            build_acl_entry_rules(
+                selector,
+                MAIN_TABLE,
+                &source_prefixes_to_match(selector, host, match_source),
+            )
         })
         .collect();
     let to = |network: IpNet, table| Rule {
@@ -65,36 +69,36 @@ pub(super) fn rules(
     if let (Family::V4, Ok(multicast)) = (family, IPV4_MULTICAST.parse()) {
         rules.push(to(multicast, MAIN_TABLE));
     }
-    rules.extend(closed.into_iter().map(|network| to(network, names.table)));
+    rules.extend(closed.into_iter().map(|network| to(network, params.table)));
     rules
 }
 
 /// Adds the routes that the fail-close rules need.
 pub(super) fn add_routes(
-    wanted: &mut RoutingPlan,
+    desired: &mut RoutingPlan,
     plan: &TrafficPlan,
-    names: &RoutingParams,
+    params: &RoutingParams,
     host: &HostNetwork,
 ) {
     if !plan.closed {
         return;
     }
     for family in [Family::V4, Family::V6] {
-        for network in destinations(host, family) {
+        for network in networks_to_block(host, family) {
             let all = family.address_range();
-            let selector = Selector::between(all, AddressRange::from_network(network));
-            wanted.add_tunnel_routes(&selector, names, host);
+            let selector = Selector::from_address_ranges(all, AddressRange::from_network(network));
+            desired.add_tunnel_routes(&selector, params, host);
         }
     }
 }
 
 /// Returns the networks that are routed through protected interfaces. The list is empty if
 /// third-party routing rules follow ours, because those rules could select other interfaces.
-fn destinations(host: &HostNetwork, family: Family) -> Vec<IpNet> {
+fn networks_to_block(host: &HostNetwork, family: Family) -> Vec<IpNet> {
     if host.has_later_rules {
         return Vec::new();
     }
-    let prefixes = host.egress.classify(default_prefix(family));
+    let prefixes = host.egress.classify(default_route_prefix(family));
     prefixes
         .filter(|(_, unprotected)| !unprotected)
         .map(|(network, _)| network)

@@ -6,35 +6,39 @@
 
 use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
-use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, TrafficPlan};
 
 use super::transit::ESP_IN_UDP_PORT;
 use super::{HostNetwork, MAIN_TABLE, RoutingParams, Rule};
 
 /// Builds the routing rules that forward registration traffic to key servers. These rules must
 /// precede the rules that intercept ESP.
-pub(super) fn rules(plan: &TrafficPlan, names: &RoutingParams, host: &HostNetwork) -> Vec<Rule> {
+pub(super) fn build_rules(
+    plan: &TrafficPlan,
+    params: &RoutingParams,
+    host: &HostNetwork,
+) -> Vec<Rule> {
     let mut rules = Vec::new();
     for entry in &plan.entries {
-        let answers = &entry.selector;
-        let named = entry.origin == Origin::Local
-            && entry.treatment == Treatment::Plaintext
-            && answers.protocol == Some(UDP)
-            && answers.source_ports != ANY_PORT
-            && answers.source_ports.contains(&ESP_IN_UDP_PORT)
-            && !answers.source.is_any()
-            && host.forwarding_families.contains(&answers.family());
-        if !named {
+        let responses = &entry.selector;
+        let is_key_server_bypass = entry.origin == Origin::Local
+            && entry.treatment == FlowAction::Plaintext
+            && responses.protocol == Some(UDP)
+            && responses.source_ports != ANY_PORT
+            && responses.source_ports.contains(&ESP_IN_UDP_PORT)
+            && !responses.source.is_any()
+            && host.forwarding_families.contains(&responses.family());
+        if !is_key_server_bypass {
             continue;
         }
-        for network in answers.source.networks() {
-            for interface in &names.interfaces {
+        for network in responses.source.networks() {
+            for interface in &params.interfaces {
                 rules.push(Rule {
                     input_interface: Some(interface.clone()),
                     destination: Some(network),
                     protocol: Some(UDP),
                     destination_ports: Some((ESP_IN_UDP_PORT, ESP_IN_UDP_PORT)),
-                    ..Rule::new(answers.family(), MAIN_TABLE)
+                    ..Rule::new(responses.family(), MAIN_TABLE)
                 });
             }
         }
@@ -56,11 +60,11 @@ mod tests {
         let key_server = AddressRange::from_network("172.20.0.2/32".parse().expect("a network"));
         let entry = |origin, source, source_ports| PlanEntry {
             origin,
-            treatment: Treatment::Plaintext,
+            treatment: FlowAction::Plaintext,
             selector: Selector {
                 protocol: Some(UDP),
                 source_ports,
-                ..Selector::between(source, any)
+                ..Selector::from_address_ranges(source, any)
             },
         };
         let params = RoutingParams {
@@ -78,7 +82,7 @@ mod tests {
                 forwarding_families: forwards,
                 ..HostNetwork::default()
             };
-            rules(&plan, &params, &host)
+            build_rules(&plan, &params, &host)
         };
         let expected = Rule {
             input_interface: Some("eth0".to_owned()),

@@ -1,9 +1,9 @@
 use super::*;
 use crate::network::egress_map::EgressRoute;
-use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
+use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
 use gm_core::spd::AddressRange;
 
-const PROTECT: Treatment = Treatment::Protect {
+const PROTECT: FlowAction = FlowAction::Protect {
     outbound: true,
     inbound: true,
 };
@@ -21,7 +21,7 @@ fn network(text: &str) -> IpNet {
     text.parse().expect("network")
 }
 
-fn plan(entries: &[(Treatment, &str, &str)]) -> TrafficPlan {
+fn plan(entries: &[(FlowAction, &str, &str)]) -> TrafficPlan {
     TrafficPlan {
         closed: false,
         exposed: false,
@@ -31,7 +31,7 @@ fn plan(entries: &[(Treatment, &str, &str)]) -> TrafficPlan {
             .map(|(treatment, source, destination)| PlanEntry {
                 origin: Origin::Group(1),
                 treatment: *treatment,
-                selector: Selector::between(
+                selector: Selector::from_address_ranges(
                     AddressRange::from_network(network(source)),
                     AddressRange::from_network(network(destination)),
                 ),
@@ -71,7 +71,7 @@ fn entry_rules(routing: &RoutingPlan) -> Vec<String> {
 fn rules_follow_list_order_and_plaintext_uses_main_table() {
     let routing = RoutingPlan::build(
         &plan(&[
-            (Treatment::Plaintext, "10.1.0.0/16", "10.1.9.0/24"),
+            (FlowAction::Plaintext, "10.1.0.0/16", "10.1.9.0/24"),
             (PROTECT, "10.1.0.0/16", "10.1.0.0/16"),
         ]),
         &params(),
@@ -110,7 +110,7 @@ fn source_rule_exists_only_if_host_can_route_from_that_source() {
 
 #[test]
 fn receive_only_flows_use_main_table() {
-    let receive = Treatment::Protect {
+    let receive = FlowAction::Protect {
         outbound: false,
         inbound: false,
     };
@@ -143,7 +143,7 @@ fn a_network_behind_another_interface_does_not_hide_a_smaller_protected_one() {
     let unprotected = ["10.0.0.0/14", "10.1.5.0/24"].map(network);
     let protected = ["10.1.0.0/16", "192.0.2.0/24"].map(network);
     assert_eq!(
-        subtract_protected(&unprotected, &protected),
+        subtract_protected_subnets(&unprotected, &protected),
         ["10.0.0.0/16", "10.2.0.0/15", "10.1.5.0/24"].map(network)
     );
 }
@@ -156,8 +156,11 @@ fn prefix_splitting_is_bounded() {
             .collect()
     };
     let (unprotected, protected) = (all("0.0/16"), all("1.0/24"));
-    let split = subtract_protected(&unprotected, &protected);
-    assert!(split.len() > unprotected.len() && split.len() <= unprotected.len() + MAX_SPLIT_RULES);
+    let split = subtract_protected_subnets(&unprotected, &protected);
+    assert!(
+        split.len() > unprotected.len()
+            && split.len() <= unprotected.len() + MAX_RULES_FROM_PREFIX_SPLITTING
+    );
 }
 
 #[test]

@@ -12,13 +12,13 @@ use super::{HostNetwork, MAIN_TABLE, Route, RouteKind, RoutingParams, RoutingPla
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
 
 /// Returns the routing rules for ESP that arrives on protected interfaces.
-pub(super) fn rules(
+pub(super) fn build_rules(
     plan: &TrafficPlan,
     params: &RoutingParams,
     host: &HostNetwork,
     family: Family,
 ) -> Vec<Rule> {
-    let is_needed = plan.closed || !destinations(plan, family).is_empty();
+    let is_needed = plan.closed || !protected_destinations(plan, family).is_empty();
     if !is_needed || !host.forwarding_families.contains(&family) {
         return Vec::new();
     }
@@ -48,7 +48,7 @@ pub(super) fn add_routes(
     host: &HostNetwork,
 ) {
     for &family in &host.forwarding_families {
-        for network in destinations(plan, family) {
+        for network in protected_destinations(plan, family) {
             let parts = host.egress.classify(network);
             desired
                 .routes
@@ -66,9 +66,9 @@ pub(super) fn add_routes(
     }
 }
 
-fn destinations(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
+fn protected_destinations(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
     let mut networks: Vec<IpNet> = plan
-        .protected()
+        .protected_selectors()
         .map(|selector| selector.destination)
         .filter(|range| Family::from_address(range.start()) == family)
         .flat_map(|range| range.networks())

@@ -178,7 +178,7 @@ impl RekeyDelivery {
         for index in 0..self.rekeys.len() {
             let number = self.rekeys[index].number;
             let removed = match group.sent.get(number).filter(|sent| !sent.delivered) {
-                Some(sent) => self.send_due(now, index, sent, group, send),
+                Some(sent) => self.send_due_transmissions(now, index, sent, group, send),
                 // Abandon the delivery. Either newer rekeys displaced this rekey, or another
                 // primary has finished delivering it.
                 None => self.rekeys[index].abandon(),
@@ -212,7 +212,7 @@ impl RekeyDelivery {
 
     /// Sends the due transmissions of one rekey. Returns the registration IDs of the members that
     /// were removed from its queue.
-    fn send_due(
+    fn send_due_transmissions(
         &mut self,
         now: Instant,
         index: usize,
@@ -236,7 +236,7 @@ impl RekeyDelivery {
         };
         removed.extend(
             queue
-                .ids_to_scan()
+                .pending_ids_if_queue_is_short()
                 .filter(|id| group.members.get(*id).is_none()),
         );
         removed.iter().for_each(|id| _ = queue.remove(*id));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use crds::policy::GroupPolicy;
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{KeyTree, TreeChange};
-use gikev2::rekey::{RESET_ACTIVATION_DELAY, RESET_MESSAGE_ID};
+use gikev2::rekey::{COLD_START_ACTIVATION_DELAY, RESET_MESSAGE_ID};
 
 use crate::error::PlanError;
 use crate::identity::MemberIdentity;
@@ -23,7 +23,7 @@ use crate::log_time::LogTime;
 use crate::rekey::schedule::{self, RekeyTask};
 use crate::state::State;
 use crate::state::command::{
-    ExcludedMember, NewAssociation, NewRekeySa, Rekey, RekeyDatagrams, RekeyPrecondition,
+    ExcludedMember, NewRekeySa, NewSecurityAssociation, Rekey, RekeyDatagrams, RekeyPrecondition,
     RekeyReason,
 };
 use crate::state::group::Group;
@@ -117,9 +117,14 @@ impl RekeyPlanner<'_> {
                 _ => &group.policy,
             },
             time: self.time,
-            spis: Box::new(self.state.spis().upcoming().map(|(spi, _)| spi)),
+            spis: Box::new(
+                self.state
+                    .spi_allocator()
+                    .peek_next_spis()
+                    .map(|(spi, _)| spi),
+            ),
             entropy,
-            rekey: self.empty_rekey(group, rekey_reason(change)),
+            rekey: self.build_empty_rekey(group, rekey_reason_for(change)),
         };
         if !draft.apply_change(change)? {
             return Ok(None);
@@ -127,7 +132,7 @@ impl RekeyPlanner<'_> {
         let RekeyDraft {
             mut rekey, entropy, ..
         } = draft;
-        let associations = group.associations_after(&rekey);
+        let associations = group.security_associations_after_rekey(&rekey);
         if let Some(current_sa) = &group.rekey_sa {
             let reset = matches!(change, KeyChange::Reset { .. }).then_some(RESET_MESSAGE_ID);
             let mut datagrams = Vec::new();
@@ -156,12 +161,12 @@ impl RekeyPlanner<'_> {
         Ok(Some(rekey))
     }
 
-    fn empty_rekey(&self, group: &Group, reason: RekeyReason) -> Rekey {
+    fn build_empty_rekey(&self, group: &Group, reason: RekeyReason) -> Rekey {
         Rekey {
             group_id: self.group_id,
             expected: RekeyPrecondition {
                 generation: group.generation,
-                spis_allocated: self.state.spis().allocated(),
+                spis_allocated: self.state.spi_allocator().allocation_counter(),
                 next_key_id: None,
             },
             reason,
@@ -198,18 +203,18 @@ impl RekeyDraft<'_> {
             KeyChange::Scheduled(RekeyTask::Establish) => {
                 self.rekey.rekey_sa = Some(self.new_rekey_sa());
                 self.add_new_associations()?;
-                self.start_chains(0, |_| true)?;
+                self.start_key_chains(0, |_| true)?;
             }
             KeyChange::Scheduled(RekeyTask::TrafficKeys) => {
-                self.extend_due_chains()?;
-                self.retire_superseded();
+                self.replenish_traffic_keys()?;
+                self.retire_superseded_keys();
                 return Ok(!self.rekey.traffic_keys.is_empty());
             }
             KeyChange::Scheduled(RekeyTask::TrafficKeyVolume) => {
                 self.activate_staged_keys(|chain| {
                     schedule::is_volume_exhausted(group, chain, time)
                 })?;
-                self.retire_superseded();
+                self.retire_superseded_keys();
                 let rekey = &self.rekey;
                 return Ok(!rekey.traffic_keys.is_empty() || !rekey.rescheduled.is_empty());
             }
@@ -223,7 +228,7 @@ impl RekeyDraft<'_> {
                 let member_time =
                     time.plus_millis(u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX));
                 self.activate_staged_keys(|chain| {
-                    let mut staged = chain.into_iter().flat_map(|it| it.staged(time));
+                    let mut staged = chain.into_iter().flat_map(|it| it.staged_keys(time));
                     staged.any(|key| key.activates <= member_time)
                 })?;
             }
@@ -234,14 +239,16 @@ impl RekeyDraft<'_> {
                 let needs_new_kek = self.policy.registration.gdoi.is_some();
                 self.rekey.rekey_sa = needs_new_kek.then(|| self.new_rekey_sa());
             }
-            KeyChange::Scheduled(RekeyTask::Epoch) => self.begin_epoch(self.epoch_delay_ms())?,
+            KeyChange::Scheduled(RekeyTask::Epoch) => {
+                self.begin_epoch(self.epoch_activation_delay_ms())?
+            }
             KeyChange::Reset { skip_spis } => {
                 if *skip_spis {
                     self.skip_spis();
                 }
                 // Delay key activation even if the group looks empty, because running members could
                 // be missing from the restored state.
-                let reset_ms = u64::try_from(RESET_ACTIVATION_DELAY.as_millis());
+                let reset_ms = u64::try_from(COLD_START_ACTIVATION_DELAY.as_millis());
                 self.begin_epoch(delay_ms.max(reset_ms.unwrap_or(u64::MAX)))?;
             }
             KeyChange::Scheduled(RekeyTask::EvictionTrafficKeys) => {
@@ -250,16 +257,16 @@ impl RekeyDraft<'_> {
             KeyChange::Trigger { replace: true } => self.replace_traffic_keys(delay_ms)?,
             KeyChange::Trigger { replace: false } => {
                 self.activate_staged_keys(|_| true)?;
-                self.retire_superseded();
+                self.retire_superseded_keys();
             }
             KeyChange::Evict { identity, others } => {
-                let Some(member) = group.members.by_identity(identity) else {
+                let Some(member) = group.members.find_by_identity(identity) else {
                     return Ok(false);
                 };
                 let mut excluded = vec![member];
                 for name in std::iter::once(identity).chain(others) {
-                    excluded.extend(group.members.by_identity(name));
-                    excluded.extend(group.members.by_alternative_name(name));
+                    excluded.extend(group.members.find_by_identity(name));
+                    excluded.extend(group.members.find_by_alternative_name(name));
                 }
                 let mut seen = BTreeSet::new();
                 excluded.retain(|it| seen.insert(it.registration_id));
@@ -310,8 +317,8 @@ impl RekeyDraft<'_> {
     /// Schedules all traffic keys for deletion, and generates new current and future keys for every
     /// SA.
     fn replace_traffic_keys(&mut self, activation_delay_ms: u64) -> Result<(), PlanError> {
-        self.retire(self.group.associations.keys());
-        self.start_chains(activation_delay_ms, |_| true)
+        self.retire_keys(self.group.associations.keys());
+        self.start_key_chains(activation_delay_ms, |_| true)
     }
 
     /// Starts a new epoch, which replaces all keys and makes all members re-register. The new
@@ -320,10 +327,10 @@ impl RekeyDraft<'_> {
         self.rekey.adopts_signing_key = self.group.next_signing_key.is_some();
         self.rekey.rekey_sa = Some(self.new_rekey_sa());
         self.add_new_associations()?;
-        self.start_chains(delay_ms, |_| true)
+        self.start_key_chains(delay_ms, |_| true)
     }
 
-    fn epoch_delay_ms(&self) -> u64 {
+    fn epoch_activation_delay_ms(&self) -> u64 {
         // Skip the activation delay for an empty group, because no member uses the old keys.
         match self.group.members.count_in_epoch(self.group.epoch) {
             0 => 0,
@@ -344,15 +351,15 @@ impl RekeyDraft<'_> {
             || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
         {
             self.rekey.reason = RekeyReason::Epoch;
-            return self.begin_epoch(self.epoch_delay_ms());
+            return self.begin_epoch(self.epoch_activation_delay_ms());
         }
         self.add_new_associations()?;
         let added = self.rekey.new_associations.iter();
         let added: Vec<u16> = added.map(|new| new.number).collect();
-        self.start_chains(new.activation_delay_ms.into(), |it| added.contains(&it))?;
-        let associations = self.group.associations_after(&self.rekey);
+        self.start_key_chains(new.activation_delay_ms.into(), |it| added.contains(&it))?;
+        let associations = self.group.security_associations_after_rekey(&self.rekey);
         let removed = associations.chains().filter(|(it, ..)| it.removed);
-        self.retire(removed.flat_map(|(.., chain)| chain.keys()));
+        self.retire_keys(removed.flat_map(|(.., chain)| chain.keys()));
         if new.rekey.transport != old.rekey.transport
             || new.registration.gdoi != old.registration.gdoi
         {
@@ -366,7 +373,7 @@ impl RekeyDraft<'_> {
 
     /// Assigns numbers to the security associations that are new in the policy.
     fn add_new_associations(&mut self) -> Result<(), PlanError> {
-        let mut highest = self.group.associations.highest_number();
+        let mut highest = self.group.associations.highest_sa_number();
         for association in &self.policy.security_associations {
             if self
                 .group
@@ -375,7 +382,7 @@ impl RekeyDraft<'_> {
                 .is_none()
             {
                 highest = highest.checked_add(1).ok_or(PlanError::NumbersExhausted)?;
-                self.rekey.new_associations.push(NewAssociation {
+                self.rekey.new_associations.push(NewSecurityAssociation {
                     number: highest,
                     name: association.name.clone(),
                 });
@@ -386,19 +393,19 @@ impl RekeyDraft<'_> {
 
     /// Schedules unused traffic keys for deletion. A key is unused once a newer key has been active
     /// for the deactivation delay.
-    fn retire_superseded(&mut self) {
+    fn retire_superseded_keys(&mut self) {
         let delay_ms = u64::from(self.policy.deactivation_delay_ms);
         let cutoff = self.time.minus_millis(delay_ms);
         for (_, _, chain) in self.group.associations.chains() {
             let keys = chain.keys();
             let newest = keys.iter().rposition(|key| key.activates <= cutoff);
-            self.retire(keys.iter().take(newest.unwrap_or(0)));
+            self.retire_keys(keys.iter().take(newest.unwrap_or(0)));
         }
     }
 
     /// Schedules `keys` for deletion after the deactivation delay. Skips keys that are already
     /// retired.
-    fn retire<'k>(&mut self, keys: impl Iterator<Item = &'k TrafficKey>) {
+    fn retire_keys<'k>(&mut self, keys: impl Iterator<Item = &'k TrafficKey>) {
         let deletion = self.time_after(self.policy.deactivation_delay_ms);
         for key in keys.filter(|key| key.retired.is_none()) {
             self.rekey.retired.push((key.spi, deletion));
@@ -441,7 +448,7 @@ fn plan_tree_exclusion(
     }
 }
 
-const fn rekey_reason(change: &KeyChange) -> RekeyReason {
+const fn rekey_reason_for(change: &KeyChange) -> RekeyReason {
     match change {
         KeyChange::Scheduled(
             RekeyTask::GenerateSigningKey

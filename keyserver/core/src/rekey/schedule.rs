@@ -5,7 +5,7 @@ use crds::policy::GroupPolicy;
 
 use crate::log_time::LogTime;
 use crate::state::group::Group;
-use crate::state::rekey_sa::{MESSAGE_ID_LIMIT, RekeySa};
+use crate::state::rekey_sa::{MESSAGE_ID_REKEY_THRESHOLD, RekeySa};
 use crate::state::traffic_key::KeyChain;
 
 /// A key management task that the rekey schedule requires for a group.
@@ -68,12 +68,21 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
     if group.epoch_wanted {
         return Some((now, RekeyTask::Epoch));
     }
-    let chains = || group.associations.chain_slots().map(|slot| slot.chain);
+    let chains = || {
+        group
+            .associations
+            .required_key_chains()
+            .map(|slot| slot.chain)
+    };
     if chains().any(|chain| is_volume_exhausted(group, chain, time)) {
         return Some((now, RekeyTask::TrafficKeyVolume));
     }
-    let traffic =
-        chains().map(|chain| (chain_due_time(&group.policy, chain), RekeyTask::TrafficKeys));
+    let traffic = chains().map(|chain| {
+        (
+            next_key_due_time(&group.policy, chain),
+            RekeyTask::TrafficKeys,
+        )
+    });
     let due = kek_due_time(group, rekey_sa);
     let all = traffic.chain([(due, RekeyTask::KeyEncryptionKey)]);
     all.chain(signing_key).min_by_key(|(due, _)| *due)
@@ -90,7 +99,7 @@ fn next_signing_key_step(group: &Group) -> Option<(LogTime, RekeyTask)> {
     }
     Some(match &group.announcement {
         None => (LogTime::ZERO, RekeyTask::AnnounceSigningKey),
-        Some(announcement) if announcement.is_known_to_all(&group.members) => {
+        Some(announcement) if announcement.all_members_have_key(&group.members) => {
             (LogTime::ZERO, RekeyTask::AdoptSigningKey)
         }
         Some(announcement) => (announcement.until, RekeyTask::AdoptSigningKey),
@@ -100,7 +109,7 @@ fn next_signing_key_step(group: &Group) -> Option<(LogTime, RekeyTask)> {
 /// Returns whether the current traffic key's volume limit forces an early switch to the next key.
 pub(super) fn is_volume_exhausted(group: &Group, chain: Option<&KeyChain>, time: LogTime) -> bool {
     let delay_ms = u64::from(group.policy.activation_delay_ms);
-    chain.is_some_and(|chain| chain.is_volume_exhausted(time, delay_ms))
+    chain.is_some_and(|chain| chain.is_near_volume_limit(time, delay_ms))
 }
 
 /// Returns when the next traffic key activates, given the old key's expiry time. The two keys
@@ -119,7 +128,7 @@ fn lead_time_ms(group: &GroupPolicy) -> u64 {
 
 /// Returns when an SA needs another traffic key. With pre-staging, that is as soon as fewer than
 /// `prestaged_keys` future keys remain.
-pub(super) fn chain_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -> LogTime {
+pub(super) fn next_key_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -> LogTime {
     let live: Vec<_> = chain
         .into_iter()
         .flat_map(KeyChain::keys)
@@ -139,7 +148,7 @@ pub(super) fn chain_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -> L
 }
 
 fn kek_due_time(group: &Group, sa: &RekeySa) -> LogTime {
-    if group.exclusion_wanted || sa.next_message_id >= MESSAGE_ID_LIMIT {
+    if group.exclusion_wanted || sa.next_message_id >= MESSAGE_ID_REKEY_THRESHOLD {
         return LogTime::ZERO;
     }
     let lifetime_ms = sa.ends.millis_since(sa.began);

@@ -22,7 +22,7 @@ pub fn algorithm_identifier(algorithm: SignatureAlgorithm) -> Vec<u8> {
 
 /// Loads a group's signing key. Fails with [`PlanError::SigningKey`] if the key does not match its
 /// declared algorithm.
-pub fn signer(key: &SigningKey) -> Result<PrivateKey, PlanError> {
+pub fn load_private_key(key: &SigningKey) -> Result<PrivateKey, PlanError> {
     parse_private_key(&key.private_key, key.algorithm)
 }
 

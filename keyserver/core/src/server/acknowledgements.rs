@@ -29,9 +29,9 @@ impl KeyServer {
         };
         let found = self.state.groups().iter().find_map(|(group_id, group)| {
             let member = group.members.get(acknowledgement.registration_id)?;
-            let sent = group.sent.undelivered().find(|sent| {
+            let sent = group.sent.undelivered_rekeys().find(|sent| {
                 gikev2::wire::RekeySpi::from(sent.message.spi) == acknowledgement.spi
-                    && sent.has_message_id(acknowledgement.message_id)
+                    && sent.matches_message_id(acknowledgement.message_id)
             })?;
             Some((*group_id, member, sent))
         });
@@ -58,9 +58,9 @@ impl KeyServer {
         };
         let identity = MemberIdentity::new(&acknowledgement.identity, None);
         let found = self.state.groups().iter().find_map(|(group_id, group)| {
-            let sent = group.sent.undelivered().find(|sent| {
+            let sent = group.sent.undelivered_rekeys().find(|sent| {
                 gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
-                    && sent.has_gdoi_sequence(acknowledgement.sequence)
+                    && sent.matches_gdoi_sequence_number(acknowledgement.sequence)
             })?;
             // Verify with both the current and the previous KEK. A rekey that replaces the KEK is
             // acknowledged with the previous KEK.
@@ -94,7 +94,7 @@ impl KeyServer {
         }
         self.acknowledged_at
             .insert(registration_id, self.unix_clock.read(now));
-        let sent = self.sent_rekey(group_id, number);
+        let sent = self.find_sent_rekey(group_id, number);
         self.audit.push_back(AuditEvent::Acknowledged {
             group: self.group_name(group_id),
             registration_id,
@@ -112,7 +112,7 @@ fn find_ack_sender<'a>(
     claimed: &MemberIdentity,
     remote: SocketAddr,
 ) -> Option<&'a Member> {
-    let claimed = group.members.by_identity(claimed);
+    let claimed = group.members.find_by_identity(claimed);
     let claimed = claimed.filter(|member| member.uses_gdoi());
     let matches_remote = |member: &&Member| member.uses_gdoi() && member.remote == remote;
     claimed

@@ -163,7 +163,7 @@ pub(super) struct AdminRequests {
 }
 
 impl AdminRequests {
-    fn issue_ticket(&mut self, key: Option<CommandKey>) -> AdminTicket {
+    fn add_pending_request(&mut self, key: Option<CommandKey>) -> AdminTicket {
         self.last_ticket += 1;
         let ticket = AdminTicket(self.last_ticket);
         self.pending.insert(ticket, key);
@@ -173,7 +173,7 @@ impl AdminRequests {
     /// Queues the response to an admin request that needs no Raft commit. Returns the ID under
     /// which the response is polled.
     fn respond_immediately(&mut self, response: AdminResponse) -> AdminTicket {
-        let ticket = self.issue_ticket(None);
+        let ticket = self.add_pending_request(None);
         self.respond(ticket, Ok(response));
         ticket
     }
@@ -190,7 +190,7 @@ impl AdminRequests {
 
     /// Completes the admin request whose Raft command has just been applied. `key` identifies the
     /// command. Not used for rekey commands.
-    pub(super) fn handle_applied(&mut self, key: &CommandKey, outcome: &Outcome) {
+    pub(super) fn handle_command_applied(&mut self, key: &CommandKey, outcome: &Outcome) {
         let Some((&ticket, _)) = self
             .pending
             .iter()
@@ -261,10 +261,10 @@ impl KeyServer {
                     .map(|found| found.identity.clone())
                     .or_else(|| MemberIdentity::parse_exact(&member))
                     .ok_or(AdminError::MemberNotFound { group, member })?;
-                if state.members.evicted().contains(&identity) {
+                if state.members.evicted_identities().contains(&identity) {
                     return Ok(self
                         .admin_requests
-                        .respond_immediately(self.already_evicted_response(group_id)));
+                        .respond_immediately(self.build_already_evicted_response(group_id)));
                 }
                 let others = Vec::new();
                 self.queue_admin_change(group_id, KeyChange::Evict { identity, others })
@@ -288,7 +288,7 @@ impl KeyServer {
             }
             AdminRequest::Admit { group, member } => {
                 let (group_id, state) = self.find_group(&group)?;
-                let mut evicted = state.members.evicted().iter();
+                let mut evicted = state.members.evicted_identities().iter();
                 let identity = evicted
                     .find(|identity| identity.matches_name(&member))
                     .cloned()
@@ -300,7 +300,7 @@ impl KeyServer {
                 registration_ids,
             } => {
                 let (group_id, _) = self.find_group(&group)?;
-                self.remove_departed(now, group_id, &registration_ids, entropy)
+                self.remove_departed_members(now, group_id, &registration_ids, entropy)
             }
             AdminRequest::ImportSigningKey {
                 group,
@@ -309,11 +309,12 @@ impl KeyServer {
                 overwrite,
             } => {
                 let (_, state) = self.find_group(&group)?;
-                let action = signing_key_action(&state.policy, label, private_key, overwrite)?;
+                let action =
+                    build_set_signing_key_action(&state.policy, label, private_key, overwrite)?;
                 self.propose_for_admin(now, action, entropy)
             }
         };
-        self.advance(now, entropy);
+        self.run_pending_work(now, entropy);
         Ok(ticket)
     }
 
@@ -338,7 +339,7 @@ impl KeyServer {
             .state
             .group(group_id)
             .ok_or_else(|| AdminError::GroupNotFound(group_id.to_string()))?;
-        let action = signing_key_action(&group.policy, label, private_key, false)?;
+        let action = build_set_signing_key_action(&group.policy, label, private_key, false)?;
         self.propose(now, action, entropy);
         Ok(())
     }
@@ -364,7 +365,7 @@ impl KeyServer {
     }
 
     fn queue_admin_change(&mut self, group_id: u32, change: KeyChange) -> AdminTicket {
-        let ticket = self.admin_requests.issue_ticket(None);
+        let ticket = self.admin_requests.add_pending_request(None);
         self.queue_change(group_id, change, Some(ticket));
         ticket
     }
@@ -376,7 +377,7 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) -> AdminTicket {
         let key = self.propose(now, action, entropy);
-        self.admin_requests.issue_ticket(Some(key))
+        self.admin_requests.add_pending_request(Some(key))
     }
 
     fn find_group(&self, name: &str) -> Result<(u32, &Group), AdminError> {
@@ -386,7 +387,7 @@ impl KeyServer {
     }
 }
 
-fn signing_key_action(
+fn build_set_signing_key_action(
     policy: &GroupPolicy,
     label: String,
     private_key: SecretBytes,

@@ -9,18 +9,18 @@ use crds::policy::RegistrationPolicy;
 use gikev2::responder::AdmissionSettings;
 
 use super::KeyServer;
-use crate::ike_proposal::ike_proposal;
+use crate::ike_proposal::convert_ike_proposal;
 use crate::state::State;
 
 impl KeyServer {
     /// Updates the admission settings of the IKE and GDOI responders from the active group
     /// policies.
     pub(super) fn update_admission(&mut self) {
-        let admission = merged_admission(&self.state);
+        let admission = merge_admission_settings(&self.state);
         if let Some(gdoi) = &mut self.gdoi {
             gdoi.responder.set_limits(gdoi_limits(&admission));
         }
-        self.responder.set_admission(admission);
+        self.responder.set_admission_settings(admission);
     }
 }
 
@@ -37,7 +37,7 @@ fn gdoi_limits(admission: &AdmissionSettings) -> gdoi::responder::Limits {
 }
 
 /// Returns the admission settings for registrations whose group is not known yet.
-fn merged_admission(state: &State) -> AdmissionSettings {
+fn merge_admission_settings(state: &State) -> AdmissionSettings {
     let default_policy = RegistrationPolicy::default();
     let mut policies: Vec<&RegistrationPolicy> = state
         .groups()
@@ -51,7 +51,7 @@ fn merged_admission(state: &State) -> AdmissionSettings {
     }
     let mut proposals = Vec::new();
     for proposal in policies.iter().flat_map(|policy| &policy.proposals) {
-        let proposal = ike_proposal(*proposal);
+        let proposal = convert_ike_proposal(*proposal);
         if !proposals.contains(&proposal) {
             proposals.push(proposal);
         }

@@ -13,7 +13,7 @@ use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::rekey::plan::KeyChange;
 use crate::state::State;
-use crate::state::command::{ExcludedMember, Register};
+use crate::state::command::{ExcludedMember, RegisterParams};
 
 /// Grace period after a certificate expires, to allow for clock skew and registrations in progress.
 const EXPIRY_GRACE_MS: u64 = 10_000;
@@ -59,7 +59,7 @@ impl CertificateExpiries {
     pub(super) fn track_registration(
         &mut self,
         role: &Role,
-        register: &Register,
+        register: &RegisterParams,
         registration_id: u64,
     ) {
         let expiry_ms = register
@@ -122,7 +122,7 @@ impl KeyServer {
                     remote: member.remote,
                 });
             }
-            let key = self.propose_removal(now, group_id, registration_ids, entropy);
+            let key = self.propose_member_removal(now, group_id, registration_ids, entropy);
             let work = self.work.entry(group_id).or_default();
             work.expiry_command = Some(key);
             work.expired.extend(excluded);

@@ -20,10 +20,15 @@ impl KeyServer {
     }
 
     /// Replaces the replicated state by a snapshot that was taken after `index`.
-    pub fn restore(&mut self, now: Instant, index: u64, snapshot: &[u8]) -> Result<(), CodecError> {
+    pub fn restore_snapshot(
+        &mut self,
+        now: Instant,
+        index: u64,
+        snapshot: &[u8],
+    ) -> Result<(), CodecError> {
         self.state = State::decode(snapshot)?;
         self.applied_index = index;
-        let (time, unix_ms) = (self.state.time(), self.state.unix_ms());
+        let (time, unix_ms) = (self.state.time(), self.state.last_command_unix_ms());
         self.clock = LogClock::new(now, self.unix_clock.read(now), time, unix_ms);
         if self.role != Role::NoQuorum {
             // Tell the clock that log replay is over. This key server already has a Raft role, so
@@ -44,7 +49,7 @@ impl KeyServer {
 
     /// Applies the command that was committed at `index`. Commands must be passed in log order,
     /// each exactly once.
-    pub fn handle_committed(
+    pub fn apply_committed_command(
         &mut self,
         now: Instant,
         index: u64,
@@ -52,8 +57,8 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) -> Outcome {
         let is_duplicate = self.state.cached_outcome(&command.key).is_some();
-        let excluded = self.excluded_identities(command);
-        let finishing = self.delivery_finished_by(&command.action);
+        let excluded = self.identities_evicted_by(command);
+        let finishing = self.find_finished_delivery(&command.action);
         let outcome = self.state.apply(command);
         if matches!(
             command.action,
@@ -66,11 +71,11 @@ impl KeyServer {
         }
         self.applied_index = index;
         if command.has_timestamp() {
-            self.observe_time(now, command);
+            self.update_clock_from_command(now, command);
         }
         let is_own = self.proposals.mark_applied(&command.key);
         if is_own {
-            self.handle_own_command(command, &outcome);
+            self.handle_locally_proposed_command(command, &outcome);
         }
         if !is_duplicate || is_own {
             self.run_side_effects(now, command, &outcome, !is_duplicate, excluded, entropy);
@@ -81,13 +86,13 @@ impl KeyServer {
         if matches!(command.action, Action::PutGroup(_) | Action::Rekey(_)) {
             self.retry_deferred_registrations(now, entropy);
         }
-        self.advance(now, entropy);
+        self.run_pending_work(now, entropy);
         outcome
     }
 
     /// Updates the local estimate of the cluster-wide clock. Uses the timestamp of the command that
     /// was just applied.
-    fn observe_time(&mut self, now: Instant, command: &Command) {
+    fn update_clock_from_command(&mut self, now: Instant, command: &Command) {
         self.applied_at = now;
         if command.proposer == self.endpoint.name {
             let age = self.clock.read(now).millis_since(command.time);
@@ -102,7 +107,7 @@ impl KeyServer {
             if *primary == command.proposer);
         let age_ms = self.unix_clock.read(now).checked_sub(command.unix_ms);
         self.clock
-            .observe(now, self.state.time(), from_primary, age_ms);
+            .update_from_command(now, self.state.time(), from_primary, age_ms);
         self.last_proposer = (!self.clock.is_starting()).then(|| command.proposer.clone());
     }
 
@@ -176,7 +181,8 @@ impl KeyServer {
                 if expiring.is_some() {
                     self.rekey_after_certificate_expiry(*group_id);
                 }
-                self.admin_requests.handle_applied(&command.key, outcome);
+                self.admin_requests
+                    .handle_command_applied(&command.key, outcome);
             }
             Action::SetSenderIdsAside { group_id, .. } => {
                 self.handle_reservation_outcome(*group_id, &command.key, outcome);
@@ -185,17 +191,19 @@ impl KeyServer {
                 self.clock_resyncs.clear(*group_id);
                 self.abandon_changes(*group_id);
                 self.degraded.remove_group(*group_id);
-                self.admin_requests.handle_applied(&command.key, outcome);
+                self.admin_requests
+                    .handle_command_applied(&command.key, outcome);
             }
             Action::SetSigningKey(change) => {
                 if let Some(work) = self.work.get_mut(&change.group_id) {
                     work.signing_key_requested_at = None;
                 }
-                self.admin_requests.handle_applied(&command.key, outcome);
+                self.admin_requests
+                    .handle_command_applied(&command.key, outcome);
             }
-            Action::PutGroup(_) | Action::Admit { .. } => {
-                self.admin_requests.handle_applied(&command.key, outcome)
-            }
+            Action::PutGroup(_) | Action::Admit { .. } => self
+                .admin_requests
+                .handle_command_applied(&command.key, outcome),
         }
     }
 }

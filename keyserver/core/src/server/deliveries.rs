@@ -8,7 +8,7 @@ use crds::policy::RekeyTransport;
 use gikev2::exchange::datagram::add_non_esp_marker;
 use gikev2::{Entropy, Transmit};
 
-use super::key_changes::GroupWork;
+use super::key_changes::GroupRekeyProgress;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::outcome::Outcome;
@@ -33,13 +33,13 @@ pub(super) struct FinishedDelivery {
     unacknowledged: Vec<u64>,
 }
 
-impl GroupWork {
+impl GroupRekeyProgress {
     /// Updates the set of members that may lack the access list. Called when a rekey has been
     /// delivered.
     ///
     /// Every member that acknowledged the rekey has the list. A rekey omits the list only if all
     /// members already have it.
-    fn update_missing_access_list(
+    fn update_members_missing_access_list(
         &mut self,
         group: &Group,
         sent: &SentRekey,
@@ -72,11 +72,11 @@ impl GroupWork {
 impl KeyServer {
     /// Returns the identities of the members that `command` evicts. Call this before applying the
     /// command, because applying it removes these members from the member table.
-    pub(super) fn excluded_identities(&self, command: &Command) -> Vec<String> {
+    pub(super) fn identities_evicted_by(&self, command: &Command) -> Vec<String> {
         let Action::Rekey(rekey) = &command.action else {
             return Vec::new();
         };
-        let excluded = rekey.excluded();
+        let excluded = rekey.excluded_members();
         let group = self.state.group(rekey.group_id);
         excluded
             .filter_map(|it| group?.members.get(it.registration_id))
@@ -125,8 +125,9 @@ impl KeyServer {
             // Send both the G-IKEv2 and the GDOI datagrams, because the excluded members' protocol
             // is no longer known. Members ignore datagrams of the other protocol.
             let datagrams = &sent.message.datagrams;
-            for it in rekey.excluded().chain(&expired) {
-                exclusion_notices.extend(self.build_transmits(it.remote, it.local, datagrams));
+            for it in rekey.excluded_members().chain(&expired) {
+                exclusion_notices
+                    .extend(self.build_outgoing_datagrams(it.remote, it.local, datagrams));
             }
         }
         let work = self.work.entry(rekey.group_id).or_default();
@@ -156,7 +157,7 @@ impl KeyServer {
             work.all_acknowledged = last.is_none();
             work.missing_access_list = last.is_none().then(BTreeSet::new);
             work.access_list_first_rekey = last.map_or(0, |sent| sent.number);
-            for sent in group.sent.undelivered() {
+            for sent in group.sent.undelivered_rekeys() {
                 let index = self.applied_index;
                 work.awaiting_replication
                     .push(now, sent.number, index, &group.policy, Vec::new());
@@ -188,7 +189,7 @@ impl KeyServer {
             let mut delivery = std::mem::take(&mut work.delivery);
             let mut outgoing = Vec::new();
             let finished = delivery.handle_timeout(now, group, &mut |recipient, sent| {
-                outgoing.extend(self.rekey_transmits(&recipient, sent));
+                outgoing.extend(self.build_rekey_datagrams(&recipient, sent));
             });
             self.transmits.extend(outgoing);
             if let Some(work) = self.work.get_mut(&group_id) {
@@ -198,7 +199,7 @@ impl KeyServer {
                 self.timers.set(group_id, Some(now));
             }
             for report in finished {
-                if self.sent_rekey(group_id, report.number).is_some() {
+                if self.find_sent_rekey(group_id, report.number).is_some() {
                     let action = Action::Delivered {
                         group_id,
                         number: report.number,
@@ -210,16 +211,16 @@ impl KeyServer {
         }
     }
 
-    fn rekey_transmits(&self, recipient: &Recipient<'_>, sent: &SentRekey) -> Vec<Transmit> {
+    fn build_rekey_datagrams(&self, recipient: &Recipient<'_>, sent: &SentRekey) -> Vec<Transmit> {
         let datagrams = &sent.message.datagrams;
         match (recipient, &sent.transport) {
             (Recipient::Member(member), _) => {
-                let datagrams = sent.message.for_protocol(member.uses_gdoi());
-                self.build_transmits(member.remote, member.local, datagrams)
+                let datagrams = sent.message.datagrams_for_protocol(member.uses_gdoi());
+                self.build_outgoing_datagrams(member.remote, member.local, datagrams)
             }
             (Recipient::Group, RekeyTransport::Multicast { address, port, .. }) => {
                 let local = SocketAddr::new(*address, self.endpoint.port);
-                self.build_transmits(SocketAddr::new(*address, *port), local, datagrams)
+                self.build_outgoing_datagrams(SocketAddr::new(*address, *port), local, datagrams)
             }
             (Recipient::Group, RekeyTransport::Unicast) => Vec::new(),
         }
@@ -229,7 +230,7 @@ impl KeyServer {
     /// address that the member used to register.
     ///
     /// Returns an empty list for a placeholder registration, which has no real address.
-    fn build_transmits<'a>(
+    fn build_outgoing_datagrams<'a>(
         &self,
         remote: SocketAddr,
         registered_at: SocketAddr,
@@ -261,7 +262,7 @@ impl KeyServer {
 
     /// Looks up a group's rekey by sequence number. Returns `None` if the replicated state no
     /// longer has the rekey.
-    pub(super) fn sent_rekey(&self, group_id: u32, number: u64) -> Option<&SentRekey> {
+    pub(super) fn find_sent_rekey(&self, group_id: u32, number: u64) -> Option<&SentRekey> {
         self.state.group(group_id)?.sent.get(number)
     }
 
@@ -269,7 +270,7 @@ impl KeyServer {
     ///
     /// Call this before applying the action. Applying it drops the rekey from the state if newer
     /// rekeys exist.
-    pub(super) fn delivery_finished_by(&self, action: &Action) -> Option<FinishedDelivery> {
+    pub(super) fn find_finished_delivery(&self, action: &Action) -> Option<FinishedDelivery> {
         let Action::Delivered {
             group_id,
             number,
@@ -278,7 +279,7 @@ impl KeyServer {
         else {
             return None;
         };
-        let sent = self.sent_rekey(*group_id, *number)?;
+        let sent = self.find_sent_rekey(*group_id, *number)?;
         (!sent.delivered).then(|| FinishedDelivery {
             group_id: *group_id,
             sent: sent.clone(),
@@ -312,7 +313,7 @@ impl KeyServer {
         if carries_traffic_keys(sent)
             && let Some(work) = self.work.get_mut(&group_id)
         {
-            work.update_missing_access_list(group, sent, unacknowledged);
+            work.update_members_missing_access_list(group, sent, unacknowledged);
             if group.sent.last().map(|last| last.number) == Some(sent.number) {
                 // Ignore registrations that no longer exist. A member that registers again receives
                 // all keys.
@@ -335,17 +336,17 @@ impl KeyServer {
         let threshold = u32::from(group.policy.rekey.eviction_threshold);
         let registration_ids: Vec<u64> = group
             .members
-            .unresponsive()
+            .unresponsive_members()
             .filter(|member| member.missed_rekeys >= threshold)
             .map(|member| member.registration_id)
             .collect();
         if !registration_ids.is_empty() {
-            self.propose_removal(now, group_id, registration_ids, entropy);
+            self.propose_member_removal(now, group_id, registration_ids, entropy);
         }
     }
 
     pub(super) fn next_delivery_time(&self) -> Option<Instant> {
-        let due = |work: &GroupWork| {
+        let due = |work: &GroupRekeyProgress| {
             let held = work.awaiting_replication.poll_timeout().into_iter();
             held.chain(work.delivery.poll_timeout()).min()
         };

@@ -23,8 +23,8 @@ use crate::identity::MemberIdentity;
 use crate::outcome::Outcome;
 use crate::registration;
 use crate::secret::SecretBytes;
-use crate::state::command::{Action, CommandKey, Register};
-use crate::state::key_tree::JOIN_ENTROPY_LEN;
+use crate::state::command::{Action, CommandKey, RegisterParams};
+use crate::state::key_tree::REGISTRATION_ENTROPY_LEN;
 
 /// The GDOI responder and its pending registrations.
 pub(super) struct GdoiServer {
@@ -160,7 +160,8 @@ impl KeyServer {
             if self.role == Role::NoQuorum {
                 return Err(RejectionCause::NoQuorum);
             }
-            let payloads = gdoi_policy::registration_payloads(group, self.group_time(now));
+            let payloads =
+                gdoi_policy::build_registration_payloads(group, self.outgoing_timestamp(now));
             let payloads = payloads.ok_or(RejectionCause::NoKeys)?;
             Ok((group_id, group.generation, payloads))
         };
@@ -175,7 +176,7 @@ impl KeyServer {
         // the exchange.
         if gdoi
             .responder
-            .offer(handle, payloads.policy, entropy)
+            .send_policy(handle, payloads.policy, entropy)
             .is_ok()
         {
             let offer = PolicyOffer {
@@ -218,9 +219,9 @@ impl KeyServer {
         let gdoi = group.and_then(|group| group.policy.registration.gdoi);
         let needs_sender_ids = group.is_none_or(|group| group.policy.needs_sender_ids());
         let mut other_names =
-            (offer.identity).other_names_and_expiry(offer.request.certificate.as_ref());
-        other_names.push(MemberIdentity::gdoi_marker());
-        let register = Register {
+            (offer.identity).other_certificate_names_and_expiry(offer.request.certificate.as_ref());
+        other_names.push(MemberIdentity::new_gdoi_flag());
+        let register = RegisterParams {
             group_id: offer.group_id,
             identity: offer.identity.clone(),
             other_names,
@@ -237,7 +238,7 @@ impl KeyServer {
             // messages, and `false` would disable fragmentation for the whole group.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, entropy),
+            tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),
             key_server: self.endpoint.name.clone(),
         };
         let key = self.propose(now, Action::Register(Box::new(register)), entropy);
@@ -259,13 +260,14 @@ impl KeyServer {
             return;
         };
         let group = self.state.group(offer.group_id);
-        let granted = registration::id_from_outcome(outcome).and_then(|registration_id| {
-            // Reject the registration if the keys have changed since the policy was offered. The
-            // member must then register again.
-            let group = group.filter(|group| group.generation == offer.generation);
-            let member = group.and_then(|group| group.members.get(registration_id));
-            group.zip(member).ok_or(RejectionCause::TimedOut)
-        });
+        let granted =
+            registration::registration_id_from_outcome(outcome).and_then(|registration_id| {
+                // Reject the registration if the keys have changed since the policy was offered. The
+                // member must then register again.
+                let group = group.filter(|group| group.generation == offer.generation);
+                let member = group.and_then(|group| group.members.get(registration_id));
+                group.zip(member).ok_or(RejectionCause::TimedOut)
+            });
         let (request, identity) = (&offer.request, &offer.identity);
         let (group, member) = match granted {
             Ok(granted) => granted,
@@ -289,7 +291,7 @@ impl KeyServer {
         if let Some(gdoi) = &mut self.gdoi
             && gdoi
                 .responder
-                .deliver(handle, &offer.keys, last_sequence)
+                .send_keys(handle, &offer.keys, last_sequence)
                 .is_ok()
         {
             self.audit.push_back(registered);

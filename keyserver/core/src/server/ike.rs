@@ -8,16 +8,16 @@ use gikev2::Entropy;
 use gikev2::responder::{Event, IkeSaHandle, RegistrationHandle, RegistrationRequest};
 use gikev2::wire::{Identification, NotifyType};
 
-use super::rate_limit::RegistrationRate;
+use super::rate_limit::RegistrationRateLimiter;
 use super::{KeyServer, Role};
 use crate::audit::{AuditEvent, RejectionCause};
 use crate::identity::MemberIdentity;
 use crate::outcome::Outcome;
 use crate::registration;
 use crate::secret::SecretBytes;
-use crate::state::command::{Action, CommandKey, Register};
+use crate::state::command::{Action, CommandKey, RegisterParams};
 use crate::state::group::Group;
-use crate::state::key_tree::JOIN_ENTROPY_LEN;
+use crate::state::key_tree::REGISTRATION_ENTROPY_LEN;
 use crate::state::spi::DataSpi;
 
 /// Maximum time for a registration to be committed. Shorter than the IKE responder's own timeout.
@@ -32,11 +32,11 @@ const GROUP_READY_TIMEOUT: Duration = Duration::from_millis(800);
 /// Registration state that is local to this key server. Holds the pending requests, the completed
 /// registrations of each IKE SA, and the rate limiter.
 #[derive(Debug, Default)]
-pub(super) struct Registrations {
+pub(super) struct LocalRegistrationState {
     deferred: Vec<IncomingRegistration>,
     uncommitted: BTreeMap<CommandKey, PendingRegistration>,
     sessions: BTreeMap<IkeSaHandle, Vec<(u32, u64)>>,
-    pub(super) rate_limiter: RegistrationRate,
+    pub(super) rate_limiter: RegistrationRateLimiter,
 }
 
 /// A registration request that has not been proposed to Raft yet.
@@ -63,7 +63,7 @@ struct RegisteringPeer {
     remote: SocketAddr,
 }
 
-impl Registrations {
+impl LocalRegistrationState {
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let pending = self.uncommitted.values().map(|pending| pending.deadline);
         let deferred = self.deferred.iter().map(|incoming| incoming.defer_until);
@@ -186,12 +186,12 @@ impl KeyServer {
             return Ok(None);
         }
         let certificate = request.certificate.as_ref();
-        let mut other_names = identity.other_names_and_expiry(certificate);
+        let mut other_names = identity.other_certificate_names_and_expiry(certificate);
         if registration::is_gdoi_capable(group, identity, certificate) {
-            other_names.push(MemberIdentity::gdoi_capable_marker());
+            other_names.push(MemberIdentity::new_gdoi_capable_flag());
         }
         let used = request.used_traffic_keys.iter();
-        let register = Register {
+        let register = RegisterParams {
             group_id,
             identity: identity.clone(),
             other_names,
@@ -202,7 +202,7 @@ impl KeyServer {
             acknowledgement_key: SecretBytes::from(&request.acknowledgement_key),
             fragmentation: request.fragmentation,
             used_traffic_keys: used.map(|spi| DataSpi::from(*spi)).collect(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, entropy),
+            tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),
             key_server: self.endpoint.name.clone(),
         };
         let key = self.propose(now, Action::Register(Box::new(register)), entropy);
@@ -248,13 +248,15 @@ impl KeyServer {
             return self.complete_gdoi_registration(key, outcome, entropy);
         };
         let (peer, group_id) = (pending.peer, pending.group_id);
-        let (group, time) = (self.group_name(group_id), self.group_time(now));
-        let granted = registration::id_from_outcome(outcome).and_then(|registration_id| {
-            let group = self.state.group(group_id);
-            let grant =
-                group.and_then(|group| registration::build_grant(group, registration_id, time));
-            grant.ok_or(RejectionCause::Internal)
-        });
+        let (group, time) = (self.group_name(group_id), self.outgoing_timestamp(now));
+        let granted =
+            registration::registration_id_from_outcome(outcome).and_then(|registration_id| {
+                let group = self.state.group(group_id);
+                let grant = group.and_then(|group| {
+                    registration::build_registration_response(group, registration_id, time)
+                });
+                grant.ok_or(RejectionCause::Internal)
+            });
         let grant = match granted {
             Ok(grant) => grant,
             Err(cause) => return self.reject_registration(now, &peer, group, cause, entropy),
@@ -285,7 +287,7 @@ impl KeyServer {
             self.handle_registration(now, incoming, entropy);
         }
         let timed_out = |pending: &PendingRegistration| pending.deadline <= now;
-        self.reject_uncommitted_if(now, RejectionCause::TimedOut, timed_out, entropy);
+        self.reject_uncommitted_registrations_if(now, RejectionCause::TimedOut, timed_out, entropy);
     }
 
     /// Rejects all uncommitted registrations because the quorum was lost.
@@ -294,10 +296,10 @@ impl KeyServer {
         now: Instant,
         entropy: &mut dyn Entropy,
     ) {
-        self.reject_uncommitted_if(now, RejectionCause::NoQuorum, |_| true, entropy);
+        self.reject_uncommitted_registrations_if(now, RejectionCause::NoQuorum, |_| true, entropy);
     }
 
-    fn reject_uncommitted_if(
+    fn reject_uncommitted_registrations_if(
         &mut self,
         now: Instant,
         cause: RejectionCause,
@@ -349,11 +351,11 @@ impl KeyServer {
         let over_this_sa = session.flatten().rfind(|(id, _)| *id == group_id);
         let registration_id = over_this_sa.map(|(_, id)| *id).or_else(|| {
             let members = &self.state.group(group_id)?.members;
-            let member = members.by_identity(&MemberIdentity::new(identity, None))?;
+            let member = members.find_by_identity(&MemberIdentity::new(identity, None))?;
             Some(member.registration_id)
         });
         if let Some(registration_id) = registration_id {
-            self.propose_removal(now, group_id, vec![registration_id], entropy);
+            self.propose_member_removal(now, group_id, vec![registration_id], entropy);
         }
     }
 }

@@ -21,17 +21,17 @@ use crate::state::group::Group;
 
 /// Maximum wait for the new KEK to reach the remaining members after an eviction, in milliseconds.
 /// New traffic keys are sent after this wait.
-const EVICTION_KEK_TIMEOUT_MS: u64 = 500;
+const EVICTION_KEK_DELIVERY_TIMEOUT_MS: u64 = 500;
 /// Retry delay after the key server fails to build a rekey.
 pub(super) const PLAN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for generating a rekey signing key. After this timeout, the key server requests a key
 /// again.
-const SIGNING_KEY_TIMEOUT: Duration = Duration::from_secs(120);
+const SIGNING_KEY_GENERATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The primary's pending key changes and deliveries for one group. Not replicated: a new primary
 /// rebuilds this from the replicated state.
 #[derive(Debug, Default)]
-pub(super) struct GroupWork {
+pub(super) struct GroupRekeyProgress {
     queued: VecDeque<QueuedChange>,
     in_flight: Option<InFlightChange>,
     /// Rekeys whose delivery waits for replication to the other key servers.
@@ -66,7 +66,7 @@ struct InFlightChange {
     request: Option<QueuedChange>,
 }
 
-impl GroupWork {
+impl GroupRekeyProgress {
     /// Returns whether every rekey has been delivered or abandoned.
     pub(super) fn is_idle(&self) -> bool {
         self.awaiting_replication.is_empty() && self.delivery.is_idle()
@@ -79,7 +79,7 @@ impl GroupWork {
     }
 
     /// Returns whether a change has been proposed but not applied yet.
-    fn is_in_flight(&self, proposals: &ProposalQueue) -> bool {
+    fn has_change_in_flight(&self, proposals: &ProposalQueue) -> bool {
         let in_flight = self.in_flight.as_ref();
         in_flight.is_some_and(|it| proposals.contains(&it.key))
     }
@@ -114,14 +114,16 @@ impl KeyServer {
     ) {
         for group_id in groups {
             self.start_change(now, *group_id, entropy);
-            self.timers
-                .set(*group_id, self.change_due_time(now, *group_id));
+            self.timers.set(
+                *group_id,
+                self.next_key_change_or_resync_time(now, *group_id),
+            );
         }
     }
 
     fn start_change(&mut self, now: Instant, group_id: u32, entropy: &mut dyn Entropy) {
         let work = self.work.entry(group_id).or_default();
-        if work.is_in_flight(&self.proposals) {
+        if work.has_change_in_flight(&self.proposals) {
             return;
         }
         work.in_flight = None;
@@ -131,15 +133,15 @@ impl KeyServer {
         let Some(group) = self.state.group(group_id) else {
             return;
         };
-        let request = work.queued.pop_front_if(|_| group.accepts_changes());
+        let request = work.queued.pop_front_if(|_| group.can_start_key_change());
         if request.is_none()
             && self
-                .change_due_time(now, group_id)
+                .next_key_change_or_resync_time(now, group_id)
                 .is_none_or(|due| due > now)
         {
             return;
         }
-        let scheduled = self.scheduled_change_time(now, group_id);
+        let scheduled = self.next_key_change_time(now, group_id);
         let ahead = self.clock_resyncs.max_skew(group_id).unwrap_or_default();
         let change = match (&request, schedule::next_task(group, self.clock.read(now))) {
             (Some(request), _) => request.change.clone(),
@@ -160,24 +162,24 @@ impl KeyServer {
             (None, None) => return,
         };
         if let KeyChange::Evict { identity, .. } = &change
-            && group.members.by_identity(identity).is_none()
+            && group.members.find_by_identity(identity).is_none()
         {
             let key = self.register_placeholder(now, group_id, identity.clone(), entropy);
             self.work.entry(group_id).or_default().in_flight =
                 Some(InFlightChange { key, request });
             return;
         }
-        self.plan_and_propose(now, group_id, &change, request, entropy);
+        self.build_and_propose_rekey(now, group_id, &change, request, entropy);
     }
 
     /// Creates a planner, which builds rekeys from the group's current state.
-    pub(super) fn planner(&self, now: Instant, group_id: u32) -> RekeyPlanner<'_> {
+    pub(super) fn create_rekey_planner(&self, now: Instant, group_id: u32) -> RekeyPlanner<'_> {
         let work = self.work.get(&group_id);
         let group = self.state.group(group_id);
         RekeyPlanner {
             state: &self.state,
             group_id,
-            time: self.group_time(now),
+            time: self.outgoing_timestamp(now),
             fragment_size: self.endpoint.fragment_size,
             all_acknowledged: work.is_some_and(|work| work.all_acknowledged),
             all_have_access_list: work
@@ -186,7 +188,7 @@ impl KeyServer {
         }
     }
 
-    fn plan_and_propose(
+    fn build_and_propose_rekey(
         &mut self,
         now: Instant,
         group_id: u32,
@@ -194,7 +196,10 @@ impl KeyServer {
         request: Option<QueuedChange>,
         entropy: &mut dyn Entropy,
     ) {
-        match self.planner(now, group_id).plan(change, entropy) {
+        match self
+            .create_rekey_planner(now, group_id)
+            .plan(change, entropy)
+        {
             Ok(Some(rekey)) => {
                 let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);
                 self.work.entry(group_id).or_default().in_flight =
@@ -221,12 +226,12 @@ impl KeyServer {
 
     /// Returns when a group's next key change or pseudotime resync is due. Returns `None` if
     /// nothing is scheduled or a change is in flight.
-    fn change_due_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
-        let scheduled = self.scheduled_change_time(now, group_id)?;
+    fn next_key_change_or_resync_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
+        let scheduled = self.next_key_change_time(now, group_id)?;
         let ready = self
             .state
             .group(group_id)
-            .is_some_and(Group::accepts_changes);
+            .is_some_and(Group::can_start_key_change);
         if !ready || self.clock_resyncs.max_skew(group_id).is_none() {
             return Some(scheduled);
         }
@@ -235,28 +240,28 @@ impl KeyServer {
     }
 
     /// Returns when a group's next scheduled or queued change is due, ignoring pseudotime resyncs.
-    fn scheduled_change_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
+    fn next_key_change_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let group = self.state.group(group_id)?;
         let work = self.work.get(&group_id);
-        if work.is_some_and(|work| work.is_in_flight(&self.proposals)) {
+        if work.is_some_and(|work| work.has_change_in_flight(&self.proposals)) {
             return None;
         }
         let (due, task) = schedule::next_task(group, self.clock.read(now))?;
-        let mut due = self.clock.instant_of(now, due);
+        let mut due = self.clock.local_instant_for(now, due);
         if let Some(work) = work {
             if task == RekeyTask::EvictionTrafficKeys
                 && !work.is_idle()
                 && let Some(sent) = group.sent.last()
             {
-                let deadline = sent.committed.plus_millis(EVICTION_KEK_TIMEOUT_MS);
-                due = due.max(self.clock.instant_of(now, deadline));
+                let deadline = sent.committed.plus_millis(EVICTION_KEK_DELIVERY_TIMEOUT_MS);
+                due = due.max(self.clock.local_instant_for(now, deadline));
             }
             if task == RekeyTask::GenerateSigningKey
                 && let Some(requested_at) = work.signing_key_requested_at
             {
-                due = due.max(requested_at + SIGNING_KEY_TIMEOUT);
+                due = due.max(requested_at + SIGNING_KEY_GENERATION_TIMEOUT);
             }
-            if !work.queued.is_empty() && group.accepts_changes() {
+            if !work.queued.is_empty() && group.can_start_key_change() {
                 due = now;
             }
             due = due.max(work.retry_at.unwrap_or(due));
@@ -265,7 +270,7 @@ impl KeyServer {
     }
 
     /// Returns when the earliest change of any group is due.
-    pub(super) fn next_change_time(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn earliest_key_change_time(&self, now: Instant) -> Option<Instant> {
         if self.role != Role::Primary {
             return None;
         }
@@ -310,9 +315,11 @@ impl KeyServer {
                 return;
             }
             // Report success, because the member was evicted while this request was queued.
-            Outcome::Refused(CommandError::Evicted) => Ok(self.already_evicted_response(group_id)),
+            Outcome::Refused(CommandError::Evicted) => {
+                Ok(self.build_already_evicted_response(group_id))
+            }
             Outcome::Rekeyed { generation, number } => {
-                let sent = number.and_then(|number| self.sent_rekey(group_id, number));
+                let sent = number.and_then(|number| self.find_sent_rekey(group_id, number));
                 Ok(AdminResponse::Rekeyed(RekeyAccepted {
                     generation: *generation,
                     members: sent.map_or(0, |sent| sent.addressed),

@@ -45,7 +45,7 @@ impl KeyServer {
     ///
     /// Call this after winning an election, before [`Self::handle_role_update`]. No reset is needed
     /// if enough voters had [up-to-date state](Self::is_state_up_to_date).
-    pub fn start_reset(&mut self) {
+    pub fn start_key_reset(&mut self) {
         self.state_is_current = false;
         self.reset = Some(KeyReset::default());
         for work in self.work.values_mut() {
@@ -58,7 +58,7 @@ impl KeyServer {
 
     /// Returns whether this process has synchronised with a working primary since it started. If
     /// so, its state cannot be a stale restored snapshot.
-    pub fn is_current(&self) -> bool {
+    pub fn is_state_up_to_date(&self) -> bool {
         self.state_is_current
     }
 
@@ -78,20 +78,20 @@ impl KeyServer {
     ///
     /// The primary accepts the command only if no key reset is pending. A commit therefore proves
     /// that the state is not stale.
-    pub(super) fn confirm_state(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn request_state_confirmation(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
             && !self.proposals.has_tick()
         {
             // Use a zero timestamp, which does not advance replicated time, because this key
             // server's clock may not be synchronised yet.
-            self.propose_at(now, LogTime::ZERO, Action::Tick, entropy);
+            self.propose_with_timestamp(now, LogTime::ZERO, Action::Tick, entropy);
         }
     }
 
     /// Proposes the next Raft command of the key reset. Ends the reset once all groups have new
     /// keys.
-    pub(super) fn continue_reset(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn continue_key_reset(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let Some(reset) = &self.reset else { return };
         let in_flight = reset.in_flight.as_ref();
         if in_flight.is_some_and(|key| self.proposals.contains(key))
@@ -104,9 +104,9 @@ impl KeyServer {
             .find(|(id, group)| group.rekey_sa.is_some() && !reset.completed_groups.contains(id));
         let action = match next {
             _ if !reset.caught_up => Some(Action::Tick),
-            Some((&group_id, group)) => match cancel_delivery(group_id, group) {
+            Some((&group_id, group)) => match build_cancel_delivery_action(group_id, group) {
                 Some(action) => Some(action),
-                None => self.plan_reset(now, group_id, !reset.spis_skipped, entropy),
+                None => self.build_key_reset_action(now, group_id, !reset.spis_skipped, entropy),
             },
             None => {
                 self.reset = None;
@@ -121,7 +121,7 @@ impl KeyServer {
         }
     }
 
-    fn plan_reset(
+    fn build_key_reset_action(
         &mut self,
         now: Instant,
         group_id: u32,
@@ -129,7 +129,10 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) -> Option<Action> {
         let change = KeyChange::Reset { skip_spis };
-        match self.planner(now, group_id).plan(&change, entropy) {
+        match self
+            .create_rekey_planner(now, group_id)
+            .plan(&change, entropy)
+        {
             Ok(rekey) => rekey.map(|rekey| Action::Rekey(Box::new(rekey))),
             Err(error) => {
                 let group = self.group_name(group_id);
@@ -142,7 +145,7 @@ impl KeyServer {
 
     /// Handles an applied command that this key server proposed. On a secondary, a `Tick` marks the
     /// local state as up to date. During a key reset, records the reset's progress.
-    pub(super) fn handle_own_command(&mut self, command: &Command, outcome: &Outcome) {
+    pub(super) fn handle_locally_proposed_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
             self.state_is_current = true;
         }
@@ -164,8 +167,8 @@ impl KeyServer {
 ///
 /// The state may come from a restored snapshot, in which this rekey was still uncommitted. A
 /// different message may since have used the same Message ID.
-fn cancel_delivery(group_id: u32, group: &Group) -> Option<Action> {
-    let sent = group.sent.undelivered().next()?;
+fn build_cancel_delivery_action(group_id: u32, group: &Group) -> Option<Action> {
+    let sent = group.sent.undelivered_rekeys().next()?;
     let addressed = group
         .members
         .iter()

@@ -38,10 +38,16 @@ impl KeyServer {
     pub fn evictions(&self) -> Vec<Eviction> {
         let mut all = self.lost_evictions.pending.clone();
         for group in self.state.groups().values() {
-            all.extend(group.members.evicted().iter().map(|identity| Eviction {
-                group: group.policy.name.clone(),
-                identity: identity.clone(),
-            }));
+            all.extend(
+                group
+                    .members
+                    .evicted_identities()
+                    .iter()
+                    .map(|identity| Eviction {
+                        group: group.policy.name.clone(),
+                        identity: identity.clone(),
+                    }),
+            );
         }
         all.sort();
         all.dedup();
@@ -71,16 +77,22 @@ impl KeyServer {
         }
         lost.pending.retain(|eviction| {
             let group = self.state.group_by_name(&eviction.group);
-            group.is_some_and(|(_, group)| !group.members.evicted().contains(&eviction.identity))
+            group.is_some_and(|(_, group)| {
+                !group
+                    .members
+                    .evicted_identities()
+                    .contains(&eviction.identity)
+            })
         });
         let Some(Eviction { group, identity }) = lost.pending.first().cloned() else {
             return;
         };
         let state = self.state.group_by_name(&group);
-        let Some((group_id, state)) = state.filter(|(_, state)| state.accepts_changes()) else {
+        let Some((group_id, state)) = state.filter(|(_, state)| state.can_start_key_change())
+        else {
             return;
         };
-        if state.members.by_identity(&identity).is_none() {
+        if state.members.find_by_identity(&identity).is_none() {
             let key = self.register_placeholder(now, group_id, identity, entropy);
             self.lost_evictions.in_flight = Some(key);
             return;
@@ -88,7 +100,10 @@ impl KeyServer {
         let name = identity.to_string();
         let others = Vec::new();
         let change = KeyChange::Evict { identity, others };
-        match self.planner(now, group_id).plan(&change, entropy) {
+        match self
+            .create_rekey_planner(now, group_id)
+            .plan(&change, entropy)
+        {
             Ok(None) => {}
             Ok(Some(rekey)) => {
                 let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);

@@ -14,8 +14,8 @@ use super::KeyServer;
 use super::admin::AdminResponse;
 use crate::identity::MemberIdentity;
 use crate::secret::SecretBytes;
-use crate::state::command::{Action, CommandKey, Register};
-use crate::state::key_tree::JOIN_ENTROPY_LEN;
+use crate::state::command::{Action, CommandKey, RegisterParams};
+use crate::state::key_tree::REGISTRATION_ENTROPY_LEN;
 
 /// Dummy member address, used when an identity is registered only in order to evict it. Nothing is
 /// sent to this address.
@@ -23,7 +23,7 @@ const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNS
 
 impl KeyServer {
     /// Builds the admin API response to an eviction request when the member is already evicted.
-    pub(super) fn already_evicted_response(&self, group_id: u32) -> AdminResponse {
+    pub(super) fn build_already_evicted_response(&self, group_id: u32) -> AdminResponse {
         let group = self.state.group(group_id);
         AdminResponse::Rekeyed(RekeyAccepted {
             generation: group.map_or(0, |group| group.generation),
@@ -43,7 +43,7 @@ impl KeyServer {
         identity: MemberIdentity,
         entropy: &mut dyn Entropy,
     ) -> CommandKey {
-        let register = Register {
+        let register = RegisterParams {
             group_id,
             identity,
             other_names: Vec::new(),
@@ -54,7 +54,7 @@ impl KeyServer {
             acknowledgement_key: SecretBytes::random(32, entropy),
             fragmentation: true,
             used_traffic_keys: Vec::new(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, entropy),
+            tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),
             key_server: self.endpoint.name.clone(),
         };
         self.propose(now, Action::Register(Box::new(register)), entropy)

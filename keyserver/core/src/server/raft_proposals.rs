@@ -159,7 +159,7 @@ impl KeyServer {
                 self.proposals.poll(None, is_tick)
             }
             (Role::Secondary { .. }, _) => {
-                let time = self.clock.follower_time(self.applied_at);
+                let time = self.clock.read_as_secondary(self.applied_at);
                 self.proposals.poll(Some(time), |_| true)
             }
             (Role::Primary | Role::NoQuorum, _) => self.proposals.poll(None, |_| true),
@@ -170,7 +170,7 @@ impl KeyServer {
     ///
     /// Does nothing if a command from this primary was applied in the last `TICK_INTERVAL`.
     /// Commands from secondaries do not count, because clocks synchronise only with the primary.
-    pub(super) fn tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn propose_tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now >= self.last_own_command_at + TICK_INTERVAL && !self.proposals.has_tick() {
             self.propose(now, Action::Tick, entropy);
         }
@@ -183,12 +183,12 @@ impl KeyServer {
         action: Action,
         entropy: &mut dyn Entropy,
     ) -> CommandKey {
-        self.propose_at(now, self.group_time(now), action, entropy)
+        self.propose_with_timestamp(now, self.outgoing_timestamp(now), action, entropy)
     }
 
     /// Proposes an action to Raft with an explicit timestamp. `time` is this key server's estimate
     /// of the cluster-wide clock.
-    pub(super) fn propose_at(
+    pub(super) fn propose_with_timestamp(
         &mut self,
         now: Instant,
         time: LogTime,
@@ -210,7 +210,7 @@ impl KeyServer {
     }
 
     /// Proposes the removal of members. Does not trigger a rekey.
-    pub(super) fn propose_removal(
+    pub(super) fn propose_member_removal(
         &mut self,
         now: Instant,
         group_id: u32,

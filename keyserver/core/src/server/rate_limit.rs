@@ -24,14 +24,14 @@ const REFILL_INTERVAL_MS: u64 = 5_000;
 
 /// A token bucket for the registrations of each member in each group.
 #[derive(Debug, Default)]
-pub(super) struct RegistrationRate {
+pub(super) struct RegistrationRateLimiter {
     /// The time at which each token bucket is full again, keyed by group ID and member identity.
     full_at: BTreeMap<(u32, MemberIdentity), LogTime>,
     /// The time at which full token buckets are next removed from the map.
     next_sweep: LogTime,
 }
 
-impl RegistrationRate {
+impl RegistrationRateLimiter {
     /// Returns whether a member may register at `time`.
     fn allows(&self, time: LogTime, group_id: u32, identity: &MemberIdentity) -> bool {
         let full_at = self.full_at.get(&(group_id, identity.clone()));
@@ -62,7 +62,7 @@ impl KeyServer {
         identity: &MemberIdentity,
     ) -> Result<(), RejectionCause> {
         let limiter = &self.registrations.rate_limiter;
-        if limiter.allows(self.group_time(now), group_id, identity) {
+        if limiter.allows(self.outgoing_timestamp(now), group_id, identity) {
             Ok(())
         } else {
             Err(RejectionCause::RateLimited)
@@ -83,7 +83,7 @@ mod tests {
     /// Registers a member repeatedly at `time` and returns how many registrations the limiter
     /// allows.
     fn count_allowed(
-        limiter: &mut RegistrationRate,
+        limiter: &mut RegistrationRateLimiter,
         time: LogTime,
         group_id: u32,
         name: &str,
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn allows_burst_of_ten_then_one_every_five_seconds() {
         let (mut limiter, start) = (
-            RegistrationRate::default(),
+            RegistrationRateLimiter::default(),
             LogTime::from_millis(1_782_864_000_000),
         );
         let after = |milliseconds| start.plus_millis(milliseconds);
@@ -126,7 +126,10 @@ mod tests {
 
     #[test]
     fn exceeding_burst_extends_the_wait() {
-        let (mut limiter, start) = (RegistrationRate::default(), LogTime::from_millis(1_000));
+        let (mut limiter, start) = (
+            RegistrationRateLimiter::default(),
+            LogTime::from_millis(1_000),
+        );
         for _ in 0..20 {
             limiter.record(start, 7, &member("m-1"));
         }

@@ -15,7 +15,7 @@ use super::KeyServer;
 /// A slow or failed key server must not hold up a rekey. Senders switch keys after the activation
 /// delay, whether or not all receivers have the new keys.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
-const ACTIVATION_DELAY_DIVISOR: u32 = 4;
+const REPLICATION_WAIT_DIVISOR: u32 = 4;
 
 /// One group's rekeys that are waiting for replication, oldest first.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ impl ReplicationQueue {
             number,
             exclusion_notices,
             index,
-            deadline: now + REPLICATION_TIMEOUT.min(activation / ACTIVATION_DELAY_DIVISOR),
+            deadline: now + REPLICATION_TIMEOUT.min(activation / REPLICATION_WAIT_DIVISOR),
         });
     }
 
@@ -86,8 +86,8 @@ impl KeyServer {
     }
 
     /// Records that all other reachable key servers have the log up to `index`.
-    pub fn handle_replicated(&mut self, now: Instant, index: u64, entropy: &mut dyn Entropy) {
+    pub fn update_replicated_index(&mut self, now: Instant, index: u64, entropy: &mut dyn Entropy) {
         self.replicated_index = self.replicated_index.max(index);
-        self.advance(now, entropy);
+        self.run_pending_work(now, entropy);
     }
 }

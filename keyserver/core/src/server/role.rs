@@ -10,10 +10,16 @@ use crate::state::command::Action;
 
 impl KeyServer {
     /// Updates this key server's role and term as reported by Raft.
-    pub fn handle_role(&mut self, now: Instant, role: Role, term: u64, entropy: &mut dyn Entropy) {
+    pub fn handle_role_update(
+        &mut self,
+        now: Instant,
+        role: Role,
+        term: u64,
+        entropy: &mut dyn Entropy,
+    ) {
         self.term = term;
         if role == self.role {
-            return self.advance(now, entropy);
+            return self.run_pending_work(now, entropy);
         }
         let was_primary = self.role == Role::Primary;
         self.role = role;
@@ -44,7 +50,7 @@ impl KeyServer {
             self.admin_requests.fail_all(&AdminError::OutcomeUnknown);
             // Drop pending primary-only commands, and let the next primary decide again. A retry
             // after hours of outage could apply an outdated rekey or delete a recreated group.
-            self.proposals.withdraw_matching(is_primary_decision);
+            self.proposals.withdraw_matching(is_primary_only_action);
         }
         match self.role {
             Role::Primary if self.reset.is_some() => {}
@@ -59,7 +65,7 @@ impl KeyServer {
             Role::NoQuorum => self.reject_uncommitted_registrations(now, entropy),
         }
         self.proposals.retry_all(now);
-        self.advance(now, entropy);
+        self.run_pending_work(now, entropy);
     }
 
     /// Returns whether this key server is the primary or has synchronised its clock to the primary.
@@ -76,7 +82,7 @@ impl KeyServer {
 /// Returns whether `action` must be withdrawn when this key server stops being the primary.
 ///
 /// `RemoveMembers` is kept, because a leaving member may have notified only this key server.
-const fn is_primary_decision(action: &Action) -> bool {
+const fn is_primary_only_action(action: &Action) -> bool {
     match action {
         Action::PutGroup(_)
         | Action::DeleteGroup { .. }

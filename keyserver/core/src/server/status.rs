@@ -52,7 +52,7 @@ impl KeyServer {
                 lifetime_left_ms: sa.ends.millis_since(time),
             }),
             next_rekey_ms: next.map(|(due, _)| due.millis_since(time)),
-            keys_left_ms: keys_left_ms(group, time),
+            keys_left_ms: remaining_key_lifetime_ms(group, time),
             // Do not report a task as overdue if its due time is zero. Zero means "run
             // immediately".
             rekey_overdue_ms: next
@@ -62,7 +62,7 @@ impl KeyServer {
             last_rekey: self.last_rekey(group_id, group),
             rekeys: rekey_counts(group),
             members: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
-            sender_ids_used: group.sender_ids.used(),
+            sender_ids_used: group.sender_ids.allocated_count(),
             sender_ids_capacity: group
                 .sender_ids
                 .unreserved_capacity(group.policy.sender_id_bits),
@@ -107,7 +107,14 @@ impl KeyServer {
             identity: identity.to_string(),
             exact: identity.to_exact_string(),
         };
-        Some(group.members.evicted().iter().map(identity).collect())
+        Some(
+            group
+                .members
+                .evicted_identities()
+                .iter()
+                .map(identity)
+                .collect(),
+        )
     }
 
     /// Returns the fingerprint of each group's rekey signing key, keyed by group name.
@@ -131,7 +138,7 @@ impl KeyServer {
     pub fn multicast_route(&self, destination: std::net::IpAddr) -> Option<(u8, Option<&str>)> {
         let groups = self.state.groups().values();
         let mut transports = groups.flat_map(|group| {
-            let in_flight = group.sent.undelivered().map(|sent| &sent.transport);
+            let in_flight = group.sent.undelivered_rekeys().map(|sent| &sent.transport);
             std::iter::once(&group.policy.rekey.transport).chain(in_flight)
         });
         transports.find_map(|transport| match transport {
@@ -178,10 +185,10 @@ fn gdoi_status(group: &Group) -> GdoiStatus {
 }
 
 /// Returns the milliseconds until the first active SA runs out of traffic keys.
-fn keys_left_ms(group: &Group, time: LogTime) -> Option<u64> {
+fn remaining_key_lifetime_ms(group: &Group, time: LogTime) -> Option<u64> {
     let chains = group
         .associations
-        .chain_slots()
+        .required_key_chains()
         .filter_map(|slot| slot.chain);
     let last_expiry = |chain: &KeyChain| chain.keys().iter().map(TrafficKey::expires_at).max();
     chains
@@ -209,7 +216,7 @@ fn member_activity(group: &Group, member: &Member) -> MemberActivity {
 fn traffic_key_statuses(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
     let mut rows = Vec::new();
     for (association, family, chain) in group.associations.chains() {
-        let current = chain.current(time).map(|key| key.number);
+        let current = chain.active_key(time).map(|key| key.number);
         for key in chain.keys().iter().filter(|key| key.expires_at() > time) {
             let state = if association.removed || key.retired.is_some() {
                 TrafficKeyState::Retiring

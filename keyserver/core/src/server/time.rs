@@ -29,7 +29,7 @@ const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Minimum time between a rekey and the next pseudotime resync, in milliseconds. Members need this
 /// time to correct their pseudotime.
-const RESYNC_COOLDOWN_MS: u64 = 60_000;
+const PSEUDOTIME_RESYNC_COOLDOWN_MS: u64 = 60_000;
 
 /// The wall clock, extrapolated with the monotonic clock between readings.
 #[derive(Clone, Copy)]
@@ -53,19 +53,18 @@ impl UnixClock {
 /// Pending pseudotime resyncs. Maps each group ID to the largest clock skew between a member and
 /// this key server.
 #[derive(Debug, Default)]
-pub(super) struct ClockResyncs(BTreeMap<u32, Duration>);
+pub(super) struct PendingPseudotimeResyncs(BTreeMap<u32, Duration>);
 
-impl ClockResyncs {
+impl PendingPseudotimeResyncs {
     pub(super) fn max_skew(&self, group_id: u32) -> Option<Duration> {
         self.0.get(&group_id).copied()
     }
 
     /// Schedules a pseudotime resync for a group. `skew` is how far a member's clock is ahead of
     /// this key server's clock. Returns `true` if no resync was pending for the group.
-    fn request(&mut self, group_id: u32, ahead: Duration) -> bool {
+    fn schedule_resync(&mut self, group_id: u32, skew: Duration) -> bool {
         let known = self.0.get(&group_id).copied();
-        self.0
-            .insert(group_id, known.unwrap_or_default().max(ahead));
+        self.0.insert(group_id, known.unwrap_or_default().max(skew));
         known.is_none()
     }
 
@@ -83,10 +82,10 @@ impl KeyServer {
     }
 
     /// Returns the cluster-wide time to use in Raft commands and in messages to members.
-    pub(super) fn group_time(&self, now: Instant) -> LogTime {
+    pub(super) fn outgoing_timestamp(&self, now: Instant) -> LogTime {
         match self.role {
             Role::Primary => self.clock.read(now),
-            Role::Secondary { .. } | Role::NoQuorum => self.clock.follower_time(now),
+            Role::Secondary { .. } | Role::NoQuorum => self.clock.read_as_secondary(now),
         }
     }
 
@@ -105,11 +104,11 @@ impl KeyServer {
         }
         self.audit
             .push_back(AuditEvent::Suspended { duration: gap });
-        self.start_reset();
+        self.start_key_reset();
         if self.role != Role::Primary {
             self.reset = None;
         }
-        self.advance(now, entropy);
+        self.run_pending_work(now, entropy);
     }
 
     /// Responds to a member's pseudotime query. The query may also ask whether the member is still
@@ -136,17 +135,18 @@ impl KeyServer {
         if !can_respond {
             return true;
         }
-        let time = self.group_time(now);
+        let time = self.outgoing_timestamp(now);
         let requester = self.state.groups().iter().find_map(|(group_id, group)| {
             let member = group.members.get(query.registration_id)?;
             let key = member.acknowledgement_key.to_secret();
             let position = query.rekey_position();
-            let up_to_date = position.is_none_or(|position| is_up_to_date(group, member, position));
+            let up_to_date =
+                position.is_none_or(|position| is_member_up_to_date(group, member, position));
             (up_to_date && query.verify(&key)).then_some((*group_id, group, key))
         });
         let Some((group_id, group, key)) = requester else {
             if query.rekey_position().is_some()
-                && let Ok(response) = query.build_register_again()
+                && let Ok(response) = query.build_reregister_response()
             {
                 self.transmits.push_back(Transmit {
                     local,
@@ -166,12 +166,12 @@ impl KeyServer {
         }
         let ahead = Duration::from_millis(query.estimate_ms.saturating_sub(pseudotime_ms));
         let last = group.sent.last();
-        let recently_rekeyed =
-            last.is_some_and(|sent| time.millis_since(sent.committed) < RESYNC_COOLDOWN_MS);
+        let recently_rekeyed = last
+            .is_some_and(|sent| time.millis_since(sent.committed) < PSEUDOTIME_RESYNC_COOLDOWN_MS);
         if self.role == Role::Primary
             && ahead >= CLOCK_SKEW_THRESHOLD
             && !recently_rekeyed
-            && self.clock_resyncs.request(group_id, ahead)
+            && self.clock_resyncs.schedule_resync(group_id, ahead)
         {
             self.timers.set(group_id, Some(now));
             self.audit.push_back(AuditEvent::MemberAhead {
@@ -186,12 +186,16 @@ impl KeyServer {
 
 /// Returns whether a member has all rekeys, apart from rekeys that are still being delivered. The
 /// Rekey SA SPI and the next Message ID are the values that the member reported.
-fn is_up_to_date(group: &Group, member: &Member, (spi, next_message_id): (RekeySpi, u32)) -> bool {
+fn is_member_up_to_date(
+    group: &Group,
+    member: &Member,
+    (spi, next_message_id): (RekeySpi, u32),
+) -> bool {
     let has_all = group
         .rekey_sa
         .as_ref()
         .is_some_and(|sa| RekeySpi::from(sa.spi) == spi && sa.next_message_id <= next_message_id);
-    let mut undelivered = group.sent.undelivered();
+    let mut undelivered = group.sent.undelivered_rekeys();
     member.epoch == group.epoch
         && (has_all || undelivered.any(|sent| RekeySpi::from(sent.message.spi) == spi))
 }

@@ -37,7 +37,7 @@ impl GroupTimers {
 
     /// Returns the groups that are due and clears their timers. The caller must set the timers
     /// again.
-    pub(super) fn take_due(&mut self, now: Instant, state: &State) -> Vec<u32> {
+    pub(super) fn take_due_groups(&mut self, now: Instant, state: &State) -> Vec<u32> {
         if self.next_full_scan.is_none_or(|scan_at| scan_at <= now) {
             *self = Self {
                 next_full_scan: Some(now + TICK_INTERVAL),

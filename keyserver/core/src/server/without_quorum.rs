@@ -18,7 +18,9 @@ use std::time::{Duration, Instant};
 
 use crds::policy::WithoutQuorum;
 use gikev2::Entropy;
-use gikev2::responder::{Grant, IkeSaHandle, RegistrationHandle, RegistrationRequest};
+use gikev2::responder::{
+    IkeSaHandle, RegistrationHandle, RegistrationRequest, RegistrationResponse,
+};
 use gikev2::wire::SaPolicy;
 
 use super::{KeyServer, Role};
@@ -37,21 +39,21 @@ const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to remember a registration that was rejected for lack of a quorum. The member tries all
 /// other key servers before it retries here, and each attempt may time out.
-const RETRY_WINDOW: Duration = Duration::from_secs(600);
+const REGISTRATION_RETRY_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
 /// other members.
 const MAX_IKE_SAS_PER_MEMBER: usize = 4;
 
 /// Number of Sender-IDs to reserve per group member. All members may have to register with this key
 /// server, some repeatedly, and a member needs one Sender-ID per queue.
-const RESERVED_IDS_PER_MEMBER: u32 = 16;
+const RESERVED_SENDER_IDS_PER_MEMBER: u32 = 16;
 /// Number of Sender-IDs to reserve for a small group.
-const SMALL_GROUP_RESERVED_IDS: u32 = 256;
+const SMALL_GROUP_RESERVED_SENDER_IDS: u32 = 256;
 /// Divisor that limits one Sender-ID reservation to 1/256 of the group's Sender-ID space.
 const RESERVATION_CAPACITY_DIVISOR: u64 = 256;
 /// Minimum number of Sender-IDs in a reservation. If a group's Sender-ID space is too small for
 /// this minimum, nothing is reserved.
-const MIN_RESERVED_IDS: u32 = 16;
+const MIN_RESERVED_SENDER_IDS: u32 = 16;
 
 /// State for operating without a Raft quorum. Holds the reserved Sender-IDs and the members that
 /// registered during the outage.
@@ -147,7 +149,7 @@ impl DegradedMode {
     /// `REGISTRATION_RETRY_WINDOW`.
     fn record_attempt(&mut self, now: Instant, group_id: u32, identity: &MemberIdentity) -> bool {
         self.rejected_at
-            .retain(|_, at| now.saturating_duration_since(*at) < RETRY_WINDOW);
+            .retain(|_, at| now.saturating_duration_since(*at) < REGISTRATION_RETRY_WINDOW);
         let member = (group_id, identity.clone());
         self.rejected_at.insert(member, now).is_some()
     }
@@ -288,7 +290,7 @@ impl KeyServer {
         request: &RegistrationRequest,
         entropy: &mut dyn Entropy,
     ) -> Result<(), RejectionCause> {
-        let time = self.group_time(now);
+        let time = self.outgoing_timestamp(now);
         let ike_sa = handle.ike_sa();
         let is_retry = self.degraded.record_attempt(now, group_id, identity);
         let known = self.degraded.members.get(&ike_sa);
@@ -314,7 +316,7 @@ impl KeyServer {
             .degraded
             .take_sender_ids(group_id, group.epoch, requested)
             .ok_or(RejectionCause::NoQuorum)?;
-        let grant = registration::build_traffic_grant(group, sender_ids.clone(), time);
+        let grant = registration::build_response_without_rekey_sa(group, sender_ids.clone(), time);
         let until = now + max_key_lifetime(&grant);
         let group = group.policy.name.clone();
         self.registrations
@@ -323,7 +325,7 @@ impl KeyServer {
         // Track the registration only if the response was sent. Sending fails if the member has
         // abandoned the exchange. The allocated Sender-IDs are not reused in that case.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
-            self.responder.keep_ike_sa(ike_sa, until);
+            self.responder.keep_ike_sa_open_until(ike_sa, until);
             if let Some(oldest) = self
                 .degraded
                 .record_registration(ike_sa, group_id, identity)
@@ -351,14 +353,14 @@ fn sender_ids_to_reserve(group: &Group, block: Option<&SenderIdBlock>) -> Option
     let max_count = u32::try_from(capacity / RESERVATION_CAPACITY_DIVISOR).unwrap_or(u32::MAX);
     let members = u32::try_from(group.members.len()).unwrap_or(u32::MAX);
     let desired = members
-        .saturating_mul(RESERVED_IDS_PER_MEMBER)
-        .max(SMALL_GROUP_RESERVED_IDS)
+        .saturating_mul(RESERVED_SENDER_IDS_PER_MEMBER)
+        .max(SMALL_GROUP_RESERVED_SENDER_IDS)
         .min(max_count);
     let enough = block.is_some_and(|block| {
         let remaining = block.remaining.end.saturating_sub(block.remaining.start);
         block.epoch == group.epoch && (block.is_last || remaining >= desired / 2)
     });
-    (desired >= MIN_RESERVED_IDS && !enough).then_some(desired)
+    (desired >= MIN_RESERVED_SENDER_IDS && !enough).then_some(desired)
 }
 
 /// Returns whether every active security association has a usable key at `time`.
@@ -367,11 +369,11 @@ fn has_current_keys(group: &Group, time: LogTime) -> bool {
         .associations
         .chains()
         .filter(|(association, _, _)| !association.removed)
-        .all(|(_, _, chain)| chain.current(time).is_some())
+        .all(|(_, _, chain)| chain.active_key(time).is_some())
 }
 
 /// Returns the longest traffic key lifetime in a registration response.
-fn max_key_lifetime(grant: &Grant) -> Duration {
+fn max_key_lifetime(grant: &RegistrationResponse) -> Duration {
     let lifetimes = grant.gsa.policies.iter().filter_map(|policy| match policy {
         SaPolicy::Data(data) => data.lifetime_seconds,
         _ => None,

@@ -82,7 +82,7 @@ pub enum Action {
     },
     /// Sets the key that signs rekeys.
     SetSigningKey(SetSigningKey),
-    Register(Box<Register>),
+    Register(Box<RegisterParams>),
     /// Removes members that left or stopped responding. Does not change any key.
     RemoveMembers {
         group_id: u32,
@@ -164,7 +164,7 @@ pub struct SetSigningKey {
 
 /// Parameters of [`Action::Register`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Register {
+pub struct RegisterParams {
     pub group_id: u32,
     pub identity: MemberIdentity,
     /// The other names in the member's certificate. The list also holds synthetic entries that
@@ -259,7 +259,7 @@ pub struct Rekey {
     pub policy: Option<Box<GroupPolicy>>,
     /// Security associations that this rekey creates. Existing SAs that are still in the policy are
     /// kept.
-    pub new_associations: Vec<NewAssociation>,
+    pub new_associations: Vec<NewSecurityAssociation>,
     /// The Rekey SA that replaces the current one.
     pub rekey_sa: Option<NewRekeySa>,
     pub traffic_keys: Vec<NewTrafficKey>,
@@ -276,7 +276,7 @@ pub struct Rekey {
 
 impl Rekey {
     /// Returns the members that this rekey excludes from the group.
-    pub(crate) fn excluded(&self) -> impl Iterator<Item = &ExcludedMember> {
+    pub(crate) fn excluded_members(&self) -> impl Iterator<Item = &ExcludedMember> {
         self.rekey_sa.iter().flat_map(|sa| &sa.excluded)
     }
 
@@ -288,7 +288,7 @@ impl Rekey {
 
 /// A security association created by a rekey.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewAssociation {
+pub struct NewSecurityAssociation {
     pub number: u16,
     /// Name of the security association in the policy.
     pub name: String,
@@ -385,13 +385,13 @@ pub struct RekeyDatagrams {
 
 impl RekeyDatagrams {
     /// Returns the GDOI datagrams if `gdoi` is set, and the G-IKEv2 datagrams otherwise.
-    pub fn for_protocol(&self, gdoi: bool) -> impl Iterator<Item = &Vec<u8>> {
+    pub fn datagrams_for_protocol(&self, gdoi: bool) -> impl Iterator<Item = &Vec<u8>> {
         let datagrams = self.datagrams.iter();
         datagrams.filter(move |datagram| gdoi::wire::is_gdoi_message(datagram) == gdoi)
     }
 
     /// Returns whether the GSA_REKEY is split into IKE fragments (RFC 9838 §2.4.1.2).
     pub fn is_fragmented(&self) -> bool {
-        self.for_protocol(false).nth(1).is_some()
+        self.datagrams_for_protocol(false).nth(1).is_some()
     }
 }

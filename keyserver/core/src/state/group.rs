@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use crds::policy::GroupPolicy;
 use serde::{Deserialize, Serialize};
 
-use super::key_tree::GroupTree;
+use super::key_tree::GroupKeyTree;
 use super::membership::{Member, Membership};
 use super::rekey_sa::RekeySa;
 use super::sender_id::SenderIdAllocator;
 use super::sent_rekeys::SentRekeys;
 use super::signing_key::{SigningKey, SigningKeyAnnouncement};
-use super::traffic_key::{Associations, TrafficKey};
+use super::traffic_key::{GroupSaTable, TrafficKey};
 use crate::log_time::LogTime;
 use crate::outcome::{CommandError, Outcome};
 use crate::state::command::{RekeyReason, SetSigningKey};
@@ -38,8 +38,8 @@ pub struct Group {
     /// The Rekey SA; `None` until the group has keys.
     pub rekey_sa: Option<RekeySa>,
     /// Security associations with their traffic keys.
-    pub associations: Associations,
-    pub tree: GroupTree,
+    pub associations: GroupSaTable,
+    pub tree: GroupKeyTree,
     pub members: Membership,
     /// The Sender-ID allocator. It restarts whenever all members must re-register.
     pub sender_ids: SenderIdAllocator,
@@ -78,8 +78,8 @@ impl Group {
             next_signing_key: None,
             announcement: None,
             rekey_sa: None,
-            associations: Associations::default(),
-            tree: GroupTree::default(),
+            associations: GroupSaTable::default(),
+            tree: GroupKeyTree::default(),
             members: Membership::default(),
             sender_ids: SenderIdAllocator::default(),
             sent: SentRekeys::default(),
@@ -108,7 +108,7 @@ impl Group {
 
     /// Returns whether a key change can start now. This requires that the group has keys and that
     /// no eviction is in progress.
-    pub fn accepts_changes(&self) -> bool {
+    pub fn can_start_key_change(&self) -> bool {
         self.rekey_sa.is_some() && !self.eviction_pending
     }
 
@@ -181,7 +181,7 @@ impl Group {
     }
 
     /// Removes expired traffic keys and returns the next expiry time.
-    pub(super) fn prune(&mut self, time: LogTime) -> LogTime {
+    pub(super) fn remove_expired_keys(&mut self, time: LogTime) -> LogTime {
         self.associations.prune(time);
         let expiries = self.associations.keys().map(TrafficKey::expires_at);
         expiries.min().unwrap_or(LogTime::NEVER)

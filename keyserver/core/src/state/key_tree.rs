@@ -5,14 +5,14 @@
 
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{
-    DEPTH, KEY_LENGTH, KeyTree, KeyTreeError, MAX_LEAVES, TreeChange, TreeNode, TreePosition,
+    KEY_LENGTH, KeyTree, KeyTreeError, MAX_LEAVES, TREE_DEPTH, TreeChange, TreeNode, TreePosition,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::secret::SecretBytes;
 
 /// Maximum number of random bytes that a registration needs: one key per tree level.
-pub const JOIN_ENTROPY_LEN: usize = DEPTH as usize * KEY_LENGTH;
+pub const REGISTRATION_ENTROPY_LEN: usize = TREE_DEPTH as usize * KEY_LENGTH;
 
 /// The serialisable form of a key tree node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ impl TreeUpdate {
     pub fn removed_leaves(&self) -> impl Iterator<Item = u32> + '_ {
         self.removed
             .iter()
-            .filter(|(level, _)| *level == DEPTH)
+            .filter(|(level, _)| *level == TREE_DEPTH)
             .map(|(_, index)| *index)
     }
 
@@ -95,32 +95,32 @@ impl From<&TreeChange> for TreeUpdate {
 }
 
 #[derive(Default)]
-pub struct GroupTree {
+pub struct GroupKeyTree {
     tree: KeyTree,
     /// All leaves below this index are in use. This only speeds up the search for the lowest free
     /// leaf and does not affect its result.
     free_leaf_hint: u32,
 }
 
-impl GroupTree {
+impl GroupKeyTree {
     pub fn tree(&self) -> &KeyTree {
         &self.tree
     }
 
     /// Clones the key tree, for use while building a rekey. This does not fail in practice, because
     /// it only exports and reimports the nodes.
-    pub fn duplicate(&self) -> Result<KeyTree, KeyTreeError> {
+    pub fn try_clone_tree(&self) -> Result<KeyTree, KeyTreeError> {
         let nodes = self.tree.export().map(|(position, key_id, key)| TreeNode {
             position,
             key_id,
-            key: key.duplicate(),
+            key: key.clone_secret(),
         });
         KeyTree::import(nodes, self.tree.next_key_id())
     }
 
     /// Assigns a free leaf to a member, with keys taken from `entropy`. Returns the leaf, or `None`
     /// if the tree is full.
-    pub(crate) fn join(&mut self, entropy: &SecretBytes) -> Option<u32> {
+    pub(crate) fn add_member(&mut self, entropy: &SecretBytes) -> Option<u32> {
         let leaf = (self.free_leaf_hint..MAX_LEAVES).find(|leaf| !self.tree.contains(*leaf))?;
         self.free_leaf_hint = leaf;
         let change = self
@@ -133,7 +133,7 @@ impl GroupTree {
 
     /// Replaces the leaf key of a member that re-registers. The new key comes from `entropy`. The
     /// keys of the ancestor nodes are kept, because the member already knows them.
-    pub(crate) fn rejoin(&mut self, leaf: u32, entropy: &SecretBytes) -> Option<()> {
+    pub(crate) fn replace_leaf_key(&mut self, leaf: u32, entropy: &SecretBytes) -> Option<()> {
         let position = TreePosition::leaf(leaf);
         if !self.tree.contains(leaf) {
             return None;
@@ -162,16 +162,18 @@ impl GroupTree {
     }
 }
 
-impl Clone for GroupTree {
+impl Clone for GroupKeyTree {
     fn clone(&self) -> Self {
         Self {
-            tree: self.duplicate().expect("an exported tree can be imported"),
+            tree: self
+                .try_clone_tree()
+                .expect("an exported tree can be imported"),
             free_leaf_hint: self.free_leaf_hint,
         }
     }
 }
 
-impl std::fmt::Debug for GroupTree {
+impl std::fmt::Debug for GroupKeyTree {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             formatter,
@@ -181,14 +183,14 @@ impl std::fmt::Debug for GroupTree {
     }
 }
 
-impl PartialEq for GroupTree {
+impl PartialEq for GroupKeyTree {
     fn eq(&self, other: &Self) -> bool {
         self.tree.next_key_id() == other.tree.next_key_id()
             && self.tree.export().eq(other.tree.export())
     }
 }
 
-impl Serialize for GroupTree {
+impl Serialize for GroupKeyTree {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let nodes: Vec<_> = self
             .tree
@@ -204,7 +206,7 @@ impl Serialize for GroupTree {
     }
 }
 
-impl<'de> Deserialize<'de> for GroupTree {
+impl<'de> Deserialize<'de> for GroupKeyTree {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (next_key_id, nodes) = <(u32, Vec<StoredNode>)>::deserialize(deserializer)?;
         KeyTree::import(nodes.iter().map(StoredNode::to_node), next_key_id)
@@ -222,7 +224,7 @@ struct CommandEntropy<'a>(&'a [u8]);
 
 impl<'a> CommandEntropy<'a> {
     fn new(bytes: &'a SecretBytes) -> Option<Self> {
-        (bytes.as_bytes().len() == JOIN_ENTROPY_LEN).then_some(Self(bytes.as_bytes()))
+        (bytes.as_bytes().len() == REGISTRATION_ENTROPY_LEN).then_some(Self(bytes.as_bytes()))
     }
 }
 

@@ -54,13 +54,13 @@ impl Member {
     /// Returns whether the member registered over GDOI (RFC 6407) and therefore receives
     /// GROUPKEY-PUSH rekeys.
     pub fn uses_gdoi(&self) -> bool {
-        self.other_names.iter().any(MemberIdentity::is_gdoi_marker)
+        self.other_names.iter().any(MemberIdentity::is_gdoi_flag)
     }
 
     /// Returns whether the member might know the GDOI KEK. An LKH rekey cannot revoke a member's
     /// access to the GDOI KEK.
     pub fn may_know_gdoi_kek(&self) -> bool {
-        self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::gdoi_capable_marker())
+        self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::new_gdoi_capable_flag())
     }
 }
 
@@ -131,7 +131,7 @@ impl Membership {
     }
 
     /// Returns the members that did not acknowledge their latest rekey.
-    pub fn unresponsive(&self) -> impl Iterator<Item = &Member> {
+    pub fn unresponsive_members(&self) -> impl Iterator<Item = &Member> {
         self.tally.missing.iter().filter_map(|id| self.get(*id))
     }
 
@@ -147,13 +147,13 @@ impl Membership {
         self.members.get(&registration_id)
     }
 
-    pub fn by_identity(&self, identity: &MemberIdentity) -> Option<&Member> {
+    pub fn find_by_identity(&self, identity: &MemberIdentity) -> Option<&Member> {
         self.members.get(self.by_identity.get(identity)?)
     }
 
     /// Finds the members that have `identity` as an additional name in their certificate. These
     /// members registered under a different name.
-    pub fn by_alternative_name<'a>(
+    pub fn find_by_alternative_name<'a>(
         &'a self,
         identity: &'a MemberIdentity,
     ) -> impl Iterator<Item = &'a Member> {
@@ -174,7 +174,7 @@ impl Membership {
         &self.departed
     }
 
-    pub fn evicted(&self) -> &BTreeSet<MemberIdentity> {
+    pub fn evicted_identities(&self) -> &BTreeSet<MemberIdentity> {
         &self.evicted
     }
 
@@ -224,7 +224,7 @@ impl Membership {
     }
 
     /// Forgets the leaf nodes of all former members. Call this when the key tree is replaced.
-    pub(super) fn clear_departed(&mut self) {
+    pub(super) fn clear_departed_leaves(&mut self) {
         self.departed.clear();
     }
 

@@ -8,7 +8,7 @@ use crate::secret::SecretBytes;
 
 /// Message ID that triggers replacement of the Rekey SA, regardless of the SA's age. This prevents
 /// Message ID wraparound.
-pub const MESSAGE_ID_LIMIT: u32 = 1 << 31;
+pub const MESSAGE_ID_REKEY_THRESHOLD: u32 = 1 << 31;
 
 /// The Rekey SA of a group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ pub const MAX_SENDER_IDS_PER_REGISTRATION: u32 = 16;
 
 /// Divisor that limits all reservations together to a quarter of the Sender-ID space. This stops
 /// crash-looping key servers from exhausting the Sender-IDs.
-const RESERVED_SHARE_DIVISOR: u64 = 4;
+const TOTAL_RESERVATION_LIMIT_DIVISOR: u64 = 4;
 
 /// A group's Sender-ID allocator. It restarts whenever all members must re-register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct SenderIdAllocator {
 
 impl SenderIdAllocator {
     /// Returns the number of Sender-IDs allocated so far, not counting reserved blocks.
-    pub fn used(&self) -> u64 {
+    pub fn allocated_count(&self) -> u64 {
         self.next
     }
 
@@ -41,7 +41,7 @@ impl SenderIdAllocator {
 
     /// Allocates the requested number of Sender-IDs, up to [`MAX_SENDER_IDS_PER_REGISTRATION`].
     /// Returns `None` if too few IDs remain.
-    pub(crate) fn grant(&mut self, requested: u32, bits: u8) -> Option<Vec<u32>> {
+    pub(crate) fn allocate(&mut self, requested: u32, bits: u8) -> Option<Vec<u32>> {
         let count = u64::from(requested.min(MAX_SENDER_IDS_PER_REGISTRATION));
         let end = self
             .next
@@ -62,7 +62,7 @@ impl SenderIdAllocator {
         let reserved = self
             .set_aside
             .checked_add(count.into())
-            .filter(|total| *total <= capacity / RESERVED_SHARE_DIVISOR)?;
+            .filter(|total| *total <= capacity / TOTAL_RESERVATION_LIMIT_DIVISOR)?;
         let first = capacity
             .checked_sub(reserved)
             .filter(|first| *first >= self.next)?;
@@ -78,14 +78,14 @@ mod tests {
     #[test]
     fn sender_ids_are_granted_once_and_run_out_exactly_at_the_capacity() {
         let mut ids = SenderIdAllocator::default();
-        assert_eq!(ids.grant(1, 8), Some(vec![0]));
-        assert_eq!(ids.grant(2, 8), Some(vec![1, 2]));
-        assert_eq!(ids.grant(0, 8), Some(vec![]));
+        assert_eq!(ids.allocate(1, 8), Some(vec![0]));
+        assert_eq!(ids.allocate(2, 8), Some(vec![1, 2]));
+        assert_eq!(ids.allocate(0, 8), Some(vec![]));
         for id in 3..256 {
-            assert_eq!(ids.grant(1, 8), Some(vec![id]));
+            assert_eq!(ids.allocate(1, 8), Some(vec![id]));
         }
-        assert_eq!(ids.grant(1, 8), None);
-        assert_eq!(ids.used(), 256);
+        assert_eq!(ids.allocate(1, 8), None);
+        assert_eq!(ids.allocated_count(), 256);
     }
 
     #[test]
@@ -94,9 +94,9 @@ mod tests {
             next: (1 << 32) - 2,
             set_aside: 0,
         };
-        assert_eq!(ids.grant(1_000, 32), None);
-        assert_eq!(ids.grant(2, 32), Some(vec![u32::MAX - 1, u32::MAX]));
-        assert_eq!(ids.grant(1, 32), None);
+        assert_eq!(ids.allocate(1_000, 32), None);
+        assert_eq!(ids.allocate(2, 32), Some(vec![u32::MAX - 1, u32::MAX]));
+        assert_eq!(ids.allocate(1, 32), None);
     }
 
     #[test]
@@ -106,15 +106,15 @@ mod tests {
         assert_eq!(ids.reserve(24, 8), Some(192));
         assert_eq!(ids.reserve(1, 8), None);
         for id in 0..192 {
-            assert_eq!(ids.grant(1, 8), Some(vec![id]));
+            assert_eq!(ids.allocate(1, 8), Some(vec![id]));
         }
-        assert_eq!(ids.grant(1, 8), None);
+        assert_eq!(ids.allocate(1, 8), None);
         let mut nearly_full = SenderIdAllocator {
             next: 250,
             set_aside: 0,
         };
         assert_eq!(nearly_full.reserve(7, 8), None);
         assert_eq!(nearly_full.reserve(6, 8), Some(250));
-        assert_eq!(nearly_full.grant(1, 8), None);
+        assert_eq!(nearly_full.allocate(1, 8), None);
     }
 }

@@ -41,16 +41,17 @@ pub struct SentRekey {
 
 impl SentRekey {
     /// Returns whether a Message ID from the wire can refer to this rekey's GSA_REKEY.
-    pub fn has_message_id(&self, message_id: u32) -> bool {
-        self.message.message_id == message_id || self.may_be_reset(message_id)
+    pub fn matches_message_id(&self, message_id: u32) -> bool {
+        self.message.message_id == message_id || self.matches_reset_message_id(message_id)
     }
 
     /// Returns whether a sequence number from the wire can refer to this rekey's GROUPKEY-PUSH.
-    pub fn has_gdoi_sequence(&self, sequence: u32) -> bool {
-        self.message.message_id.checked_add(1) == Some(sequence) || self.may_be_reset(sequence)
+    pub fn matches_gdoi_sequence_number(&self, sequence: u32) -> bool {
+        self.message.message_id.checked_add(1) == Some(sequence)
+            || self.matches_reset_message_id(sequence)
     }
 
-    fn may_be_reset(&self, number: u32) -> bool {
+    fn matches_reset_message_id(&self, number: u32) -> bool {
         self.reason == RekeyReason::Epoch && number == RESET_MESSAGE_ID
     }
 
@@ -60,7 +61,7 @@ impl SentRekey {
             && member.registration_id < self.before_registration
             && self
                 .message
-                .for_protocol(member.uses_gdoi())
+                .datagrams_for_protocol(member.uses_gdoi())
                 .next()
                 .is_some()
     }
@@ -75,7 +76,7 @@ pub struct SentRekeys {
 
 impl SentRekeys {
     /// Returns the rekeys whose delivery has not finished, oldest first.
-    pub fn undelivered(&self) -> impl Iterator<Item = &SentRekey> {
+    pub fn undelivered_rekeys(&self) -> impl Iterator<Item = &SentRekey> {
         self.rekeys.iter().filter(|rekey| !rekey.delivered)
     }
 

@@ -40,7 +40,7 @@ pub struct SigningKeyAnnouncement {
 
 impl SigningKeyAnnouncement {
     /// Returns whether all current members are known to have the next signing key.
-    pub fn is_known_to_all(&self, members: &Membership) -> bool {
+    pub fn all_members_have_key(&self, members: &Membership) -> bool {
         self.unaware.iter().all(|id| members.get(*id).is_none())
     }
 

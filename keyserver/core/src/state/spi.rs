@@ -79,13 +79,13 @@ impl SpiAllocator {
     }
 
     /// Returns the current value of the allocation counter.
-    pub fn allocated(&self) -> u64 {
+    pub fn allocation_counter(&self) -> u64 {
         self.allocated
     }
 
     /// Returns the next SPIs in order, without allocating them. Each item also holds the counter
     /// value that allocating this SPI would produce.
-    pub fn upcoming(&self) -> impl Iterator<Item = (DataSpi, u64)> + '_ {
+    pub fn peek_next_spis(&self) -> impl Iterator<Item = (DataSpi, u64)> + '_ {
         let seed = self.seed.unwrap_or_default();
         (self.allocated..=u64::from(u32::MAX)).filter_map(move |counter| {
             let spi = permute(u32::try_from(counter).ok()?, &seed);
@@ -98,7 +98,7 @@ impl SpiAllocator {
     pub(crate) fn allocate(&mut self, spis: impl Iterator<Item = DataSpi>) -> bool {
         let mut allocated = self.allocated;
         {
-            let mut upcoming = self.upcoming();
+            let mut upcoming = self.peek_next_spis();
             for spi in spis {
                 match upcoming.next() {
                     Some((next, counter)) if next == spi => allocated = counter,
@@ -137,7 +137,7 @@ mod tests {
         let mut allocator = SpiAllocator::default();
         allocator.seed([7; 16]);
         let spis: Vec<_> = allocator
-            .upcoming()
+            .peek_next_spis()
             .take(100_000)
             .map(|(spi, _)| spi)
             .collect();
@@ -149,7 +149,11 @@ mod tests {
     fn only_the_next_spis_can_be_allocated() {
         let mut allocator = SpiAllocator::default();
         allocator.seed([1; 16]);
-        let spis: Vec<_> = allocator.upcoming().take(3).map(|(spi, _)| spi).collect();
+        let spis: Vec<_> = allocator
+            .peek_next_spis()
+            .take(3)
+            .map(|(spi, _)| spi)
+            .collect();
         assert!(!allocator.allocate([spis[1]].into_iter()));
         assert!(allocator.allocate(spis[..2].iter().copied()));
         assert!(!allocator.allocate(spis[..1].iter().copied()));

@@ -51,7 +51,7 @@ impl KeyChain {
     }
 
     /// Returns the key that senders use at `time`, which is the newest active key.
-    pub fn current(&self, time: LogTime) -> Option<&TrafficKey> {
+    pub fn active_key(&self, time: LogTime) -> Option<&TrafficKey> {
         self.keys
             .iter()
             .rev()
@@ -60,7 +60,7 @@ impl KeyChain {
 
     /// Returns the keys that activate after `time`. Skips keys that are scheduled for early
     /// deletion.
-    pub fn staged(&self, time: LogTime) -> impl Iterator<Item = &TrafficKey> {
+    pub fn staged_keys(&self, time: LogTime) -> impl Iterator<Item = &TrafficKey> {
         self.keys
             .iter()
             .filter(move |key| key.activates > time && key.retired.is_none())
@@ -73,8 +73,8 @@ impl KeyChain {
 
     /// Returns whether the active key is close to its traffic volume limit and must be replaced
     /// early. Checks the key that is active at `time + delay_ms`.
-    pub fn is_volume_exhausted(&self, time: LogTime, delay_ms: u64) -> bool {
-        self.current(time.plus_millis(delay_ms))
+    pub fn is_near_volume_limit(&self, time: LogTime, delay_ms: u64) -> bool {
+        self.active_key(time.plus_millis(delay_ms))
             .is_some_and(|key| key.used)
     }
 
@@ -94,7 +94,7 @@ impl KeyChain {
 
 /// A security association that is in the active policy or was recently removed from it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Association {
+pub struct GroupSa {
     /// The SA's number, which is never reused within the group.
     pub number: u16,
     /// The SA's policy. Only the SA's lifetimes and its position in the access list can change
@@ -106,7 +106,7 @@ pub struct Association {
     pub chains: BTreeMap<u8, KeyChain>,
 }
 
-impl Association {
+impl GroupSa {
     /// Returns whether this SA can keep its keys under a new policy. Only the lifetimes and the
     /// position in the access list may differ.
     pub fn is_compatible_with(&self, policy: &SecurityAssociationPolicy) -> bool {
@@ -139,7 +139,7 @@ fn encrypted_families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item 
 
 /// A pair of an active SA and an IP version. Each pair needs its own sequence of traffic keys.
 pub(crate) struct KeyChainSlot<'a> {
-    pub(crate) association: &'a Association,
+    pub(crate) association: &'a GroupSa,
     pub(crate) family: u8,
     /// The key chain, or `None` if no key has been created yet.
     pub(crate) chain: Option<&'a KeyChain>,
@@ -147,35 +147,35 @@ pub(crate) struct KeyChainSlot<'a> {
 
 /// The security associations of a group with their keys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Associations {
-    by_number: BTreeMap<u16, Association>,
+pub struct GroupSaTable {
+    by_number: BTreeMap<u16, GroupSa>,
     highest: u16,
 }
 
-impl Associations {
-    pub fn iter(&self) -> impl Iterator<Item = &Association> {
+impl GroupSaTable {
+    pub fn iter(&self) -> impl Iterator<Item = &GroupSa> {
         self.by_number.values()
     }
 
     /// Returns the security associations of the active policy.
-    pub fn active(&self) -> impl Iterator<Item = &Association> {
+    pub fn iter_active(&self) -> impl Iterator<Item = &GroupSa> {
         self.iter().filter(|association| !association.removed)
     }
 
     /// Finds the active SA that matches `policy`, ignoring the lifetimes and the position in the
     /// access list. Such an SA can keep its keys.
-    pub fn find_compatible(&self, policy: &SecurityAssociationPolicy) -> Option<&Association> {
-        self.active()
+    pub fn find_compatible(&self, policy: &SecurityAssociationPolicy) -> Option<&GroupSa> {
+        self.iter_active()
             .find(|association| association.is_compatible_with(policy))
     }
 
     /// Returns the highest numeric ID that has been assigned to an SA in this group.
-    pub fn highest_number(&self) -> u16 {
+    pub fn highest_sa_number(&self) -> u16 {
         self.highest
     }
 
     /// Returns all key chains, each with its SA and IP version.
-    pub fn chains(&self) -> impl Iterator<Item = (&Association, u8, &KeyChain)> {
+    pub fn chains(&self) -> impl Iterator<Item = (&GroupSa, u8, &KeyChain)> {
         self.iter().flat_map(|association| {
             association
                 .chains
@@ -185,8 +185,8 @@ impl Associations {
     }
 
     /// Returns the key chains that the active policy requires: one per SA and encrypted IP version.
-    pub(crate) fn chain_slots(&self) -> impl Iterator<Item = KeyChainSlot<'_>> {
-        self.active().flat_map(|association| {
+    pub(crate) fn required_key_chains(&self) -> impl Iterator<Item = KeyChainSlot<'_>> {
+        self.iter_active().flat_map(|association| {
             encrypted_families(&association.policy).map(move |family| KeyChainSlot {
                 association,
                 family,
@@ -226,7 +226,7 @@ impl Associations {
             return false;
         }
         self.highest = number;
-        let association = Association {
+        let association = GroupSa {
             number,
             policy,
             removed: false,

@@ -84,7 +84,7 @@ fn rejects_proposal_that_only_another_group_accepts() {
     // An IKE SA that was set up for the lenient group cannot be used to join the strict group
     // either.
     let (now, mut parameters) = (world.now, world.member(3).parameters());
-    parameters.group = gikev2::wire::Identification::group(1);
+    parameters.group = gikev2::wire::Identification::from_group_id(1);
     let ike_sa = world.members.get_mut(&IpAddr::from([10, 1, 3, 2]));
     let initiator = ike_sa.and_then(|member| member.initiator.as_mut());
     let requested = initiator.is_some_and(|it| it.register(now, parameters, &mut world.entropy));

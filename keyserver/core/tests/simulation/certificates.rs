@@ -26,7 +26,7 @@ fn policy() -> GroupPolicy {
 fn register_with_certificate(world: &mut World, number: u32, name: &str, seconds: u64) {
     let not_after = i64::try_from(world.unix_ms() / 1_000 + seconds).expect("a date");
     let identity = MemberIdentity::new(&Identification::fqdn(name), None);
-    let other_names = vec![MemberIdentity::certificate_expiry_marker(not_after)];
+    let other_names = vec![MemberIdentity::from_certificate_expiry(not_after)];
     let outcome = register_as(world, number, identity, other_names);
     assert!(matches!(outcome, Outcome::Registered { .. }));
 }
@@ -86,7 +86,7 @@ fn expired_member_is_notified_and_excluded_without_traffic_loss() {
         group.members.departed_leaves().is_empty(),
         "the expired member's key tree leaf should be freed"
     );
-    assert!(group.members.evicted().is_empty());
+    assert!(group.members.evicted_identities().is_empty());
     register_with_certificate(&mut world, 4, "late", 3_600);
     world.advance(Duration::from_secs(120));
     assert_eq!(members(&mut world).len(), 6);

@@ -312,7 +312,7 @@ fn old_keys_held_by_late_joiner(keys_change_first: bool) -> (usize, bool) {
         .count();
     let receiver = world.member(2).receiver.as_ref().expect("a Rekey SA");
     let has_old_rekey_sa = match earlier_rekeys.first() {
-        Some(first) => receiver.matches_message(first),
+        Some(first) => receiver.matches_message_spi(first),
         None => true,
     };
     (held, has_old_rekey_sa)

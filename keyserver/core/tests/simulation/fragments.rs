@@ -159,7 +159,7 @@ fn fragmented_rekey_is_superseded_if_member_without_support_joins() {
     let group = state.group(crate::world::GROUP_ID).expect("the group");
     let mut replayed = fragmented;
     replayed.expected.generation = group.generation;
-    replayed.expected.spis_allocated = state.spis().allocated();
+    replayed.expected.spis_allocated = state.spi_allocator().allocation_counter();
     let sa = group.rekey_sa.as_ref().expect("keys");
     if let Some(message) = &mut replayed.message {
         (message.spi, message.message_id) = (sa.spi, sa.next_message_id);

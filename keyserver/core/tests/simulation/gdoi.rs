@@ -143,7 +143,7 @@ fn concurrent_registration_limit_applies_to_routers() {
 fn rejects_router_with_non_numeric_group_id() {
     let mut world = world(207, &policy(), 0, 0);
     let mut router = Router::new(1);
-    router.group = gikev2::wire::Identification::key_id(b"voice");
+    router.group = gikev2::wire::Identification::from_key_id(b"voice");
     world.add_router(router, 0);
     world.settle();
     let refused = Some(NotifyType::INVALID_ID_INFORMATION);
@@ -238,7 +238,7 @@ fn evicting_router_that_switched_to_gikev2_revokes_gdoi_kek() {
     let mut world = world(208, &policy, 1, 2);
     world.router(2).auto_reregister = false;
     let mut member = crate::world::Member::new(2);
-    member.identity = gikev2::wire::Identification::address(world.router(2).ip());
+    member.identity = gikev2::wire::Identification::from_ip_address(world.router(2).ip());
     world.add_member(member, 0);
     world.settle();
     assert_eq!(

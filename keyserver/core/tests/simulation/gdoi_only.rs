@@ -36,7 +36,7 @@ fn routers_get_keys_for_cbc_and_no_sender_ids_and_follow_rekeys() {
         }
         let rekeys = world.rekeys();
         let mut messages = rekeys.iter().filter_map(|rekey| rekey.message.as_ref());
-        assert!(messages.all(|message| message.for_protocol(false).next().is_none()));
+        assert!(messages.all(|message| message.datagrams_for_protocol(false).next().is_none()));
     }
 }
 

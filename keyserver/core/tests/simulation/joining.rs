@@ -354,7 +354,7 @@ fn leaving_member_is_removed_from_member_table() {
     let now = world.now;
     let member = world.members.values_mut().next().expect("a member");
     let initiator = member.initiator.as_mut().expect("just registered");
-    let group = Identification::group(crate::world::GROUP_ID);
+    let group = Identification::from_group_id(crate::world::GROUP_ID);
     assert!(initiator.leave(now, &group, false, &mut world.entropy));
     world.advance(seconds(1));
     let rows = world.primary().members(GROUP).expect("the group");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crds::policy::{RekeyPolicy, RekeyTransport};
 use gikev2::Transmit;
 use keyserver_core::audit::AuditEvent;
-use keyserver_core::wire_policy::rekey_span_ms;
+use keyserver_core::wire_policy::max_rekey_age_ms;
 
 use crate::world::{World, policy, server_address};
 
@@ -78,7 +78,7 @@ fn only_key_servers_with_quorum_respond_to_pseudotime_queries() {
 #[test]
 fn rekey_span_covers_retransmissions_by_two_primaries() {
     let unicast = RekeyPolicy::default();
-    assert_eq!(rekey_span_ms(&unicast, &unicast.transport), 60_000);
+    assert_eq!(max_rekey_age_ms(&unicast, &unicast.transport), 60_000);
     let multicast = RekeyPolicy {
         transport: RekeyTransport::Multicast {
             address: [239, 192, 0, 1].into(),
@@ -88,7 +88,7 @@ fn rekey_span_covers_retransmissions_by_two_primaries() {
         },
         ..unicast
     };
-    assert_eq!(rekey_span_ms(&multicast, &multicast.transport), 40_000);
+    assert_eq!(max_rekey_age_ms(&multicast, &multicast.transport), 40_000);
 }
 
 /// Creates a simulation whose last rekey was long ago. Also returns the number of rekeys so far.
@@ -123,9 +123,9 @@ fn suspended_secondary_confirms_its_state_without_rekey() {
     let (mut world, before) = idle_group(3);
     let server = &mut world.nodes[1].server;
     server.handle_suspension(world.now, Duration::from_secs(15), &mut world.entropy);
-    assert!(!server.is_current());
+    assert!(!server.is_state_up_to_date());
     world.advance(Duration::from_secs(5));
-    assert!(world.nodes[1].server.is_current());
+    assert!(world.nodes[1].server.is_state_up_to_date());
     assert_eq!(world.rekeys().len(), before);
 }
 

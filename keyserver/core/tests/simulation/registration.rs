@@ -12,7 +12,7 @@ use keyserver_core::identity::MemberIdentity;
 use keyserver_core::outcome::{CommandError, Outcome};
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::AdminRequest;
-use keyserver_core::state::command::{Action, Command, CommandKey, Register};
+use keyserver_core::state::command::{Action, Command, CommandKey, RegisterParams};
 
 use crate::world::{GROUP, GROUP_ID, Member, World, multicast, policy};
 
@@ -242,7 +242,7 @@ fn leaving_removes_member_from_only_that_group() {
     let now = world.now;
     let mut entropy = test_support::SeededEntropy::new(99);
     let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
-    let group = Identification::group(crate::world::GROUP_ID);
+    let group = Identification::from_group_id(crate::world::GROUP_ID);
     assert!(initiator.leave(now, &group, false, &mut entropy));
     world.settle();
     assert_eq!(
@@ -261,7 +261,7 @@ fn audit_log_records_whether_member_left_over_unusable_policy() {
         world.join(2);
         let (now, mut entropy) = (world.now, test_support::SeededEntropy::new(99));
         let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
-        let group = Identification::group(crate::world::GROUP_ID);
+        let group = Identification::from_group_id(crate::world::GROUP_ID);
         assert!(initiator.leave(now, &group, policy_unusable, &mut entropy));
         world.settle();
         assert_eq!(world.primary().members(GROUP).expect("the group").len(), 1);
@@ -340,7 +340,7 @@ fn nothing_is_granted_before_it_is_committed() {
     let used = status
         .state()
         .group(crate::world::GROUP_ID)
-        .map(|group| group.sender_ids.used());
+        .map(|group| group.sender_ids.allocated_count());
     assert_eq!(
         used,
         Some(1),
@@ -531,7 +531,7 @@ pub(crate) fn register_as(
     other_names: Vec<MemberIdentity>,
 ) -> Outcome {
     let address = SYNTHETIC_MEMBER_ADDRESS;
-    let register = Register {
+    let register = RegisterParams {
         group_id: GROUP_ID,
         identity,
         other_names,

@@ -92,7 +92,7 @@ fn rejects_member_with_non_numeric_group_id() {
     let mut world = World::new(1, 32);
     world.put_policy(&standard_policy()).expect("accepted");
     let mut member = Member::new(1);
-    member.group_name = Some(gikev2::wire::Identification::key_id(b"voice"));
+    member.group_name = Some(gikev2::wire::Identification::from_key_id(b"voice"));
     world.add_member(member, 0);
     world.settle();
     assert_eq!(

@@ -248,7 +248,7 @@ fn rejects_second_degraded_registration_on_same_ike_sa() {
     world.add_member(Member::new(6), 3);
     retry_after_rejection(&mut world, 6, 3);
     let parameters = RegistrationParameters {
-        group: Identification::group(GROUP_ID),
+        group: Identification::from_group_id(GROUP_ID),
         capabilities: Vec::new(),
         sender_ids: Some(1),
         supports_rekey_acks: true,

@@ -197,7 +197,7 @@ impl World {
             let node = &mut self.nodes[index];
             if node.up {
                 node.server
-                    .handle_role(self.now, role, 1, &mut self.entropy);
+                    .handle_role_update(self.now, role, 1, &mut self.entropy);
             }
         }
     }
@@ -208,7 +208,7 @@ impl World {
             let node = &mut self.nodes[*index];
             node.receives_log = false;
             let server = &mut node.server;
-            server.handle_role(self.now, Role::NoQuorum, 1, &mut self.entropy);
+            server.handle_role_update(self.now, Role::NoQuorum, 1, &mut self.entropy);
         }
     }
 
@@ -345,7 +345,7 @@ impl World {
     pub(crate) fn force_primary(&mut self, node: usize) {
         self.nodes[node]
             .server
-            .handle_role(self.now, Role::Primary, 2, &mut self.entropy);
+            .handle_role_update(self.now, Role::Primary, 2, &mut self.entropy);
     }
 
     /// Returns the successfully applied rekeys in the log. A command that was proposed twice counts

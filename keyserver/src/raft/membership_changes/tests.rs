@@ -42,7 +42,7 @@ fn healthy_cluster(count: u64, voters: u64) -> ClusterView {
 fn healthy_cluster_needs_no_change() {
     for (count, voters) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (8, 5)] {
         assert_eq!(
-            next_step(&healthy_cluster(count, voters)),
+            next_membership_change(&healthy_cluster(count, voters)),
             None,
             "{count} key servers"
         );
@@ -52,12 +52,12 @@ fn healthy_cluster_needs_no_change() {
 #[test]
 fn voters_go_from_one_to_three_at_once_and_never_to_two() {
     assert_eq!(
-        next_step(&healthy_cluster(3, 1)),
+        next_membership_change(&healthy_cluster(3, 1)),
         Some(MembershipStep::SetVoters([1, 2, 3].into()))
     );
     let mut one_behind = healthy_cluster(3, 1);
     one_behind.caught_up.remove(&3);
-    assert_eq!(next_step(&one_behind), None);
+    assert_eq!(next_membership_change(&one_behind), None);
 }
 
 #[test]
@@ -65,14 +65,14 @@ fn a_lost_volume_is_replaced_by_name_after_its_successor_caught_up() {
     let mut view = healthy_cluster(3, 3);
     view.responses[2] = hello(33, "ks-3");
     assert_eq!(
-        next_step(&view),
+        next_membership_change(&view),
         Some(MembershipStep::AddLearner(33, node("ks-3", 100)))
     );
     view.nodes.insert(33, node("ks-3", 100));
-    assert_eq!(next_step(&view), None);
+    assert_eq!(next_membership_change(&view), None);
     view.caught_up.insert(33);
     assert_eq!(
-        next_step(&view),
+        next_membership_change(&view),
         Some(MembershipStep::ReplaceVoter {
             lost: 3,
             successor: 33
@@ -84,14 +84,14 @@ fn a_lost_volume_is_replaced_by_name_after_its_successor_caught_up() {
 fn without_a_majority_nothing_is_changed() {
     let mut view = healthy_cluster(3, 3);
     view.responses = vec![hello(1, "ks-1"), hello(33, "ks-3")];
-    assert_eq!(next_step(&view), None);
+    assert_eq!(next_membership_change(&view), None);
 }
 
 #[test]
 fn live_nodes_with_same_name_do_not_replace_each_other() {
     let mut view = healthy_cluster(3, 3);
     view.responses.push(hello(44, "ks-3"));
-    assert_eq!(next_step(&view), None);
+    assert_eq!(next_membership_change(&view), None);
 }
 
 #[test]
@@ -99,10 +99,10 @@ fn unreachable_voter_is_replaced_by_learner() {
     let mut view = healthy_cluster(4, 3);
     view.responses.remove(1);
     view.unreachable_for.insert(2, Duration::from_secs(29));
-    assert_eq!(next_step(&view), None);
+    assert_eq!(next_membership_change(&view), None);
     view.unreachable_for.insert(2, Duration::from_secs(30));
     assert_eq!(
-        next_step(&view),
+        next_membership_change(&view),
         Some(MembershipStep::SetVoters([1, 3, 4].into()))
     );
 }
@@ -111,7 +111,10 @@ fn unreachable_voter_is_replaced_by_learner() {
 fn joint_consensus_is_finished_first() {
     let mut view = healthy_cluster(4, 3);
     view.joint = true;
-    assert_eq!(next_step(&view), Some(MembershipStep::FinishJoint));
+    assert_eq!(
+        next_membership_change(&view),
+        Some(MembershipStep::FinishJoint)
+    );
 }
 
 /// Applies `step` to `view` as Raft would.
@@ -137,7 +140,7 @@ fn removals_keep_voter_count_odd() {
     let mut view = healthy_cluster(5, 5);
     let mut sizes = Vec::new();
     for name in ["ks-5", "ks-2", "ks-4", "ks-3"] {
-        while let Some(step) = removal_step(&view, name).expect("no obstacle") {
+        while let Some(step) = next_removal_step(&view, name).expect("no obstacle") {
             apply_step(&mut view, step);
         }
         assert_eq!(view.find_node_id(name), None);
@@ -152,17 +155,17 @@ fn removals_keep_voter_count_odd() {
 #[test]
 fn removed_node_rejoins_only_with_empty_data_directory() {
     let mut view = healthy_cluster(4, 3);
-    while let Some(step) = removal_step(&view, "ks-4").expect("no obstacle") {
+    while let Some(step) = next_removal_step(&view, "ks-4").expect("no obstacle") {
         apply_step(&mut view, step);
     }
     assert_eq!(
-        next_step(&view),
+        next_membership_change(&view),
         None,
         "a removed node must not be added again"
     );
     view.responses[3] = hello(44, "ks-4");
     assert_eq!(
-        next_step(&view),
+        next_membership_change(&view),
         Some(MembershipStep::AddLearner(44, node("ks-4", 100)))
     );
 }
@@ -170,18 +173,18 @@ fn removed_node_rejoins_only_with_empty_data_directory() {
 #[test]
 fn retired_list_survives_leader_change() {
     let mut view = healthy_cluster(4, 3);
-    let retired = vec![RetiredNode {
+    let retired = vec![RemovedNode {
         node_id: 9,
         name: "ks-9".to_owned(),
     }];
     view.nodes.get_mut(&2).expect("a member").retired = retired.clone();
-    let step = next_step(&view).expect("the new leader records it");
+    let step = next_membership_change(&view).expect("the new leader records it");
     assert_eq!(step, MembershipStep::Retire(retired.clone()));
     apply_step(&mut view, step);
-    assert_eq!(next_step(&view), None);
+    assert_eq!(next_membership_change(&view), None);
     // Updating the leader's node metadata also preserves the list.
     view.responses[0].node.priority = 50;
-    match next_step(&view) {
+    match next_membership_change(&view) {
         Some(MembershipStep::UpdateNode(1, described)) => assert_eq!(described.retired, retired),
         other => panic!("{other:?}"),
     }
@@ -190,15 +193,21 @@ fn retired_list_survives_leader_change() {
 #[test]
 fn removal_is_blocked_for_leader_and_without_majority() {
     let mut view = healthy_cluster(3, 3);
-    assert_eq!(removal_step(&view, "ks-1"), Err(RemovalBlocker::IsLeader));
-    assert_eq!(removal_step(&view, "ks-7"), Ok(None));
+    assert_eq!(
+        next_removal_step(&view, "ks-1"),
+        Err(RemovalBlocker::IsLeader)
+    );
+    assert_eq!(next_removal_step(&view, "ks-7"), Ok(None));
     view.responses.truncate(1);
-    assert_eq!(removal_step(&view, "ks-3"), Err(RemovalBlocker::NoMajority));
+    assert_eq!(
+        next_removal_step(&view, "ks-3"),
+        Err(RemovalBlocker::NoMajority)
+    );
 }
 
 #[test]
 fn ninth_key_server_is_not_added() {
     let mut view = healthy_cluster(8, 5);
     view.responses.push(hello(9, "ks-9"));
-    assert_eq!(next_step(&view), None);
+    assert_eq!(next_membership_change(&view), None);
 }

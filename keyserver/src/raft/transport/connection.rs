@@ -121,7 +121,7 @@ impl Connection {
     }
 
     /// Waits until the peer requests a replacement connection.
-    pub(crate) async fn renewal_requested(&self) {
+    pub(crate) async fn wait_for_renewal_request(&self) {
         self.shared.renewal.notified().await;
     }
 

@@ -16,8 +16,8 @@ use zeroize::Zeroizing;
 
 use crate::raft_layout;
 use crate::raft_types::{
-    CommandBytes, Incarnation, KeyServerNode, NodeId, OutcomeBytes, SigningKeys, SnapshotMeta,
-    Types, Vote,
+    CommandBytes, KeyServerNode, NodeId, OutcomeBytes, RaftClusterId, SigningKeyFingerprints,
+    SnapshotMeta, Types, Vote,
 };
 use crate::storage::NodeIdentity;
 
@@ -38,7 +38,7 @@ pub(crate) const ANY_NODE: NodeId = 0;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Frame {
     /// ID of the sender's cluster, or `None` if the sender has not joined a cluster.
-    pub(crate) incarnation: Option<Incarnation>,
+    pub(crate) incarnation: Option<RaftClusterId>,
     pub(crate) sender: NodeId,
     /// ID of the destination node, or [`ANY_NODE`].
     pub(crate) target: NodeId,
@@ -74,7 +74,7 @@ pub(crate) enum Body {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
     /// Queries the peer's identity, optionally including the sender's own details.
-    Hello(Option<Box<Introduction>>),
+    Hello(Option<Box<AdvertisedNodeInfo>>),
     Append(#[serde(with = "raft_layout")] AppendEntriesRequest<Types>),
     Vote(#[serde(with = "raft_layout")] VoteRequest<Types>),
     PreVote(#[serde(with = "raft_layout")] VoteRequest<Types>),
@@ -85,12 +85,12 @@ pub(crate) enum PeerRequest {
 
 /// Information that a key server sends about itself when it queries a peer's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct AdvertisedNodeInfo {
     pub node: KeyServerNode,
     /// Whether the sender has an empty log and requests to join the cluster.
     pub newcomer: bool,
     /// Fingerprints of the rekey signing keys in the sender's state.
-    pub signing_keys: SigningKeys,
+    pub signing_keys: SigningKeyFingerprints,
 }
 
 /// Part of a snapshot; chunks of one transfer arrive in order on one connection.
@@ -130,7 +130,7 @@ pub struct HelloResponse {
     /// The node's name, addresses and priority.
     pub node: KeyServerNode,
     /// ID of the node's cluster, or `None` if the node has not joined a cluster.
-    pub incarnation: Option<Incarnation>,
+    pub incarnation: Option<RaftClusterId>,
     /// Whether the node's Raft log is initialized.
     pub initialised: bool,
     /// Name of the first key server in the responder's configuration. That key server bootstraps
@@ -163,7 +163,7 @@ pub enum PeerRejection {
     #[error(
         "the peer belongs to a different Raft cluster (ID {0}); the state of two clusters cannot be merged"
     )]
-    Incarnation(Incarnation),
+    Incarnation(RaftClusterId),
     /// The sender has not joined a cluster, so it is only allowed to query the peer's identity.
     #[error(
         "this key server has not joined a Raft cluster yet, so the peer answers only identity queries"
@@ -316,7 +316,7 @@ mod tests {
 
     fn frame() -> Frame {
         Frame {
-            incarnation: Some(Incarnation([3; 16])),
+            incarnation: Some(RaftClusterId([3; 16])),
             sender: 1,
             target: ANY_NODE,
             id: 9,
@@ -357,14 +357,17 @@ mod tests {
         let hello = HelloResponse {
             node_id: 6,
             node: node.clone(),
-            incarnation: Some(Incarnation([9; 16])),
+            incarnation: Some(RaftClusterId([9; 16])),
             initialised: true,
             founder: "ks-0".to_owned(),
         };
-        let introduction = Introduction {
+        let introduction = AdvertisedNodeInfo {
             node,
             newcomer: true,
-            signing_keys: SigningKeys::from([("wan".to_owned(), "sha256:00".to_owned())]),
+            signing_keys: SigningKeyFingerprints::from([(
+                "wan".to_owned(),
+                "sha256:00".to_owned(),
+            )]),
         };
         let requests = [
             PeerRequest::Hello(Some(Box::new(introduction))),

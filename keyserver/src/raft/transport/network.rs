@@ -16,10 +16,10 @@ use tokio::sync::watch;
 
 use super::connection::CallError;
 use super::frame::{PeerRequest, PeerResponse, SnapshotChunk};
-use super::peers::{Peers, unexpected_response};
-use super::persistent_connection::Channel;
+use super::peers::{PeerPool, response_mismatch_error};
+use super::persistent_connection::TrafficClass;
 use super::pre_vote_log::{LeaderContact, PreVoteLog};
-use crate::raft::Witnesses;
+use crate::raft::VoteTracker;
 use crate::raft_types::{
     CommandBytes, KeyServerNode, NodeId, Snapshot, SnapshotBytes, Types, Vote,
 };
@@ -33,20 +33,20 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Factory that creates an openraft network client for each peer.
 #[derive(Clone)]
 pub struct Network {
-    peers: Peers,
+    peers: PeerPool,
     own_id: NodeId,
     pre_vote_log: PreVoteLog,
-    witnesses: Witnesses,
+    witnesses: VoteTracker,
 }
 
 impl Network {
     /// Creates the network for node `own_id`. `leader_contact` tracks the last message received
     /// from the leader.
     pub fn new(
-        peers: Peers,
+        peers: PeerPool,
         own_id: NodeId,
         leader_contact: watch::Receiver<Option<LeaderContact>>,
-        witnesses: Witnesses,
+        witnesses: VoteTracker,
     ) -> Self {
         let pre_vote_log = PreVoteLog::new(leader_contact);
         Self {
@@ -57,7 +57,12 @@ impl Network {
         }
     }
 
-    fn client(&self, target: NodeId, node: &KeyServerNode, append_channel: Channel) -> Client {
+    fn create_client(
+        &self,
+        target: NodeId,
+        node: &KeyServerNode,
+        append_channel: TrafficClass,
+    ) -> Client {
         Client {
             network: self.clone(),
             target,
@@ -71,11 +76,11 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: NodeId, node: &KeyServerNode) -> Client {
-        self.client(target, node, Channel::Log)
+        self.create_client(target, node, TrafficClass::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &KeyServerNode) -> Client {
-        self.client(target, node, Channel::Control)
+        self.create_client(target, node, TrafficClass::Control)
     }
 }
 
@@ -84,14 +89,14 @@ pub struct Client {
     network: Network,
     target: NodeId,
     node: KeyServerNode,
-    append_channel: Channel,
+    append_channel: TrafficClass,
 }
 
 impl Client {
     async fn call(
         &self,
         action: RPCTypes,
-        channel: Channel,
+        channel: TrafficClass,
         request: PeerRequest,
         timeout: Duration,
     ) -> Result<PeerResponse, RPCError<Types>> {
@@ -133,8 +138,10 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let timeout = match self.append_channel {
-            Channel::Log => option.hard_ttl().max(APPEND_TIMEOUT),
-            Channel::Control | Channel::Snapshot | Channel::Proposals => option.soft_ttl(),
+            TrafficClass::Log => option.hard_ttl().max(APPEND_TIMEOUT),
+            TrafficClass::Control | TrafficClass::Snapshot | TrafficClass::Proposals => {
+                option.soft_ttl()
+            }
         };
         let request = PeerRequest::Append(rpc);
         let response = self.call(
@@ -159,7 +166,7 @@ impl RaftNetworkV2<Types> for Client {
             self.network.pre_vote_log.record_election(term);
         }
         let (request, timeout) = (PeerRequest::Vote(rpc), option.soft_ttl());
-        let reply = self.call(RPCTypes::Vote, Channel::Control, request, timeout);
+        let reply = self.call(RPCTypes::Vote, TrafficClass::Control, request, timeout);
         let response = match reply.await {
             Ok(PeerResponse::Vote(reply)) => Ok(reply),
             Ok(_) => Err(unexpected_response_error()),
@@ -178,7 +185,7 @@ impl RaftNetworkV2<Types> for Client {
         let log = &self.network.pre_vote_log;
         log.record_request(self.target, &self.node);
         let (request, timeout) = (PeerRequest::PreVote(rpc), option.soft_ttl());
-        let response = self.call(RPCTypes::Vote, Channel::Control, request, timeout);
+        let response = self.call(RPCTypes::Vote, TrafficClass::Control, request, timeout);
         let PeerResponse::PreVote(response) = response.await? else {
             return Err(unexpected_response_error());
         };
@@ -210,7 +217,7 @@ impl RaftNetworkV2<Types> for Client {
                     last,
                 };
                 let (action, request) = (RPCTypes::InstallSnapshot, PeerRequest::Snapshot(chunk));
-                let response = self.call(action, Channel::Snapshot, request, CHUNK_TIMEOUT);
+                let response = self.call(action, TrafficClass::Snapshot, request, CHUNK_TIMEOUT);
                 match response.await? {
                     PeerResponse::Snapshot(Some(response)) if last => return Ok(response),
                     PeerResponse::Snapshot(None) if !last => offset = end,
@@ -230,7 +237,12 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let (request, timeout) = (PeerRequest::TransferLeader(request), option.soft_ttl());
-        let response = self.call(RPCTypes::TransferLeader, Channel::Control, request, timeout);
+        let response = self.call(
+            RPCTypes::TransferLeader,
+            TrafficClass::Control,
+            request,
+            timeout,
+        );
         match response.await? {
             PeerResponse::TransferLeader(response) => Ok(response),
             _ => Err(unexpected_response_error()),
@@ -239,5 +251,5 @@ impl RaftNetworkV2<Types> for Client {
 }
 
 fn unexpected_response_error() -> RPCError<Types> {
-    RPCError::Network(NetworkError::new(&unexpected_response()))
+    RPCError::Network(NetworkError::new(&response_mismatch_error()))
 }

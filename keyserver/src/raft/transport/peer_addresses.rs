@@ -32,7 +32,7 @@ impl PeerAddresses {
 
     /// Returns the fallback address for a peer's advertised `host:port`. The host is replaced by
     /// the peer's last seen source IP address.
-    pub(crate) fn address(&self, endpoint: &str) -> Option<SocketAddr> {
+    pub(crate) fn fallback_address(&self, endpoint: &str) -> Option<SocketAddr> {
         let port = endpoint.rsplit_once(':')?.1.parse().ok()?;
         let seen = lock(&self.0);
         seen.get(endpoint)
@@ -48,11 +48,11 @@ mod tests {
     fn returns_last_observed_address() {
         let addresses = PeerAddresses::default();
         let endpoint = "ks-1.ks.getvpn.svc:9443";
-        assert_eq!(addresses.address(endpoint), None);
+        assert_eq!(addresses.fallback_address(endpoint), None);
         for source in ["10.0.0.7", "::ffff:10.0.0.8"] {
             addresses.record(endpoint, source.parse().expect("an address"));
         }
-        let known = addresses.address(endpoint);
+        let known = addresses.fallback_address(endpoint);
         assert_eq!(known, Some("10.0.0.8:9443".parse().expect("an address")));
         for other in 0..2 * MAX_ENTRIES {
             addresses.record(&format!("ks-{other}:9443"), IpAddr::from([10, 0, 1, 1]));

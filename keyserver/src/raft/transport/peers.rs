@@ -14,10 +14,10 @@ use tokio::sync::watch;
 
 use super::connection::CallError;
 use super::frame::{
-    ANY_NODE, HelloResponse, Introduction, PeerRejection, PeerRequest, PeerResponse,
+    ANY_NODE, AdvertisedNodeInfo, HelloResponse, PeerRejection, PeerRequest, PeerResponse,
 };
 use super::peer_addresses::PeerAddresses;
-use super::persistent_connection::{Channel, ConnectionState, PersistentConnection};
+use super::persistent_connection::{ConnectionState, PersistentConnection, TrafficClass};
 use super::resolver::Resolver;
 use super::stats::TrafficCounters;
 use crate::messages;
@@ -26,7 +26,7 @@ use crate::storage::Store;
 
 /// Pool of outgoing connections to other key servers. Clones share the pool.
 #[derive(Clone)]
-pub struct Peers(Arc<Shared>);
+pub struct PeerPool(Arc<Shared>);
 
 struct Shared {
     store: Store,
@@ -37,13 +37,13 @@ struct Shared {
     traffic: TrafficCounters,
     peer_addresses: PeerAddresses,
     /// This key server's details, which it sends whenever it queries a peer's identity.
-    introduction: Mutex<Option<Introduction>>,
+    advertised_node_info: Mutex<Option<AdvertisedNodeInfo>>,
     /// Last rejection logged for each peer, used to suppress duplicate log lines.
     logged_rejections: Mutex<HashMap<String, String>>,
-    connections: Mutex<HashMap<(String, Channel), PersistentConnection>>,
+    connections: Mutex<HashMap<(String, TrafficClass), PersistentConnection>>,
 }
 
-impl Peers {
+impl PeerPool {
     /// Creates a connection pool.
     ///
     /// `store` provides the node ID and cluster ID for outgoing frames. `tls` provides the latest
@@ -56,14 +56,14 @@ impl Peers {
             renewed,
             traffic: TrafficCounters::default(),
             peer_addresses: PeerAddresses::default(),
-            introduction: Mutex::default(),
+            advertised_node_info: Mutex::default(),
             logged_rejections: Mutex::default(),
             connections: Mutex::default(),
         }))
     }
 
     /// Returns the per-peer traffic counters.
-    pub fn traffic(&self) -> TrafficCounters {
+    pub fn traffic_counters(&self) -> TrafficCounters {
         self.0.traffic.clone()
     }
 
@@ -73,8 +73,8 @@ impl Peers {
     }
 
     /// Sets the details that this key server sends about itself when it queries a peer's identity.
-    pub fn set_introduction(&self, introduction: Introduction) {
-        *lock(&self.0.introduction) = Some(introduction);
+    pub fn set_advertised_node_info(&self, introduction: AdvertisedNodeInfo) {
+        *lock(&self.0.advertised_node_info) = Some(introduction);
     }
 
     /// Logs that a peer rejected this key server. Suppresses the message if the peer gave the same
@@ -89,34 +89,34 @@ impl Peers {
     }
 
     /// Queries the identity of the node at `address`.
-    pub async fn hello(
+    pub async fn query_identity(
         &self,
         address: &str,
         timeout: Duration,
     ) -> Result<HelloResponse, CallError> {
-        let introduction = lock(&self.0.introduction).clone();
+        let introduction = lock(&self.0.advertised_node_info).clone();
         let request = PeerRequest::Hello(introduction.map(Box::new));
-        let response = self.call(address, Channel::Control, ANY_NODE, request, timeout);
+        let response = self.call(address, TrafficClass::Control, ANY_NODE, request, timeout);
         match response.await? {
             PeerResponse::Hello(hello) => Ok(hello),
-            _ => Err(unexpected_response()),
+            _ => Err(response_mismatch_error()),
         }
     }
 
     /// Closes the connections to every address that is not among `addresses`.
-    pub fn retain(&self, addresses: &BTreeSet<String>) {
+    pub fn retain_connections(&self, addresses: &BTreeSet<String>) {
         lock(&self.0.logged_rejections).retain(|address, _| addresses.contains(address));
         lock(&self.0.connections).retain(|(address, _), _| addresses.contains(address));
     }
 
     pub fn close(&self) {
-        self.retain(&BTreeSet::new());
+        self.retain_connections(&BTreeSet::new());
     }
 
     pub(crate) async fn call(
         &self,
         address: &str,
-        channel: Channel,
+        channel: TrafficClass,
         target: NodeId,
         request: PeerRequest,
         timeout: Duration,
@@ -141,20 +141,24 @@ impl Peers {
         connection.call(identity, target, request, remaining).await
     }
 
-    fn get_or_connect(&self, address: &str, channel: Channel) -> watch::Receiver<ConnectionState> {
+    fn get_or_connect(
+        &self,
+        address: &str,
+        channel: TrafficClass,
+    ) -> watch::Receiver<ConnectionState> {
         let mut connections = lock(&self.0.connections);
         let connection = connections
             .entry((address.to_owned(), channel))
             .or_insert_with(|| {
                 let resolver = Resolver::new(address, self.peer_addresses());
                 let (tls, renewed) = (self.0.tls.clone(), self.0.renewed.clone());
-                let counter = self.0.traffic.for_peer(address);
+                let counter = self.0.traffic.get_or_create_counter(address);
                 PersistentConnection::start(address, channel, resolver, tls, renewed, counter)
             });
         connection.state.clone()
     }
 }
 
-pub(crate) fn unexpected_response() -> CallError {
+pub(crate) fn response_mismatch_error() -> CallError {
     CallError::Closed("the response type does not match the request".to_owned())
 }

@@ -28,7 +28,7 @@ use crate::{certificates, messages};
 
 /// A class of Raft traffic that has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Channel {
+pub(crate) enum TrafficClass {
     /// Votes, heartbeats, leadership transfers and identity queries.
     Control,
     Log,
@@ -68,7 +68,7 @@ impl PersistentConnection {
     /// traffic.
     pub(super) fn start(
         address: &str,
-        channel: Channel,
+        channel: TrafficClass,
         resolver: Resolver,
         tls: watch::Receiver<Arc<ClientConfig>>,
         renewed: Counter,
@@ -108,7 +108,7 @@ struct AuthenticatedConnection {
 
 struct ConnectionTask {
     address: String,
-    channel: Channel,
+    channel: TrafficClass,
     tls: watch::Receiver<Arc<ClientConfig>>,
     renewed: Counter,
     counter: Arc<TrafficCounter>,
@@ -124,7 +124,7 @@ impl ConnectionTask {
     async fn run(mut self) {
         loop {
             let why = match self.connect().await {
-                Ok(authenticated) => self.maintain(authenticated).await,
+                Ok(authenticated) => self.maintain_connection(authenticated).await,
                 Err(why) => why,
             };
             self.log_reachability(false, &why);
@@ -135,7 +135,7 @@ impl ConnectionTask {
 
     /// Makes a connection available to callers and renews it as needed. Runs until a connection
     /// closes without a replacement, then returns the close reason.
-    async fn maintain(&mut self, mut current: AuthenticatedConnection) -> String {
+    async fn maintain_connection(&mut self, mut current: AuthenticatedConnection) -> String {
         loop {
             self.backoff = INITIAL_BACKOFF;
             self.state
@@ -143,7 +143,7 @@ impl ConnectionTask {
             self.log_reachability(true, "");
             let cause = tokio::select! {
                 why = wait_for_close(&current) => return why,
-                () = current.connection.renewal_requested() => "requested by the peer",
+                () = current.connection.wait_for_renewal_request() => "requested by the peer",
                 () = wait_for_new_credentials(&mut self.tls) => {
                     current.expires_at = current.expires_at.min(runtime::clock::now() + CREDENTIAL_GRACE_PERIOD);
                     "new credentials"
@@ -180,7 +180,7 @@ impl ConnectionTask {
     /// IP address can change.
     async fn connect(&mut self) -> Result<AuthenticatedConnection, String> {
         let limit = CONNECT_TIMEOUT.as_millis();
-        match tokio::time::timeout(CONNECT_TIMEOUT, self.handshake()).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, self.connect_tls()).await {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("connection attempt timed out after {limit} ms")),
         }
@@ -188,11 +188,11 @@ impl ConnectionTask {
 
     /// Opens a TLS connection and verifies the peer's certificate against the host name in the
     /// address.
-    async fn handshake(&mut self) -> std::io::Result<AuthenticatedConnection> {
+    async fn connect_tls(&mut self) -> std::io::Result<AuthenticatedConnection> {
         let connector = TlsConnector::from(self.tls.borrow_and_update().clone());
         let host = certificates::host_name(&self.address).to_owned();
         let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
-        let stream = connect_any(&self.resolver.addresses().await?).await?;
+        let stream = connect_any(&self.resolver.resolve_with_fallback().await?).await?;
         configure_socket(&stream);
         let stream = connector.connect(name, stream).await?;
         let expires_at = certificates::peer_expiry(stream.get_ref().1.peer_certificates());
@@ -212,7 +212,7 @@ impl ConnectionTask {
     }
 
     fn log_reachability(&mut self, reachable: bool, why: &str) {
-        if self.channel != Channel::Control || self.logged_reachable == Some(reachable) {
+        if self.channel != TrafficClass::Control || self.logged_reachable == Some(reachable) {
             return;
         }
         self.logged_reachable = Some(reachable);

@@ -68,7 +68,7 @@ impl PreVoteLog {
             return;
         }
         round.responses.insert(node.name.clone(), None);
-        let silent_ms = millis_since(last_contact);
+        let silent_ms = millis_since_leader_contact(last_contact);
         if target == last_contact.leader {
             log_event!(&messages::PRIMARY_SILENT, peer = node.name, silent_ms);
         } else {
@@ -108,14 +108,14 @@ impl PreVoteLog {
         log_event!(
             &messages::ELECTION,
             term,
-            silent_ms = millis_since(round.last_contact),
+            silent_ms = millis_since_leader_contact(round.last_contact),
             no_answer = names_with(None),
             hear_nothing_either = names_with(Some(true)),
         );
     }
 }
 
-fn millis_since(last_contact: LeaderContact) -> u128 {
+fn millis_since_leader_contact(last_contact: LeaderContact) -> u128 {
     runtime::clock::now()
         .saturating_duration_since(last_contact.at)
         .as_millis()

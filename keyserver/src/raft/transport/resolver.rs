@@ -39,8 +39,8 @@ impl Resolver {
     /// Returns the addresses to try: the DNS results and the peer's last seen source address.
     ///
     /// Fails if there are none. The error includes the host name. Cancel-safe.
-    pub(crate) async fn addresses(&mut self) -> io::Result<Vec<SocketAddr>> {
-        let Some(observed) = self.peer_addresses.address(&self.address) else {
+    pub(crate) async fn resolve_with_fallback(&mut self) -> io::Result<Vec<SocketAddr>> {
+        let Some(observed) = self.peer_addresses.fallback_address(&self.address) else {
             return self.resolve().await;
         };
         match tokio::time::timeout(DNS_FALLBACK_TIMEOUT, self.resolve()).await {
@@ -99,7 +99,10 @@ mod tests {
         let mut resolver =
             Resolver::new("ks-0.does-not-exist.invalid:9443", PeerAddresses::default());
         for _ in 0..2 {
-            let error = resolver.addresses().await.expect_err("no such name");
+            let error = resolver
+                .resolve_with_fallback()
+                .await
+                .expect_err("no such name");
             assert!(
                 error
                     .to_string()
@@ -114,9 +117,12 @@ mod tests {
         let endpoint = "ks-1.does-not-exist.invalid:9443";
         let peer_addresses = PeerAddresses::default();
         let mut resolver = Resolver::new(endpoint, peer_addresses.clone());
-        resolver.addresses().await.expect_err("no such name");
+        resolver
+            .resolve_with_fallback()
+            .await
+            .expect_err("no such name");
         peer_addresses.record(endpoint, [127, 0, 0, 7].into());
-        let addresses = resolver.addresses().await.expect("an address");
+        let addresses = resolver.resolve_with_fallback().await.expect("an address");
         assert_eq!(addresses, ["127.0.0.7:9443".parse().expect("address")]);
     }
 
@@ -128,7 +134,7 @@ mod tests {
         let observed = "10.0.0.7:9443".parse().expect("address");
         let mut positions = Vec::new();
         for _ in 0..2 {
-            let addresses = resolver.addresses().await.expect("addresses");
+            let addresses = resolver.resolve_with_fallback().await.expect("addresses");
             positions.push(addresses.iter().position(|address| *address == observed));
             assert!(addresses.len() > 1);
         }
@@ -141,7 +147,7 @@ mod tests {
     #[tokio::test]
     async fn ip_literal_needs_no_lookup() {
         let mut resolver = Resolver::new("[::1]:9443", PeerAddresses::default());
-        let addresses = resolver.addresses().await.expect("an address");
+        let addresses = resolver.resolve_with_fallback().await.expect("an address");
         assert_eq!(addresses, ["[::1]:9443".parse().expect("address")]);
     }
 }

@@ -50,7 +50,7 @@ impl TrafficCounters {
     }
 
     /// Returns the counter for the peer at `address`, creating it if necessary.
-    pub(crate) fn for_peer(&self, address: &str) -> Arc<TrafficCounter> {
+    pub(crate) fn get_or_create_counter(&self, address: &str) -> Arc<TrafficCounter> {
         let mut counters = lock(&self.by_address);
         counters.entry(address.to_owned()).or_default().clone()
     }
@@ -63,9 +63,14 @@ mod tests {
     #[test]
     fn counts_traffic_per_peer() {
         let counters = TrafficCounters::default();
-        counters.for_peer("ks-1:9443").record_sent(10);
-        counters.clone().for_peer("ks-1:9443").record_sent(5);
-        counters.for_peer("ks-1:9443").record_received(7);
+        counters.get_or_create_counter("ks-1:9443").record_sent(10);
+        counters
+            .clone()
+            .get_or_create_counter("ks-1:9443")
+            .record_sent(5);
+        counters
+            .get_or_create_counter("ks-1:9443")
+            .record_received(7);
         let stats = TrafficStats {
             messages_sent: 2,
             messages_received: 1,

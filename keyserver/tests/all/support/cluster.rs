@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyserver::raft::{Consensus, ConsensusSettings, InitialMember, Role, Roster, Timing};
-use keyserver::raft_types::{CommandBytes, KeyServerNode, SigningKeys};
+use keyserver::raft::{
+    ConfiguredKeyServers, Consensus, ConsensusSettings, InitialMember, Role, Timing,
+};
+use keyserver::raft_types::{CommandBytes, KeyServerNode, SigningKeyFingerprints};
 use prometheus_client::metrics::counter::Counter;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -111,7 +113,7 @@ pub(crate) struct Node {
     pub(crate) consensus: Consensus<Journal>,
     pub(crate) journal: Journal,
     /// Sender that simulates a configuration reload.
-    pub(crate) roster: watch::Sender<Roster>,
+    pub(crate) roster: watch::Sender<ConfiguredKeyServers>,
     /// Counter of rejected peer connections and messages.
     pub(crate) rejected: Counter,
     /// Counter of connections that were replaced before they expired.
@@ -136,12 +138,12 @@ impl Node {
 
 /// Builds a TLS server configuration from `files`.
 pub(crate) fn server_tls(files: &TlsFiles) -> Arc<ServerConfig> {
-    Arc::new(runtime::tls::server(files).expect("server credentials"))
+    Arc::new(runtime::tls::build_server_config(files).expect("server credentials"))
 }
 
 /// Builds a TLS client configuration from `files`.
 pub(crate) fn client_tls(files: &TlsFiles) -> Arc<ClientConfig> {
-    Arc::new(runtime::tls::client(files).expect("client credentials"))
+    Arc::new(runtime::tls::build_client_config(files).expect("client credentials"))
 }
 
 /// Returns a `watch` receiver whose value never changes.
@@ -215,9 +217,9 @@ impl Cluster {
     }
 
     /// Builds the current roster of key server `index`.
-    pub(crate) fn roster(&self, index: usize) -> Roster {
+    pub(crate) fn roster(&self, index: usize) -> ConfiguredKeyServers {
         let priority = |index: usize| self.priorities[index];
-        Roster {
+        ConfiguredKeyServers {
             local_node: KeyServerNode {
                 name: format!("ks-{index}"),
                 raft_address: self.addresses[index].to_string(),
@@ -270,8 +272,8 @@ impl Cluster {
         let (server, server_tls) = watch::channel(server_tls(files));
         let (client, client_tls) = watch::channel(client_tls(files));
         let settings = ConsensusSettings {
-            roster: current,
-            signing_keys: constant_watch(SigningKeys::new()),
+            configured_servers: current,
+            signing_keys: constant_watch(SigningKeyFingerprints::new()),
             listen: self.addresses[index],
             server_tls,
             client_tls,

@@ -72,7 +72,7 @@ impl Member {
     /// Starts a registration of `name` with its pre-shared `key` at `server`.
     pub(crate) fn register(&mut self, name: &str, key: &[u8], group_id: u32, server: SocketAddr) {
         let parameters = RegistrationParameters {
-            group: Identification::group(group_id),
+            group: Identification::from_group_id(group_id),
             capabilities: Vec::new(),
             sender_ids: Some(1),
             supports_rekey_acks: true,
@@ -98,7 +98,10 @@ impl Member {
 
     /// Leaves the group over the IKE SA of its registration.
     pub(crate) fn leave(&mut self, group_id: u32) -> bool {
-        let (now, group) = (runtime::clock::now(), Identification::group(group_id));
+        let (now, group) = (
+            runtime::clock::now(),
+            Identification::from_group_id(group_id),
+        );
         self.initiator
             .as_mut()
             .is_some_and(|initiator| initiator.leave(now, &group, false, &mut entropy::fill))
@@ -161,9 +164,9 @@ impl Member {
         if let Some(receiver) = self
             .receiver
             .as_mut()
-            .filter(|receiver| receiver.matches_message(bytes))
+            .filter(|receiver| receiver.matches_message_spi(bytes))
         {
-            let acknowledgement = match receiver.handle(now, bytes) {
+            let acknowledgement = match receiver.handle_rekey(now, bytes) {
                 Ok(RekeyOutcome::Accepted(mut accepted)) => {
                     self.rekeys.push(accepted.message_id);
                     self.rekeyed_from = Some(remote);
@@ -219,7 +222,7 @@ impl Member {
         self.registrations += 1;
         self.sender_ids.clone_from(&registration.sender_ids);
         self.spis = registration.data.iter().map(|(spi, _)| *spi).collect();
-        let keys = registration.data.iter().map(|(_, key)| key.duplicate());
+        let keys = registration.data.iter().map(|(_, key)| key.clone_secret());
         self.keys = keys.collect();
         assert!(
             !registration.data.is_empty(),

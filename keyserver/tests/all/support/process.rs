@@ -174,7 +174,7 @@ impl Processes {
 
     async fn connect(&self, address: SocketAddr) -> TlsStream<TcpStream> {
         let files = self.ca.issue("visitor");
-        let tls = Arc::new(runtime::tls::client(&files).expect("client credentials"));
+        let tls = Arc::new(runtime::tls::build_client_config(&files).expect("client credentials"));
         let stream = TcpStream::connect(address).await.expect("it listens");
         tokio_rustls::TlsConnector::from(tls)
             .connect(address.ip().into(), stream)
@@ -248,7 +248,7 @@ impl Processes {
     }
 
     fn client_with_tls(&self, indexes: &[usize], files: &TlsFiles) -> Client {
-        let tls = runtime::tls::client(files).expect("client credentials");
+        let tls = runtime::tls::build_client_config(files).expect("client credentials");
         let addresses = indexes
             .iter()
             .map(|index| self.admins[*index].to_string())

@@ -2,48 +2,50 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use operator_core::association::ACCEPTED;
-use operator_core::conditions::{MIGRATED, READY, RECONCILING};
-use operator_core::group_member::coverage::{NO_PERMIT_RULE, TRAFFIC_UNENCRYPTED};
-use operator_core::group_member::pods::NODE_AGENT_UNAVAILABLE;
-use operator_core::group_member::selector::SELECTOR_MATCHES_NO_POD;
+use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_RECONCILING};
+use operator_core::group_member::coverage::{CONDITION_TRAFFIC_UNENCRYPTED, REASON_NO_PERMIT_RULE};
+use operator_core::group_member::pods::REASON_NODE_AGENT_UNAVAILABLE;
+use operator_core::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 use operator_core::group_member::status::{
-    INJECTION_ALLOWED, POLICY_IN_SYNC, REGISTERED, VERSION_CURRENT,
+    CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
+    CONDITION_VERSION_CURRENT,
 };
 use operator_core::key_server::status::{
-    KEY_SERVER_MISMATCH, KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY,
+    CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
+    CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH,
 };
-use operator_core::migration::MIGRATING;
+use operator_core::migration::REASON_MIGRATING;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::finding::{Finding, Recorder, Severity};
+use super::finding::{Finding, FindingRecorder, Severity};
 use super::resource::Resource;
 
 /// Condition types for which `True` is healthy. For all other types except `Reconciling`, `True`
 /// indicates a problem.
-const POSITIVE_TYPES: &[&str] = &[
-    READY,
-    KEY_SERVERS_AVAILABLE,
-    POLICY_ACCEPTED,
-    SIGNING_KEY_READY,
-    KEYS_CURRENT,
+const POSITIVE_POLARITY_CONDITIONS: &[&str] = &[
+    CONDITION_READY,
+    CONDITION_KEY_SERVERS_AVAILABLE,
+    CONDITION_POLICY_ACCEPTED,
+    CONDITION_SIGNING_KEY_READY,
+    CONDITION_KEYS_CURRENT,
     ACCEPTED,
-    INJECTION_ALLOWED,
-    REGISTERED,
-    POLICY_IN_SYNC,
-    VERSION_CURRENT,
-    MIGRATED,
+    CONDITION_INJECTION_ALLOWED,
+    CONDITION_REGISTERED,
+    CONDITION_POLICY_IN_SYNC,
+    CONDITION_VERSION_CURRENT,
+    CONDITION_MIGRATED,
 ];
 /// Condition types that are reported as errors when unhealthy, rather than as warnings.
-const ERROR_TYPES: &[&str] = &[
-    KEYS_CURRENT,
-    KEY_SERVERS_AVAILABLE,
-    POLICY_ACCEPTED,
+const ERROR_CONDITION_TYPES: &[&str] = &[
+    CONDITION_KEYS_CURRENT,
+    CONDITION_KEY_SERVERS_AVAILABLE,
+    CONDITION_POLICY_ACCEPTED,
     ACCEPTED,
-    TRAFFIC_UNENCRYPTED,
+    CONDITION_TRAFFIC_UNENCRYPTED,
 ];
 /// Condition reasons that are reported as errors, regardless of the condition type.
-const ERROR_REASONS: &[&str] = &[KEY_SERVER_MISMATCH, NODE_AGENT_UNAVAILABLE];
+const ERROR_REASONS: &[&str] = &[REASON_KEY_SERVER_MISMATCH, REASON_NODE_AGENT_UNAVAILABLE];
 
 /// Pairs of condition reason and runbook name. These reasons cause a warning even if the condition
 /// is healthy.
@@ -57,23 +59,23 @@ const AT_RISK_REASONS: &[(&str, &str)] = &[
 /// object's Events.
 const REMEDIES: &[(&str, &str)] = &[
     (
-        MIGRATING,
+        REASON_MIGRATING,
         "`kubectl getvpn migration` shows what each step waits for",
     ),
     (
-        KEY_SERVER_MISMATCH,
+        REASON_KEY_SERVER_MISMATCH,
         "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, so that it rejoins with an empty volume; see docs/how-to/runbooks/quorum-at-risk.md",
     ),
     (
-        NODE_AGENT_UNAVAILABLE,
+        REASON_NODE_AGENT_UNAVAILABLE,
         "`kubectl get pods -A -o wide -l getvpn.dev/role=node-agent` shows the agents; start the agent on that node, or move the pods to another node",
     ),
     (
-        NO_PERMIT_RULE,
+        REASON_NO_PERMIT_RULE,
         "`kubectl edit securityassociation`: a Permit rule must have the network of these pods as `source` or `destination`; then `kubectl getvpn connectivity-test` shows that they are encrypted",
     ),
     (
-        SELECTOR_MATCHES_NO_POD,
+        REASON_SELECTOR_MATCHES_NO_POD,
         "`kubectl get pods --show-labels` shows the pods' labels; correct `spec.podSelector.matchLabels`, or delete the GroupMember if it is no longer needed",
     ),
 ];
@@ -102,13 +104,15 @@ pub(super) fn check(resource: &Resource, findings: &mut Vec<Finding>) {
     let (kind, name) = (resource.kind(), resource.name());
     match resource.conditions() {
         Ok(conditions) => check_conditions(kind, name, conditions, findings),
-        Err(error) => Recorder::new(kind, name, findings).parse_failure("the resource", error),
+        Err(error) => {
+            FindingRecorder::new(kind, name, findings).add_parse_failure("the resource", error)
+        }
     }
 }
 
 /// Checks the status conditions of a group's GroupMembers. `row` is the group's JSON output.
 pub(super) fn check_group_members(group: &str, row: &Value, findings: &mut Vec<Finding>) {
-    let mut recorder = Recorder::new("GetVpnGroup", group, findings);
+    let mut recorder = FindingRecorder::new("GetVpnGroup", group, findings);
     match GroupRow::deserialize(row) {
         Ok(GroupRow::Listed { group_members }) => {
             for member in group_members {
@@ -123,56 +127,61 @@ pub(super) fn check_group_members(group: &str, row: &Value, findings: &mut Vec<F
             let message =
                 format!("cannot list the GroupMembers, so they were not checked: {error}");
             let remedy = "run the command with permission to `list` groupmembers";
-            recorder.warning("GroupMembersUnread", &message, remedy);
+            recorder.add_warning("GroupMembersUnread", &message, remedy);
         }
-        Err(error) => recorder.parse_failure("the list of GroupMembers", &error),
+        Err(error) => recorder.add_parse_failure("the list of GroupMembers", &error),
     }
 }
 
 fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: &mut Vec<Finding>) {
-    let mut recorder = Recorder::new(kind, name, findings);
+    let mut recorder = FindingRecorder::new(kind, name, findings);
     if conditions.is_empty() {
         let message = "the operator has not reconciled this resource yet";
         let remedy = "check that the operator is running and watches this namespace: `kubectl get pods -A -l app.kubernetes.io/component=operator`";
-        return recorder.warning("NotObserved", message, remedy);
+        return recorder.add_warning("NotObserved", message, remedy);
     }
     for condition in conditions {
         let (type_, status) = (condition.type_.as_str(), condition.status.as_str());
         let (reason, message) = (condition.reason.as_str(), &condition.message);
-        let is_positive = POSITIVE_TYPES.contains(&type_);
+        let is_positive = POSITIVE_POLARITY_CONDITIONS.contains(&type_);
         // Skip the `Ready` condition only if a more specific condition has the same reason.
-        let is_duplicate = type_ == READY
+        let is_duplicate = type_ == CONDITION_READY
             && conditions.iter().any(|other| {
-                other.type_ != READY && other.type_ != RECONCILING && other.reason == reason
+                other.type_ != CONDITION_READY
+                    && other.type_ != CONDITION_RECONCILING
+                    && other.reason == reason
             });
         let is_problem = if is_positive {
             status == "False" && !is_duplicate
         } else {
-            status == "True" && type_ != RECONCILING
+            status == "True" && type_ != CONDITION_RECONCILING
         };
         if is_positive
             && status == "True"
             && let Some(runbook) = lookup(AT_RISK_REASONS, reason)
         {
             let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
-            recorder.warning(reason, message, &remedy);
+            recorder.add_warning(reason, message, &remedy);
         }
         if is_problem {
-            let severity = if ERROR_TYPES.contains(&type_) || ERROR_REASONS.contains(&reason) {
-                Severity::Error
-            } else {
-                Severity::Warning
-            };
+            let severity =
+                if ERROR_CONDITION_TYPES.contains(&type_) || ERROR_REASONS.contains(&reason) {
+                    Severity::Error
+                } else {
+                    Severity::Warning
+                };
             let message = format!("{type_} is {status}: {message}");
             let remedy =
                 lookup(REMEDIES, reason).map_or_else(|| default_remedy(kind, name), str::to_owned);
             recorder.add(severity, reason, &message, &remedy);
         }
     }
-    let ready = conditions.iter().find(|condition| condition.type_ == READY);
+    let ready = conditions
+        .iter()
+        .find(|condition| condition.type_ == CONDITION_READY);
     if kind == "GetVpnGroup" && ready.is_none_or(|ready| ready.status == "Unknown") {
         let remedy = "wait, or check the key servers with `kubectl getvpn keyservers`";
-        recorder.warning("NotReadyYet", "the Ready condition is Unknown", remedy);
+        recorder.add_warning("NotReadyYet", "the Ready condition is Unknown", remedy);
     }
 }
 

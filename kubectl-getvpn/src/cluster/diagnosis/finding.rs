@@ -24,12 +24,12 @@ pub struct Finding {
 }
 
 /// A helper that records the problems found in one Kubernetes object.
-pub(super) struct Recorder<'a> {
+pub(super) struct FindingRecorder<'a> {
     object: String,
     findings: &'a mut Vec<Finding>,
 }
 
-impl<'a> Recorder<'a> {
+impl<'a> FindingRecorder<'a> {
     pub(super) fn new(kind: &str, name: &str, findings: &'a mut Vec<Finding>) -> Self {
         Self {
             object: format!("{kind}/{name}"),
@@ -47,19 +47,19 @@ impl<'a> Recorder<'a> {
         });
     }
 
-    pub(super) fn error(&mut self, reason: &str, message: &str, remedy: &str) {
+    pub(super) fn add_error(&mut self, reason: &str, message: &str, remedy: &str) {
         self.add(Severity::Error, reason, message, remedy);
     }
 
-    pub(super) fn warning(&mut self, reason: &str, message: &str, remedy: &str) {
+    pub(super) fn add_warning(&mut self, reason: &str, message: &str, remedy: &str) {
         self.add(Severity::Warning, reason, message, remedy);
     }
 
     /// Records that checks were skipped because `input` could not be parsed.
-    pub(super) fn parse_failure(&mut self, input: &str, error: &serde_json::Error) {
+    pub(super) fn add_parse_failure(&mut self, input: &str, error: &serde_json::Error) {
         let message =
             format!("cannot parse {input}, so the checks that need it were skipped: {error}");
         let remedy = "use the same release of this plugin as of the operator and the members; see `kubectl getvpn version`";
-        self.warning("ParseFailed", &message, remedy);
+        self.add_warning("ParseFailed", &message, remedy);
     }
 }

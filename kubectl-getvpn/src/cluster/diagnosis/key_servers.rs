@@ -4,13 +4,13 @@ use crds::admin::status::ServerRole;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::finding::{Finding, Recorder};
+use super::finding::{Finding, FindingRecorder};
 
 /// The key server status fields that the diagnosis needs. Parsed from the output of
 /// [`crate::cluster::resources::fetch_key_server_rows`].
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Row {
+enum KeyServerRow {
     Failed {
         group: String,
         /// Name of the key server pod; `None` if the failure affects all of the group's key
@@ -28,34 +28,34 @@ enum Row {
 }
 
 pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
-    match Row::deserialize(row) {
+    match KeyServerRow::deserialize(row) {
         // Ignore permission errors, because they say nothing about the group's health.
-        Ok(Row::Failed {
+        Ok(KeyServerRow::Failed {
             forbidden: true, ..
         }) => {}
-        Ok(Row::Failed {
+        Ok(KeyServerRow::Failed {
             group, name, error, ..
         }) => {
             let (kind, name) = name.map_or(("GetVpnGroup", group), |pod| ("Pod", pod));
             let remedy = "check the key servers' logs with `kubectl getvpn logs GROUP`";
-            Recorder::new(kind, &name, findings).error("NoAnswer", &error, remedy);
+            FindingRecorder::new(kind, &name, findings).add_error("NoAnswer", &error, remedy);
         }
-        Ok(Row::Responded {
+        Ok(KeyServerRow::Responded {
             name,
             role,
             reachable,
         }) => {
-            let mut recorder = Recorder::new("Pod", &name, findings);
+            let mut recorder = FindingRecorder::new("Pod", &name, findings);
             if role == ServerRole::NoQuorum {
                 let message = "the key server cannot reach a quorum, so it creates no keys";
-                recorder.error(
+                recorder.add_error(
                     "NoQuorum",
                     message,
                     "see docs/how-to/runbooks/no-primary.md",
                 );
             } else if reachable == Some(false) {
                 let remedy = "check that TCP 9443 is allowed between key servers; see docs/how-to/runbooks/quorum-at-risk.md";
-                recorder.warning(
+                recorder.add_warning(
                     "NotReached",
                     "the primary cannot reach this key server",
                     remedy,
@@ -64,7 +64,8 @@ pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
         }
         Err(error) => {
             let name = row["name"].as_str().unwrap_or_default();
-            Recorder::new("Pod", name, findings).parse_failure("the key server's status", &error);
+            FindingRecorder::new("Pod", name, findings)
+                .add_parse_failure("the key server's status", &error);
         }
     }
 }

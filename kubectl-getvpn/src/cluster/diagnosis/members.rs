@@ -3,7 +3,7 @@
 use crds::member_report::Report;
 use serde::Deserialize;
 
-use super::finding::{Finding, Recorder};
+use super::finding::{Finding, FindingRecorder};
 use super::snapshot::Snapshot;
 use crate::cluster::table::array_items;
 
@@ -37,7 +37,7 @@ const DROP_REMEDIES: &[(&str, &str)] = &[
 
 /// How long a sender is still reported after its last unencrypted packet. By then it has stopped
 /// sending or started encrypting.
-const RECENT_SECONDS: u64 = 600;
+const RECENT_SENDER_WINDOW_SECONDS: u64 = 600;
 
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
 pub(super) fn check<'a>(
@@ -49,11 +49,11 @@ pub(super) fn check<'a>(
         let remedy = format!(
             "check `kubectl getvpn logs {pod}`; the query needs permission to `create` pods/exec"
         );
-        Recorder::new("Pod", pod, findings).warning("SidecarSilent", &message, &remedy);
+        FindingRecorder::new("Pod", pod, findings).add_warning("SidecarSilent", &message, &remedy);
     }
     let mut reports = Vec::new();
     for (pod, json) in &snapshot.members {
-        let mut recorder = Recorder::new("Pod", pod, findings);
+        let mut recorder = FindingRecorder::new("Pod", pod, findings);
         match Report::deserialize(json) {
             Ok(report) => {
                 // Look for `lastOffenders` in the raw JSON, because `Report` parses a missing list
@@ -65,17 +65,17 @@ pub(super) fn check<'a>(
                 check_unencrypted_drops(&report, lists_senders, &mut recorder);
                 reports.push((pod.as_str(), report));
             }
-            Err(error) => recorder.parse_failure("the member's report", &error),
+            Err(error) => recorder.add_parse_failure("the member's report", &error),
         }
     }
     reports
 }
 
-fn check_report(report: &Report, recorder: &mut Recorder<'_>) {
+fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
     let firewall = &report.guard;
     if !firewall.installed {
         let message = "the member's firewall rules are not installed";
-        recorder.error(
+        recorder.add_error(
             "NoGuard",
             message,
             "save the member's log, then restart the pod",
@@ -91,13 +91,13 @@ fn check_report(report: &Report, recorder: &mut Recorder<'_>) {
             group.group_id
         );
         let remedy = "see docs/how-to/runbooks/members-unregistered.md";
-        recorder.error("NotRegistered", &message, remedy);
+        recorder.add_error("NotRegistered", &message, remedy);
     }
     for (reason, remedy) in DROP_REMEDIES {
         if let Some(count @ 1..) = report.drops.get(*reason) {
             let message =
                 format!("{count} packets were dropped as `{reason}` since the member started");
-            recorder.warning(reason, &message, remedy);
+            recorder.add_warning(reason, &message, remedy);
         }
     }
     if let Some(count @ 1..) = firewall.unmatched.get("unmatched_outbound") {
@@ -111,11 +111,15 @@ fn check_report(report: &Report, recorder: &mut Recorder<'_>) {
             Vec::from_iter(examples).join(", ")
         );
         let remedy = "if NAT is applied before the member, permit the translated addresses; if these packets may stay unencrypted, add a Deny rule";
-        recorder.warning("UnmatchedSource", &message, remedy);
+        recorder.add_warning("UnmatchedSource", &message, remedy);
     }
 }
 
-fn check_unencrypted_drops(report: &Report, lists_senders: bool, recorder: &mut Recorder<'_>) {
+fn check_unencrypted_drops(
+    report: &Report,
+    lists_senders: bool,
+    recorder: &mut FindingRecorder<'_>,
+) {
     for (rule, &count) in &report.guard.drops {
         if !rule.starts_with("clear_") || count == 0 {
             continue;
@@ -124,23 +128,25 @@ fn check_unencrypted_drops(report: &Report, lists_senders: bool, recorder: &mut 
             format!("the firewall dropped {count} unencrypted packets of protected flows");
         // Name the senders only for inbound drops, because the member records no others.
         if rule == "clear_inbound" && lists_senders {
-            let senders = recent_senders(report);
+            let senders = describe_recent_plaintext_senders(report);
             if senders.is_empty() {
                 continue;
             }
             message = format!("{message}, most recently from {}", senders.join(", "));
         }
-        recorder.warning(rule, &message, "see docs/how-to/runbooks/clear-traffic.md");
+        recorder.add_warning(rule, &message, "see docs/how-to/runbooks/clear-traffic.md");
     }
 }
 
 /// Formats the sources that sent unencrypted packets in the last [`RECENT_SENDER_WINDOW_SECONDS`].
-fn recent_senders(report: &Report) -> Vec<String> {
+fn describe_recent_plaintext_senders(report: &Report) -> Vec<String> {
     report
         .groups
         .iter()
         .flat_map(|group| &group.last_offenders)
-        .filter(|sender| sender.reason == "clear" && sender.last_seen_seconds <= RECENT_SECONDS)
+        .filter(|sender| {
+            sender.reason == "clear" && sender.last_seen_seconds <= RECENT_SENDER_WINDOW_SECONDS
+        })
         .map(|sender| {
             let (address, age) = (&sender.source, sender.last_seen_seconds);
             match &sender.source_name {

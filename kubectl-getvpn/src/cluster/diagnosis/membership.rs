@@ -6,10 +6,10 @@ use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
 use operator_core::group_member::pods::{is_orphaned, uninjected_pod_names};
 use operator_core::labels;
-use operator_core::protection::DEFAULT_MEMBER;
+use operator_core::protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::selection::SelectorIndex;
 
-use super::finding::{Finding, Recorder};
+use super::finding::{Finding, FindingRecorder};
 use super::snapshot::Snapshot;
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
@@ -25,10 +25,10 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
         return;
     };
     let selectors = SelectorIndex::new(&members);
-    if snapshot.has_protect_label && selectors.get(DEFAULT_MEMBER).is_none() {
+    if snapshot.has_protect_label && selectors.get(DEFAULT_GROUP_MEMBER_NAME).is_none() {
         let message = "the namespace is labelled for protection but this GroupMember is missing, so new pods are rejected";
         let remedy = "`kubectl get events --field-selector reason=NotProtected` names the missing prerequisite";
-        Recorder::new("GroupMember", DEFAULT_MEMBER, findings).error(
+        FindingRecorder::new("GroupMember", DEFAULT_GROUP_MEMBER_NAME, findings).add_error(
             "NotProtected",
             message,
             remedy,
@@ -51,10 +51,14 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
             );
             let remedy = format!(
                 "restart them (`kubectl rollout restart`) when the operator runs and the namespace has the label `{}={}`",
-                labels::INJECTION,
-                labels::ENABLED
+                labels::NAMESPACE_INJECTION_LABEL,
+                labels::INJECTION_ENABLED
             );
-            Recorder::new("GroupMember", &name, findings).error("NoSidecar", &message, &remedy);
+            FindingRecorder::new("GroupMember", &name, findings).add_error(
+                "NoSidecar",
+                &message,
+                &remedy,
+            );
         }
     }
 }
@@ -78,7 +82,11 @@ fn check_orphans(snapshot: &Snapshot, members: &SelectorIndex<'_>, findings: &mu
             pods.join(", ")
         );
         let remedy = "create a GroupMember of any name that selects them, or they lose access to Services whose pods change. To remove them from the group instead, restart them (`kubectl rollout restart`) or, with `placement: Node`, label them `getvpn.dev/inject=disabled`; their traffic is then unencrypted. Afterwards run `kubectl getvpn rekey GROUP --replace`";
-        Recorder::new("GroupMember", &member, findings).error("GroupMemberGone", &message, remedy);
+        FindingRecorder::new("GroupMember", &member, findings).add_error(
+            "GroupMemberGone",
+            &message,
+            remedy,
+        );
     }
 }
 

@@ -7,13 +7,13 @@ use crds::member_report::{GroupReport, Report};
 use crds::v1alpha1::{GetVpnGroup, RekeyTransport};
 use kube::ResourceExt;
 
-use super::finding::{Finding, Recorder};
+use super::finding::{Finding, FindingRecorder};
 
 /// Maximum difference between the arrival times of one rekey at two members.
-const MAX_SPREAD_SECONDS: f64 = 60.0;
+const MAX_REKEY_ARRIVAL_SKEW_SECONDS: f64 = 60.0;
 /// Threshold for reporting a member: it has registered this many times without accepting a single
 /// rekey. Fewer times could be a coincidence.
-const REGISTRATION_THRESHOLD: u64 = 3;
+const REGISTRATIONS_WITHOUT_REKEY_THRESHOLD: u64 = 3;
 
 pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &mut Vec<Finding>) {
     let rekey = &group.spec.rekey;
@@ -56,13 +56,13 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
         )
     };
     for pod in &unreached {
-        Recorder::new("Pod", pod, findings).warning("NoMulticast", &message, &remedy);
+        FindingRecorder::new("Pod", pod, findings).add_warning("NoMulticast", &message, &remedy);
     }
     if is_majority {
         let (unreached, total) = (unreached.len(), members.len());
         let message = format!("multicast rekeys do not reach {unreached} of {total} members");
         let remedy = "set `rekey.transport: Unicast`";
-        Recorder::new("GetVpnGroup", &group.name_any(), findings).warning(
+        FindingRecorder::new("GetVpnGroup", &group.name_any(), findings).add_warning(
             "FewHearMulticast",
             &message,
             remedy,
@@ -74,11 +74,13 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
 /// any rekey. `latest_rekey_age` is in seconds.
 fn misses_rekeys(member: &GroupReport, latest_rekey_age: Option<f64>) -> bool {
     let missed_latest = latest_rekey_age.is_some_and(|latest| {
-        let is_older = |age: f64| age > latest + MAX_SPREAD_SECONDS;
+        let is_older = |age: f64| age > latest + MAX_REKEY_ARRIVAL_SKEW_SECONDS;
         member.registered_seconds.is_some_and(is_older)
             && member.last_rekey_seconds.is_none_or(is_older)
     });
-    missed_latest || (member.registrations >= REGISTRATION_THRESHOLD && member.rekeys_accepted == 0)
+    missed_latest
+        || (member.registrations >= REGISTRATIONS_WITHOUT_REKEY_THRESHOLD
+            && member.rekeys_accepted == 0)
 }
 
 #[cfg(test)]

@@ -10,18 +10,18 @@ use super::finding::{Finding, Severity};
 /// Tolerated clock skew between this machine and the cluster.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 /// The flag and the environment variable that restrict an operator to some namespaces.
-const WATCH_OPTION: (&str, &str) = ("--watch-namespace", "GETVPN_WATCH_NAMESPACES");
+const WATCH_NAMESPACE_FLAG_AND_ENV: (&str, &str) = ("--watch-namespace", "GETVPN_WATCH_NAMESPACES");
 
 /// The operator's pods and leader election Leases, as far as RBAC lets the user see them.
 #[derive(Clone, Debug, Default)]
-pub struct Operators {
+pub struct OperatorObjects {
     /// Operator pods; `None` if the user lacks permission to list them.
     pub pods: Option<Vec<Pod>>,
     /// Leader election Leases; `None` if the user lacks permission to list them.
     pub leases: Option<Vec<Lease>>,
 }
 
-impl Operators {
+impl OperatorObjects {
     /// Returns a finding if no operator manages `namespace`. `now` is the Unix time in seconds.
     /// Pods and Leases that cannot be listed are assumed to be healthy.
     pub fn check(&self, namespace: &str, now: i64) -> Option<Finding> {
@@ -94,7 +94,7 @@ fn is_held(lease: &Lease, now: i64) -> bool {
 
 /// Returns the namespaces that an operator watches. An empty list means all namespaces.
 fn watched_namespaces(pod: &Pod) -> Vec<&str> {
-    let (flag, variable) = WATCH_OPTION;
+    let (flag, variable) = WATCH_NAMESPACE_FLAG_AND_ENV;
     let mut values = Vec::new();
     for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
         let mut arguments = container.args.iter().flatten();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     fn reason(pods: Option<Vec<Pod>>, leases: Option<Vec<Lease>>) -> Option<String> {
-        let finding = Operators { pods, leases }.check("shop", NOW);
+        let finding = OperatorObjects { pods, leases }.check("shop", NOW);
         finding.map(|finding| finding.reason)
     }
 

@@ -12,11 +12,11 @@ use serde_json::Value;
 pub struct Resource {
     json: Value,
     #[serde(skip)]
-    parsed: serde_json::Result<Parsed>,
+    parsed: serde_json::Result<ParsedResource>,
 }
 
 #[derive(Debug)]
-enum Parsed {
+enum ParsedResource {
     Group(Box<GetVpnGroup>),
     Association(Box<SecurityAssociation>),
     Member(Box<GroupMember>),
@@ -27,9 +27,11 @@ impl Resource {
     /// diagnosis can report it.
     pub fn parse(json: Value) -> Self {
         let parsed = match json["kind"].as_str().unwrap_or_default() {
-            "GetVpnGroup" => Deserialize::deserialize(&json).map(Parsed::Group),
-            "SecurityAssociation" => Deserialize::deserialize(&json).map(Parsed::Association),
-            "GroupMember" => Deserialize::deserialize(&json).map(Parsed::Member),
+            "GetVpnGroup" => Deserialize::deserialize(&json).map(ParsedResource::Group),
+            "SecurityAssociation" => {
+                Deserialize::deserialize(&json).map(ParsedResource::Association)
+            }
+            "GroupMember" => Deserialize::deserialize(&json).map(ParsedResource::Member),
             kind => Err(Error::custom(format!("unknown kind `{kind}`"))),
         };
         Self { json, parsed }
@@ -52,7 +54,7 @@ impl Resource {
     /// Returns the resource if it is a valid GetVpnGroup.
     pub fn as_group(&self) -> Option<&GetVpnGroup> {
         match &self.parsed {
-            Ok(Parsed::Group(group)) => Some(group),
+            Ok(ParsedResource::Group(group)) => Some(group),
             _ => None,
         }
     }
@@ -60,7 +62,7 @@ impl Resource {
     /// Returns the resource if it is a valid GroupMember.
     pub fn as_member(&self) -> Option<&GroupMember> {
         match &self.parsed {
-            Ok(Parsed::Member(member)) => Some(member),
+            Ok(ParsedResource::Member(member)) => Some(member),
             _ => None,
         }
     }
@@ -68,9 +70,11 @@ impl Resource {
     /// Returns the status conditions, or the parse error of an invalid resource.
     pub fn conditions(&self) -> Result<&[Condition], &serde_json::Error> {
         let conditions = match self.parsed.as_ref()? {
-            Parsed::Group(group) => group.status.as_ref().map(|status| &status.conditions),
-            Parsed::Association(sa) => sa.status.as_ref().map(|status| &status.conditions),
-            Parsed::Member(member) => member.status.as_ref().map(|status| &status.conditions),
+            ParsedResource::Group(group) => group.status.as_ref().map(|status| &status.conditions),
+            ParsedResource::Association(sa) => sa.status.as_ref().map(|status| &status.conditions),
+            ParsedResource::Member(member) => {
+                member.status.as_ref().map(|status| &status.conditions)
+            }
         };
         Ok(conditions.map(Vec::as_slice).unwrap_or_default())
     }

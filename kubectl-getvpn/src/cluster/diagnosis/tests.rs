@@ -1,4 +1,4 @@
-use operator_core::group_member::coverage::NO_PERMIT_RULE;
+use operator_core::group_member::coverage::REASON_NO_PERMIT_RULE;
 use serde_json::json;
 
 use super::test_support::{parse, report, resource};
@@ -68,8 +68,8 @@ fn reasons_unique_to_ready_and_at_risk_conditions_are_reported() {
 #[test]
 fn pods_without_a_permit_rule_are_an_error_in_diagnose_and_status() {
     let conditions = json!([
-        {"type": "Ready", "status": "False", "reason": NO_PERMIT_RULE, "message": "`web-0` (10.244.1.7)"},
-        {"type": "TrafficInClear", "status": "True", "reason": NO_PERMIT_RULE, "message": "`web-0` (10.244.1.7)"},
+        {"type": "Ready", "status": "False", "reason": REASON_NO_PERMIT_RULE, "message": "`web-0` (10.244.1.7)"},
+        {"type": "TrafficInClear", "status": "True", "reason": REASON_NO_PERMIT_RULE, "message": "`web-0` (10.244.1.7)"},
     ]);
     let member = resource(
         json!({"kind": "GroupMember", "metadata": {"name": "web"}, "status": {"conditions": conditions}}),
@@ -111,9 +111,9 @@ fn a_key_server_with_another_signing_key_is_the_first_finding_whatever_else_is_w
                 ]}}),
             ),
             group(&json!([
-                {"type": "Ready", "status": "False", "reason": KEY_SERVER_MISMATCH, "message": mismatch},
+                {"type": "Ready", "status": "False", "reason": REASON_KEY_SERVER_MISMATCH, "message": mismatch},
                 {"type": "KeyServersAvailable", "status": "False", "reason": "A", "message": "few"},
-                {"type": "SigningKeyReady", "status": "False", "reason": KEY_SERVER_MISMATCH, "message": mismatch},
+                {"type": "SigningKeyReady", "status": "False", "reason": REASON_KEY_SERVER_MISMATCH, "message": mismatch},
             ])),
         ],
         key_servers: vec![json!({"name": "wan-ks-0", "role": "NoQuorum"})],
@@ -121,7 +121,7 @@ fn a_key_server_with_another_signing_key_is_the_first_finding_whatever_else_is_w
     };
     let findings = diagnose(&snapshot);
     assert!(findings.len() > 1, "{findings:?}");
-    assert_eq!(findings[0].reason, KEY_SERVER_MISMATCH);
+    assert_eq!(findings[0].reason, REASON_KEY_SERVER_MISMATCH);
     assert_eq!(findings[0].severity, Severity::Error);
     assert!(findings[0].message.contains(mismatch), "{findings:?}");
 }

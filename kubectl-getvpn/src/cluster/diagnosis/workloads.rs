@@ -3,9 +3,9 @@
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
-use operator_core::group_member::selector::SELECTOR_MATCHES_NO_POD;
+use operator_core::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 
-use super::finding::{Finding, Recorder};
+use super::finding::{Finding, FindingRecorder};
 use super::resource::Resource;
 use super::snapshot::Snapshot;
 
@@ -18,13 +18,17 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
     for member in members.filter(|member| matches_template(snapshot, member)) {
         let object = format!("GroupMember/{}", member.name_any());
         findings.retain(|finding| {
-            finding.object != object || finding.reason != SELECTOR_MATCHES_NO_POD
+            finding.object != object || finding.reason != REASON_SELECTOR_MATCHES_NO_POD
         });
     }
     for (name, error) in &snapshot.create_failures {
         let message = format!("the API server rejects the key server pods: {error}");
         let remedy = "raise the namespace's quota or fix the cause in the message; the pods are then created automatically";
-        Recorder::new("StatefulSet", name, findings).error("FailedCreate", &message, remedy);
+        FindingRecorder::new("StatefulSet", name, findings).add_error(
+            "FailedCreate",
+            &message,
+            remedy,
+        );
     }
 }
 
@@ -60,7 +64,7 @@ mod tests {
             "metadata": {"name": "web"},
             "spec": {"podSelector": {"matchLabels": {"app": "web"}}},
             "status": {"conditions": [{
-                "type": "NoMatchingPods", "status": "True", "reason": SELECTOR_MATCHES_NO_POD, "message": "no pod",
+                "type": "NoMatchingPods", "status": "True", "reason": REASON_SELECTOR_MATCHES_NO_POD, "message": "no pod",
             }]},
         });
         let check_with = |labels: &[(&str, &str)]| {

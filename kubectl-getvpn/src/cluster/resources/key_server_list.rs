@@ -35,15 +35,18 @@ pub const KEY_SERVER_COLUMNS: &[Column] = &[
 /// status that the primary reports.
 ///
 /// Fails only if [`list_groups`] fails. Unreachable key servers get rows with the error.
-pub async fn key_server_rows(
+pub async fn fetch_key_server_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    Ok(key_server_rows_for(connection, list_groups(connection, name).await?).await)
+    Ok(fetch_key_server_rows_for_groups(connection, list_groups(connection, name).await?).await)
 }
 
 /// Returns one table row per key server of the given groups. See [`fetch_key_server_rows`].
-pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGroup>) -> Vec<Value> {
+pub async fn fetch_key_server_rows_for_groups(
+    connection: &Connection,
+    groups: Vec<GetVpnGroup>,
+) -> Vec<Value> {
     let mut rows = Vec::new();
     for group in groups {
         if group.spec.external_key_servers.is_some() {
@@ -63,7 +66,7 @@ pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGrou
                 continue;
             }
         };
-        let statuses = servers.statuses().await;
+        let statuses = servers.fetch_statuses().await;
         let seen: Vec<_> = statuses
             .iter()
             .filter_map(|(_, status)| status.as_ref().ok())
@@ -93,7 +96,7 @@ fn build_row(
 ) -> Value {
     let (group_name, namespace) = (group.name_any(), group.namespace().unwrap_or_default());
     let host = host_group_name(group);
-    let identity = crds::pod::key_server_identity(&names::key_servers(&host), &namespace);
+    let identity = crds::pod::key_server_identity(&names::key_server_set_name(&host), &namespace);
     let mut row = json!({
         "group": group_name,
         "namespace": namespace,
@@ -137,7 +140,7 @@ fn build_row(
 
 /// Returns the address at which members register with a key server, which is its pod IP.
 fn registration_address(group: &GetVpnGroup, host: &str, pod: &str) -> Option<String> {
-    let ordinal = names::ordinal(host, pod)?;
+    let ordinal = names::parse_pod_ordinal(host, pod)?;
     let servers = group.status.as_ref()?.key_servers.as_ref()?;
     let mut peers = servers.peers.iter();
     let entry = peers.find(|peer| usize::try_from(peer.ordinal.0) == Ok(ordinal))?;

@@ -9,19 +9,19 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
-use operator_core::labels::{KEY_SERVER, MEMBER, ROLE};
+use operator_core::labels::{ROLE_KEY_SERVER, ROLE_LABEL, ROLE_MEMBER};
 use operator_core::lists::sorted_unique;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Session;
-use super::logs::tail_params;
+use super::logs::log_tail_params;
 use crate::cluster::diagnosis::{Finding, Resource, Snapshot, diagnose};
 use crate::cluster::error::{ClusterError, describe_api_error};
 use crate::cluster::system_dump::{OPERATOR_SELECTOR, SystemDump, getvpn_container};
 use crate::cluster::table::{Column, render};
 use crate::cluster::{addresses, diagnosis_context, member, resources};
-use crate::command::{CommandError, check_exit_code};
+use crate::command::{CommandError, exit_code_for_checks};
 use crate::private_file;
 
 const FINDING_COLUMNS: &[Column] = &[
@@ -32,7 +32,7 @@ const FINDING_COLUMNS: &[Column] = &[
     Column::new("REMEDY", "/remedy"),
 ];
 /// Number of log lines per pod in a support bundle.
-const LOG_LINES: i64 = 2000;
+const SUPPORT_BUNDLE_LOG_LINES: i64 = 2000;
 
 /// Diagnostic snapshots, keyed by namespace.
 type SnapshotsByNamespace = BTreeMap<String, Snapshot>;
@@ -73,7 +73,7 @@ impl Session {
                 render(self.output, &finding_rows(&findings), FINDING_COLUMNS)
             );
         }
-        Ok(check_exit_code(findings.is_empty()))
+        Ok(exit_code_for_checks(findings.is_empty()))
     }
 
     /// Collects diagnostic snapshots of the selected namespaces and of related namespaces. Two
@@ -116,12 +116,12 @@ impl Session {
             let snapshot = snapshots.entry(object.namespace().to_owned());
             snapshot.or_default().resources.push(object);
         }
-        for row in resources::key_server_rows_for(connection, groups).await {
+        for row in resources::fetch_key_server_rows_for_groups(connection, groups).await {
             skipped_groups += usize::from(row["forbidden"] == true);
             let snapshot = snapshots.entry(namespace(&row["namespace"]));
             snapshot.or_default().key_servers.push(row);
         }
-        let selector = format!("{ROLE} in ({KEY_SERVER}, {MEMBER})");
+        let selector = format!("{ROLE_LABEL} in ({ROLE_KEY_SERVER}, {ROLE_MEMBER})");
         for pod in connection.list::<Pod>(Some(&selector), "list pods").await? {
             let (name, pod_namespace) = (pod.name_any(), pod.namespace().unwrap_or_default());
             let snapshot = snapshots.entry(pod_namespace.clone()).or_default();
@@ -146,7 +146,7 @@ impl Session {
                 "note: {skipped_members} members were not queried: this requires permission to `create` pods/exec"
             );
         }
-        if let Some(note) = diagnosis_context::collect(connection, &mut snapshots).await? {
+        if let Some(note) = diagnosis_context::extend_snapshots(connection, &mut snapshots).await? {
             runtime::print_error!("note: {note}");
         }
         Ok(snapshots)
@@ -169,7 +169,7 @@ impl Session {
             let list = api
                 .list(&ListParams::default())
                 .await
-                .map_err(ClusterError::api("list resources"))?;
+                .map_err(ClusterError::wrap_api_error("list resources"))?;
             resources.extend(list.iter().map(|object| Resource::parse(json!(object))));
         }
         Ok(resources)
@@ -195,7 +195,7 @@ impl Session {
         Ok(to_json_values(&pods))
     }
 
-    pub(super) async fn system_dump(
+    pub(super) async fn write_support_bundle(
         &self,
         path: &Path,
         operator_namespace: Option<&str>,
@@ -210,12 +210,13 @@ impl Session {
                 "note: the support bundle will not include the operator: {error}. Specify its namespace with --operator-namespace, or ask someone who may read pods there"
             );
         }
-        let out = private_file::create(path).map_err(ClusterError::file("create", path))?;
-        let write_error = ClusterError::file("write", path);
+        let out =
+            private_file::create(path).map_err(ClusterError::wrap_io_error("create", path))?;
+        let write_error = ClusterError::wrap_io_error("write", path);
         let now = runtime::clock::since_epoch().as_secs();
         let mut dump = SystemDump::new(BufWriter::new(out), "getvpn-sysdump", now);
-        type Part = (&'static str, fn(&Snapshot) -> Vec<Value>);
-        let parts: [Part; 3] = [
+        type BundleSection = (&'static str, fn(&Snapshot) -> Vec<Value>);
+        let parts: [BundleSection; 3] = [
             ("resources", |facts| to_json_values(&facts.resources)),
             ("pods", |facts| to_json_values(&facts.pods)),
             ("key-servers", |facts| to_json_values(&facts.key_servers)),
@@ -237,7 +238,7 @@ impl Session {
         }
         let pods = facts.values().flat_map(|facts| to_json_values(&facts.pods));
         for pod in pods.chain(operator.into_iter().flatten()) {
-            let (name, text) = self.pod_log(&pod).await;
+            let (name, text) = self.fetch_pod_log(&pod).await;
             dump.add_text(&format!("logs/{name}.log"), &text)
                 .map_err(&write_error)?;
         }
@@ -257,10 +258,10 @@ impl Session {
 
     /// Returns the file name and log of a pod's getvpn container. If the log cannot be read,
     /// returns the error message in its place.
-    async fn pod_log(&self, pod: &Value) -> (String, String) {
+    async fn fetch_pod_log(&self, pod: &Value) -> (String, String) {
         let name = pod["metadata"]["name"].as_str().unwrap_or_default();
         let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
-        let parameters = tail_params(getvpn_container(pod), LOG_LINES);
+        let parameters = log_tail_params(getvpn_container(pod), SUPPORT_BUNDLE_LOG_LINES);
         let pods = self
             .connection
             .with_namespace(namespace)

@@ -17,7 +17,7 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the object names that can complete the current argument, or an empty list if the cluster
 /// cannot be queried.
-pub(crate) fn completion_names(candidates: &Candidates) -> Vec<String> {
+pub(crate) fn fetch_completion_names(candidates: &Candidates) -> Vec<String> {
     let Some(objects) = candidates.object_kind else {
         return Vec::new();
     };
@@ -55,12 +55,14 @@ async fn fetch_names(connection: &Connection, objects: ObjectKind) -> Vec<String
             list_names(connection.namespaced_api::<GroupMember>(), None).await
         }
         ObjectKind::Pods => {
-            let members = format!("{}={}", labels::ROLE, labels::MEMBER);
+            let members = format!("{}={}", labels::ROLE_LABEL, labels::ROLE_MEMBER);
             list_names(connection.namespaced_api::<Pod>(), Some(&members)).await
         }
         ObjectKind::GroupsAndPods => {
             let mut names = list_names(connection.namespaced_api::<GetVpnGroup>(), None).await;
-            names.extend(list_names(connection.namespaced_api::<Pod>(), Some(labels::ROLE)).await);
+            names.extend(
+                list_names(connection.namespaced_api::<Pod>(), Some(labels::ROLE_LABEL)).await,
+            );
             names
         }
         ObjectKind::Namespaces => {

@@ -11,18 +11,18 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::explain::Flow;
 use operator_core::labels;
-use operator_core::services::for_location;
+use operator_core::services::resolve_for_pod_location;
 use serde_json::json;
 
 use super::Session;
 use super::check::to_json_values;
 use crate::cluster::connectivity::{
-    Participant, Probe, all_passed, count_plaintext_packets, counter_delta, probe,
+    Participant, Probe, all_passed, compute_counter_delta, count_plaintext_packets, probe,
 };
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::{Column, render, render_structured};
 use crate::cluster::{addresses, member, protected_flows, resources};
-use crate::command::{CommandError, check_exit_code};
+use crate::command::{CommandError, exit_code_for_checks};
 
 /// Maximum number of Service ports probed from each namespace.
 const MAX_SERVICE_PORTS: usize = 32;
@@ -44,7 +44,7 @@ const COUNTER_COLUMNS: &[Column] = &[
 ];
 
 impl Session {
-    pub(super) async fn connectivity(
+    pub(super) async fn run_connectivity_test(
         &self,
         group: &str,
         max_members: u16,
@@ -52,7 +52,7 @@ impl Session {
         let connection = &self.connection;
         let object = resources::get_group(connection, group).await?;
         let policy = protected_flows::load_policy(connection, group).await?;
-        let all: Vec<Participant> = resources::member_pods(connection, &object)
+        let all: Vec<Participant> = resources::list_member_pods(connection, &object)
             .await?
             .into_iter()
             // Skip pods without a running member. A completed Job pod still reports an IP address.
@@ -71,7 +71,7 @@ impl Session {
             .collect();
         let members = select_round_robin(&all, max_members.into());
         if members.len() < 2 {
-            return Err(CommandError::usage(format!(
+            return Err(CommandError::usage_error(format!(
                 "group {group} has {} pods with a running sidecar in namespace {}; the test needs at least two",
                 members.len(),
                 connection.namespace
@@ -89,7 +89,7 @@ impl Session {
         }
         if pairs.iter().all(|(_, _, flow)| flow.is_none()) {
             let names: Vec<&str> = members.iter().map(|it| it.pod.as_str()).collect();
-            return Err(CommandError::usage(format!(
+            return Err(CommandError::usage_error(format!(
                 "group {group} encrypts no traffic between the pods {}, so there is nothing to test; `kubectl getvpn encrypt-status POD` shows the rules",
                 names.join(", ")
             )));
@@ -112,7 +112,7 @@ impl Session {
         let mut deltas = Vec::new();
         for (pod, before) in &before {
             let after = member::fetch_state(connection, pod).await?;
-            deltas.push(counter_delta(pod, before, &after));
+            deltas.push(compute_counter_delta(pod, before, &after));
         }
         let success = all_passed(&probes) && all_passed(&services);
         if self.output.is_structured() {
@@ -134,7 +134,7 @@ impl Session {
                 count_plaintext_packets(&probes)
             );
         }
-        Ok(check_exit_code(success))
+        Ok(exit_code_for_checks(success))
     }
 
     /// Probes the Services that are backed only by group members. Each Service port is probed once
@@ -148,7 +148,7 @@ impl Session {
         let (mut namespaces, mut services) = (Vec::new(), Vec::new());
         for namespace in BTreeSet::from_iter(clients.iter().map(|it| &it.namespace)) {
             let namespaced = self.connection.with_namespace(namespace);
-            let user_policies = format!("!{}", labels::GROUP);
+            let user_policies = format!("!{}", labels::GROUP_LABEL);
             let policies: Vec<NetworkPolicy> = namespaced
                 .list(Some(&user_policies), "list NetworkPolicies")
                 .await?;
@@ -176,7 +176,7 @@ impl Session {
                     })
                 };
                 let is_reachable = |address: &IpAddr| address.is_ipv4() == from.address.is_ipv4();
-                for service in for_location(&services, &from.location, &[]).services {
+                for service in resolve_for_pod_location(&services, &from.location, &[]).services {
                     for mut port in service.ports {
                         port.endpoints.retain(|it| is_reachable(&it.address));
                         if port.protocol == ServiceProtocol::Tcp

@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt;
 use operator_core::group_member::pods::{addresses, group_members_for_pod};
 use operator_core::selection::SelectorIndex;
-use operator_core::services::{PodLocation, cluster_addresses, for_location};
+use operator_core::services::{PodLocation, cluster_addresses, resolve_for_pod_location};
 use operator_core::sharing::GroupKey;
 use serde::Serialize;
 
 use super::Session;
 use crate::cli::PacketArgs;
-use crate::cluster::addresses::{find_pod_by_ip, full_name, list_services, pod_location};
+use crate::cluster::addresses::{find_pod_by_ip, list_services, namespaced_name, pod_location};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::render_structured;
@@ -140,7 +140,7 @@ async fn resolve_service(
             .find(|it| cluster_addresses(it).contains(&address)));
     }
     let (namespaced, text) = split_namespace(connection, text);
-    let Some(name) = object_reference::service(text) else {
+    let Some(name) = object_reference::parse_service(text) else {
         return Ok(None);
     };
     let found = object_reference::get_object(
@@ -161,8 +161,9 @@ async fn expand_to_endpoints(
     location: &PodLocation,
     original: PacketQuery,
 ) -> Result<Vec<(String, PacketQuery)>, ClusterError> {
-    let (name, (source_port, destination_port)) = (full_name(service), original.ports.unzip());
-    let all = for_location(&list_services(connection).await?, location, &[]).services;
+    let (name, (source_port, destination_port)) =
+        (namespaced_name(service), original.ports.unzip());
+    let all = resolve_for_pod_location(&list_services(connection).await?, location, &[]).services;
     let mut found = Vec::new();
     for port in all
         .iter()
@@ -216,6 +217,6 @@ async fn load_endpoint(
             groups.push((member.clone(), policy));
         }
     }
-    let name = pod.map_or_else(|| address.to_string(), full_name);
+    let name = pod.map_or_else(|| address.to_string(), namespaced_name);
     Ok(PacketEndpoint { name, groups })
 }

@@ -11,16 +11,16 @@ use serde_json::json;
 
 use super::Session;
 use crate::cli::OutputFormat;
-use crate::cluster::addresses::full_name;
-use crate::cluster::exposure::{ExposureRow, PeerIndex, bypass_entries};
+use crate::cluster::addresses::namespaced_name;
+use crate::cluster::exposure::{ExposureRow, PeerIndex, build_bypass_entries};
 use crate::cluster::table::{align_columns, format_age, render_structured};
 use crate::command::CommandError;
 
 impl Session {
-    pub(super) async fn exposure(&self, if_strict: bool) -> Result<ExitCode, CommandError> {
+    pub(super) async fn show_exposure(&self, if_strict: bool) -> Result<ExitCode, CommandError> {
         let members: Vec<GroupMember> = self.connection.list(None, "list GroupMembers").await?;
         if members.is_empty() {
-            return Err(CommandError::usage(
+            return Err(CommandError::usage_error(
                 "there is no GroupMember, so no traffic is encrypted or monitored; create one with `kubectl getvpn protect`",
             ));
         }
@@ -33,14 +33,14 @@ impl Session {
                 .unwrap_or_default();
             rows.retain(|it| !if_strict || it.is_blocked_if_strict());
             let exceptions = if if_strict {
-                bypass_entries(&rows)
+                build_bypass_entries(&rows)
             } else {
                 BTreeMap::new()
             };
             let mut page = format!(
                 "GroupMember {}: {}\n",
-                full_name(member),
-                describe_coverage(status)
+                namespaced_name(member),
+                describe_monitoring_coverage(status)
             );
             if status.is_some() {
                 page += &render_flow_table(&rows, if_strict);
@@ -97,7 +97,7 @@ impl Session {
 }
 
 /// Describes how long unencrypted flows have been monitored, and whether any data is missing.
-fn describe_coverage(status: Option<&ExposureStatus>) -> String {
+fn describe_monitoring_coverage(status: Option<&ExposureStatus>) -> String {
     let Some(status) = status else {
         return "not observed; flows are reported only by running pods that a member-to-member rule covers"
             .to_owned();

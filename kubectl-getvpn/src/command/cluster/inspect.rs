@@ -19,7 +19,7 @@ const MEMBER_KEY_COLUMNS: &[Column] = &[
     Column::new("RECEIVED", "/receivedPackets"),
 ];
 /// Columns of the table that lists the sources of recently dropped packets.
-const OFFENDER_COLUMNS: &[Column] = &[
+const DROP_SOURCE_COLUMNS: &[Column] = &[
     Column::new("DROPPED-FROM", "/source"),
     Column::new("SENDER-ID", "/senderID"),
     Column::new("REASON", "/reason"),
@@ -36,15 +36,15 @@ const ACCESS_LIST_COLUMNS: &[Column] = &[
 ];
 
 impl Session {
-    pub(super) async fn status(&self, group: &str) -> Result<ExitCode, CommandError> {
+    pub(super) async fn show_status(&self, group: &str) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
-        let rows = resources::group_rows(connection, Some(group)).await?;
+        let rows = resources::fetch_group_rows(connection, Some(group)).await?;
         let Some(object) = rows.first() else {
             return Ok(ExitCode::FAILURE);
         };
-        let servers = resources::key_server_rows(connection, Some(group)).await?;
+        let servers = resources::fetch_key_server_rows(connection, Some(group)).await?;
         // Show the group's status even if no key server responds.
-        let members = resources::member_rows(connection, Some(group)).await;
+        let members = resources::fetch_member_rows(connection, Some(group)).await;
         let members_error = members.as_ref().err().map(ToString::to_string);
         let members = members.unwrap_or_default();
         if self.output.is_structured() {
@@ -111,7 +111,7 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    pub(super) async fn encrypt_status(&self, pod: &str) -> Result<ExitCode, CommandError> {
+    pub(super) async fn show_encrypt_status(&self, pod: &str) -> Result<ExitCode, CommandError> {
         let pod = object_reference::resolve_pod(&self.connection, pod).await?;
         let mut state = member::fetch_state(&self.connection, &pod).await?;
         addresses::resolve_offender_names(&self.connection, [&mut state]).await;
@@ -157,8 +157,8 @@ impl Session {
                 key["remaining"] = format!("{seconds:.0}").into();
             }
             try_println!("{}", render(self.output, &keys, MEMBER_KEY_COLUMNS));
-            if let Some(offenders) = last_offenders(group) {
-                try_println!("{}", render(self.output, offenders, OFFENDER_COLUMNS));
+            if let Some(offenders) = recent_drop_sources(group) {
+                try_println!("{}", render(self.output, offenders, DROP_SOURCE_COLUMNS));
             }
         }
         let list = state["accessList"].as_array().cloned().unwrap_or_default();
@@ -170,7 +170,7 @@ impl Session {
 
 /// Returns the sources of recently dropped packets for one group. Returns `None` if the list is
 /// empty or missing. Older sidecars do not report it.
-fn last_offenders(group: &Value) -> Option<&[Value]> {
+fn recent_drop_sources(group: &Value) -> Option<&[Value]> {
     let last = group["lastOffenders"].as_array()?;
     (!last.is_empty()).then_some(last.as_slice())
 }
@@ -223,8 +223,8 @@ mod tests {
         ]});
         let table = render(
             OutputFormat::Table,
-            last_offenders(&group).expect("two offenders"),
-            OFFENDER_COLUMNS,
+            recent_drop_sources(&group).expect("two offenders"),
+            DROP_SOURCE_COLUMNS,
         );
         let rows: Vec<Vec<&str>> = table
             .lines()
@@ -237,7 +237,7 @@ mod tests {
         ];
         assert_eq!(rows, expected);
         for empty in [json!({"lastOffenders": []}), json!({})] {
-            assert_eq!(last_offenders(&empty), None);
+            assert_eq!(recent_drop_sources(&empty), None);
         }
     }
 }

@@ -41,7 +41,7 @@ impl ListKind {
         }
     }
 
-    const fn noun(self) -> &'static str {
+    const fn plural_name(self) -> &'static str {
         match self {
             Self::Groups { .. } => "groups",
             Self::KeyServers => "key servers",
@@ -57,11 +57,11 @@ impl ListKind {
         group: Option<&str>,
     ) -> Result<Vec<Value>, ClusterError> {
         match self {
-            Self::Groups { .. } => resources::group_rows(connection, group).await,
-            Self::KeyServers => resources::key_server_rows(connection, group).await,
-            Self::Members => resources::member_rows(connection, group).await,
-            Self::Evicted => resources::evicted_rows(connection, group).await,
-            Self::Keys => resources::key_rows(connection, group).await,
+            Self::Groups { .. } => resources::fetch_group_rows(connection, group).await,
+            Self::KeyServers => resources::fetch_key_server_rows(connection, group).await,
+            Self::Members => resources::fetch_member_rows(connection, group).await,
+            Self::Evicted => resources::fetch_evicted_member_rows(connection, group).await,
+            Self::Keys => resources::fetch_traffic_key_rows(connection, group).await,
         }
     }
 }
@@ -83,13 +83,13 @@ impl Session {
             if self.output == OutputFormat::Yaml {
                 rows.iter_mut().for_each(resources::strip_for_apply);
             }
-            let object = resources::object_or_list(&rows, group.is_some());
+            let object = resources::to_object_or_list(&rows, group.is_some());
             try_print!("{}", render_structured(self.output, &object));
         } else {
             try_print!("{}", self.render_rows(list, &rows));
         }
         if rows.is_empty() && self.output.is_table() {
-            let noun = list.noun();
+            let noun = list.plural_name();
             match (group, self.connection.all_namespaces) {
                 (Some(group), _) => runtime::print_error!("{group} has no {noun}"),
                 (None, true) => runtime::print_error!("there are no {noun} in any namespace"),
@@ -118,15 +118,15 @@ impl Session {
     async fn watch(&self, list: ListKind, group: Option<&str>) -> Result<ExitCode, CommandError> {
         if !self.output.is_table() {
             let message = "--watch is for tables, with `-o table` or `-o wide`";
-            return Err(CommandError::usage(message));
+            return Err(CommandError::usage_error(message));
         }
         let connection = &self.connection;
-        let groups = connection.list_api::<GetVpnGroup>();
+        let groups = connection.api_for_listing::<GetVpnGroup>();
         let mut watch_params = WatchParams::default();
         if let Some(group) = group {
             watch_params = watch_params.fields(&format!("metadata.name={group}"));
         }
-        let failed = || ClusterError::api("watch groups");
+        let failed = || ClusterError::wrap_api_error("watch groups");
         let mut shown = BTreeSet::new();
         loop {
             // Get the resource version before reading the rows, so that no change is missed.

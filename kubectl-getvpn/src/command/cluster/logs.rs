@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::LogParams;
-use operator_core::group_member::pods::has_member_on_node;
+use operator_core::group_member::pods::uses_node_agent;
 use operator_core::key_server::build as key_server;
 use operator_core::labels;
 
@@ -19,7 +19,7 @@ use crate::command::CommandError;
 const AGENT_LOG_SEARCH_LINES: i64 = 20_000;
 
 /// Returns request parameters for the last `lines` lines of a container's log.
-pub(super) fn tail_params(container: &str, lines: i64) -> LogParams {
+pub(super) fn log_tail_params(container: &str, lines: i64) -> LogParams {
     LogParams {
         container: Some(container.to_owned()),
         tail_lines: Some(lines),
@@ -28,10 +28,10 @@ pub(super) fn tail_params(container: &str, lines: i64) -> LogParams {
 }
 
 impl Session {
-    pub(super) async fn logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
+    pub(super) async fn show_logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
         let pods = self.connection.namespaced_api::<Pod>();
         // Look up a bare name as a pod first, then as a group. `KIND/NAME` needs no guessing.
-        let (name, named_pod) = match (name.contains('/'), object_reference::group(name)) {
+        let (name, named_pod) = match (name.contains('/'), object_reference::parse_group(name)) {
             (true, Ok(group)) => (group, None),
             (has_kind, _) => {
                 let pod = if has_kind {
@@ -40,11 +40,12 @@ impl Session {
                     name.to_owned()
                 };
                 let found = pods.get_opt(&pod).await;
-                let found = found.map_err(ClusterError::api(format!("read pod {pod}")))?;
+                let found =
+                    found.map_err(ClusterError::wrap_api_error(format!("read pod {pod}")))?;
                 (pod, found)
             }
         };
-        if let Some(pod) = named_pod.as_ref().filter(|pod| has_member_on_node(pod)) {
+        if let Some(pod) = named_pod.as_ref().filter(|pod| uses_node_agent(pod)) {
             return self.print_agent_log(pod, tail).await;
         }
         let name = name.as_str();
@@ -52,7 +53,7 @@ impl Session {
             Some(pod) => {
                 let role = labels::role(&pod.metadata);
                 let container = match role {
-                    Some(labels::KEY_SERVER) => key_server::CONTAINER,
+                    Some(labels::ROLE_KEY_SERVER) => key_server::CONTAINER,
                     _ => crds::pod::CONTAINER,
                 };
                 (vec![name.to_owned()], container)
@@ -75,7 +76,7 @@ impl Session {
                 (names, key_server::CONTAINER)
             }
         };
-        let parameters = tail_params(container, tail);
+        let parameters = log_tail_params(container, tail);
         let mut code = ExitCode::SUCCESS;
         for pod in names {
             match pods.logs(&pod, &parameters).await {
@@ -87,7 +88,8 @@ impl Session {
                 // Print the error and continue. If one pod failed to start, the other pods' logs
                 // are especially useful.
                 Err(source) => {
-                    let error = ClusterError::api(format!("read the log of {pod}"))(source);
+                    let error =
+                        ClusterError::wrap_api_error(format!("read the log of {pod}"))(source);
                     runtime::print_error!("error: {error}");
                     code = ExitCode::FAILURE;
                 }
@@ -100,13 +102,15 @@ impl Session {
     /// lines.
     async fn print_agent_log(&self, pod: &Pod, tail: i64) -> Result<ExitCode, CommandError> {
         let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
-        let parameters = tail_params(member::AGENT_CONTAINER, AGENT_LOG_SEARCH_LINES);
+        let parameters = log_tail_params(member::AGENT_CONTAINER, AGENT_LOG_SEARCH_LINES);
         let pods = self
             .connection
             .with_namespace(&namespace)
             .namespaced_api::<Pod>();
         let text = pods.logs(&agent, &parameters).await;
-        let text = text.map_err(ClusterError::api(format!("read the log of {agent}")))?;
+        let text = text.map_err(ClusterError::wrap_api_error(format!(
+            "read the log of {agent}"
+        )))?;
         let uid = pod.uid().unwrap_or_default();
         let lines: Vec<&str> = text.lines().filter(|line| line.contains(&uid)).collect();
         let skip_count = lines

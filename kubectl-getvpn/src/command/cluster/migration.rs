@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStatus};
 use kube::ResourceExt;
 use kube::api::ListParams;
-use operator_core::labels::RETRY_REQUESTED;
+use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
 use operator_core::migration::{networks, pods};
 use operator_core::sharing::GroupKey;
 use runtime::clock;
@@ -17,9 +17,9 @@ use crate::cluster::connection::{NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::resources;
 use crate::cluster::table::{Column, format_age, render};
-use crate::command::{CommandError, check_exit_code};
+use crate::command::{CommandError, exit_code_for_checks};
 
-const COLUMNS: &[Column] = &[
+const MIGRATION_COLUMNS: &[Column] = &[
     Column::new("WAVE", "/wave"),
     Column::new("NAMESPACE", "/namespace"),
     Column::new("NAME", "/name"),
@@ -31,7 +31,7 @@ const COLUMNS: &[Column] = &[
 ];
 
 impl Session {
-    pub(super) async fn migration(
+    pub(super) async fn show_migration(
         &self,
         group: Option<String>,
         retry: bool,
@@ -40,7 +40,7 @@ impl Session {
         let group: GetVpnGroup = resources::get_group(&session.connection, &name).await?;
         let key = GroupKey::from_group(&group);
         let spec = group.spec.migration.as_ref().ok_or_else(|| {
-            CommandError::usage(format!(
+            CommandError::usage_error(format!(
                 "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to enable it"
             ))
         })?;
@@ -50,27 +50,27 @@ impl Session {
             .await?;
         members.retain(|it| GroupKey::from_member(it) == key);
         let mut rows = Vec::new();
-        if let Some(status) = networks::status(&group) {
-            let mut row = self.migration_row(&group, status, retry).await?;
-            row["goal"] = json!(networks::goal(&group));
+        if let Some(status) = networks::migration_status(&group) {
+            let mut row = self.build_migration_row(&group, status, retry).await?;
+            row["goal"] = json!(networks::target_step(&group));
             rows.push(row);
         }
         for (member, status) in members.iter().filter_map(|it| Some((it, it.migration()?))) {
-            let mut row = self.migration_row(member, status, retry).await?;
-            row["goal"] = json!(pods::goal(&group, member));
+            let mut row = self.build_migration_row(member, status, retry).await?;
+            row["goal"] = json!(pods::target_step(&group, member));
             row["wave"] = json!(spec.wave(&member.namespace().unwrap_or_default()));
             rows.push(row);
         }
         rows.sort_by_key(|it| it["wave"].as_u64());
-        try_print!("{}", render(self.output, &rows, COLUMNS));
-        Ok(check_exit_code(rows.iter().all(|it| {
+        try_print!("{}", render(self.output, &rows, MIGRATION_COLUMNS));
+        Ok(exit_code_for_checks(rows.iter().all(|it| {
             it["state"] != "RolledBack" && it["state"] != "Holding"
         })))
     }
 
     /// Builds the migration table row for a group or GroupMember. If `retry` is set and the
     /// migration was rolled back, also requests a retry.
-    async fn migration_row<K: NamespacedResource>(
+    async fn build_migration_row<K: NamespacedResource>(
         &self,
         object: &K,
         status: &MigrationStatus,
@@ -80,8 +80,7 @@ impl Session {
         let state = match (&status.failure, &status.last_handled_retry) {
             (Some(_), Some(_)) if retry => {
                 let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
-                let patch =
-                    json!({ "metadata": { "annotations": { RETRY_REQUESTED: now.to_string() } } });
+                let patch = json!({ "metadata": { "annotations": { RETRY_REQUESTED_AT_ANNOTATION: now.to_string() } } });
                 merge_patch(
                     &self
                         .connection

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use operator_core::network_policies::companion_policy;
+use operator_core::network_policies::build_vpn_traffic_policy;
 use serde_json::json;
 
 use super::Session;
@@ -15,11 +15,14 @@ use crate::command::CommandError;
 impl Session {
     /// Prints additional NetworkPolicies that allow encrypted traffic. The output is a `List` for
     /// `kubectl apply`.
-    pub(super) async fn network_policies(&self) -> Result<ExitCode, CommandError> {
+    pub(super) async fn print_network_policies(&self) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         let policies: Vec<NetworkPolicy> = connection.list(None, "list NetworkPolicies").await?;
         let members: Vec<GroupMember> = connection.list(None, "list GroupMembers").await?;
-        let companions: Vec<NetworkPolicy> = policies.iter().filter_map(companion_policy).collect();
+        let companions: Vec<NetworkPolicy> = policies
+            .iter()
+            .filter_map(build_vpn_traffic_policy)
+            .collect();
         let enforced =
             |member: &GroupMember| member.spec.network_policies == NetworkPolicyMode::Enforce;
         if companions.is_empty() {

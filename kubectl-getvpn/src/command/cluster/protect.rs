@@ -13,10 +13,11 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::has_member_on_node;
+use operator_core::group_member::pods::uses_node_agent;
 use operator_core::labels;
 use operator_core::protection::{
-    CREATED_BY, DEFAULT_MEMBER, disallow_patch, is_created_by_protect, managed_namespace_names,
+    CREATED_BY_LABEL, DEFAULT_GROUP_MEMBER_NAME, build_disallow_namespace_patch,
+    is_created_by_protect, managed_namespace_names,
 };
 use operator_core::sharing::GroupKey;
 use runtime::clock;
@@ -28,9 +29,9 @@ use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::protection;
 use crate::cluster::table::render_structured;
-use crate::command::{CommandError, check_exit_code};
+use crate::command::{CommandError, exit_code_for_checks};
 use progress::{
-    check_all_registered, check_condition, current_status, wait_for_migrations, wait_until,
+    check_all_registered, check_condition, fetch_current_status, wait_for_migrations, wait_until,
 };
 use workloads::{is_member, list_eligible_pods, recreate_hint, restart_workloads};
 
@@ -49,7 +50,7 @@ impl Session {
         let namespaces = BTreeSet::from_iter(targets.namespaces);
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
-        let [mut group, association] = plan.group_resources(&namespaces, random);
+        let [mut group, association] = plan.build_group_manifests(&namespaces, random);
         let migration = hold_seconds.map(|seconds| json!({ "holdSeconds": seconds }));
         if let Some(migration) = &migration {
             group["spec"]["migration"] = migration.clone();
@@ -60,7 +61,11 @@ impl Session {
             } else {
                 Vec::new()
             };
-            items.extend(namespaces.iter().map(|it| plan.member(it)));
+            items.extend(
+                namespaces
+                    .iter()
+                    .map(|it| plan.build_group_member_manifest(it)),
+            );
             let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
             try_print!("{}", render_structured(self.output, &list));
             return Ok(ExitCode::SUCCESS);
@@ -87,21 +92,25 @@ impl Session {
         }
         patch_group(&group_connection, name, |group| {
             plan.existing = Some(group.clone());
-            plan.allow_patch(&namespaces)
+            plan.build_allow_namespaces_patch(&namespaces)
         })
         .await?;
         let subject = format!("group {}", plan.group);
         let is_ready = async || {
             Ok(check_condition(
-                &current_status::<GetVpnGroup>(&group_connection, name).await?,
+                &fetch_current_status::<GetVpnGroup>(&group_connection, name).await?,
                 "Ready",
             ))
         };
         if !wait_until(&subject, deadline, is_ready).await? {
-            return Ok(check_exit_code(false));
+            return Ok(exit_code_for_checks(false));
         }
         for namespace in &namespaces {
-            create_if_missing::<GroupMember>(connection, &plan.member(namespace)).await?;
+            create_if_missing::<GroupMember>(
+                connection,
+                &plan.build_group_member_manifest(namespace),
+            )
+            .await?;
             // Reset the GroupMember's `direction`. An interrupted `unprotect` command can leave it
             // set to `InboundOnly`.
             set_direction(
@@ -114,7 +123,7 @@ impl Session {
                     .await?
                     .labels(),
             ) {
-                label_namespace(connection, namespace, Some(labels::ENABLED)).await?;
+                label_namespace(connection, namespace, Some(labels::INJECTION_ENABLED)).await?;
             }
         }
         for namespace in namespaces
@@ -124,12 +133,13 @@ impl Session {
             let namespaced = connection.with_namespace(namespace);
             let is_allowed = async || {
                 Ok(check_condition(
-                    &current_status::<GroupMember>(&namespaced, DEFAULT_MEMBER).await?,
+                    &fetch_current_status::<GroupMember>(&namespaced, DEFAULT_GROUP_MEMBER_NAME)
+                        .await?,
                     "InjectionAllowed",
                 ))
             };
             if !wait_until(&format!("injection in {namespace}"), deadline, is_allowed).await? {
-                return Ok(check_exit_code(false));
+                return Ok(exit_code_for_checks(false));
             }
             restart_workloads(&namespaced, |pod| !is_member(pod)).await?;
         }
@@ -145,7 +155,7 @@ impl Session {
         if done {
             try_println!("Traffic between the pods of {subject} is encrypted.");
         }
-        Ok(check_exit_code(done))
+        Ok(exit_code_for_checks(done))
     }
 
     pub(super) async fn unprotect(&self, targets: NamespaceArgs) -> Result<ExitCode, CommandError> {
@@ -157,11 +167,11 @@ impl Session {
                 .with_namespace(namespace)
                 .list(None, "list GroupMembers")
                 .await?;
-            let member = found
-                .into_iter()
-                .find(|it| it.name_any() == DEFAULT_MEMBER && is_created_by_protect(&it.metadata));
+            let member = found.into_iter().find(|it| {
+                it.name_any() == DEFAULT_GROUP_MEMBER_NAME && is_created_by_protect(&it.metadata)
+            });
             members.push(member.ok_or_else(|| {
-                CommandError::usage(format!(
+                CommandError::usage_error(format!(
                     "`protect` was not used on namespace `{namespace}`.\nNothing was changed."
                 ))
             })?);
@@ -176,17 +186,14 @@ impl Session {
             .await?;
         }
         if !wait_for_migrations(connection, &migrating, deadline).await? {
-            return Ok(check_exit_code(false));
+            return Ok(exit_code_for_checks(false));
         }
         // Disable injection so that new pods do not join the group. Keep the GroupMember until the
         // existing pods have left.
         for namespace in &targets.namespaces {
             let namespaced = connection.with_namespace(namespace);
             label_namespace(connection, namespace, None).await?;
-            restart_workloads(&namespaced, |pod| {
-                is_member(pod) && !has_member_on_node(pod)
-            })
-            .await?;
+            restart_workloads(&namespaced, |pod| is_member(pod) && !uses_node_agent(pod)).await?;
         }
         for (namespace, member) in targets.namespaces.iter().zip(&members) {
             let (namespaced, mut labelled) =
@@ -194,9 +201,10 @@ impl Session {
             let have_left = async || {
                 let mut pods = list_eligible_pods(&namespaced).await?;
                 pods.retain(is_member);
-                for pod in pods.iter().filter(|it| has_member_on_node(it)) {
+                for pod in pods.iter().filter(|it| uses_node_agent(it)) {
                     if labelled.insert(pod.name_any()) {
-                        label_pod(&namespaced, &pod.name_any(), Some(labels::DISABLED)).await?;
+                        label_pod(&namespaced, &pod.name_any(), Some(labels::INJECT_DISABLED))
+                            .await?;
                     }
                 }
                 Ok(pods.first().map_or(Ok(()), |first| {
@@ -208,27 +216,29 @@ impl Session {
                 }))
             };
             if !wait_until(&format!("pods of {namespace}"), deadline, have_left).await? {
-                return Ok(check_exit_code(false));
+                return Ok(exit_code_for_checks(false));
             }
             let deleted = namespaced
                 .namespaced_api::<GroupMember>()
-                .delete(DEFAULT_MEMBER, &DeleteParams::default())
+                .delete(DEFAULT_GROUP_MEMBER_NAME, &DeleteParams::default())
                 .await;
-            deleted.map_err(ClusterError::api("delete the GroupMember"))?;
-            let created_by_plugin =
-                ListParams::default().labels(&format!("{}={}", CREATED_BY.0, CREATED_BY.1));
+            deleted.map_err(ClusterError::wrap_api_error("delete the GroupMember"))?;
+            let created_by_plugin = ListParams::default()
+                .labels(&format!("{}={}", CREATED_BY_LABEL.0, CREATED_BY_LABEL.1));
             let policies = namespaced.namespaced_api::<NetworkPolicy>();
             let deleted = policies
                 .delete_collection(&DeleteParams::default(), &created_by_plugin)
                 .await;
-            deleted.map_err(ClusterError::api("delete the `getvpn-` NetworkPolicies"))?;
+            deleted.map_err(ClusterError::wrap_api_error(
+                "delete the `getvpn-` NetworkPolicies",
+            ))?;
             for pod in &labelled {
                 label_pod(&namespaced, pod, None).await?;
             }
             let key = GroupKey::from_member(member);
             let group_connection = connection.with_namespace(key.namespace);
             let group = patch_group(&group_connection, key.name, |it| {
-                disallow_patch(it, namespace)
+                build_disallow_namespace_patch(it, namespace)
             })
             .await?;
             if group
@@ -254,7 +264,7 @@ async fn set_direction(
     let patch = json!({ "spec": { "direction": direction } });
     merge_patch(
         &namespaced.namespaced_api::<GroupMember>(),
-        DEFAULT_MEMBER,
+        DEFAULT_GROUP_MEMBER_NAME,
         patch,
         "change the GroupMember's `direction`",
     )
@@ -276,7 +286,7 @@ async fn create_if_missing<K: NamespacedResource>(
     let existing = api
         .get_opt(name)
         .await
-        .map_err(ClusterError::api(format!("read {subject}")))?;
+        .map_err(ClusterError::wrap_api_error(format!("read {subject}")))?;
     if existing.is_none() {
         let applied = api
             .patch(
@@ -285,7 +295,7 @@ async fn create_if_missing<K: NamespacedResource>(
                 &Patch::Apply(object),
             )
             .await;
-        applied.map_err(ClusterError::api(format!("create {subject}")))?;
+        applied.map_err(ClusterError::wrap_api_error(format!("create {subject}")))?;
         try_println!("{subject}: created");
     }
     Ok(())
@@ -303,7 +313,7 @@ async fn patch_group(
         let group = api
             .get_opt(name)
             .await
-            .map_err(ClusterError::api("read the group"))?;
+            .map_err(ClusterError::wrap_api_error("read the group"))?;
         let Some(patch) = group.as_ref().and_then(&mut change) else {
             return Ok(group);
         };
@@ -313,9 +323,9 @@ async fn patch_group(
         {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             result => {
-                return result
-                    .map(Some)
-                    .map_err(ClusterError::api("change the group's `allowedNamespaces`"));
+                return result.map(Some).map_err(ClusterError::wrap_api_error(
+                    "change the group's `allowedNamespaces`",
+                ));
             }
         }
     }
@@ -326,7 +336,7 @@ async fn label_namespace(
     name: &str,
     value: Option<&str>,
 ) -> Result<(), ClusterError> {
-    let patch = json!({ "metadata": { "labels": { labels::INJECTION: value } } });
+    let patch = json!({ "metadata": { "labels": { labels::NAMESPACE_INJECTION_LABEL: value } } });
     merge_patch(
         &Api::<Namespace>::all(connection.client.clone()),
         name,
@@ -341,7 +351,7 @@ async fn label_pod(
     name: &str,
     value: Option<&str>,
 ) -> Result<(), ClusterError> {
-    let patch = json!({ "metadata": { "labels": { labels::INJECT: value } } });
+    let patch = json!({ "metadata": { "labels": { labels::POD_INJECT_LABEL: value } } });
     merge_patch(
         &namespaced.namespaced_api::<Pod>(),
         name,

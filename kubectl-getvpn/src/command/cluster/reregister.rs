@@ -53,7 +53,7 @@ impl Session {
         let connection = &self.connection;
         let object = resources::get_group(connection, group).await?;
         let group_id = object.spec.group_id;
-        let pods = resources::member_pods(connection, &object).await?;
+        let pods = resources::list_member_pods(connection, &object).await?;
         let members = connection
             .with_current_namespace()
             .list(None, "list GroupMembers")
@@ -73,7 +73,7 @@ impl Session {
             .collect();
         names.sort();
         if names.is_empty() {
-            return Err(CommandError::usage(format!(
+            return Err(CommandError::usage_error(format!(
                 "group {group} has no pods with a running sidecar in namespace {}",
                 connection.namespace
             )));

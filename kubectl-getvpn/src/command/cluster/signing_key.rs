@@ -15,7 +15,7 @@ use super::Session;
 use crate::cli::RsaCommand;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::KeyServerClients;
-use crate::cluster::signing_key::{SigningKeyState, states_by_server};
+use crate::cluster::signing_key::{SigningKeyState, key_states_by_server};
 use crate::cluster::table::{render_section, render_structured};
 use crate::command::CommandError;
 
@@ -27,7 +27,10 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Session {
-    pub(super) async fn signing_key(&self, command: RsaCommand) -> Result<ExitCode, CommandError> {
+    pub(super) async fn run_signing_key_command(
+        &self,
+        command: RsaCommand,
+    ) -> Result<ExitCode, CommandError> {
         match command {
             RsaCommand::Show { group } => {
                 let servers = self.connect_key_servers(&group).await?;
@@ -91,8 +94,8 @@ impl Session {
                 label,
                 overwrite,
             } => {
-                let encrypted_pem =
-                    runtime::text::read(&file).map_err(ClusterError::file("read", &file))?;
+                let encrypted_pem = runtime::text::read(&file)
+                    .map_err(ClusterError::wrap_io_error("read", &file))?;
                 let servers = self.connect_key_servers(&group).await?;
                 let mut request = SigningKeyImportRequest {
                     label,
@@ -128,7 +131,8 @@ impl Session {
         );
         let deadline = runtime::clock::now() + REPLICATION_TIMEOUT;
         let results = loop {
-            let results = states_by_server(group, &key.fingerprint, &servers.statuses().await);
+            let results =
+                key_states_by_server(group, &key.fingerprint, &servers.fetch_statuses().await);
             let settled = results
                 .values()
                 .all(|state| *state != SigningKeyState::Missing);
@@ -159,7 +163,7 @@ fn read_passphrase(is_new: bool) -> Result<Zeroizing<String>, ClusterError> {
         let mut line = Zeroizing::new(String::new());
         stdin.lock().read_line(&mut line).map(|_| line)
     };
-    let unreadable = ClusterError::file("read", "the passphrase from standard input");
+    let unreadable = ClusterError::wrap_io_error("read", "the passphrase from standard input");
     let line = read.map_err(&unreadable)?;
     let passphrase = Zeroizing::new(line.trim_end_matches(['\n', '\r']).to_owned());
     if passphrase.chars().count() < MIN_PASSPHRASE_LEN {

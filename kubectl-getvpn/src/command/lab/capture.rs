@@ -11,29 +11,29 @@ use std::time::Duration;
 use super::show;
 use crate::cli::OutputFormat;
 use crate::cluster::table::render_structured;
-use crate::command::check_exit_code;
-use testbed::capture::{Audit, CaptureFile, Frame, LiveCapture};
+use crate::command::exit_code_for_checks;
+use testbed::capture::{CaptureFile, Frame, LiveCapture, TrafficAuditor};
 use testbed::error::LabError;
 use testbed::namespace;
 use testbed::state::Lab;
 
 /// A pcapng file being written, with a map from kernel interface index to pcapng interface ID.
-struct Recording {
+struct PcapngRecorder {
     file: CaptureFile<BufWriter<File>>,
     interface_ids: HashMap<usize, u32>,
     path: PathBuf,
 }
 
-impl Recording {
+impl PcapngRecorder {
     fn new(lab: &Lab, path: &Path) -> Result<Self, LabError> {
         let names = lab.core_interfaces();
         let interface_ids = namespace::interface_indices(&lab.lab_name().core_namespace(), &names)?
             .into_iter()
             .zip(0_u32..)
             .collect();
-        let out = File::create(path).map_err(LabError::file("create", path))?;
-        let file =
-            CaptureFile::new(BufWriter::new(out), &names).map_err(LabError::file("write", path))?;
+        let out = File::create(path).map_err(LabError::file_context("create", path))?;
+        let file = CaptureFile::new(BufWriter::new(out), &names)
+            .map_err(LabError::file_context("write", path))?;
         Ok(Self {
             file,
             interface_ids,
@@ -49,7 +49,7 @@ impl Recording {
         };
         self.file
             .write_packet(*interface_id, frame.time, frame.bytes)
-            .map_err(LabError::file("write", &self.path))
+            .map_err(LabError::file_context("write", &self.path))
     }
 }
 
@@ -59,9 +59,11 @@ pub(super) fn capture(
     (duration, count): (Duration, u64),
     output: OutputFormat,
 ) -> Result<ExitCode, LabError> {
-    let recording = write.map(|path| Recording::new(lab, path)).transpose()?;
+    let recording = write
+        .map(|path| PcapngRecorder::new(lab, path))
+        .transpose()?;
     let (done_tx, done_rx) = mpsc::channel();
-    let state = (Audit::new(lab, &[]), recording);
+    let state = (TrafficAuditor::new(lab, &[]), recording);
     let mut seen = 0;
     let live = LiveCapture::start(
         &lab.lab_name().core_namespace(),
@@ -89,13 +91,13 @@ pub(super) fn capture(
         recording
             .file
             .finish()
-            .map_err(LabError::file("write", &recording.path))?;
+            .map_err(LabError::file_context("write", &recording.path))?;
     }
     let report = audit.report(dropped);
     if output.is_structured() {
         try_print!("{}", render_structured(output, &report));
     } else {
-        show::capture(&report)?;
+        show::print_capture_report(&report)?;
     }
-    Ok(check_exit_code(report.is_clean()))
+    Ok(exit_code_for_checks(report.is_clean()))
 }

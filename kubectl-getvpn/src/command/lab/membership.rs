@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crds::admin::request::{AdmitRequest, EvictRequest};
 
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 use testbed::error::LabError;
 use testbed::state::{Lab, Node, NodeRole};
 use testbed::{control, node_control};
@@ -28,9 +28,9 @@ pub(super) fn admit(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     let request = AdmitRequest {
         member: node.identity.clone(),
     };
-    let admin = Admin::new(lab.lab_name())?;
+    let admin = LabAdminClient::new(lab.lab_name())?;
     for group in &node.groups {
-        admin.group_call(lab, group, async |client| {
+        admin.call_group_primary(lab, group, async |client| {
             client.admit(group, &request).await
         })?;
     }
@@ -48,10 +48,10 @@ pub(super) fn evict(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     let request = EvictRequest {
         member: node.identity.clone(),
     };
-    let admin = Admin::new(lab.lab_name())?;
+    let admin = LabAdminClient::new(lab.lab_name())?;
     let mut code = ExitCode::SUCCESS;
     for group in &node.groups {
-        let accepted = admin.group_call(lab, group, async |client| {
+        let accepted = admin.call_group_primary(lab, group, async |client| {
             client.evict(group, &request).await
         })?;
         try_println!(

@@ -4,20 +4,20 @@ use serde_json::{Value, json};
 
 use crate::cli::OutputFormat;
 use crate::cluster::table::{align_columns, array_items, display_value, render_structured};
-use testbed::admin::Admin;
+use testbed::admin::LabAdminClient;
 use testbed::capture::AuditReport;
 use testbed::control;
 use testbed::error::LabError;
 use testbed::state::{Lab, Node};
 
 /// Prints the status of a lab's key servers and members.
-pub(crate) fn status(lab: &Lab, output: OutputFormat) -> Result<(), LabError> {
-    let admin = Admin::new(lab.lab_name())?;
+pub(crate) fn print_status(lab: &Lab, output: OutputFormat) -> Result<(), LabError> {
+    let admin = LabAdminClient::new(lab.lab_name())?;
     let key_servers: Vec<Value> = lab
         .key_servers()
-        .map(|node| key_server_status(&admin, node))
+        .map(|node| fetch_key_server_status(&admin, node))
         .collect();
-    let members: Vec<Value> = lab.members().map(member_status).collect();
+    let members: Vec<Value> = lab.members().map(fetch_member_status).collect();
     let all = json!({ "lab": lab.name, "keyServers": key_servers, "members": members });
     match output {
         OutputFormat::Json | OutputFormat::Yaml => {
@@ -26,7 +26,7 @@ pub(crate) fn status(lab: &Lab, output: OutputFormat) -> Result<(), LabError> {
         OutputFormat::Name | OutputFormat::Table | OutputFormat::Wide => {
             try_println!(
                 "{}",
-                key_server_table(&key_servers, output == OutputFormat::Wide)
+                render_key_server_table(&key_servers, output == OutputFormat::Wide)
             );
             let names = lab.groups.iter().map(|group| &group.policy);
             let names: Vec<(u32, &str)> = names
@@ -34,14 +34,14 @@ pub(crate) fn status(lab: &Lab, output: OutputFormat) -> Result<(), LabError> {
                 .collect();
             try_println!(
                 "{}",
-                member_table(&members, &names, output == OutputFormat::Wide)
+                render_member_table(&members, &names, output == OutputFormat::Wide)
             );
         }
     }
     Ok(())
 }
 
-fn key_server_status(admin: &Admin, node: &Node) -> Value {
+fn fetch_key_server_status(admin: &LabAdminClient, node: &Node) -> Value {
     let status = node.is_running().then(|| admin.status(node).ok()).flatten();
     json!({
         "name": node.name,
@@ -53,7 +53,7 @@ fn key_server_status(admin: &Admin, node: &Node) -> Value {
     })
 }
 
-fn member_status(node: &Node) -> Value {
+fn fetch_member_status(node: &Node) -> Value {
     let status = node
         .is_running()
         .then(|| control::status(node).ok())
@@ -73,7 +73,7 @@ fn sum_counters(counters: &Value) -> u64 {
     counters.filter_map(|(_, count)| count.as_u64()).sum()
 }
 
-fn key_server_table(key_servers: &[Value], wide: bool) -> String {
+fn render_key_server_table(key_servers: &[Value], wide: bool) -> String {
     let headings = "KEY SERVER\tROLE\tPRIORITY\tTERM\tAPPLIED\tMEMBERS\tNEXT REKEY";
     let mut rows = vec![header_row(
         headings,
@@ -142,7 +142,7 @@ fn registration_cell(member: &Value, group: &Value) -> String {
 
 /// Renders the member table. `groups` maps group IDs to names. The UNMATCHED column counts packets
 /// left unencrypted because no rule covers their source.
-fn member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String {
+fn render_member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String {
     let headings = "MEMBER\tADDRESS\tGROUP\tREGISTERED\tKEY SERVER\tSENDER-ID\tSENT\tRECEIVED\tDROPS\tCLEAR DROPPED\tUNMATCHED";
     let mut rows = vec![header_row(headings, wide.then_some("TRAFFIC KEYS"))];
     for member in members {
@@ -186,7 +186,7 @@ fn member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String
 }
 
 /// Prints the audit report of a capture.
-pub(crate) fn capture(report: &AuditReport) -> Result<(), LabError> {
+pub(crate) fn print_capture_report(report: &AuditReport) -> Result<(), LabError> {
     let lines = [
         ("packets", report.packets),
         ("ESP in UDP", report.esp_in_udp),
@@ -225,7 +225,7 @@ mod tests {
             "registration": "172.20.0.2",
             "status": { "role": "Primary", "term": 1, "appliedIndex": 7, "groups": [] },
         })];
-        let table = key_server_table(&servers, true);
+        let table = render_key_server_table(&servers, true);
         let lines: Vec<Vec<&str>> = table
             .lines()
             .map(|line| {
@@ -245,7 +245,7 @@ mod tests {
             let at = at.unwrap_or_else(|| panic!("{column} is missing: {table}"));
             assert_eq!(lines[1][at], cell, "{table}");
         }
-        let narrow = key_server_table(&servers, false);
+        let narrow = render_key_server_table(&servers, false);
         assert!(!narrow.contains("IDENTITY"), "{narrow}");
     }
 
@@ -256,7 +256,7 @@ mod tests {
                 json!([{ "name": "ks-0", "voter": true }, { "name": "ks-1", "voter": false }]);
             json!({ "name": name, "running": true, "status": { "role": role, "peers": peers } })
         };
-        let table = key_server_table(
+        let table = render_key_server_table(
             &[server("ks-0", "Primary"), server("ks-1", "Secondary")],
             false,
         );
@@ -275,7 +275,7 @@ mod tests {
                 "running": true,
                 "status": { "groups": [group], "guard": { "unmatched": { "unmatched_outbound": 77 } } },
             });
-            member_table(&[member], &[(4001, "voice")], false)
+            render_member_table(&[member], &[(4001, "voice")], false)
         };
         let key = json!([{ "spi": "0x1" }]);
         let good = member(json!({ "groupID": 4001, "registered": true, "trafficKeys": key }));

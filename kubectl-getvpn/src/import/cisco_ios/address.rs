@@ -8,7 +8,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Net};
 pub(super) const MAX_PREFIXES: usize = 16;
 
 /// Returns `::/0` if `ipv6` is set, and `0.0.0.0/0` otherwise.
-pub(super) fn any(ipv6: bool) -> IpNet {
+pub(super) fn match_all_prefix(ipv6: bool) -> IpNet {
     if ipv6 {
         IpNet::V6(Ipv6Net::default())
     } else {
@@ -40,11 +40,11 @@ pub(super) fn wildcard_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec
 /// `mask`.
 pub(super) fn covering_prefix(address: Ipv4Addr, mask: Ipv4Addr) -> IpNet {
     let length = u8::try_from(u32::from(mask).leading_zeros()).unwrap_or(0);
-    Ipv4Net::new(address, length).map_or_else(|_| any(false), |net| net.trunc().into())
+    Ipv4Net::new(address, length).map_or_else(|_| match_all_prefix(false), |net| net.trunc().into())
 }
 
 /// Converts an address and a subnet mask to a prefix. Returns `None` if the mask is not contiguous.
-pub(super) fn subnet(address: Ipv4Addr, mask: Ipv4Addr) -> Option<IpNet> {
+pub(super) fn prefix_from_netmask(address: Ipv4Addr, mask: Ipv4Addr) -> Option<IpNet> {
     let net = Ipv4Net::with_netmask(address, mask).ok()?;
     Some(IpNet::V4(net.trunc()))
 }

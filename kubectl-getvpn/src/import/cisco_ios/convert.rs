@@ -18,7 +18,7 @@ use operator_core::group::Reason;
 use operator_core::{namespace, policy};
 
 use super::Import;
-use super::device::{Device, Group, GroupIdentity, Server};
+use super::device::{Device, Group, GroupIdentity, ServerLocalBlock};
 use super::note::{Note, Notes, Severity};
 use crate::import::yaml::Node;
 use name::NameAllocator;
@@ -30,7 +30,7 @@ struct GroupPlan<'a> {
     name: String,
     identity: GroupIdentity,
     /// The configurations of the group's key servers. The first entry provides the policy.
-    servers: Vec<(&'a Device, &'a Group, &'a Server)>,
+    servers: Vec<(&'a Device, &'a Group, &'a ServerLocalBlock)>,
     /// Key server addresses, indexed by StatefulSet ordinal. An unknown address is `None`.
     addresses: Vec<Option<IpAddr>>,
     /// The group's ACLs, rewritten to use only what GDOI supports. Set only if routers will join
@@ -40,7 +40,7 @@ struct GroupPlan<'a> {
 
 impl<'a> GroupPlan<'a> {
     /// Returns the first key server, whose configuration provides the group's policy.
-    fn first_server(&self) -> (&'a Device, &'a Group, &'a Server) {
+    fn first_server(&self) -> (&'a Device, &'a Group, &'a ServerLocalBlock) {
         // Index directly, because `servers` is never empty.
         self.servers[0]
     }

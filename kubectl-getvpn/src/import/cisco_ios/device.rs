@@ -32,7 +32,7 @@ pub(super) struct Device {
     /// Crypto map entries of type `gdoi` or `gkm`.
     pub(super) crypto_maps: Vec<CryptoMap>,
     /// The `crypto map NAME gdoi fail-close` blocks, by crypto map name.
-    pub(super) fail_close: BTreeMap<String, FailClose>,
+    pub(super) fail_close: BTreeMap<String, FailCloseBlock>,
     /// Interfaces set with `crypto map NAME local-address INTERFACE`, by crypto map name.
     pub(super) local_addresses: BTreeMap<String, String>,
     /// Interfaces with a crypto map.
@@ -152,7 +152,7 @@ pub(super) struct Group {
     pub(super) client_commands: Vec<String>,
     pub(super) identity: Option<GroupIdentity>,
     /// The `server local` block, present if this router is a key server.
-    pub(super) server: Option<Server>,
+    pub(super) server: Option<ServerLocalBlock>,
     /// A member's key servers from `server address`, in order.
     pub(super) key_servers: Vec<(usize, IpAddr)>,
     /// Line number and argument of `client registration interface`.
@@ -172,7 +172,7 @@ pub(super) enum GroupIdentity {
 
 /// A key server's `server local` block.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Server {
+pub(super) struct ServerLocalBlock {
     pub(super) line: usize,
     pub(super) address: Option<IpAddr>,
     /// Whether `rekey transport unicast` is set.
@@ -197,7 +197,7 @@ pub(super) struct Server {
     /// Whether `sa receive-only` is set.
     pub(super) receive_only: bool,
     /// The `sa ipsec` blocks.
-    pub(super) associations: Vec<Association>,
+    pub(super) associations: Vec<SaIpsecBlock>,
     /// Whether a `redundancy` (COOP) block is present.
     pub(super) redundancy: bool,
     /// Line number and value of `local priority`.
@@ -208,17 +208,17 @@ pub(super) struct Server {
 
 /// An `sa ipsec` block.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Association {
+pub(super) struct SaIpsecBlock {
     pub(super) line: usize,
     pub(super) number: u32,
     pub(super) profile: Option<(usize, String)>,
     /// The ACLs named by `match address`.
     pub(super) lists: Vec<(usize, String)>,
-    pub(super) replay: Option<Replay>,
+    pub(super) replay: Option<ReplayProtection>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Replay {
+pub(super) enum ReplayProtection {
     /// Time-based anti-replay (`replay time window-size`), with the window in milliseconds.
     Time(i64),
     /// Counter-based anti-replay (`replay counter window-size`).
@@ -243,7 +243,7 @@ pub(super) struct CryptoMap {
 
 /// A `crypto map NAME gdoi fail-close` block.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FailClose {
+pub(super) struct FailCloseBlock {
     pub(super) line: usize,
     /// Whether `activate` is set.
     pub(super) active: bool,

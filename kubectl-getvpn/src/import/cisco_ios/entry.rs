@@ -103,7 +103,7 @@ impl<'a> WordCursor<'a> {
 
 /// Returns a `deny any any` entry as the starting point for the parser.
 fn initial_entry(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> AclEntry {
-    let anywhere = AclEndpoint::from_nets(vec![address::any(ipv6)]);
+    let anywhere = AclEndpoint::from_nets(vec![address::match_all_prefix(ipv6)]);
     AclEntry {
         line,
         text: words.join(" "),
@@ -197,8 +197,8 @@ fn parse_endpoint(words: &mut WordCursor<'_>, ipv6: bool) -> Result<AclEndpoint,
     let keyword = expand_keyword(word, ["any", "any4", "any6", "host", "object-group"]);
     let keyword = keyword.or_else(|| expand_keyword(word, ["any"]));
     let nets = match keyword.unwrap_or(word) {
-        "any" | "any4" | "any6" if ipv6 => vec![address::any(true)],
-        "any" | "any4" => vec![address::any(false)],
+        "any" | "any4" | "any6" if ipv6 => vec![address::match_all_prefix(true)],
+        "any" | "any4" => vec![address::match_all_prefix(false)],
         "host" => {
             let address = words.next().ok_or(UNEXPECTED_END)?;
             let address: std::net::IpAddr = address.parse().map_err(|_| INVALID_ADDRESS)?;
@@ -337,6 +337,6 @@ mod tests {
         );
         assert_eq!(entry.conditions, ["established"]);
         let entry = parse("permit ipv6 2001:db8::/32 any").expect("an entry");
-        assert_eq!(entry.destination.nets, [address::any(true)]);
+        assert_eq!(entry.destination.nets, [address::match_all_prefix(true)]);
     }
 }

@@ -2,7 +2,9 @@
 
 mod commands;
 
-use commands::{CommandPatterns, GLOBAL, UNRELATED_INTERFACE_KEYWORDS, UNRELATED_KEYWORDS};
+use commands::{
+    CommandPatterns, GLOBAL_COMMANDS, UNRELATED_INTERFACE_KEYWORDS, UNRELATED_KEYWORDS,
+};
 
 /// The IOS configuration modes that are relevant to GET VPN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -197,7 +199,7 @@ pub(super) fn is_unrelated_command(word: &str, on_interface: bool) -> bool {
 /// Returns whether `word` is the first keyword of a known global command. Unless `exact` is set, an
 /// unambiguous abbreviation also counts.
 pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
-    let getvpn_keywords = GLOBAL
+    let getvpn_keywords = GLOBAL_COMMANDS
         .iter()
         .filter_map(|command| command.split(' ').next());
     expand_keyword(word, getvpn_keywords.chain(UNRELATED_KEYWORDS.split(' ')))
@@ -217,7 +219,7 @@ pub(super) fn is_incomplete(words: &[String]) -> bool {
 }
 
 /// Returns whether `words` is the start of a command in any mode.
-pub(super) fn begins_command(words: &[String]) -> bool {
+pub(super) fn is_command_start(words: &[String]) -> bool {
     let Some(first) = words.first() else {
         return false;
     };

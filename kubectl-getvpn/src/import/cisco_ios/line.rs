@@ -59,7 +59,7 @@ pub(super) fn is_command_error(content: &str) -> bool {
 }
 
 /// Returns whether a line is a comment or router output rather than a configuration command.
-pub(super) fn is_message(content: &str) -> bool {
+pub(super) fn is_comment_or_router_output(content: &str) -> bool {
     content.starts_with(['!', '%'])
         || content == "^"
         || content.contains(": %")
@@ -114,7 +114,7 @@ pub(super) fn split_words(content: &str) -> Vec<String> {
 }
 
 /// Returns the closing delimiter if the line starts a multi-line banner.
-pub(super) fn banner_end(content: &str) -> Option<char> {
+pub(super) fn banner_end_delimiter(content: &str) -> Option<char> {
     let rest = content.strip_prefix("banner ")?;
     let (_, text) = rest.trim_start().split_once(char::is_whitespace)?;
     let text = text.trim_start();
@@ -131,7 +131,7 @@ pub(super) fn banner_end(content: &str) -> Option<char> {
 }
 
 /// Returns whether a line is the continuation of a wrapped ACL entry.
-pub(super) fn continues_entry(words: &[String]) -> bool {
+pub(super) fn is_acl_entry_continuation(words: &[String]) -> bool {
     const MID_ENTRY_KEYWORDS: [&str; 14] = [
         "any",
         "any4",
@@ -160,7 +160,7 @@ pub(super) fn continues_entry(words: &[String]) -> bool {
 
 /// Appends the continuation of a wrapped line, rejoining an address that the terminal split in the
 /// middle.
-pub(super) fn join(words: &mut Vec<String>, rest: Vec<String>) {
+pub(super) fn append_wrapped_line(words: &mut Vec<String>, rest: Vec<String>) {
     let mut rest = rest.into_iter().peekable();
     let split_address = words.last().is_some_and(|last| {
         let broken = last.contains('.') && last.parse::<std::net::Ipv4Addr>().is_err();

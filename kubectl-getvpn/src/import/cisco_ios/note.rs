@@ -109,7 +109,7 @@ impl Notes {
     }
 
     /// Records a fatal problem that prevents the import.
-    pub(super) fn add_blocker(&mut self, source: usize, line: usize, message: impl AsRef<str>) {
+    pub(super) fn add_fatal_error(&mut self, source: usize, line: usize, message: impl AsRef<str>) {
         let note = self.build_note(source, line, Severity::Lost, message.as_ref());
         self.blockers.push(note);
     }

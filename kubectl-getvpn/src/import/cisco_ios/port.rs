@@ -6,7 +6,7 @@ pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
 
 /// Protocols by name.
-const PROTOCOLS: &[(&str, u8)] = &[
+const PROTOCOLS_BY_NAME: &[(&str, u8)] = &[
     ("ahp", 51),
     ("eigrp", 88),
     ("esp", 50),
@@ -25,7 +25,7 @@ const PROTOCOLS: &[(&str, u8)] = &[
 ];
 
 /// Ports by name.
-const PORTS: &[(&str, u16)] = &[
+const PORTS_BY_NAME: &[(&str, u16)] = &[
     ("bgp", 179),
     ("biff", 512),
     ("bootpc", 68),
@@ -95,11 +95,14 @@ pub(super) fn parse_protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
         return Some((number > 0).then_some(number));
     }
     let any = ["ip", "ipv4", "ipv6"];
-    let name = expand_keyword(word, PROTOCOLS.iter().map(|(name, _)| *name).chain(any))?;
+    let name = expand_keyword(
+        word,
+        PROTOCOLS_BY_NAME.iter().map(|(name, _)| *name).chain(any),
+    )?;
     if any.contains(&name) {
         return Some(None);
     }
-    let (_, number) = PROTOCOLS.iter().find(|(known, _)| *known == name)?;
+    let (_, number) = PROTOCOLS_BY_NAME.iter().find(|(known, _)| *known == name)?;
     Some(Some(if ipv6 && *number == 1 { 58 } else { *number }))
 }
 
@@ -109,7 +112,7 @@ pub(super) fn protocol_keyword(number: Option<u8>, ipv6: bool) -> String {
         return if ipv6 { "ipv6" } else { "ip" }.to_owned();
     };
     // IPv6 ACLs support few protocol names, so use names only for TCP and UDP there.
-    let named = PROTOCOLS
+    let named = PROTOCOLS_BY_NAME
         .iter()
         .find(|(_, known)| *known == number && (!ipv6 || matches!(number, TCP | UDP)));
     named.map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
@@ -118,7 +121,7 @@ pub(super) fn protocol_keyword(number: Option<u8>, ipv6: bool) -> String {
 /// Parses a port number or an unabbreviated port name.
 pub(super) fn parse_port(word: &str) -> Option<u16> {
     word.parse().ok().or_else(|| {
-        PORTS
+        PORTS_BY_NAME
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(word))
             .map(|(_, number)| *number)
@@ -127,5 +130,8 @@ pub(super) fn parse_port(word: &str) -> Option<u16> {
 
 /// Parses an abbreviated port name.
 pub(super) fn parse_abbreviated_port(word: &str) -> Option<u16> {
-    parse_port(expand_keyword(word, PORTS.iter().map(|(name, _)| *name))?)
+    parse_port(expand_keyword(
+        word,
+        PORTS_BY_NAME.iter().map(|(name, _)| *name),
+    )?)
 }

@@ -21,26 +21,26 @@ pub(super) struct DeviceParser<'a> {
 }
 
 impl DeviceParser<'_> {
-    fn note(&mut self, statement: &Statement, severity: Severity, reason: &str) {
+    fn add_note(&mut self, statement: &Statement, severity: Severity, reason: &str) {
         let message = format!("`{}`: {reason}", statement.redacted_text());
         self.notes
             .add(self.device.source, statement.line, severity, message);
     }
 
-    fn note_lost(&mut self, statement: &Statement, reason: &str) {
-        self.note(statement, Severity::Lost, reason);
+    fn report_not_imported(&mut self, statement: &Statement, reason: &str) {
+        self.add_note(statement, Severity::Lost, reason);
     }
 
-    fn note_hint(&mut self, statement: &Statement, reason: &str) {
-        self.note(statement, Severity::Hint, reason);
+    fn report_hint(&mut self, statement: &Statement, reason: &str) {
+        self.add_note(statement, Severity::Hint, reason);
     }
 
-    fn note_changed(&mut self, statement: &Statement, reason: &str) {
-        self.note(statement, Severity::Changed, reason);
+    fn report_changed_behaviour(&mut self, statement: &Statement, reason: &str) {
+        self.add_note(statement, Severity::Changed, reason);
     }
 
-    fn note_unrecognised(&mut self, statement: &Statement) {
-        self.note_lost(statement, "unrecognised command");
+    fn report_unrecognised_command(&mut self, statement: &Statement) {
+        self.report_not_imported(statement, "unrecognised command");
     }
 }
 
@@ -92,7 +92,7 @@ impl DeviceParser<'_> {
             ("object-group", "service", _) => self.parse_service_group(statement),
             ("object-group", ..) => self.parse_network_group(statement),
             ("interface", _, _) => self.parse_interface(statement),
-            _ => self.note_lost(
+            _ => self.report_not_imported(
                 statement,
                 "the command is outside its configuration mode, so IOS would reject it",
             ),

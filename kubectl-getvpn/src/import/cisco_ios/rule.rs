@@ -117,7 +117,7 @@ pub(super) enum AclRole {
 /// If a `permit` entry has an unsupported match condition, the condition is dropped. If a `deny`
 /// entry has one, the whole entry is dropped. Neither case allows more plaintext, and both are
 /// reported in `notes`.
-pub(super) fn expand(
+pub(super) fn expand_acl(
     device: &Device,
     list: &AccessList,
     role: AclRole,
@@ -189,7 +189,7 @@ fn expand_entry(
     if let Some(problem) = entry.parse_error {
         note_and_keep(problem);
     }
-    let anywhere = address::any(entry.ipv6);
+    let anywhere = address::match_all_prefix(entry.ipv6);
     let mut nets = |endpoint: &AclEndpoint| match resolve_networks(device, endpoint) {
         Ok(nets) => Some(nets),
         Err(problem) => note_and_keep(&problem).then(|| vec![anywhere]),

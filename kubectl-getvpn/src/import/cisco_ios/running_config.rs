@@ -39,7 +39,7 @@ struct PendingCommand {
 pub(super) fn parse_configuration(text: &str) -> Vec<Statement> {
     let mut running = RunningConfig::default();
     let mut pending: Option<PendingCommand> = None;
-    let lines = text::lines(text);
+    let lines = text::split_terminal_lines(text);
     let mut rest = lines.iter().enumerate();
     while let Some((index, full)) = rest.next() {
         let (prompt, unprompted) = line::strip_prompt(full);
@@ -48,10 +48,10 @@ pub(super) fn parse_configuration(text: &str) -> Vec<Statement> {
             pending = None;
             continue;
         }
-        if line::is_message(content) {
+        if line::is_comment_or_router_output(content) {
             continue;
         }
-        if let Some(end) = line::banner_end(content)
+        if let Some(end) = line::banner_end_delimiter(content)
             && let Some(length) = rest.clone().position(|(_, line)| line.contains(end))
         {
             rest.nth(length);
@@ -65,13 +65,13 @@ pub(super) fn parse_configuration(text: &str) -> Vec<Statement> {
             && let Some(previous) = &mut pending
             && is_continuation(&previous.words, &words)
         {
-            line::join(&mut previous.words, words);
+            line::append_wrapped_line(&mut previous.words, words);
             continue;
         }
         if let Some(previous) = pending.take() {
             running.apply_command(previous.line, previous.indent, previous.words);
         }
-        if prompt == Prompt::Exec && !grammar::begins_command(&words) {
+        if prompt == Prompt::Exec && !grammar::is_command_start(&words) {
             continue;
         }
         let indent = match prompt {
@@ -99,12 +99,12 @@ fn is_continuation(previous: &[String], words: &[String]) -> bool {
     let entry = previous.get(at..).unwrap_or_default();
     if Mode::AccessList.match_command(entry).is_some() {
         if is_remark(entry) {
-            !grammar::begins_command(words)
+            !grammar::is_command_start(words)
         } else {
-            line::continues_entry(words)
+            line::is_acl_entry_continuation(words)
         }
     } else {
-        grammar::is_incomplete(previous) && !grammar::begins_command(words)
+        grammar::is_incomplete(previous) && !grammar::is_command_start(words)
     }
 }
 
@@ -144,9 +144,9 @@ impl RunningConfig {
         let apply = |running: &mut Self, depth: usize, bare: Vec<String>| {
             running.mode_path.truncate(depth);
             if negated {
-                running.remove(line, first.as_deref() == Some("no"), bare);
+                running.apply_negated_command(line, first.as_deref() == Some("no"), bare);
             } else {
-                running.add(line, bare);
+                running.add_command(line, bare);
             }
         };
         for depth in (1..=self.mode_path.len()).rev() {
@@ -191,7 +191,7 @@ impl RunningConfig {
             || self.mode_path.is_empty()
         {
             if self.mode_path.is_empty() && !self.in_unrelated_mode && is_misplaced_command(bare) {
-                self.push(line, words, Mode::Global);
+                self.push_statement(line, words, Mode::Global);
             }
             if !(self.in_unrelated_mode && deeper) {
                 self.exit_to_global();
@@ -200,7 +200,7 @@ impl RunningConfig {
             }
             return;
         }
-        self.push(line, words, Mode::Global);
+        self.push_statement(line, words, Mode::Global);
     }
 
     /// Returns to the global configuration mode.
@@ -210,7 +210,7 @@ impl RunningConfig {
     }
 
     /// Appends a statement to the current configuration block and returns the statement's index.
-    fn push(&mut self, line: usize, words: Vec<String>, mode: Mode) -> usize {
+    fn push_statement(&mut self, line: usize, words: Vec<String>, mode: Mode) -> usize {
         let depth = self.mode_path.len();
         let children = &mut self.statement_at(depth).children;
         children.push(Statement {
@@ -222,7 +222,7 @@ impl RunningConfig {
         children.len().saturating_sub(1)
     }
 
-    fn add(&mut self, line: usize, mut words: Vec<String>) {
+    fn add_command(&mut self, line: usize, mut words: Vec<String>) {
         let depth = self.mode_path.len();
         let mode = self.statement_at(depth).mode;
         let is = |index: usize, keyword: &str| words.get(index).is_some_and(|word| word == keyword);
@@ -239,7 +239,7 @@ impl RunningConfig {
                 "extended"
             };
             let list = ["ip", "access-list", kind, &number.to_string()].map(str::to_owned);
-            self.add(line, list.to_vec());
+            self.add_command(line, list.to_vec());
             let entry = words.split_off(2);
             let matched = Mode::AccessList.match_command(&entry);
             self.insert_acl_entry(line, matched.map_or(entry, |matched| matched.words));
@@ -249,7 +249,7 @@ impl RunningConfig {
             return self.resequence(&words);
         }
         let Some(submode) = mode.submode(&words) else {
-            self.push(line, words, Mode::Global);
+            self.push_statement(line, words, Mode::Global);
             return;
         };
         let target_key = block_key(submode, &words);
@@ -263,7 +263,7 @@ impl RunningConfig {
                 }
                 index
             }
-            None => self.push(line, words, submode),
+            None => self.push_statement(line, words, submode),
         };
         self.mode_path.push(index);
     }
@@ -272,7 +272,7 @@ impl RunningConfig {
     /// the current block.
     ///
     /// A `no` command is also stored, because it can disable a feature that is on by default.
-    fn remove(&mut self, line: usize, no: bool, mut words: Vec<String>) {
+    fn apply_negated_command(&mut self, line: usize, no: bool, mut words: Vec<String>) {
         let depth = self.mode_path.len();
         let mode = self.statement_at(depth).mode;
         if mode == Mode::Global && words.first().is_some_and(|word| word == "access-list") {
@@ -302,7 +302,7 @@ impl RunningConfig {
         }
         if no && !matches!(mode, Mode::Global | Mode::AccessList | Mode::ObjectGroup) {
             words.insert(0, "no".to_owned());
-            self.push(line, words, Mode::Global);
+            self.push_statement(line, words, Mode::Global);
         }
     }
 }

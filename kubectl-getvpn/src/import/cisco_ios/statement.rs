@@ -37,7 +37,7 @@ impl Statement {
 
     /// Returns the command's line number and last word. That word names a referenced object, such
     /// as an ACL.
-    pub(super) fn reference(&self) -> (usize, String) {
+    pub(super) fn line_and_referenced_name(&self) -> (usize, String) {
         (self.line, self.last_word().to_owned())
     }
 

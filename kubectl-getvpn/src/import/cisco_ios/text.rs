@@ -2,7 +2,7 @@
 
 /// Splits text into lines as a terminal would display them. Accepts all common line endings,
 /// including those of word processors.
-pub(super) fn lines(text: &str) -> Vec<String> {
+pub(super) fn split_terminal_lines(text: &str) -> Vec<String> {
     let text = text.trim_start_matches('\u{feff}');
     // Split on `\r` only if the text contains no `\n`. Otherwise a terminal log's `\r\r\n` would
     // count as several line endings.
@@ -89,8 +89,8 @@ mod tests {
         ] {
             assert_eq!(render_line(line).trim(), "permit", "{line:?}");
         }
-        assert_eq!(lines("a\rb\r"), ["a", "b", ""]);
-        assert_eq!(lines("a\u{b}b\u{2028}c"), ["a", "b", "c"]);
-        assert_eq!(lines("a\r\r\nb\r\n"), ["a", "b", ""]);
+        assert_eq!(split_terminal_lines("a\rb\r"), ["a", "b", ""]);
+        assert_eq!(split_terminal_lines("a\u{b}b\u{2028}c"), ["a", "b", "c"]);
+        assert_eq!(split_terminal_lines("a\r\r\nb\r\n"), ["a", "b", ""]);
     }
 }

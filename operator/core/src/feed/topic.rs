@@ -14,27 +14,28 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{
-    HEARTBEAT_INTERVAL, Items, Join, Line, Publisher, Report, Request, Response, Update, encode,
+    EncodedMessage, FeedState, HEARTBEAT_INTERVAL, JoinRequest, Publisher, Report, Request,
+    Response, Update, encode,
 };
 use crds::v1alpha1::MigrationStep;
 
-use super::Cluster;
+use super::ClusterState;
 pub use reports::PodState;
 
 /// Maximum time that a new pod waits for the other members to acknowledge the pod's addresses.
 /// After the timeout, the pod sends them announcement ("hello") packets directly.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+const ADDRESS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time that a newly elected operator leader waits before admitting pods to a group. During this
 /// time, node agents connect and report pod addresses that the API server does not have yet.
-const LEADER_DELAY: Duration = Duration::from_secs(3);
+const ADMISSION_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
 
 /// Interval for rechecking which members have not yet acknowledged a new pod's addresses.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const LAGGING_MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limit on pending join requests. The total limit is this value times the number of streams. A
 /// request is pending until the operator sees the joining pod.
-const MAX_PENDING_JOINS: usize = 4096;
+const MAX_PENDING_JOINS_PER_STREAM: usize = 4096;
 
 /// The authenticated peer of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,9 +60,9 @@ pub struct Topic {
     changed: Vec<(String, bool)>,
     /// Join requests, keyed by stream ID and pod UID. A request stays here until the operator sees
     /// the joining pod.
-    joins: BTreeMap<(u64, String), Join>,
+    joins: BTreeMap<(u64, String), JoinRequest>,
     /// Pods that are waiting for other members to acknowledge the pod addresses, by UID.
-    barriers: BTreeMap<String, Barrier>,
+    barriers: BTreeMap<String, AddressAckWait>,
     /// The last report of each pod and when it arrived, by stream and UID.
     reports: HashMap<u64, HashMap<String, (Report, Instant)>>,
     /// Namespace and name of each pod whose reported flows have changed.
@@ -69,7 +70,7 @@ pub struct Topic {
     admits_from: Instant,
     last_sent: Instant,
     next_refresh: Instant,
-    outputs: Vec<(u64, Line)>,
+    outputs: Vec<(u64, EncodedMessage)>,
 }
 
 #[derive(Debug, Default)]
@@ -95,7 +96,7 @@ struct PodEntry {
 }
 
 #[derive(Debug)]
-struct Barrier {
+struct AddressAckWait {
     /// The deadline for admitting the pod to the group. Once the pod is admitted, the time at which
     /// to recompute the list of lagging members.
     due: Instant,
@@ -119,7 +120,7 @@ impl Topic {
             barriers: BTreeMap::new(),
             reports: HashMap::new(),
             new_flows: BTreeSet::new(),
-            admits_from: elected + LEADER_DELAY,
+            admits_from: elected + ADMISSION_DELAY_AFTER_ELECTION,
             last_sent: now,
             next_refresh: now,
             outputs: Vec::new(),
@@ -161,7 +162,7 @@ impl Topic {
         match (request, self.streams.get(&id)) {
             (Request::Ack, _) => self.publisher.ack(id),
             (Request::Join(join), Some(Subscriber::Sidecar { uid, .. })) => {
-                let join = Join {
+                let join = JoinRequest {
                     addresses: Vec::new(),
                     ..join
                 };
@@ -169,7 +170,7 @@ impl Topic {
                 return true;
             }
             (Request::Join(join), Some(Subscriber::Agent { .. }))
-                if self.joins.len() < MAX_PENDING_JOINS * self.streams.len() =>
+                if self.joins.len() < MAX_PENDING_JOINS_PER_STREAM * self.streams.len() =>
             {
                 self.joins.insert((id, join.pod.clone()), join);
                 return true;
@@ -192,7 +193,12 @@ impl Topic {
 
     /// Publishes the changes in `cluster` to all subscribers. `participants` are the namespaces
     /// that participate in the group.
-    pub fn publish(&mut self, cluster: &Cluster, participants: &BTreeSet<String>, now: Instant) {
+    pub fn publish(
+        &mut self,
+        cluster: &ClusterState,
+        participants: &BTreeSet<String>,
+        now: Instant,
+    ) {
         let removed = self.update_roster(cluster, now);
         self.remove_streams(|_, subscriber| {
             matches!(subscriber, Subscriber::Sidecar { uid, namespace } if removed.contains(uid) || !participants.contains(namespace))
@@ -203,28 +209,27 @@ impl Topic {
             .values()
             .flat_map(|it| &it.addresses)
             .copied();
-        let (mut items, mut ports) = cluster.items(members.collect(), participants);
+        let (mut items, mut ports) = cluster.build_state_for_group(members.collect(), participants);
         let host_ports = self.namespaces.values().flat_map(|it| &it.host_ports);
         ports.extend(host_ports.map(|(key, port)| (key.as_str(), Cow::Borrowed(port))));
         if self.namespaces.values().any(|it| it.has_migrating_pods) {
-            items.steps = self.steps();
+            items.steps = self.migration_steps_by_address();
         }
         let line = match self.publisher.items() {
-            None => Some(
-                self.publisher
-                    .reset(Update::with_ports(&Items::default(), &items, ports).add),
-            ),
+            None => Some(self.publisher.publish_snapshot(
+                Update::diff_with_ports(&FeedState::default(), &items, ports).add,
+            )),
             Some(old) => {
-                let update = Some(Update::with_ports(old, &items, ports));
+                let update = Some(Update::diff_with_ports(old, &items, ports));
                 update
                     .filter(|it| !it.is_empty())
-                    .and_then(|it| self.publisher.update(it))
+                    .and_then(|it| self.publisher.publish_update(it))
             }
         };
         self.broadcast(line, now);
         for (uid, has_new_address) in self.changed.drain(..) {
             if let Some(entry) = self.pods.get_mut(&uid) {
-                entry.step_since = self.publisher.sequence();
+                entry.step_since = self.publisher.last_sequence();
                 if has_new_address {
                     entry.addresses_since = entry.step_since;
                 }
@@ -232,7 +237,7 @@ impl Topic {
         }
     }
 
-    fn broadcast(&mut self, line: Option<Line>, now: Instant) {
+    fn broadcast(&mut self, line: Option<EncodedMessage>, now: Instant) {
         if let Some(line) = line {
             self.outputs
                 .extend(self.streams.keys().map(|id| (*id, line.clone())));
@@ -242,9 +247,9 @@ impl Topic {
 
     /// Admits waiting pods to the group and queues a heartbeat if one is due. Returns all queued
     /// messages as `(stream ID, message)`.
-    pub fn poll(&mut self, now: Instant) -> Vec<(u64, Line)> {
+    pub fn poll(&mut self, now: Instant) -> Vec<(u64, EncodedMessage)> {
         if now >= self.last_sent + HEARTBEAT_INTERVAL {
-            let line = self.publisher.update(Update::default());
+            let line = self.publisher.publish_update(Update::default());
             self.broadcast(line, now);
         }
         let (pods, publisher) = (&self.pods, &self.publisher);
@@ -252,19 +257,19 @@ impl Topic {
         // acknowledge updates.
         let slowest = publisher
             .subscribers()
-            .map(|id| publisher.applied(id))
+            .map(|id| publisher.last_acked_sequence(id))
             .min();
         let lagging = LazyCell::new(|| {
             let all = pods
                 .iter()
-                .map(|(uid, it)| (it.applied(publisher), uid, &it.addresses));
-            all.filter(|(applied, ..)| *applied < publisher.sequence())
+                .map(|(uid, it)| (it.last_applied_sequence(publisher), uid, &it.addresses));
+            all.filter(|(applied, ..)| *applied < publisher.last_sequence())
                 .collect::<Vec<_>>()
         });
         // Use one refresh time for all waiting pods, so that they share a single scan for lagging
         // members.
         if self.next_refresh <= now {
-            self.next_refresh = now + REFRESH_INTERVAL;
+            self.next_refresh = now + LAGGING_MEMBERS_REFRESH_INTERVAL;
         }
         self.barriers.retain(|uid, barrier| {
             if now < self.admits_from {
@@ -313,12 +318,12 @@ impl Topic {
 
 impl PodEntry {
     /// Returns the sequence number of the last membership update acknowledged for this pod.
-    fn applied(&self, publisher: &Publisher) -> u64 {
-        let current = self.stream.map(|id| publisher.applied(id));
+    fn last_applied_sequence(&self, publisher: &Publisher) -> u64 {
+        let current = self.stream.map(|id| publisher.last_acked_sequence(id));
         self.applied.max(current.unwrap_or(0))
     }
 
     fn detach_stream(&mut self, publisher: &Publisher) {
-        (self.applied, self.stream) = (self.applied(publisher), None);
+        (self.applied, self.stream) = (self.last_applied_sequence(publisher), None);
     }
 }

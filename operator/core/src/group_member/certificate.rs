@@ -61,7 +61,7 @@ impl CertificateSubject {
 
 /// The inputs for authorizing a certificate request.
 #[derive(Clone, Copy, Debug)]
-pub struct CsrInputs<'a> {
+pub struct CsrAuthorizationInputs<'a> {
     /// The requesting user, as recorded by the API server.
     pub user: &'a str,
     /// Whether RBAC allows the user to request certificates for the GroupMember.
@@ -83,7 +83,7 @@ pub struct CsrInputs<'a> {
 /// which objects exist.
 pub fn authorize<'a>(
     subject: &CertificateSubject,
-    inputs: &CsrInputs<'a>,
+    inputs: &CsrAuthorizationInputs<'a>,
 ) -> Result<&'a GetVpnGroup, CsrDenial> {
     let CertificateSubject { namespace, member } = subject;
     if !inputs.allowed {

@@ -16,13 +16,13 @@ use crate::lists::{join, join_truncated, sorted_unique};
 
 /// Condition type reporting that pods send unencrypted traffic without an explicit exemption. The
 /// condition is omitted when false.
-pub const TRAFFIC_UNENCRYPTED: &str = "TrafficInClear";
+pub const CONDITION_TRAFFIC_UNENCRYPTED: &str = "TrafficInClear";
 /// `TrafficInClear` condition reason: at least one pod is entirely outside the permit rules'
 /// address ranges.
-pub const NO_PERMIT_RULE: &str = "NoPermitRule";
+pub const REASON_NO_PERMIT_RULE: &str = "NoPermitRule";
 /// `TrafficInClear` condition reason: the permit rules cover some, but not all, of a pod's
 /// addresses. Usually the rules lack one IP family.
-pub const ADDRESS_WITHOUT_PERMIT_RULE: &str = "AddressWithoutPermitRule";
+pub const REASON_ADDRESS_WITHOUT_PERMIT_RULE: &str = "AddressWithoutPermitRule";
 
 /// The interface that carries the addresses listed in a pod's status.
 const POD_INTERFACE: &str = "eth0";
@@ -59,7 +59,7 @@ pub struct UncoveredPod<'a> {
 /// Ignores intentional exemptions: Deny rules and the GroupMember's `bypass` and `direction`
 /// fields. The result is empty if the group encrypts nothing. It is also empty if the group
 /// encrypts only multicast, because any member may receive multicast.
-pub fn uncovered_pods<'a>(
+pub fn find_uncovered_pods<'a>(
     policy: &GroupPolicy,
     member: &GroupMember,
     pod_addresses: &'a [PodAddresses],
@@ -81,7 +81,11 @@ pub fn uncovered_pods<'a>(
     if permits.iter().all(|rule| is_multicast(rule)) {
         return Vec::new();
     }
-    let exceptions: Vec<Rule> = spec.bypass.iter().flat_map(bypass_rules).collect();
+    let exceptions: Vec<Rule> = spec
+        .bypass
+        .iter()
+        .flat_map(bypass_flow_to_deny_rules)
+        .collect();
     let is_exempt = |address: IpAddr| {
         let host = IpNet::from(address);
         let peers = permits
@@ -89,7 +93,8 @@ pub fn uncovered_pods<'a>(
             .flat_map(|rule| [rule.source, rule.destination]);
         let peers: Vec<IpNet> = peers.chain([host]).collect();
         denies.iter().copied().chain(&exceptions).any(|deny| {
-            let exempts = |source, destination| covers(deny, &match_all_rule(source, destination));
+            let exempts =
+                |source, destination| covers(deny, &build_any_protocol_rule(source, destination));
             let mut peers = peers.iter();
             peers.any(|peer| exempts(host, *peer) || exempts(*peer, host))
         })
@@ -122,17 +127,17 @@ pub fn uncovered_pods<'a>(
 }
 
 /// Returns the `TrafficInClear` condition if [`find_uncovered_pods`] finds any pods.
-pub fn unencrypted_traffic_condition(
+pub fn build_unencrypted_traffic_condition(
     policy: &GroupPolicy,
     member: &GroupMember,
     pod_addresses: &[PodAddresses],
 ) -> Option<ConditionUpdate> {
-    let mut found = uncovered_pods(policy, member, pod_addresses);
-    let mut reason = ADDRESS_WITHOUT_PERMIT_RULE;
+    let mut found = find_uncovered_pods(policy, member, pod_addresses);
+    let mut reason = REASON_ADDRESS_WITHOUT_PERMIT_RULE;
     if found.iter().any(|pod| pod.fully_uncovered) {
         // Report only the fully uncovered pods, which are more urgent than partly covered pods.
         found.retain(|pod| pod.fully_uncovered);
-        reason = NO_PERMIT_RULE;
+        reason = REASON_NO_PERMIT_RULE;
     }
     let (association, rule) = policy
         .security_associations
@@ -150,7 +155,7 @@ pub fn unencrypted_traffic_condition(
         policy.name, rule.name, rule.source, rule.destination
     );
     Some(ConditionUpdate::new(
-        TRAFFIC_UNENCRYPTED,
+        CONDITION_TRAFFIC_UNENCRYPTED,
         true,
         reason,
         message,
@@ -158,7 +163,7 @@ pub fn unencrypted_traffic_condition(
 }
 
 /// Converts a member's bypass flow into Deny rules for both directions.
-pub fn bypass_rules(flow: &Flow) -> Vec<Rule> {
+pub fn bypass_flow_to_deny_rules(flow: &Flow) -> Vec<Rule> {
     let mut rules = Vec::new();
     for any in ["0.0.0.0/0", "::/0"] {
         let network_or_any =
@@ -187,7 +192,7 @@ fn is_multicast(rule: &Rule) -> bool {
 }
 
 /// Returns a rule that matches every packet from `source` to `destination`.
-fn match_all_rule(source: IpNet, destination: IpNet) -> Rule {
+fn build_any_protocol_rule(source: IpNet, destination: IpNet) -> Rule {
     Rule {
         name: String::new(),
         action: Action::Deny,

@@ -3,37 +3,37 @@
 
 use crds::v1alpha1::GroupMemberStatus;
 
-use super::coverage::TRAFFIC_UNENCRYPTED;
-use super::pods::NODE_AGENT_UNAVAILABLE;
-use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
-use crate::conditions::{MIGRATION_FAILED, STALLED, find_transition};
-use crate::events::{PendingEvent, Reason};
+use super::coverage::CONDITION_TRAFFIC_UNENCRYPTED;
+use super::pods::REASON_NODE_AGENT_UNAVAILABLE;
+use super::status::{CONDITION_INJECTION_ALLOWED, CONDITION_REGISTERED, REASON_NO_SIDECAR};
+use crate::conditions::{CONDITION_STALLED, REASON_MIGRATION_FAILED, find_transition};
+use crate::events::{EventReason, PendingEvent};
 
 /// Builds the Kubernetes Events for a GroupMember status change. Does not cover sidecars that fail
 /// to obtain keys, because those failures are reported on the pod.
-pub fn transition_events(
+pub fn events_for_status_change(
     before: &GroupMemberStatus,
     after: &GroupMemberStatus,
 ) -> Vec<PendingEvent> {
     let transition =
         |kind, status| find_transition(&before.conditions, &after.conditions, kind, status);
-    let mut rejected = transition(STALLED, "True");
-    let failed = rejected.take_if(|it| it.reason == MIGRATION_FAILED);
+    let mut rejected = transition(CONDITION_STALLED, "True");
+    let failed = rejected.take_if(|it| it.reason == REASON_MIGRATION_FAILED);
     // Emit no Event for host-network pods, because the admission webhook already reports them.
-    let not_allowed = transition(INJECTION_ALLOWED, "False")
+    let not_allowed = transition(CONDITION_INJECTION_ALLOWED, "False")
         .filter(|condition| condition.reason != "HostNetwork");
-    let not_injected = transition(REGISTERED, "False").filter(|condition| {
-        [NO_SIDECAR, NODE_AGENT_UNAVAILABLE].contains(&condition.reason.as_str())
+    let not_injected = transition(CONDITION_REGISTERED, "False").filter(|condition| {
+        [REASON_NO_SIDECAR, REASON_NODE_AGENT_UNAVAILABLE].contains(&condition.reason.as_str())
     });
-    let unencrypted = transition(TRAFFIC_UNENCRYPTED, "True");
+    let unencrypted = transition(CONDITION_TRAFFIC_UNENCRYPTED, "True");
     // Use different `action` values to keep Events with the same reason separate. Events that
     // differ only in `note` would be merged into one series.
     [
-        (Reason::ResourceRefused, "Validate", rejected),
-        (Reason::MigrationFailed, "Migrate", failed),
-        (Reason::NotInjected, "Validate", not_allowed),
-        (Reason::NotInjected, "Observe", not_injected),
-        (Reason::TrafficInClear, "Observe", unencrypted),
+        (EventReason::ResourceRefused, "Validate", rejected),
+        (EventReason::MigrationFailed, "Migrate", failed),
+        (EventReason::NotInjected, "Validate", not_allowed),
+        (EventReason::NotInjected, "Observe", not_injected),
+        (EventReason::TrafficInClear, "Observe", unencrypted),
     ]
     .into_iter()
     .filter_map(|(reason, action, condition)| {
@@ -50,12 +50,12 @@ mod tests {
     fn emitted_events(
         before: &[ConditionUpdate],
         after: &[ConditionUpdate],
-    ) -> Vec<(Reason, String)> {
+    ) -> Vec<(EventReason, String)> {
         let status = |updates: &[ConditionUpdate]| GroupMemberStatus {
             conditions: build_conditions(updates, &[], 1, &time_from_millis(0).expect("a time")),
             ..GroupMemberStatus::default()
         };
-        let events = transition_events(&status(before), &status(after));
+        let events = events_for_status_change(&status(before), &status(after));
         let iter = events.into_iter();
         iter.map(|event| (event.reason, event.note)).collect()
     }
@@ -63,16 +63,21 @@ mod tests {
     #[test]
     fn reports_rejection_and_missing_sidecars_once() {
         let problems = [
-            ConditionUpdate::new(STALLED, true, "InvalidReference", "no group"),
-            ConditionUpdate::new(INJECTION_ALLOWED, false, "WebhookDisabled", "no label"),
-            ConditionUpdate::new(REGISTERED, false, NO_SIDECAR, "2 pods"),
-            ConditionUpdate::new(TRAFFIC_UNENCRYPTED, true, "NoPermitRule", "1 pod"),
+            ConditionUpdate::new(CONDITION_STALLED, true, "InvalidReference", "no group"),
+            ConditionUpdate::new(
+                CONDITION_INJECTION_ALLOWED,
+                false,
+                "WebhookDisabled",
+                "no label",
+            ),
+            ConditionUpdate::new(CONDITION_REGISTERED, false, REASON_NO_SIDECAR, "2 pods"),
+            ConditionUpdate::new(CONDITION_TRAFFIC_UNENCRYPTED, true, "NoPermitRule", "1 pod"),
         ];
         let expected = [
-            (Reason::ResourceRefused, "InvalidReference: no group"),
-            (Reason::NotInjected, "WebhookDisabled: no label"),
-            (Reason::NotInjected, "NoSidecar: 2 pods"),
-            (Reason::TrafficInClear, "NoPermitRule: 1 pod"),
+            (EventReason::ResourceRefused, "InvalidReference: no group"),
+            (EventReason::NotInjected, "WebhookDisabled: no label"),
+            (EventReason::NotInjected, "NoSidecar: 2 pods"),
+            (EventReason::TrafficInClear, "NoPermitRule: 1 pod"),
         ]
         .map(|(reason, note)| (reason, note.to_owned()));
         assert_eq!(emitted_events(&[], &problems), expected);
@@ -84,8 +89,8 @@ mod tests {
     #[test]
     fn does_not_duplicate_pod_events() {
         let pod_problems = [
-            ConditionUpdate::new(INJECTION_ALLOWED, false, "HostNetwork", "1 pod"),
-            ConditionUpdate::new(REGISTERED, false, "SomeUnregistered", "1 of 2"),
+            ConditionUpdate::new(CONDITION_INJECTION_ALLOWED, false, "HostNetwork", "1 pod"),
+            ConditionUpdate::new(CONDITION_REGISTERED, false, "SomeUnregistered", "1 of 2"),
         ];
         assert!(emitted_events(&[], &pod_problems).is_empty());
     }

@@ -8,14 +8,14 @@
 use crds::v1alpha1::GroupMember;
 
 use crate::conditions::ConditionUpdate;
-use crate::selection::{GATEWAY, is_gateway};
+use crate::selection::{CONDITION_GATEWAY, is_gateway};
 
 /// Builds the status condition that marks `member` as a gateway or VM. Returns `None` if it is
 /// neither.
 ///
 /// `certified` is true if a certificate was issued for the GroupMember. `has_pods` is true if any
 /// pod uses the GroupMember.
-pub fn gateway_condition(
+pub fn build_gateway_condition(
     member: &GroupMember,
     certified: bool,
     has_pods: bool,
@@ -24,6 +24,6 @@ pub fn gateway_condition(
     (is_new_gateway || is_gateway(member)).then(|| {
         let message =
             "certificates for this GroupMember were issued to a gateway or VM; pods cannot use it";
-        ConditionUpdate::new(GATEWAY, true, "Certified", message)
+        ConditionUpdate::new(CONDITION_GATEWAY, true, "Certified", message)
     })
 }

@@ -16,7 +16,7 @@ const STARTUP_GRACE_SECONDS: i64 = 60;
 
 /// Status reason: the node agent that should encrypt a pod's traffic is down. Reported for both the
 /// pod and the GroupMember.
-pub const NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
+pub const REASON_NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
 
 /// The state of a member pod. Either a sidecar or the node agent encrypts the pod's traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct MemberPod {
 /// The result includes the GroupMembers recorded in the pod's labels at injection. For a pod that
 /// is labelled as a member, it also includes every GroupMember that currently selects the pod.
 pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
-    let mut matched = if labels::role(&pod.metadata) == Some(labels::MEMBER) {
+    let mut matched = if labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) {
         members_selecting(&pod.metadata, members)
     } else {
         Vec::new()
@@ -72,13 +72,13 @@ pub fn belongs_to_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -
 /// Returns whether a member pod has no GroupMember left. This happens when the GroupMember is
 /// deleted and no other one selects the pod. The pod stays in the group until it is restarted.
 pub fn is_orphaned(pod: &Pod, members: &SelectorIndex<'_>) -> bool {
-    labels::role(&pod.metadata) == Some(labels::MEMBER)
+    labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER)
         && !is_finished_or_terminating(pod)
         && group_members_for_pod(pod, members).is_empty()
 }
 
 /// Returns whether the pod uses the node agent instead of a sidecar.
-pub fn has_member_on_node(pod: &Pod) -> bool {
+pub fn uses_node_agent(pod: &Pod) -> bool {
     labels::annotation(&pod.metadata, ANNOTATION).is_some()
 }
 
@@ -99,7 +99,7 @@ pub fn has_sidecar(pod: &Pod) -> bool {
 
 /// Returns whether the injected init container is still waiting for the pod's encryption to be
 /// ready.
-fn waits_for_member(pod: &Pod) -> bool {
+fn is_init_container_waiting(pod: &Pod) -> bool {
     let statuses = pod
         .status
         .iter()
@@ -125,12 +125,12 @@ pub fn is_finished_or_terminating(pod: &Pod) -> bool {
 }
 
 /// Returns whether a pod has an address, and is neither terminating nor finished.
-pub fn has_network(pod: &Pod) -> bool {
+pub fn is_active_with_address(pod: &Pod) -> bool {
     !is_finished_or_terminating(pod) && !addresses(pod).is_empty()
 }
 
 /// Returns the kind and the name of the workload that owns a pod.
-pub fn workload(pod: &Pod) -> Option<(&str, &str)> {
+pub fn owning_workload(pod: &Pod) -> Option<(&str, &str)> {
     let owners = pod.metadata.owner_references.as_ref()?;
     let owner = owners.iter().find(|it| it.controller == Some(true))?;
     // Derive the Deployment name from the ReplicaSet name, which is
@@ -176,8 +176,8 @@ pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 /// Returns whether the pod is no longer a member, because it has finished or has opted out while
 /// running.
 pub fn is_former_member(pod: &Pod) -> bool {
-    let inject = labels::get(&pod.metadata, labels::INJECT);
-    let has_left = labels::role(&pod.metadata).is_none() && inject == Some(labels::DISABLED);
+    let inject = labels::get(&pod.metadata, labels::POD_INJECT_LABEL);
+    let has_left = labels::role(&pod.metadata).is_none() && inject == Some(labels::INJECT_DISABLED);
     has_left || is_finished(pod)
 }
 
@@ -204,12 +204,12 @@ fn is_finishing(pod: &Pod) -> bool {
 
 /// Counts a GroupMember's selected pods that cannot have a sidecar. `member` is the GroupMember's
 /// name.
-pub fn count_outsiders<'a>(
+pub fn count_uninjectable_pods<'a>(
     pods: impl IntoIterator<Item = &'a Pod>,
     member: &str,
     members: &SelectorIndex<'_>,
 ) -> usize {
-    let marked = |pod: &Pod| labels::role(&pod.metadata) == Some(labels::OUTSIDER);
+    let marked = |pod: &Pod| labels::role(&pod.metadata) == Some(labels::ROLE_UNINJECTABLE);
     pods.into_iter()
         .filter(|pod| {
             marked(pod)
@@ -276,12 +276,12 @@ impl MemberPod {
             .and_then(|container| container.state.as_ref())
             .and_then(|state| state.waiting.as_ref())
             .and_then(|waiting| waiting.reason.clone());
-        let on_node = has_member_on_node(pod);
+        let on_node = uses_node_agent(pod);
         let address = status
             .and_then(|status| status.pod_ip.as_deref())
             .and_then(|address| address.parse().ok());
         let ready = if on_node {
-            address.is_some() && !waits_for_member(pod)
+            address.is_some() && !is_init_container_waiting(pod)
         } else {
             container.is_some_and(|container| container.ready)
         };
@@ -315,7 +315,7 @@ impl MemberPod {
     /// Marks the pod as not ready because no agent is running on the pod's node.
     pub fn mark_agent_unavailable(&mut self) {
         self.ready = false;
-        self.waiting_reason = Some(NODE_AGENT_UNAVAILABLE.to_owned());
+        self.waiting_reason = Some(REASON_NODE_AGENT_UNAVAILABLE.to_owned());
     }
 
     /// Returns whether the pod is within its startup grace period, during which it need not be

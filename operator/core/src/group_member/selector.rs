@@ -10,9 +10,9 @@ use crate::lists::{join, join_truncated, sorted_unique};
 
 /// Condition type reporting that no pod in the namespace matches the GroupMember's selector. The
 /// condition is omitted when false.
-pub const NO_MATCHING_PODS: &str = "NoMatchingPods";
+pub const CONDITION_NO_MATCHING_PODS: &str = "NoMatchingPods";
 /// Reason of the `NoMatchingPods` condition.
-pub const SELECTOR_MATCHES_NO_POD: &str = "SelectorFitsNoPod";
+pub const REASON_SELECTOR_MATCHES_NO_POD: &str = "SelectorFitsNoPod";
 
 /// Labels with controller-generated values, which are useless as selector suggestions.
 const GENERATED_LABELS: [&str; 6] = [
@@ -26,7 +26,7 @@ const GENERATED_LABELS: [&str; 6] = [
 
 /// Builds the `NoMatchingPods` condition if the GroupMember's selector matches no pod in the
 /// namespace. A finished pod can still match, because its workload will create similar pods.
-pub fn no_matching_pods_condition(
+pub fn build_no_matching_pods_condition(
     member: &GroupMember,
     pods: &[ObjectMeta],
 ) -> Option<ConditionUpdate> {
@@ -38,8 +38,8 @@ pub fn no_matching_pods_condition(
     let format_label = |(label, value): (&String, &String)| format!("`{label}={value}`");
     let list_labels = |include: &dyn Fn(&str) -> bool| {
         let workload_labels = pod_labels().filter(|pod| {
-            let role = pod.get(labels::ROLE).map(String::as_str);
-            role != Some(labels::KEY_SERVER)
+            let role = pod.get(labels::ROLE_LABEL).map(String::as_str);
+            role != Some(labels::ROLE_KEY_SERVER)
         });
         let found = workload_labels
             .flatten()
@@ -59,6 +59,11 @@ pub fn no_matching_pods_condition(
         "there is no pod with {} yet; {hint}; unless such pods will be created later, correct `spec.podSelector.matchLabels`",
         join(match_labels.iter().map(format_label), " and ")
     );
-    let update = ConditionUpdate::new(NO_MATCHING_PODS, true, SELECTOR_MATCHES_NO_POD, message);
+    let update = ConditionUpdate::new(
+        CONDITION_NO_MATCHING_PODS,
+        true,
+        REASON_SELECTOR_MATCHES_NO_POD,
+        message,
+    );
     Some(update)
 }

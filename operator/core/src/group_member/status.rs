@@ -10,13 +10,13 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::coverage::{ADDRESS_WITHOUT_PERMIT_RULE, NO_PERMIT_RULE};
-use super::pods::{MemberPod, NODE_AGENT_UNAVAILABLE};
-use super::selector::NO_MATCHING_PODS;
+use super::coverage::{REASON_ADDRESS_WITHOUT_PERMIT_RULE, REASON_NO_PERMIT_RULE};
+use super::pods::{MemberPod, REASON_NODE_AGENT_UNAVAILABLE};
+use super::selector::CONDITION_NO_MATCHING_PODS;
 use super::warnings::member_warnings;
 use crate::conditions::{
-    ConditionStatus, ConditionUpdate, READY, RECONCILING, STALLED, build_conditions, find,
-    truncate_to_seconds,
+    CONDITION_READY, CONDITION_RECONCILING, CONDITION_STALLED, ConditionStatus, ConditionUpdate,
+    build_conditions, find, truncate_to_seconds,
 };
 use crate::labels;
 use crate::lists::{join, join_truncated};
@@ -24,32 +24,32 @@ use crate::rejection::{Reason, Rejection};
 use crate::versions::{self, ReportedVersion};
 
 /// Condition type: the pods that the GroupMember selects can be injected.
-pub const INJECTION_ALLOWED: &str = "InjectionAllowed";
+pub const CONDITION_INJECTION_ALLOWED: &str = "InjectionAllowed";
 /// Condition type: all pods are registered and have keys.
-pub const REGISTERED: &str = "Registered";
+pub const CONDITION_REGISTERED: &str = "Registered";
 /// Condition type: all pods have the current group policy.
-pub const POLICY_IN_SYNC: &str = "PolicyInSync";
+pub const CONDITION_POLICY_IN_SYNC: &str = "PolicyInSync";
 /// Condition type: all pods run the current sidecar image.
-pub const VERSION_CURRENT: &str = "VersionCurrent";
+pub const CONDITION_VERSION_CURRENT: &str = "VersionCurrent";
 /// Condition type: a pod's sidecar is too old to support a configured feature.
-pub const SIDECAR_TOO_OLD: &str = "SidecarTooOld";
+pub const CONDITION_SIDECAR_TOO_OLD: &str = "SidecarTooOld";
 /// Condition type: the group uses multicast rekeys, but a pod cannot receive multicast.
-pub const MULTICAST_UNAVAILABLE: &str = "MulticastUnavailable";
+pub const CONDITION_MULTICAST_UNAVAILABLE: &str = "MulticastUnavailable";
 
 /// Status reason: a selected pod has no sidecar. Used in [`CONDITION_REGISTERED`] and in the list
 /// of unhealthy pods.
-pub(super) const NO_SIDECAR: &str = "NoSidecar";
+pub(super) const REASON_NO_SIDECAR: &str = "NoSidecar";
 /// Reason used in [`CONDITION_REGISTERED`] when the GroupMember has no pods.
-const NO_PODS: &str = "NoPods";
+const REASON_NO_PODS: &str = "NoPods";
 /// Reason used in [`CONDITION_REGISTERED`] when all unregistered pods are still starting.
-pub const PODS_STARTING: &str = "PodsStarting";
+pub const REASON_PODS_STARTING: &str = "PodsStarting";
 /// Reason in a member's status report: the key server authenticated the member but denied access to
 /// the group.
-const NOT_AUTHORIZED: &str = "NotAuthorized";
+const REASON_NOT_AUTHORIZED: &str = "NotAuthorized";
 /// Maximum number of unhealthy pods listed in a status.
 const MAX_UNHEALTHY_PODS: usize = 10;
 /// Maximum number of pod addresses listed in a status.
-const MAX_ADDRESSES: usize = 64;
+const MAX_ADDRESSES_IN_STATUS: usize = 64;
 /// Maximum length of the selector in a status, in characters.
 const MAX_SELECTOR_LEN: usize = 8192;
 
@@ -98,13 +98,13 @@ struct PodHealth<'a> {
     reason: Option<String>,
 }
 
-pub fn status(inputs: &MemberStatusInputs<'_>) -> GroupMemberStatus {
-    status_with_conditions(inputs, Vec::new())
+pub fn compute_status(inputs: &MemberStatusInputs<'_>) -> GroupMemberStatus {
+    compute_status_with_conditions(inputs, Vec::new())
 }
 
 /// Computes a GroupMember's status and appends `extra_conditions`. The caller passes only
 /// conditions that are currently true.
-pub fn status_with_conditions(
+pub fn compute_status_with_conditions(
     inputs: &MemberStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
 ) -> GroupMemberStatus {
@@ -121,7 +121,7 @@ pub fn status_with_conditions(
     };
     let pods = PodsStatus {
         selector: format_selector(inputs.member),
-        addresses: addresses(inputs.pods),
+        addresses: pod_addresses_for_status(inputs.pods),
         injected: count(|_| true),
         registered: count(|pod| pod.registered),
         outdated: count(|pod| pod.outdated),
@@ -148,13 +148,13 @@ fn format_selector(member: &GroupMember) -> Option<String> {
 
 /// Returns the addresses of the first `MAX_ADDRESSES_IN_STATUS` pods. Sorts by pod name, because
 /// the watch order is not stable.
-fn addresses(pods: &[MemberPod]) -> Vec<String> {
+fn pod_addresses_for_status(pods: &[MemberPod]) -> Vec<String> {
     let mut known: Vec<_> = pods
         .iter()
         .filter_map(|pod| Some((&pod.name, pod.address?)))
         .collect();
     known.sort_unstable();
-    let first = known.into_iter().take(MAX_ADDRESSES);
+    let first = known.into_iter().take(MAX_ADDRESSES_IN_STATUS);
     first.map(|(_, address)| address.to_string()).collect()
 }
 
@@ -179,7 +179,7 @@ fn evaluate_pod<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) -> PodH
             .or_else(|| pod.waiting_reason.clone())
             .unwrap_or_else(|| {
                 if pod.sidecar_image.is_none() && !pod.on_node {
-                    NO_SIDECAR.to_owned()
+                    REASON_NO_SIDECAR.to_owned()
                 } else {
                     "NotRegistered".to_owned()
                 }
@@ -208,16 +208,16 @@ fn condition_updates(
 ) -> Vec<ConditionUpdate> {
     let parts = [
         inputs.injection.clone(),
-        registered_condition(inputs, pods),
-        policy_in_sync_condition(inputs, pods),
-        version_current_condition(pods),
+        build_registered_condition(inputs, pods),
+        build_policy_in_sync_condition(inputs, pods),
+        build_version_current_condition(pods),
     ];
     let stalled = inputs.rejection.map(|rejection| {
         let reason = match rejection.reason {
             Reason::NotAllowed => rejection.reason.as_str(),
             _ => "InvalidReference",
         };
-        ConditionUpdate::new(STALLED, true, reason, rejection.field_message())
+        ConditionUpdate::new(CONDITION_STALLED, true, reason, rejection.field_message())
     });
     // Ignore outdated sidecars when computing `Ready`. They still work, and a pod restart replaces
     // them.
@@ -226,53 +226,62 @@ fn condition_updates(
         .chain(&parts)
         .chain(&extra_conditions)
         .find(|part| {
-            (part.status == ConditionStatus::False && part.kind != VERSION_CURRENT)
-                || part.kind == STALLED
-                || part.reason == NO_PERMIT_RULE
+            (part.status == ConditionStatus::False && part.kind != CONDITION_VERSION_CURRENT)
+                || part.kind == CONDITION_STALLED
+                || part.reason == REASON_NO_PERMIT_RULE
         });
     let ready = match problem {
-        Some(problem) => {
-            ConditionUpdate::new(READY, false, problem.reason, problem.message.clone())
-        }
+        Some(problem) => ConditionUpdate::new(
+            CONDITION_READY,
+            false,
+            problem.reason,
+            problem.message.clone(),
+        ),
         None => {
             let no_match = extra_conditions
                 .iter()
-                .find(|it| it.kind == NO_MATCHING_PODS);
+                .find(|it| it.kind == CONDITION_NO_MATCHING_PODS);
             let healthy = || "all pods are healthy".to_owned();
             let mut messages =
                 vec![no_match.map_or_else(healthy, |no_match| no_match.message.clone())];
             let partial_coverage = extra_conditions
                 .iter()
-                .filter(|it| it.reason == ADDRESS_WITHOUT_PERMIT_RULE);
+                .filter(|it| it.reason == REASON_ADDRESS_WITHOUT_PERMIT_RULE);
             messages
                 .extend(partial_coverage.map(|partial_coverage| partial_coverage.message.clone()));
             messages.extend(member_warnings(inputs.member));
-            ConditionUpdate::new(READY, true, "Ready", messages.join("; "))
+            ConditionUpdate::new(CONDITION_READY, true, "Ready", messages.join("; "))
         }
     };
     let is_stalled = stalled
         .iter()
         .chain(&extra_conditions)
-        .any(|it| it.kind == STALLED);
-    let reconciling = (!is_stalled && ready.status == ConditionStatus::False)
-        .then(|| ConditionUpdate::new(RECONCILING, true, "Provisioning", ready.message.clone()));
+        .any(|it| it.kind == CONDITION_STALLED);
+    let reconciling = (!is_stalled && ready.status == ConditionStatus::False).then(|| {
+        ConditionUpdate::new(
+            CONDITION_RECONCILING,
+            true,
+            "Provisioning",
+            ready.message.clone(),
+        )
+    });
     let mut updates = vec![ready];
     updates.extend(parts);
     updates.extend(reconciling);
     updates.extend(stalled);
-    updates.extend(sidecar_too_old_condition(inputs));
-    updates.extend(multicast_unavailable_condition(inputs));
+    updates.extend(build_sidecar_too_old_condition(inputs));
+    updates.extend(build_multicast_unavailable_condition(inputs));
     updates.extend(extra_conditions);
     updates
 }
 
 /// Builds the `Registered` condition. The reason `NoSidecar` takes precedence, because pods without
 /// a sidecar send unencrypted traffic until a user intervenes.
-fn registered_condition(
+fn build_registered_condition(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
 ) -> ConditionUpdate {
-    let injected = injected_pods_condition(inputs, pods);
+    let injected = check_injected_pods_registered(inputs, pods);
     let names = inputs.without_sidecar.iter();
     let Some(names) = join_truncated(names.map(|name| format!("`{name}`"))) else {
         return injected;
@@ -289,38 +298,48 @@ fn registered_condition(
     };
     let mut message = format!(
         "{subject} unencrypted: {names}; {remedy}, or label {pronoun} `{}: {}` if this is intended",
-        labels::INJECT,
-        labels::DISABLED
+        labels::POD_INJECT_LABEL,
+        labels::INJECT_DISABLED
     );
     if injected.status == ConditionStatus::False {
         message = format!("{}; {message}", injected.message);
     }
-    ConditionUpdate::new(REGISTERED, false, NO_SIDECAR, message)
+    ConditionUpdate::new(CONDITION_REGISTERED, false, REASON_NO_SIDECAR, message)
 }
 
-fn injected_pods_condition(
+fn check_injected_pods_registered(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
 ) -> ConditionUpdate {
     let unregistered: Vec<&PodHealth<'_>> = pods.iter().filter(|pod| !pod.registered).collect();
     if pods.is_empty() {
         let message = "no pod has a sidecar for this GroupMember";
-        return ConditionUpdate::new(REGISTERED, true, NO_PODS, message);
+        return ConditionUpdate::new(CONDITION_REGISTERED, true, REASON_NO_PODS, message);
     }
     if unregistered.is_empty() {
-        return ConditionUpdate::new(REGISTERED, true, "AllRegistered", "every pod is registered");
+        return ConditionUpdate::new(
+            CONDITION_REGISTERED,
+            true,
+            "AllRegistered",
+            "every pod is registered",
+        );
     }
     let without_agent = unregistered.iter().map(|health| health.pod);
-    let without_agent =
-        without_agent.filter(|pod| pod.waiting_reason.as_deref() == Some(NODE_AGENT_UNAVAILABLE));
+    let without_agent = without_agent
+        .filter(|pod| pod.waiting_reason.as_deref() == Some(REASON_NODE_AGENT_UNAVAILABLE));
     if let Some(names) = join_truncated(without_agent.map(describe_pod)) {
         let message =
             format!("the node agent is not running, so these pods drop protected traffic: {names}");
-        return ConditionUpdate::new(REGISTERED, false, NODE_AGENT_UNAVAILABLE, message);
+        return ConditionUpdate::new(
+            CONDITION_REGISTERED,
+            false,
+            REASON_NODE_AGENT_UNAVAILABLE,
+            message,
+        );
     }
     let unauthorized = unregistered
         .iter()
-        .any(|pod| pod.reason.as_deref() == Some(NOT_AUTHORIZED));
+        .any(|pod| pod.reason.as_deref() == Some(REASON_NOT_AUTHORIZED));
     // Keep `Registered` true while new pods are starting, because Jobs and rollouts create pods
     // constantly.
     let previously_registered = was_registered(inputs);
@@ -329,7 +348,7 @@ fn injected_pods_condition(
     };
     if !unauthorized && unregistered.iter().all(is_starting) {
         let message = format!("{} of {} pods are starting", unregistered.len(), pods.len());
-        return ConditionUpdate::new(REGISTERED, true, PODS_STARTING, message);
+        return ConditionUpdate::new(CONDITION_REGISTERED, true, REASON_PODS_STARTING, message);
     }
     let reason = if unauthorized {
         "AuthorizationFailed"
@@ -345,26 +364,26 @@ fn injected_pods_condition(
     if exposed > 0 {
         message += &format!("; protected traffic is sent unencrypted by {exposed} of them");
     }
-    ConditionUpdate::new(REGISTERED, false, reason, message)
+    ConditionUpdate::new(CONDITION_REGISTERED, false, reason, message)
 }
 
 /// Returns whether the previous status reported all pods as registered.
 fn was_registered(inputs: &MemberStatusInputs<'_>) -> bool {
     let before = inputs.member.status.as_ref();
     before.is_some_and(|status| {
-        find(&status.conditions, REGISTERED)
-            .is_some_and(|was| was.status == "True" && was.reason != NO_PODS)
+        find(&status.conditions, CONDITION_REGISTERED)
+            .is_some_and(|was| was.status == "True" && was.reason != REASON_NO_PODS)
     })
 }
 
-fn policy_in_sync_condition(
+fn build_policy_in_sync_condition(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
 ) -> ConditionUpdate {
     let stale = pods.iter().filter(|pod| pod.stale).count();
     if stale > 0 {
         let message = format!("{stale} pods did not acknowledge the last rekey");
-        return ConditionUpdate::new(POLICY_IN_SYNC, false, "StalePolicy", message);
+        return ConditionUpdate::new(CONDITION_POLICY_IN_SYNC, false, "StalePolicy", message);
     }
     let (reason, message) = match inputs.member.spec.direction {
         MemberDirection::InboundOnly | MemberDirection::InboundOptional => {
@@ -374,24 +393,24 @@ fn policy_in_sync_condition(
             ("InSync", "all pods have the current group policy")
         }
     };
-    ConditionUpdate::new(POLICY_IN_SYNC, true, reason, message)
+    ConditionUpdate::new(CONDITION_POLICY_IN_SYNC, true, reason, message)
 }
 
-fn version_current_condition(pods: &[PodHealth<'_>]) -> ConditionUpdate {
+fn build_version_current_condition(pods: &[PodHealth<'_>]) -> ConditionUpdate {
     let outdated = pods.iter().filter(|pod| pod.outdated).count();
     if outdated == 0 {
         let message = "all sidecars run the current version";
-        return ConditionUpdate::new(VERSION_CURRENT, true, "Current", message);
+        return ConditionUpdate::new(CONDITION_VERSION_CURRENT, true, "Current", message);
     }
     let message = format!(
         "{outdated} pods have an outdated sidecar image; they get the current image when they are restarted"
     );
-    ConditionUpdate::new(VERSION_CURRENT, false, "RestartRequired", message)
+    ConditionUpdate::new(CONDITION_VERSION_CURRENT, false, "RestartRequired", message)
 }
 
 /// Returns the `SidecarTooOld` condition if a sidecar lacks a feature that the group or the
 /// GroupMember requires.
-fn sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
+fn build_sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
     let reported = inputs.pods.iter().filter_map(|pod| {
         let report = inputs.reports.get(&pod.uid)?;
         Some(ReportedVersion {
@@ -401,7 +420,9 @@ fn sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<Conditio
     });
     versions::describe_outdated_members(reported, inputs.group?, inputs.member)
         .or_else(|| network_policies_unsupported_message(inputs))
-        .map(|message| ConditionUpdate::new(SIDECAR_TOO_OLD, true, "FeatureNotKnown", message))
+        .map(|message| {
+            ConditionUpdate::new(CONDITION_SIDECAR_TOO_OLD, true, "FeatureNotKnown", message)
+        })
 }
 
 /// Returns a message listing the pods whose sidecar is too old to enforce NetworkPolicies. Returns
@@ -420,7 +441,9 @@ fn network_policies_unsupported_message(inputs: &MemberStatusInputs<'_>) -> Opti
 
 /// Builds the `MulticastUnavailable` condition if a pod cannot receive multicast rekeys. This
 /// happens when the interface used to reach the key servers does not support multicast.
-fn multicast_unavailable_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
+fn build_multicast_unavailable_condition(
+    inputs: &MemberStatusInputs<'_>,
+) -> Option<ConditionUpdate> {
     let rekey = &inputs.group?.spec.rekey;
     if rekey.transport != RekeyTransport::Multicast {
         return None;
@@ -441,7 +464,7 @@ fn multicast_unavailable_condition(inputs: &MemberStatusInputs<'_>) -> Option<Co
     );
     let reason = "InterfaceWithoutMulticast";
     Some(ConditionUpdate::new(
-        MULTICAST_UNAVAILABLE,
+        CONDITION_MULTICAST_UNAVAILABLE,
         true,
         reason,
         message,

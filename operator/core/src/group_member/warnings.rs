@@ -7,9 +7,9 @@ use crate::labels;
 /// Management ports: SSH and HTTPS.
 const MANAGEMENT_PORTS: [u16; 2] = [22, 443];
 /// A representative ephemeral client port (RFC 6335 §6).
-const CLIENT_PORT: u16 = 49_152;
+const SAMPLE_EPHEMERAL_PORT: u16 = 49_152;
 /// IP protocol number of TCP.
-const TCP: i32 = 6;
+const IPPROTO_TCP: i32 = 6;
 
 /// Returns the warnings for `member`, one sentence each.
 pub fn member_warnings(member: &GroupMember) -> Vec<String> {
@@ -22,7 +22,7 @@ pub fn member_warnings(member: &GroupMember) -> Vec<String> {
 /// fail-closed mode blocks SSH and HTTPS until the first registration.
 fn lockout_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
-    let access = labels::annotation(&member.metadata, labels::MANAGEMENT_ACCESS);
+    let access = labels::annotation(&member.metadata, labels::MANAGEMENT_ACCESS_ANNOTATION);
     let intended = access == Some(labels::NO_MANAGEMENT_ACCESS);
     if spec.pod_selector.is_some() || spec.failure_mode != FailureMode::FailClosed || intended {
         return Vec::new();
@@ -41,7 +41,7 @@ fn lockout_warnings(member: &GroupMember) -> Vec<String> {
     }
     vec![format!(
         "`failClosed.allowClear` allows no management access to this machine before its first registration; add a flow for SSH or HTTPS (TCP from port 22 or 443), or a configuration error locks you out; if this is intended, annotate the GroupMember with `{}: {}`",
-        labels::MANAGEMENT_ACCESS,
+        labels::MANAGEMENT_ACCESS_ANNOTATION,
         labels::NO_MANAGEMENT_ACCESS
     )]
 }
@@ -49,12 +49,14 @@ fn lockout_warnings(member: &GroupMember) -> Vec<String> {
 /// Returns whether the outbound `flow` matches responses from the machine's SSH or HTTPS server.
 fn is_management_flow(flow: &Flow) -> bool {
     let matches_tcp = match flow.protocol {
-        Protocol::Any => flow.protocol_number.is_none_or(|number| number == TCP),
+        Protocol::Any => flow
+            .protocol_number
+            .is_none_or(|number| number == IPPROTO_TCP),
         protocol => protocol == Protocol::Tcp,
     };
     matches_tcp
         && contains_any_port(&flow.source_ports, &MANAGEMENT_PORTS)
-        && contains_any_port(&flow.destination_ports, &[CLIENT_PORT])
+        && contains_any_port(&flow.destination_ports, &[SAMPLE_EPHEMERAL_PORT])
 }
 
 /// Returns whether `ranges` contains any of `ports`. An empty `ranges` matches all ports.

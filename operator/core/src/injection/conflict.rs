@@ -3,7 +3,7 @@
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MemberPlacement};
 
-use super::Catalog;
+use super::ResourceIndex;
 use crate::expand::{expand_rule, rules_overlap};
 use crate::rejection::Rejection;
 use crate::selection::name;
@@ -62,7 +62,7 @@ pub enum Conflict {
 }
 
 /// Returns the first conflict that prevents `members` from being combined in one pod.
-pub fn find_conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Conflict> {
+pub fn find_conflict(members: &[&GroupMember], catalog: &ResourceIndex<'_>) -> Option<Conflict> {
     let mut groups: Vec<(&GroupMember, &GetVpnGroup)> = Vec::new();
     for member in members {
         let group = match catalog.resolve_group(member) {
@@ -166,7 +166,7 @@ fn find_differing_field(one: &GroupMember, other: &GroupMember) -> Option<&'stat
 
 /// Returns the group's name and its permit rules, including mirror rules. Invalid rules are
 /// skipped, because they encrypt nothing.
-fn permit_rules(group: &GetVpnGroup, catalog: &Catalog<'_>) -> (String, Vec<Rule>) {
+fn permit_rules(group: &GetVpnGroup, catalog: &ResourceIndex<'_>) -> (String, Vec<Rule>) {
     let group = GroupKey::from_group(group);
     let rules = catalog
         .associations

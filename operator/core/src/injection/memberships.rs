@@ -5,7 +5,7 @@ use crds::pod::{CONTAINER, PRE_SHARED_KEY_DIRECTORY};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::Catalog;
+use super::ResourceIndex;
 use crate::group::creation_order_key;
 use crate::group_member::pods::containers;
 use crate::selection::{has_membership_label, name};
@@ -26,7 +26,7 @@ pub struct PodMemberships<'a> {
 pub fn resolve_memberships<'a>(
     pod: &Pod,
     selecting: &[&'a GroupMember],
-    catalog: &Catalog<'_>,
+    catalog: &ResourceIndex<'_>,
 ) -> PodMemberships<'a> {
     let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) = selecting
         .iter()

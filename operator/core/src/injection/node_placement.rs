@@ -11,7 +11,10 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
 
 use super::patch::{self, AddOperation};
-use super::{Catalog, Decision, Template, decide, injected_annotation, sidecar};
+use super::{
+    Decision, InjectionTemplate, ResourceIndex, decide_injection, format_injection_annotation,
+    sidecar,
+};
 use crate::labels;
 use crate::selection::name;
 
@@ -35,8 +38,8 @@ fn labels_and_annotations(members: &[&GroupMember], version: &str) -> [Vec<(Stri
     let names: Vec<String> = members.iter().map(|member| name(member)).collect();
     let annotations = vec![
         (
-            labels::INJECTED.to_owned(),
-            injected_annotation(&names, &json!(config), version),
+            labels::INJECTED_ANNOTATION.to_owned(),
+            format_injection_annotation(&names, &json!(config), version),
         ),
         (ANNOTATION.to_owned(), config),
     ];
@@ -45,8 +48,12 @@ fn labels_and_annotations(members: &[&GroupMember], version: &str) -> [Vec<(Stri
 
 /// Builds the merge patch that adds a running pod to its groups. Returns `None` if the pod is not
 /// eligible for injection with `placement: Node`.
-pub fn join_patch(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<Value> {
-    let Decision::Inject(injection) = decide(&json!(pod), catalog, template) else {
+pub fn build_group_join_patch(
+    pod: &Pod,
+    catalog: &ResourceIndex<'_>,
+    template: &InjectionTemplate,
+) -> Option<Value> {
+    let Decision::Inject(injection) = decide_injection(&json!(pod), catalog, template) else {
         return None;
     };
     let members = injection.members.iter();
@@ -62,19 +69,21 @@ pub fn join_patch(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Opti
 ///
 /// Deleting the pod's GroupMembers does not count as opting out, because an accidental deletion
 /// must not disable encryption.
-pub fn leave_patch(pod: &Pod) -> Option<Value> {
+pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
     let pod_labels = pod.metadata.labels.as_ref()?;
     let is_on_node = pod.metadata.annotations.as_ref()?.contains_key(ANNOTATION);
-    if !is_on_node || pod_labels.get(labels::INJECT)? != labels::DISABLED {
+    if !is_on_node || pod_labels.get(labels::POD_INJECT_LABEL)? != labels::INJECT_DISABLED {
         return None;
     }
-    let is_member_label =
-        |label: &&String| *label == labels::ROLE || labels::parse_membership_key(label).is_some();
+    let is_member_label = |label: &&String| {
+        *label == labels::ROLE_LABEL || labels::parse_membership_key(label).is_some()
+    };
     let removed = pod_labels
         .keys()
         .filter(is_member_label)
         .map(|it| (it.clone(), Value::Null));
-    let annotations = [labels::INJECTED, ANNOTATION].map(|it| (it.to_owned(), Value::Null));
+    let annotations =
+        [labels::INJECTED_ANNOTATION, ANNOTATION].map(|it| (it.to_owned(), Value::Null));
     Some(metadata_patch(
         pod,
         removed.collect(),
@@ -95,7 +104,7 @@ fn metadata_patch(pod: &Pod, labels: Map<String, Value>, annotations: Map<String
 pub(super) fn build_patch(
     pod: &Value,
     members: &[&GroupMember],
-    template: &Template,
+    template: &InjectionTemplate,
 ) -> Vec<AddOperation> {
     let [labels, annotations] = labels_and_annotations(members, &template.version);
     let node_selector = [(NODE_LABEL.to_owned(), READY.to_owned())];
@@ -120,19 +129,19 @@ pub(super) fn build_patch(
             &mut patch,
             pod,
             "/spec/initContainers",
-            wait_container(pod, template),
+            build_wait_init_container(pod, template),
         );
     }
     let gate = json!({ "conditionType": READINESS_GATE });
     if !sidecar::array_at(pod, "/spec/readinessGates").contains(&gate) {
-        patch::append(&mut patch, pod, "/spec/readinessGates", vec![gate]);
+        patch::append_to_array(&mut patch, pod, "/spec/readinessGates", vec![gate]);
     }
     patch
 }
 
 /// Builds an unprivileged init container. It blocks the other containers until the pod's encryption
 /// is ready.
-fn wait_container(pod: &Value, template: &Template) -> Value {
+fn build_wait_init_container(pod: &Value, template: &InjectionTemplate) -> Value {
     let first = &pod["spec"]["containers"][0];
     // Copy the first container's resources, so that the pod's effective requests, QoS class and
     // quota usage do not change.

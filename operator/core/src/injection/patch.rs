@@ -4,7 +4,7 @@ use crds::v1alpha1::GroupMember;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Catalog, Template, injected_annotation, sidecar};
+use super::{InjectionTemplate, ResourceIndex, format_injection_annotation, sidecar};
 use crate::labels;
 use crate::selection::name;
 
@@ -35,22 +35,22 @@ impl AddOperation {
 pub(super) fn build_patch(
     pod: &Value,
     members: &[&GroupMember],
-    catalog: &Catalog<'_>,
-    template: &Template,
+    catalog: &ResourceIndex<'_>,
+    template: &InjectionTemplate,
 ) -> Result<Vec<AddOperation>, String> {
-    if sidecar::is_present(pod) {
+    if sidecar::has_sidecar_container(pod) {
         return Err(format!(
             "the pod already has a container `{}`, a name reserved for the sidecar; rename the container",
             crds::pod::CONTAINER
         ));
     }
-    let mounted = sidecar::volumes(members, catalog, template).into_iter();
+    let mounted = sidecar::build_volumes_and_mounts(members, catalog, template).into_iter();
     let (volumes, mounts): (Vec<Value>, Vec<Value>) = mounted.unzip();
-    let container = sidecar::container(members, catalog, template, mounts);
+    let container = sidecar::build_container(members, catalog, template, mounts);
     // Allow existing sidecar volumes if the pod was injected before. Another webhook may have
     // removed only the sidecar container.
     let is_reinjection = pod["metadata"]["annotations"]
-        .get(labels::INJECTED)
+        .get(labels::INJECTED_ANNOTATION)
         .is_some();
     let name_in_use = |volume: &&Value| {
         let existing = sidecar::array_at(pod, "/spec/volumes");
@@ -68,7 +68,7 @@ pub(super) fn build_patch(
     }
     let names: Vec<String> = members.iter().map(|member| name(member)).collect();
     let content = json!([container, volumes]);
-    let annotation = injected_annotation(&names, &content, &template.version);
+    let annotation = format_injection_annotation(&names, &content, &template.version);
 
     let mut patch = Vec::new();
     insert_first(&mut patch, pod, "/spec/initContainers", container);
@@ -76,13 +76,13 @@ pub(super) fn build_patch(
         .iter()
         .filter(|volume| !name_in_use(volume))
         .cloned();
-    append(&mut patch, pod, "/spec/volumes", missing.collect());
+    append_to_array(&mut patch, pod, "/spec/volumes", missing.collect());
     insert_entries(&mut patch, pod, "/metadata/labels", member_labels(&names));
     let annotations = vec![
-        (labels::INJECTED.to_owned(), annotation),
+        (labels::INJECTED_ANNOTATION.to_owned(), annotation),
         (
-            labels::SAFE_TO_EVICT.to_owned(),
-            safe_to_evict_volumes(pod, &volumes),
+            labels::SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION.to_owned(),
+            safe_to_evict_annotation_value(pod, &volumes),
         ),
     ];
     insert_entries(&mut patch, pod, "/metadata/annotations", annotations);
@@ -94,15 +94,18 @@ pub(super) fn member_labels(names: &[String]) -> Vec<(String, String)> {
     let memberships = names
         .iter()
         .map(|name| (labels::membership_key(name), String::new()));
-    let role = (labels::ROLE.to_owned(), labels::MEMBER.to_owned());
+    let role = (
+        labels::ROLE_LABEL.to_owned(),
+        labels::ROLE_MEMBER.to_owned(),
+    );
     memberships.chain([role]).collect()
 }
 
 /// Builds the value of the cluster autoscaler's `safe-to-evict-local-volumes` annotation. Appends
 /// the sidecar's local volumes to the existing value, because they hold nothing that should block a
 /// scale-down.
-fn safe_to_evict_volumes(pod: &Value, volumes: &[Value]) -> String {
-    let existing = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT];
+fn safe_to_evict_annotation_value(pod: &Value, volumes: &[Value]) -> String {
+    let existing = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION];
     let existing = existing.as_str().unwrap_or_default();
     let mut names: Vec<&str> = existing
         .split(',')
@@ -124,18 +127,24 @@ fn safe_to_evict_volumes(pod: &Value, volumes: &[Value]) -> String {
 
 /// Builds the patch that labels a pod as selected but impossible to inject. The GroupMember status
 /// counts pods with this label.
-pub(super) fn mark_outsider(pod: &Value, members: &[&GroupMember]) -> Vec<AddOperation> {
+pub(super) fn build_uninjectable_label_patch(
+    pod: &Value,
+    members: &[&GroupMember],
+) -> Vec<AddOperation> {
     let mut patch = Vec::new();
-    let role = pod["metadata"]["labels"][labels::ROLE].as_str();
-    if role != Some(labels::OUTSIDER) && !members.is_empty() {
-        let label = vec![(labels::ROLE.to_owned(), labels::OUTSIDER.to_owned())];
+    let role = pod["metadata"]["labels"][labels::ROLE_LABEL].as_str();
+    if role != Some(labels::ROLE_UNINJECTABLE) && !members.is_empty() {
+        let label = vec![(
+            labels::ROLE_LABEL.to_owned(),
+            labels::ROLE_UNINJECTABLE.to_owned(),
+        )];
         insert_entries(&mut patch, pod, "/metadata/labels", label);
     }
     patch
 }
 
 /// Returns whether `pod` has a non-null value at the JSON `pointer`.
-fn exists(pod: &Value, pointer: &str) -> bool {
+fn has_value_at(pod: &Value, pointer: &str) -> bool {
     pod.pointer(pointer).is_some_and(|value| !value.is_null())
 }
 
@@ -145,20 +154,20 @@ pub(super) fn insert_first(
     pointer: &str,
     value: Value,
 ) {
-    patch.push(if exists(pod, pointer) {
+    patch.push(if has_value_at(pod, pointer) {
         AddOperation::new(format!("{pointer}/0"), value)
     } else {
         AddOperation::new(pointer, vec![value])
     });
 }
 
-pub(super) fn append(
+pub(super) fn append_to_array(
     patch: &mut Vec<AddOperation>,
     pod: &Value,
     pointer: &str,
     values: Vec<Value>,
 ) {
-    if exists(pod, pointer) {
+    if has_value_at(pod, pointer) {
         let at_end = |value| AddOperation::new(format!("{pointer}/-"), value);
         patch.extend(values.into_iter().map(at_end));
     } else if !values.is_empty() {
@@ -172,7 +181,7 @@ pub(super) fn insert_entries(
     pointer: &str,
     entries: Vec<(String, String)>,
 ) {
-    if exists(pod, pointer) {
+    if has_value_at(pod, pointer) {
         for (key, value) in entries {
             patch.push(AddOperation::new(
                 format!("{pointer}/{}", escape_pointer_token(&key)),

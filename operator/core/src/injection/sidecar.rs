@@ -8,11 +8,11 @@ use crds::v1alpha1::{
 };
 use serde_json::{Map, Value, json};
 
-use super::Catalog;
+use super::ResourceIndex;
 use crate::lists::sorted_unique;
 use crate::member::allows_kubelet_probes;
 use crate::sharing::GroupKey;
-use crate::traces::Collector;
+use crate::traces::TraceCollector;
 
 /// Name of the volume with the enrolment token, endpoint and CA bundle.
 const ENROLMENT_VOLUME: &str = "getvpn-enrolment";
@@ -32,7 +32,7 @@ const STATE_SIZE_LIMIT: &str = "8Mi";
 
 /// Injection settings that apply to all pods.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Template {
+pub struct InjectionTemplate {
     pub image: String,
     /// `Always`, `IfNotPresent` or `Never`.
     pub image_pull_policy: String,
@@ -43,7 +43,7 @@ pub struct Template {
     /// The sidecar's default resources, used if no GroupMember specifies any.
     pub resources: Resources,
     /// The trace collector, if tracing is enabled.
-    pub traces: Option<Collector>,
+    pub traces: Option<TraceCollector>,
     /// Whether node agents are installed. Pods with `placement: Node` use a node agent instead of a
     /// sidecar.
     pub node_agents: bool,
@@ -148,7 +148,7 @@ pub fn find_sidecar_defect(pod: &Value) -> Option<SidecarDefect> {
 }
 
 /// Returns whether any container of the pod has the sidecar's name.
-pub(super) fn is_present(pod: &Value) -> bool {
+pub(super) fn has_sidecar_container(pod: &Value) -> bool {
     ["/spec/initContainers", "/spec/containers"]
         .iter()
         .any(|pointer| array_at(pod, pointer).iter().any(is_sidecar))
@@ -202,7 +202,7 @@ pub(super) fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
 }
 
 /// Returns the admission warnings for `members`, each at most 120 characters long.
-pub(super) fn warnings(members: &[&GroupMember]) -> Vec<String> {
+pub(super) fn admission_warnings(members: &[&GroupMember]) -> Vec<String> {
     let mut warnings = Vec::new();
     let fails_open = |member: &&&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
     if members.iter().find(fails_open).is_some() {
@@ -225,10 +225,10 @@ pub(super) fn warnings(members: &[&GroupMember]) -> Vec<String> {
     warnings
 }
 
-pub(super) fn container(
+pub(super) fn build_container(
     members: &[&GroupMember],
-    catalog: &Catalog<'_>,
-    template: &Template,
+    catalog: &ResourceIndex<'_>,
+    template: &InjectionTemplate,
     mounts: Vec<Value>,
 ) -> Value {
     let mut container = json!({
@@ -237,13 +237,13 @@ pub(super) fn container(
         "imagePullPolicy": template.image_pull_policy,
         "restartPolicy": "Always",
         "args": pod::ARGUMENTS,
-        "env": environment(members, template),
+        "env": build_env_vars(members, template),
         "ports": [{
             "name": pod::METRICS_PORT_NAME,
             "containerPort": pod::METRICS_PORT,
             "protocol": "TCP",
         }],
-        "resources": resources(members, template),
+        "resources": build_resource_requirements(members, template),
         "securityContext": {
             // The sidecar runs as root, because a non-root user would not receive the added
             // capabilities (ADR 8).
@@ -253,15 +253,15 @@ pub(super) fn container(
             "privileged": false,
             "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true,
-            "capabilities": { "drop": ["ALL"], "add": capabilities(members, catalog) },
+            "capabilities": { "drop": ["ALL"], "add": required_capabilities(members, catalog) },
             "seccompProfile": { "type": "RuntimeDefault" },
         },
         // The other containers start when this probe succeeds. The probe allows an hour (900
         // attempts of four seconds), because a pod may have to wait for the operator or the key
         // servers.
-        "startupProbe": probe(exec_handler("startup"), 1, 900),
-        "readinessProbe": probe(readiness_handler(members), 5, 2),
-        "livenessProbe": probe(exec_handler("live"), 30, 3),
+        "startupProbe": build_probe(exec_handler("startup"), 1, 900),
+        "readinessProbe": build_probe(readiness_handler(members), 5, 2),
+        "livenessProbe": build_probe(exec_handler("live"), 30, 3),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
     });
@@ -280,7 +280,10 @@ pub(super) fn container(
 /// ESP without UDP encapsulation needs `NET_RAW`. Groups with external key servers always get
 /// `NET_RAW`, because the operator does not know their encapsulation. They also get
 /// `NET_BIND_SERVICE`, because they use a port below 1024.
-fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'static str] {
+fn required_capabilities(
+    members: &[&GroupMember],
+    catalog: &ResourceIndex<'_>,
+) -> &'static [&'static str] {
     let mut groups = members.iter().filter_map(|member| catalog.group_of(member));
     let mut associations = catalog.associations.iter();
     let is_joined = |group| members.iter().any(|it| GroupKey::from_member(it) == group);
@@ -297,10 +300,10 @@ fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'
 }
 
 /// Returns the sidecar's volumes in order, each paired with its mount.
-pub(super) fn volumes(
+pub(super) fn build_volumes_and_mounts(
     members: &[&GroupMember],
-    catalog: &Catalog<'_>,
-    template: &Template,
+    catalog: &ResourceIndex<'_>,
+    template: &InjectionTemplate,
 ) -> Vec<(Value, Value)> {
     let files = [pod::TRUST_FILE, pod::ENDPOINT_FILE, pod::SERVER_NAME_FILE]
         .map(|file| json!({ "key": file, "path": file }));
@@ -344,7 +347,7 @@ pub(super) fn volumes(
     if let Some((volume, path)) = collector.and_then(|it| it.ca_volume(COLLECTOR_VOLUME)) {
         volumes.push(with_mount(json!(volume), path, true));
     }
-    for (group, secret) in pre_shared_keys(members, catalog) {
+    for (group, secret) in pre_shared_key_secret_names(members, catalog) {
         let volume = json!({
             "name": format!("{PRE_SHARED_KEY_VOLUME_PREFIX}{group}"),
             "secret": {
@@ -360,7 +363,10 @@ pub(super) fn volumes(
 }
 
 /// Returns `(group name, Secret name)` for each group that uses a pre-shared key.
-fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(&'a str, &'a str)> {
+fn pre_shared_key_secret_names<'a>(
+    members: &[&GroupMember],
+    catalog: &ResourceIndex<'a>,
+) -> Vec<(&'a str, &'a str)> {
     members
         .iter()
         .filter_map(|member| catalog.group_of(member))
@@ -394,7 +400,7 @@ pub(super) fn bootstrap_config(members: &[&GroupMember]) -> NodeMember {
     }
 }
 
-fn environment(members: &[&GroupMember], template: &Template) -> Value {
+fn build_env_vars(members: &[&GroupMember], template: &InjectionTemplate) -> Value {
     let field = |name: &str, path: &str| json!({ "name": name, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": path } } });
     let bootstrap = bootstrap_config(members);
     let literal = |name: &str, value: &str| json!({ "name": name, "value": value });
@@ -413,7 +419,7 @@ fn environment(members: &[&GroupMember], template: &Template) -> Value {
     }
     if let Some(collector) = &template.traces {
         let [namespace, name] = [pod::POD_NAMESPACE, pod::POD_NAME].map(|it| format!("$({it})"));
-        let traces = collector.environment(&namespace, &name).into_iter();
+        let traces = collector.env_vars(&namespace, &name).into_iter();
         variables.extend(traces.map(|(name, value)| literal(name, &value)));
     }
     Value::Array(variables)
@@ -429,7 +435,7 @@ fn verbosity(level: LogLevel) -> u8 {
     }
 }
 
-fn resources(members: &[&GroupMember], template: &Template) -> Value {
+fn build_resource_requirements(members: &[&GroupMember], template: &InjectionTemplate) -> Value {
     let specified = members
         .iter()
         .map(|member| &member.spec.sidecar.resources)
@@ -462,7 +468,7 @@ fn exec_handler(check: &str) -> Value {
     json!({ "exec": { "command": [pod::PROGRAM, pod::PROBE, check] } })
 }
 
-fn probe(mut handler: Value, period_seconds: u32, failure_threshold: u32) -> Value {
+fn build_probe(mut handler: Value, period_seconds: u32, failure_threshold: u32) -> Value {
     handler["periodSeconds"] = json!(period_seconds);
     handler["timeoutSeconds"] = json!(10);
     handler["failureThreshold"] = json!(failure_threshold);

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use crate::conditions::ConditionUpdate;
-use crate::group_member::status::INJECTION_ALLOWED;
-use crate::labels::{self, POD_SECURITY};
+use crate::group_member::status::CONDITION_INJECTION_ALLOWED;
+use crate::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 
 /// The inputs for a GroupMember's `InjectionAllowed` condition.
 #[derive(Clone, Copy, Debug)]
@@ -35,11 +35,13 @@ pub fn can_inject_pods(condition: &ConditionUpdate) -> bool {
 }
 
 /// Returns the `InjectionAllowed` condition. Problems that affect every pod take precedence.
-pub fn allowed_condition(inputs: &InjectionInputs<'_>) -> ConditionUpdate {
-    let deny =
-        |reason, message: String| ConditionUpdate::new(INJECTION_ALLOWED, false, reason, message);
-    let allow =
-        |reason, message: &str| ConditionUpdate::new(INJECTION_ALLOWED, true, reason, message);
+pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> ConditionUpdate {
+    let deny = |reason, message: String| {
+        ConditionUpdate::new(CONDITION_INJECTION_ALLOWED, false, reason, message)
+    };
+    let allow = |reason, message: &str| {
+        ConditionUpdate::new(CONDITION_INJECTION_ALLOWED, true, reason, message)
+    };
     if !inputs.applies_to_pods {
         return allow("Allowed", "no pod uses this GroupMember");
     }
@@ -48,22 +50,22 @@ pub fn allowed_condition(inputs: &InjectionInputs<'_>) -> ConditionUpdate {
         if !labels::has_injection(namespace) {
             let message = format!(
                 "the namespace has no label `{}: {}`: its pods get no sidecar",
-                labels::INJECTION,
-                labels::ENABLED
+                labels::NAMESPACE_INJECTION_LABEL,
+                labels::INJECTION_ENABLED
             );
             return deny("WebhookDisabled", message);
         }
-        if let Some(level @ ("baseline" | "restricted")) = value(POD_SECURITY)
+        if let Some(level @ ("baseline" | "restricted")) = value(POD_SECURITY_ENFORCE_LABEL)
             && !inputs.on_node
         {
             let message = format!(
-                "the namespace enforces pod security level '{level}', which forbids the capability NET_ADMIN that a sidecar needs; set `placement: Node` in the GroupMember, or '{POD_SECURITY}: privileged'"
+                "the namespace enforces pod security level '{level}', which forbids the capability NET_ADMIN that a sidecar needs; set `placement: Node` in the GroupMember, or '{POD_SECURITY_ENFORCE_LABEL}: privileged'"
             );
             return deny("PodSecurityForbids", message);
         }
     }
     if inputs.on_node && !inputs.node_agents {
-        return deny("NoNodeAgent", super::NO_NODE_AGENT.to_owned());
+        return deny("NoNodeAgent", super::NO_NODE_AGENT_MESSAGE.to_owned());
     }
     if inputs.no_tun_device > 0 {
         let message = format!(
@@ -76,8 +78,8 @@ pub fn allowed_condition(inputs: &InjectionInputs<'_>) -> ConditionUpdate {
         let message = format!(
             "{} on the host network, without a sidecar: their traffic is not encrypted; if this is intended, label them `{}: {}`",
             format_pod_count(inputs.host_network),
-            labels::INJECT,
-            labels::DISABLED
+            labels::POD_INJECT_LABEL,
+            labels::INJECT_DISABLED
         );
         return deny("HostNetwork", message);
     }
@@ -109,10 +111,16 @@ mod tests {
 
     #[test]
     fn namespace_problems_take_precedence_over_pod_problems() {
-        let enabled = namespace(&[(labels::INJECTION, "enabled")]);
+        let enabled = namespace(&[(labels::NAMESPACE_INJECTION_LABEL, "enabled")]);
         let unlabelled = namespace(&[]);
-        let strict = namespace(&[(labels::INJECTION, "enabled"), (POD_SECURITY, "restricted")]);
-        let permissive = namespace(&[(labels::INJECTION, "enabled"), (POD_SECURITY, "privileged")]);
+        let strict = namespace(&[
+            (labels::NAMESPACE_INJECTION_LABEL, "enabled"),
+            (POD_SECURITY_ENFORCE_LABEL, "restricted"),
+        ]);
+        let permissive = namespace(&[
+            (labels::NAMESPACE_INJECTION_LABEL, "enabled"),
+            (POD_SECURITY_ENFORCE_LABEL, "privileged"),
+        ]);
         for (namespace, webhook, host_network, no_tun_device, expected) in [
             (Some(&enabled), true, 0, 0, "Allowed"),
             (Some(&permissive), true, 0, 0, "Allowed"),
@@ -133,13 +141,13 @@ mod tests {
                 host_network,
                 no_tun_device,
             };
-            let condition = allowed_condition(&inputs);
+            let condition = build_injection_allowed_condition(&inputs);
             assert_eq!(condition.reason, expected);
             assert_eq!(
                 condition.status,
                 ["Allowed", "Manual"].contains(&expected).into()
             );
-            let for_gateway = allowed_condition(&InjectionInputs {
+            let for_gateway = build_injection_allowed_condition(&InjectionInputs {
                 applies_to_pods: false,
                 ..inputs
             });
@@ -150,7 +158,7 @@ mod tests {
                     node_agents,
                     ..inputs
                 };
-                allowed_condition(&inputs).reason
+                build_injection_allowed_condition(&inputs).reason
             };
             if expected == "PodSecurityForbids" {
                 assert_eq!(

@@ -8,7 +8,7 @@ use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, G
 use super::inputs::{IkeCertificateSource, KeyServerInputs};
 use crate::group::{Reason, Rejection};
 use crate::names;
-use crate::rejection::Reject as _;
+use crate::rejection::Rejectable as _;
 
 /// Wildcard that allows every image.
 pub const ANY_IMAGE: &str = "*";
@@ -52,7 +52,7 @@ pub fn find_violations(
     if let (Some(IkeCertificateSource::Secret(secret)), Some(names)) =
         (&inputs.certificate, certificate_names)
     {
-        let set = names::key_servers(&inputs.group);
+        let set = names::key_server_set_name(&inputs.group);
         let expected = key_server_identity(&set, &inputs.namespace);
         if !names.contains(&expected) {
             let message = format!(

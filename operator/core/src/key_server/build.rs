@@ -21,7 +21,7 @@ use serde::Serialize;
 use super::inputs::KeyServerInputs;
 use crate::names;
 
-pub use container::NAME as CONTAINER;
+pub use container::CONTAINER_NAME as CONTAINER;
 pub use meta::{common_metadata, object_meta, owner_reference};
 pub use stateful_set::{template_hash, with_existing_claims, with_replicas};
 
@@ -50,16 +50,16 @@ pub struct KeyServerObjects {
     pub stateful_set: StatefulSet,
 }
 
-pub fn objects(inputs: &KeyServerInputs) -> KeyServerObjects {
+pub fn build_objects(inputs: &KeyServerInputs) -> KeyServerObjects {
     KeyServerObjects {
         service_account: ServiceAccount {
-            metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
+            metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
             automount_service_account_token: Some(false),
             ..ServiceAccount::default()
         },
-        config_map: config::config_map(inputs),
-        peers: services::peer_service(inputs),
-        register: services::registration_service(inputs),
+        config_map: config::build_config_map(inputs),
+        peers: services::build_peer_service(inputs),
+        register: services::build_registration_service(inputs),
         disruption_budget: disruption_budget::build(inputs),
         network_policy: network_policy::build(inputs),
         stateful_set: stateful_set::build(inputs),

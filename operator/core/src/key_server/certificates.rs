@@ -36,7 +36,7 @@ pub struct ExistingCertificate {
 
 /// The reason for issuing a new certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IssueReason {
+pub enum IssuanceReason {
     /// The certificate does not exist or cannot be parsed.
     Missing,
     /// The certificate was issued by a CA that is no longer in use.
@@ -47,56 +47,65 @@ pub enum IssueReason {
 
 /// Returns the TLS certificate for Raft and the admin API. Its wildcard DNS name covers every key
 /// server in the set.
-pub fn tls(inputs: &KeyServerInputs) -> DesiredCertificate {
-    let wildcard = format!("*.{}", names::domain(&inputs.group, &inputs.namespace));
-    desired_certificate(inputs, names::key_servers(&inputs.group), vec![wildcard])
+pub fn desired_tls_certificate(inputs: &KeyServerInputs) -> DesiredCertificate {
+    let wildcard = format!(
+        "*.{}",
+        names::key_server_dns_domain(&inputs.group, &inputs.namespace)
+    );
+    build_desired_certificate(
+        inputs,
+        names::key_server_set_name(&inputs.group),
+        vec![wildcard],
+    )
 }
 
 /// Returns the IKE certificate that key servers present to members.
-pub fn ike(inputs: &KeyServerInputs) -> DesiredCertificate {
-    let identity =
-        crds::pod::key_server_identity(&names::key_servers(&inputs.group), &inputs.namespace);
-    desired_certificate(inputs, identity.clone(), vec![identity])
+pub fn desired_ike_certificate(inputs: &KeyServerInputs) -> DesiredCertificate {
+    let identity = crds::pod::key_server_identity(
+        &names::key_server_set_name(&inputs.group),
+        &inputs.namespace,
+    );
+    build_desired_certificate(inputs, identity.clone(), vec![identity])
 }
 
 /// Returns the admin API client certificate for administrators.
-pub fn admin(inputs: &KeyServerInputs) -> DesiredCertificate {
+pub fn desired_admin_certificate(inputs: &KeyServerInputs) -> DesiredCertificate {
     let common_name = format!("administrator of {}", inputs.group);
-    desired_certificate(inputs, common_name, Vec::new())
+    build_desired_certificate(inputs, common_name, Vec::new())
 }
 
 /// Returns the read-only admin API client certificate. Its subject matches
 /// [`crds::identity::READERS`].
-pub fn reader(inputs: &KeyServerInputs) -> DesiredCertificate {
+pub fn desired_read_only_certificate(inputs: &KeyServerInputs) -> DesiredCertificate {
     DesiredCertificate {
         organizational_unit: "readers",
-        ..desired_certificate(inputs, format!("reader of {}", inputs.group), Vec::new())
+        ..build_desired_certificate(inputs, format!("reader of {}", inputs.group), Vec::new())
     }
 }
 
 /// Returns why a new certificate must be issued, or `None` if the existing one can be kept. `now`
 /// is in Unix seconds.
-pub fn issue_reason(
+pub fn find_issuance_reason(
     desired: &DesiredCertificate,
     existing: Option<&ExistingCertificate>,
     now: u64,
-) -> Option<IssueReason> {
+) -> Option<IssuanceReason> {
     let Some(existing) = existing else {
-        return Some(IssueReason::Missing);
+        return Some(IssuanceReason::Missing);
     };
     if !existing.issued_by_current_ca {
-        return Some(IssueReason::CaChanged);
+        return Some(IssuanceReason::CaChanged);
     }
     if existing.dns_names != desired.dns_names {
-        return Some(IssueReason::DnsNamesChanged);
+        return Some(IssuanceReason::DnsNamesChanged);
     }
     let end = u64::try_from(existing.not_after).unwrap_or(0);
-    (now >= end.saturating_sub(desired.renew_before)).then_some(IssueReason::Expiring)
+    (now >= end.saturating_sub(desired.renew_before)).then_some(IssuanceReason::Expiring)
 }
 
 /// Returns how long before expiry to renew a certificate, in seconds. The value is capped at half
 /// the lifetime, so that a new certificate is not renewed immediately.
-pub fn renew_before(inputs: &KeyServerInputs) -> u64 {
+pub fn renew_before_seconds(inputs: &KeyServerInputs) -> u64 {
     inputs
         .renew_before_seconds
         .min(lifetime_seconds(inputs) / 2)
@@ -108,7 +117,7 @@ fn lifetime_seconds(inputs: &KeyServerInputs) -> u64 {
         .clamp(MIN_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS)
 }
 
-fn desired_certificate(
+fn build_desired_certificate(
     inputs: &KeyServerInputs,
     common_name: String,
     dns_names: Vec<String>,
@@ -118,7 +127,7 @@ fn desired_certificate(
         organizational_unit: "key-servers",
         dns_names,
         lifetime_seconds: lifetime_seconds(inputs),
-        renew_before: renew_before(inputs),
+        renew_before: renew_before_seconds(inputs),
     }
 }
 
@@ -148,36 +157,42 @@ mod tests {
     #[test]
     fn renews_only_within_renewal_window() {
         let (desired, existing) = certificate();
-        assert_eq!(issue_reason(&desired, Some(&existing), 60 * DAY - 1), None);
         assert_eq!(
-            issue_reason(&desired, Some(&existing), 60 * DAY),
-            Some(IssueReason::Expiring)
+            find_issuance_reason(&desired, Some(&existing), 60 * DAY - 1),
+            None
         );
         assert_eq!(
-            issue_reason(&desired, Some(&existing), 100 * DAY),
-            Some(IssueReason::Expiring)
+            find_issuance_reason(&desired, Some(&existing), 60 * DAY),
+            Some(IssuanceReason::Expiring)
+        );
+        assert_eq!(
+            find_issuance_reason(&desired, Some(&existing), 100 * DAY),
+            Some(IssuanceReason::Expiring)
         );
     }
 
     #[test]
     fn reissues_if_missing_or_ca_or_names_changed() {
         let (desired, existing) = certificate();
-        assert_eq!(issue_reason(&desired, None, 0), Some(IssueReason::Missing));
+        assert_eq!(
+            find_issuance_reason(&desired, None, 0),
+            Some(IssuanceReason::Missing)
+        );
         let other_ca = ExistingCertificate {
             issued_by_current_ca: false,
             ..existing.clone()
         };
         assert_eq!(
-            issue_reason(&desired, Some(&other_ca), 0),
-            Some(IssueReason::CaChanged)
+            find_issuance_reason(&desired, Some(&other_ca), 0),
+            Some(IssuanceReason::CaChanged)
         );
         let misnamed = ExistingCertificate {
             dns_names: vec!["b".to_owned()],
             ..existing
         };
         assert_eq!(
-            issue_reason(&desired, Some(&misnamed), 0),
-            Some(IssueReason::DnsNamesChanged)
+            find_issuance_reason(&desired, Some(&misnamed), 0),
+            Some(IssuanceReason::DnsNamesChanged)
         );
     }
 }

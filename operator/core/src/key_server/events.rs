@@ -4,50 +4,59 @@ use crds::v1alpha1::GetVpnGroupStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::status::{
-    KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY, was_bootstrapped,
+    CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
+    CONDITION_SIGNING_KEY_READY, was_bootstrapped,
 };
-use crate::conditions::{MIGRATION_PAUSED, PAUSED, STALLED, find, find_transition};
-use crate::events::{PendingEvent, Reason};
+use crate::conditions::{
+    CONDITION_PAUSED, CONDITION_STALLED, REASON_MIGRATION_PAUSED, find, find_transition,
+};
+use crate::events::{EventReason, PendingEvent};
 
 /// Returns the Events for the status change from `before` to `after`.
-pub fn transition_events(
+pub fn events_for_status_change(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Vec<PendingEvent> {
     let mut events = Vec::new();
-    events.extend(primary_event(before, after));
-    events.extend(quorum_event(before, after));
-    events.extend(policy_event(before, after));
+    events.extend(primary_change_event(before, after));
+    events.extend(quorum_change_event(before, after));
+    events.extend(policy_rejected_event(before, after));
     push_rekey_events(before, after, &mut events);
-    events.extend(signing_key_event(before, after));
+    events.extend(signing_key_rotated_event(before, after));
     push_failure_events(before, after, &mut events);
-    events.extend(pause_event(before, after));
+    events.extend(paused_or_resumed_event(before, after));
     events
 }
 
-fn primary_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
+fn primary_change_event(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+) -> Option<PendingEvent> {
     let name = |status: &GetVpnGroupStatus| status.key_servers.as_ref()?.primary.clone();
     let current = name(after)?;
     let (reason, note) = match name(before) {
         Some(previous) if previous != current => (
-            Reason::PrimaryMoved,
+            EventReason::PrimaryMoved,
             format!("{current} is primary instead of {previous}"),
         ),
         None if !was_bootstrapped(before) => {
-            (Reason::PrimaryElected, format!("{current} is primary"))
+            (EventReason::PrimaryElected, format!("{current} is primary"))
         }
         _ => return None,
     };
     Some(PendingEvent::new(reason, "Elect", note))
 }
 
-fn quorum_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
+fn quorum_change_event(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+) -> Option<PendingEvent> {
     let lost = |condition: &Condition| condition.reason == "QuorumLost";
-    let previous = find(&before.conditions, KEY_SERVERS_AVAILABLE);
-    let current = find(&after.conditions, KEY_SERVERS_AVAILABLE)?;
+    let previous = find(&before.conditions, CONDITION_KEY_SERVERS_AVAILABLE);
+    let current = find(&after.conditions, CONDITION_KEY_SERVERS_AVAILABLE)?;
     let reason = match (previous.is_some_and(lost), lost(current)) {
-        (false, true) => Reason::QuorumLost,
-        (true, false) if current.status == "True" => Reason::QuorumRestored,
+        (false, true) => EventReason::QuorumLost,
+        (true, false) if current.status == "True" => EventReason::QuorumRestored,
         _ => return None,
     };
     Some(PendingEvent::new(
@@ -57,22 +66,30 @@ fn quorum_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option
     ))
 }
 
-fn policy_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
-    let previous = find(&before.conditions, POLICY_ACCEPTED);
-    let current = find(&after.conditions, POLICY_ACCEPTED)?;
+fn policy_rejected_event(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+) -> Option<PendingEvent> {
+    let previous = find(&before.conditions, CONDITION_POLICY_ACCEPTED);
+    let current = find(&after.conditions, CONDITION_POLICY_ACCEPTED)?;
     let changed = previous.is_none_or(|previous| {
         (&previous.reason, &previous.message) != (&current.reason, &current.message)
     });
     (current.status == "False" && changed)
-        .then(|| PendingEvent::from_condition(Reason::PolicyRejected, "Validate", current))
+        .then(|| PendingEvent::from_condition(EventReason::PolicyRejected, "Validate", current))
 }
 
-fn pause_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
-    let [was_paused, is_paused] = [before, after]
-        .map(|it| find(&it.conditions, PAUSED).is_some_and(|it| it.reason != MIGRATION_PAUSED));
+fn paused_or_resumed_event(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+) -> Option<PendingEvent> {
+    let [was_paused, is_paused] = [before, after].map(|it| {
+        find(&it.conditions, CONDITION_PAUSED)
+            .is_some_and(|it| it.reason != REASON_MIGRATION_PAUSED)
+    });
     let (reason, action, change) = match (was_paused, is_paused) {
-        (false, true) => (Reason::ReconciliationPaused, "Pause", "set"),
-        (true, false) => (Reason::ReconciliationResumed, "Resume", "removed"),
+        (false, true) => (EventReason::ReconciliationPaused, "Pause", "set"),
+        (true, false) => (EventReason::ReconciliationResumed, "Resume", "removed"),
         _ => return None,
     };
     let note = format!("the annotation `getvpn.dev/reconcile: paused` was {change}");
@@ -92,7 +109,7 @@ fn push_rekey_events(
             "keys of generation {} were sent to the members",
             current.epoch
         );
-        events.push(PendingEvent::new(Reason::RekeySent, "Rekey", note));
+        events.push(PendingEvent::new(EventReason::RekeySent, "Rekey", note));
     }
     if let Some(acknowledged) = &current.last_rekey_acknowledged
         && (
@@ -104,28 +121,32 @@ fn push_rekey_events(
             .is_some_and(|(acked, total)| acked != total)
     {
         let note = format!("{acknowledged} members acknowledged the last rekey");
-        events.push(PendingEvent::new(Reason::RekeyIncomplete, "Rekey", note));
+        events.push(PendingEvent::new(
+            EventReason::RekeyIncomplete,
+            "Rekey",
+            note,
+        ));
     }
     if let Some(request) = &after.last_handled_rekey_request
         && before.last_handled_rekey_request.as_ref() != Some(request)
     {
         let note = format!("rekey as requested by `getvpn.dev/rekey-requested-at: {request}`");
         events.push(PendingEvent::new(
-            Reason::RekeyRequestHandled,
+            EventReason::RekeyRequestHandled,
             "Rekey",
             note,
         ));
     }
 }
 
-fn signing_key_event(
+fn signing_key_rotated_event(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Option<PendingEvent> {
     let (previous, current) = (before.signing_key.as_ref()?, after.signing_key.as_ref()?);
     let note = format!("rekeys are signed by {} from now on", current.fingerprint);
     (previous.fingerprint != current.fingerprint)
-        .then(|| PendingEvent::new(Reason::SigningKeyRotated, "Rekey", note))
+        .then(|| PendingEvent::new(EventReason::SigningKeyRotated, "Rekey", note))
 }
 
 /// Adds Kubernetes Events for the remaining failures that need user action: an overdue rekey, an
@@ -137,29 +158,29 @@ fn push_failure_events(
 ) {
     let transition =
         |kind, status| find_transition(&before.conditions, &after.conditions, kind, status);
-    if let Some(current) = transition(KEYS_CURRENT, "False") {
+    if let Some(current) = transition(CONDITION_KEYS_CURRENT, "False") {
         events.push(PendingEvent::from_condition(
-            Reason::RekeyOverdue,
+            EventReason::RekeyOverdue,
             "Observe",
             current,
         ));
     }
-    if let Some(current) = transition(SIGNING_KEY_READY, "False") {
+    if let Some(current) = transition(CONDITION_SIGNING_KEY_READY, "False") {
         events.push(PendingEvent::from_condition(
-            Reason::SigningKeyNotReady,
+            EventReason::SigningKeyNotReady,
             "Observe",
             current,
         ));
     }
     // Skip the Event for the `Stalled` condition if a policy rejection already reports the same
     // message.
-    let policy_message =
-        find(&after.conditions, POLICY_ACCEPTED).map_or("", |policy| policy.message.as_str());
-    if let Some(current) =
-        transition(STALLED, "True").filter(|current| !policy_message.contains(&current.message))
+    let policy_message = find(&after.conditions, CONDITION_POLICY_ACCEPTED)
+        .map_or("", |policy| policy.message.as_str());
+    if let Some(current) = transition(CONDITION_STALLED, "True")
+        .filter(|current| !policy_message.contains(&current.message))
     {
         events.push(PendingEvent::from_condition(
-            Reason::GroupStalled,
+            EventReason::GroupStalled,
             "Apply",
             current,
         ));
@@ -182,8 +203,8 @@ mod tests {
     fn emitted_events(
         before: &[ConditionUpdate],
         after: &[ConditionUpdate],
-    ) -> Vec<(Reason, String)> {
-        let events = transition_events(&status(before), &status(after));
+    ) -> Vec<(EventReason, String)> {
+        let events = events_for_status_change(&status(before), &status(after));
         let iter = events.into_iter();
         iter.map(|event| (event.reason, event.note)).collect()
     }
@@ -191,18 +212,23 @@ mod tests {
     #[test]
     fn reports_each_failure_once() {
         let healthy = [
-            ConditionUpdate::new(KEYS_CURRENT, true, "Current", ""),
-            ConditionUpdate::new(SIGNING_KEY_READY, true, "Synchronized", ""),
+            ConditionUpdate::new(CONDITION_KEYS_CURRENT, true, "Current", ""),
+            ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, true, "Synchronized", ""),
         ];
         let failures = [
-            ConditionUpdate::new(KEYS_CURRENT, false, "RekeyOverdue", "late"),
-            ConditionUpdate::new(SIGNING_KEY_READY, false, "SecretNotFound", "no Secret"),
-            ConditionUpdate::new(STALLED, true, "QuotaExceeded", "used: 7"),
+            ConditionUpdate::new(CONDITION_KEYS_CURRENT, false, "RekeyOverdue", "late"),
+            ConditionUpdate::new(
+                CONDITION_SIGNING_KEY_READY,
+                false,
+                "SecretNotFound",
+                "no Secret",
+            ),
+            ConditionUpdate::new(CONDITION_STALLED, true, "QuotaExceeded", "used: 7"),
         ];
         let expected = [
-            (Reason::RekeyOverdue, "RekeyOverdue: late"),
-            (Reason::SigningKeyNotReady, "SecretNotFound: no Secret"),
-            (Reason::GroupStalled, "QuotaExceeded: used: 7"),
+            (EventReason::RekeyOverdue, "RekeyOverdue: late"),
+            (EventReason::SigningKeyNotReady, "SecretNotFound: no Secret"),
+            (EventReason::GroupStalled, "QuotaExceeded: used: 7"),
         ]
         .map(|(reason, note)| (reason, note.to_owned()));
         assert_eq!(emitted_events(&healthy, &failures), expected);
@@ -215,13 +241,23 @@ mod tests {
     #[test]
     fn rejected_policy_emits_one_event() {
         let rejected = [
-            ConditionUpdate::new(POLICY_ACCEPTED, false, "GroupNotFound", "spec: no group"),
-            ConditionUpdate::new(STALLED, true, "InvalidReference", "spec: no group"),
+            ConditionUpdate::new(
+                CONDITION_POLICY_ACCEPTED,
+                false,
+                "GroupNotFound",
+                "spec: no group",
+            ),
+            ConditionUpdate::new(
+                CONDITION_STALLED,
+                true,
+                "InvalidReference",
+                "spec: no group",
+            ),
         ];
         let note = "GroupNotFound: spec: no group".to_owned();
         assert_eq!(
             emitted_events(&[], &rejected),
-            [(Reason::PolicyRejected, note)]
+            [(EventReason::PolicyRejected, note)]
         );
     }
 }

@@ -8,17 +8,17 @@ use crds::v1alpha1::{
     KeyServers,
 };
 
-use crate::group::{Reason, Rejection, creation_order_key, name};
+use crate::group::{Reason, Rejection, creation_order_key, name_or_empty};
 use crate::lists::sorted_unique;
-use crate::rejection::Reject as _;
-use crate::traces::Collector;
+use crate::rejection::Rejectable as _;
+use crate::traces::TraceCollector;
 
 /// Maximum number of key servers in a group.
 pub const MAX_REPLICAS: usize = 8;
 
 /// Operator command-line settings that apply to the key servers of all groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Defaults {
+pub struct KeyServerDefaults {
     /// Default image of key servers.
     pub image: String,
     /// Pull policy for the default image: `Always`, `IfNotPresent` or `Never`.
@@ -29,7 +29,7 @@ pub struct Defaults {
     /// API.
     pub operator_namespace: String,
     /// The trace collector, if tracing is enabled.
-    pub traces: Option<Collector>,
+    pub traces: Option<TraceCollector>,
 }
 
 /// All settings that determine the Kubernetes objects of one key server set.
@@ -74,7 +74,7 @@ pub struct KeyServerInputs {
     /// The operator's own namespace.
     pub operator_namespace: String,
     /// The trace collector, if tracing is enabled.
-    pub traces: Option<Collector>,
+    pub traces: Option<TraceCollector>,
 }
 
 /// The source of the certificate that key servers present to members.
@@ -97,7 +97,7 @@ impl KeyServerInputs {
     pub fn new(
         host: &GetVpnGroup,
         guests: &[&GetVpnGroup],
-        defaults: &Defaults,
+        defaults: &KeyServerDefaults,
     ) -> Result<Self, Rejection> {
         let invalid =
             |field: &str, message: &str| host.reject(field, Reason::InvalidValue, message);
@@ -125,10 +125,11 @@ impl KeyServerInputs {
         let mut all: Vec<&GetVpnGroup> = vec![host];
         all.extend(guests);
         let by_certificate = all.iter().filter(|group| uses_certificates(group));
-        let trusted_groups = sorted_unique(by_certificate.map(|group| name(&group.metadata)));
+        let trusted_groups =
+            sorted_unique(by_certificate.map(|group| name_or_empty(&group.metadata)));
         Ok(Self {
             namespace: host.metadata.namespace.clone().unwrap_or_default(),
-            group: name(&host.metadata),
+            group: name_or_empty(&host.metadata),
             uid: host.metadata.uid.clone().unwrap_or_default(),
             replicas: in_range(
                 "spec.keyServers.replicas",
@@ -169,11 +170,11 @@ impl KeyServerInputs {
 /// Authentication settings must match: the key servers have a single certificate, and each identity
 /// has a single pre-shared key. In a conflict, `host` takes precedence, followed by the older
 /// group.
-pub fn guest_groups<'a>(
+pub fn find_groups_sharing_key_servers<'a>(
     host: &'a GetVpnGroup,
     groups: &'a [impl Borrow<GetVpnGroup>],
 ) -> (Vec<&'a GetVpnGroup>, Vec<Rejection>) {
-    let host_name = name(&host.metadata);
+    let host_name = name_or_empty(&host.metadata);
     let mut candidates: Vec<&GetVpnGroup> = groups
         .iter()
         .map(Borrow::borrow)
@@ -205,7 +206,7 @@ fn check_compatible_authentication(
 ) -> Result<(), Rejection> {
     let reject =
         |field, message: String| Err(guest.reject(field, Reason::InvalidReference, message));
-    let first_name = name(&first.metadata);
+    let first_name = name_or_empty(&first.metadata);
     if let (Some(own), Some(theirs)) = (pre_shared_key_secret(guest), pre_shared_key_secret(first))
         && own != theirs
     {

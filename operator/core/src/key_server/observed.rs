@@ -105,7 +105,7 @@ impl ObservedKeyServers {
     ///
     /// The operator issues the read-only client certificate only if this is true, because older key
     /// servers would give that certificate full access.
-    pub fn all_support_readers(&self) -> bool {
+    pub fn all_support_read_only_clients(&self) -> bool {
         let supports_readers = |ordinal| {
             let server = self.servers.get(ordinal);
             server.is_some_and(|server| server.knows_readers)
@@ -122,7 +122,7 @@ impl ObservedKeyServers {
     ) -> Self {
         let pods = pods.into_iter().filter_map(|pod| {
             let name = pod.metadata.name.as_deref()?;
-            Some((names::ordinal(group, name)?, PodView::new(pod)))
+            Some((names::parse_pod_ordinal(group, name)?, PodView::new(pod)))
         });
         Self {
             set: set.map(StatefulSetView::new),
@@ -168,14 +168,14 @@ impl ObservedKeyServers {
     pub fn raft_cluster(&self, group: &str) -> Option<RaftCluster> {
         let (_, status) = self.primary()?;
         let members = status.peers.iter().map(|peer| RaftMember {
-            ordinal: names::ordinal(group, &peer.name),
+            ordinal: names::parse_pod_ordinal(group, &peer.name),
             name: peer.name.clone(),
             voter: peer.voter,
             reachable: peer.primary || peer.name == status.name || peer.reachable == Some(true),
             lag: peer.lag.unwrap_or(0),
         });
         Some(RaftCluster {
-            primary: names::ordinal(group, &status.name),
+            primary: names::parse_pod_ordinal(group, &status.name),
             primary_name: status.name.clone(),
             term: status.term,
             members: members.collect(),
@@ -212,7 +212,7 @@ impl RaftCluster {
 
     /// Counts the Raft voters that the primary can reach. `excluded` is the pod ordinal of a voter
     /// to leave out.
-    pub fn reachable_voters(&self, excluded: Option<usize>) -> usize {
+    pub fn count_reachable_voters(&self, excluded: Option<usize>) -> usize {
         self.voters()
             .filter(|voter| voter.reachable && (excluded.is_none() || voter.ordinal != excluded))
             .count()
@@ -255,7 +255,8 @@ impl PodView {
     /// Extracts the state of a key server from its `pod`.
     pub fn new(pod: &Pod) -> Self {
         let status = pod.status.clone().unwrap_or_default();
-        let runs = container(&status).and_then(|it| it.state.as_ref()?.running.as_ref());
+        let runs =
+            first_container_status(&status).and_then(|it| it.state.as_ref()?.running.as_ref());
         let state = if is_ready(pod) {
             PodState::Ready
         } else if runs.is_some() {
@@ -275,12 +276,12 @@ impl PodView {
     }
 }
 
-fn container(status: &PodStatus) -> Option<&ContainerStatus> {
+fn first_container_status(status: &PodStatus) -> Option<&ContainerStatus> {
     status.container_statuses.as_ref()?.first()
 }
 
 fn template_hash(pod: &ObjectMeta) -> Option<String> {
-    labels::annotation(pod, labels::TEMPLATE_HASH).map(str::to_owned)
+    labels::annotation(pod, labels::TEMPLATE_HASH_ANNOTATION).map(str::to_owned)
 }
 
 fn find_problem(status: &PodStatus) -> Option<PodProblem> {
@@ -302,7 +303,11 @@ fn find_problem(status: &PodStatus) -> Option<PodProblem> {
             },
         );
     }
-    let waiting = container(status)?.state.as_ref()?.waiting.as_ref()?;
+    let waiting = first_container_status(status)?
+        .state
+        .as_ref()?
+        .waiting
+        .as_ref()?;
     let reason = waiting.reason.clone().unwrap_or_default();
     if ["ContainerCreating", "PodInitializing"].contains(&reason.as_str()) {
         return None;

@@ -36,19 +36,21 @@ impl ConflictingObject {
         Self {
             kind: kind.to_owned(),
             name: desired.name.clone().unwrap_or_default(),
-            group: labels::get(desired, labels::GROUP).map(str::to_owned),
+            group: labels::get(desired, labels::GROUP_LABEL).map(str::to_owned),
         }
     }
 
     /// Returns whether the key servers can run despite this name collision.
-    pub fn is_optional(&self) -> bool {
+    pub fn blocks_optional_object(&self) -> bool {
         let group = self.group.as_deref().unwrap_or_default();
         match self.kind.as_str() {
             "PodDisruptionBudget" => true,
-            "Secret" => {
-                [names::admin_secret(group), names::reader_secret(group)].contains(&self.name)
-            }
-            "Service" => self.name == names::register_service(group),
+            "Secret" => [
+                names::admin_secret_name(group),
+                names::reader_secret_name(group),
+            ]
+            .contains(&self.name),
+            "Service" => self.name == names::registration_service_name(group),
             _ => false,
         }
     }
@@ -84,7 +86,10 @@ pub fn conflict_message(conflicts: &[ConflictingObject]) -> String {
 /// Returns whether the operator owns the live object `existing`. `desired` is the metadata that the
 /// operator would give an object of that name.
 pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
-    let (ours, theirs) = (controller(desired), controller(existing));
+    let (ours, theirs) = (
+        find_controller_reference(desired),
+        find_controller_reference(existing),
+    );
     if let (Some(ours), Some(theirs)) = (ours, theirs)
         && ours.uid == theirs.uid
     {
@@ -106,7 +111,7 @@ pub fn owner_references(
     existing: &ObjectMeta,
 ) -> Option<Vec<OwnerReference>> {
     let mut owners = desired.owner_references.clone()?;
-    let earlier = controller(existing).filter(|earlier| {
+    let earlier = find_controller_reference(existing).filter(|earlier| {
         let mut owners = owners.iter();
         owners.all(|owner| owner.uid != earlier.uid)
     });
@@ -122,10 +127,10 @@ pub fn owner_references(
 /// Returns whether a PersistentVolumeClaim belongs to one of the group's key servers. Checks for
 /// the pod selector labels, which a StatefulSet copies to each claim.
 pub fn is_key_server_claim(group: &str, claim: &ObjectMeta) -> bool {
-    labels::contains_all(labels::get_all(claim), &labels::key_servers(group))
+    labels::contains_all(labels::get_all(claim), &labels::for_key_server_pods(group))
 }
 
-fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
+fn find_controller_reference(meta: &ObjectMeta) -> Option<&OwnerReference> {
     let mut owners = meta.owner_references.iter().flatten();
     owners.find(|owner| owner.controller == Some(true))
 }

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 pub const POD_KEY_ENTRY: &str = "key";
 
 /// Minimum length of a pre-shared key in hex digits.
-const MIN_HEX_DIGITS: usize = 32;
+const MIN_KEY_HEX_DIGITS: usize = 32;
 
 /// An invalid pre-shared key Secret. The messages never include key material.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ pub fn render_file(
             .ok()
             .map(str::trim)
             .filter(|digits| {
-                digits.len() >= MIN_HEX_DIGITS
+                digits.len() >= MIN_KEY_HEX_DIGITS
                     && digits.len().is_multiple_of(2)
                     && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
             })

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::observed::{ObservedKeyServers, PodState, PodView, RaftCluster, RaftMember};
 
 /// Replication lag limit, in Raft log entries. A key server within this limit counts as caught up.
-const MAX_CAUGHT_UP_LAG: u64 = 1000;
+const MAX_REPLICATION_LAG_ENTRIES: u64 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RolloutGoal {
@@ -80,7 +80,7 @@ pub enum WaitReason {
     Successor(usize),
 }
 
-pub fn plan(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServers) -> RolloutPlan {
+pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServers) -> RolloutPlan {
     let Some(set) = &observed.set else {
         return RolloutPlan {
             // Start a key server for every retained volume, because the Raft quorum may need any of
@@ -149,7 +149,7 @@ fn scale_down(
         return keep_replicas(plan_leader_transfer(cluster, last));
     }
     let remaining = cluster.voters().count() - usize::from(leaving.voter);
-    if cluster.reachable_voters(Some(last)) <= remaining / 2 {
+    if cluster.count_reachable_voters(Some(last)) <= remaining / 2 {
         return keep_replicas(RolloutStep::Wait(WaitReason::Quorum(last)));
     }
     keep_replicas(RolloutStep::Remove(last))
@@ -227,11 +227,11 @@ fn plan_replacement(
     }
     let voters = cluster.voters().count();
     let single_voter = voters == 1;
-    if !single_voter && cluster.reachable_voters(Some(next)) <= voters / 2 {
+    if !single_voter && cluster.count_reachable_voters(Some(next)) <= voters / 2 {
         return RolloutStep::Wait(WaitReason::Quorum(next));
     }
     let lagging = |member: &&RaftMember| {
-        member.voter && member.ordinal != Some(next) && member.lag > MAX_CAUGHT_UP_LAG
+        member.voter && member.ordinal != Some(next) && member.lag > MAX_REPLICATION_LAG_ENTRIES
     };
     let lagging = cluster.members.iter().find(lagging);
     if let Some(ordinal) = lagging.and_then(|member| member.ordinal) {
@@ -279,7 +279,7 @@ fn plan_leader_transfer(cluster: &RaftCluster, primary: usize) -> RolloutStep {
         member.ordinal != Some(primary)
             && (member.voter || single_voter)
             && member.reachable
-            && member.lag <= MAX_CAUGHT_UP_LAG
+            && member.lag <= MAX_REPLICATION_LAG_ENTRIES
     });
     if has_successor {
         RolloutStep::TransferLeadership(primary)

@@ -16,19 +16,21 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::inputs::MAX_REPLICAS;
 use super::observed::{ObservedKeyServers, PodState};
 use crate::conditions::{
-    ConditionStatus, ConditionUpdate, READY, build_conditions, time_from_millis,
+    CONDITION_READY, ConditionStatus, ConditionUpdate, build_conditions, time_from_millis,
     truncate_to_seconds,
 };
 use crate::policy::PolicySummary;
 use crate::{fingerprint, labels, sharing};
 
-pub use availability::KEY_SERVERS_AVAILABLE;
-pub use group_conditions::{MEMBERS_AHEAD, PODS_LEFT_BEHIND, POLICY_ACCEPTED};
-pub use keys::{KEY_SERVER_MISMATCH, KEYS_CURRENT, SIGNING_KEY_READY};
-pub use status_inputs::{GroupStatusInputs, KeyServerHost, MemberCounts, PermanentFailure};
+pub use availability::CONDITION_KEY_SERVERS_AVAILABLE;
+pub use group_conditions::{
+    CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_PODS_LEFT_BEHIND, CONDITION_POLICY_ACCEPTED,
+};
+pub use keys::{CONDITION_KEYS_CURRENT, CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH};
+pub use status_inputs::{GroupStatusInputs, KeyServerSetInfo, MemberCounts, PermanentFailure};
 
 /// Reason shared by several conditions while a group is being set up.
-const PROVISIONING: &str = "Provisioning";
+const REASON_PROVISIONING: &str = "Provisioning";
 
 /// Tolerance for clock jitter, in seconds. The next rekey time in the status is updated only if it
 /// changes by more than this.
@@ -40,15 +42,15 @@ const MAX_REKEY_REQUEST_LEN: usize = 256;
 /// Maximum number of entries in `status.namespaces`.
 const MAX_NAMESPACES: usize = 1000;
 
-pub fn status(inputs: &GroupStatusInputs<'_>) -> GetVpnGroupStatus {
-    status_with_conditions(inputs, Vec::new())
+pub fn compute_status(inputs: &GroupStatusInputs<'_>) -> GetVpnGroupStatus {
+    compute_status_with_conditions(inputs, Vec::new())
 }
 
 /// Computes a group's status and adds `extra_conditions`.
 ///
 /// If a computed condition has the same type as an extra one, the computed condition wins. The
 /// exception is `Ready=True`, which an extra condition overrides.
-pub fn status_with_conditions(
+pub fn compute_status_with_conditions(
     inputs: &GroupStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
 ) -> GetVpnGroupStatus {
@@ -58,12 +60,14 @@ pub fn status_with_conditions(
     let mut updates = group_conditions::compute(inputs);
     for update in extra_conditions {
         match updates.iter_mut().find(|it| it.kind == update.kind) {
-            Some(old) if old.kind == READY && old.status == ConditionStatus::True => *old = update,
+            Some(old) if old.kind == CONDITION_READY && old.status == ConditionStatus::True => {
+                *old = update
+            }
             Some(_) => {}
             None => updates.push(update),
         }
     }
-    let key_server_view = inputs.key_server_view();
+    let key_server_view = inputs.group_status_from_primary();
     GetVpnGroupStatus {
         observed_generation: generation,
         conditions: build_conditions(&updates, &previous.conditions, generation, &now),
@@ -127,7 +131,7 @@ fn track_cluster_id(
         .flat_map(|observed| observed.servers.values())
         .filter_map(|server| server.formation.as_ref());
     let served = inputs
-        .key_server_view()
+        .group_status_from_primary()
         .is_some_and(|view| view.signing_key.is_some());
     if !served || reported.any(|reported| known_id.as_ref() == Some(reported)) {
         return (known_id, lost);
@@ -193,10 +197,10 @@ fn key_servers_status(
         summary: format!("{ready}/{}", host.replicas),
         selector: format!(
             "{}={},{}={}",
-            labels::GROUP,
+            labels::GROUP_LABEL,
             host.group,
-            labels::ROLE,
-            labels::KEY_SERVER
+            labels::ROLE_LABEL,
+            labels::ROLE_KEY_SERVER
         ),
         primary: cluster.as_ref().map(|cluster| cluster.primary_name.clone()),
         term: cluster
@@ -225,7 +229,7 @@ fn members_status(
     previous: Option<&MembersStatus>,
 ) -> MembersStatus {
     let members = &inputs.members;
-    let registered = match (inputs.key_server_view(), previous) {
+    let registered = match (inputs.group_status_from_primary(), previous) {
         _ if inputs.group.spec.external_key_servers.is_some() => saturating_i32(members.registered),
         (Some(view), _) => saturating_i32(view.members),
         (None, Some(previous)) => previous.registered,
@@ -285,7 +289,12 @@ fn keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) ->
 /// `days` is the rotation interval, and 0 disables rotation. `known` describes the key recorded in
 /// the group's status. `active` is the fingerprint of the key in use. Returns false if these are
 /// different keys.
-pub fn rotation_due(known: &SigningKeyStatus, days: i32, active: Option<&str>, now: &Time) -> bool {
+pub fn is_signing_key_rotation_due(
+    known: &SigningKeyStatus,
+    days: i32,
+    active: Option<&str>,
+    now: &Time,
+) -> bool {
     const DAY_SECONDS: i64 = 86_400;
     let Some(created) = &known.created_time else {
         return false;

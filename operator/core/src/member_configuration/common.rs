@@ -42,7 +42,7 @@ pub struct LocalGroupSettings {
 ///
 /// # Errors
 /// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
-pub fn group_config(
+pub fn build_group_config(
     group: &GetVpnGroup,
     member: &GroupMemberSpec,
     local: LocalGroupSettings,
@@ -60,7 +60,7 @@ pub fn group_config(
         identity: None,
         key_server_identities: local.key_server_identities,
         authentication: local.authentication,
-        proposals: Some(registration::proposals(&spec.registration)),
+        proposals: Some(registration::format_ike_proposals(&spec.registration)),
         nat_traversal: member.nat_traversal,
         bypass: to_config_entries(&bypass)?,
         direction: member.direction,
@@ -111,7 +111,7 @@ pub fn external_key_servers(
 
 /// Builds a member's configuration from its GroupMembers, with defaults for all
 /// environment-specific fields.
-pub(super) fn member_config(
+pub(super) fn build_base_member_config(
     name: &str,
     identity: IdentityConfig,
     members: &[&GroupMemberSpec],
@@ -160,7 +160,7 @@ pub(super) fn member_config(
 ///
 /// # Errors
 /// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
-pub fn host_config(
+pub fn build_host_config(
     name: &str,
     identity: IdentityConfig,
     members: &[&GroupMemberSpec],
@@ -188,7 +188,7 @@ pub fn host_config(
         }),
         allow_clear: to_config_entries(&allow_clear)?,
         local_bypass,
-        ..member_config(name, identity, members, groups)
+        ..build_base_member_config(name, identity, members, groups)
     })
 }
 
@@ -224,7 +224,7 @@ pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityCon
 pub fn key_server_identity(host: &str, namespace: &str) -> IdentityConfig {
     IdentityConfig {
         kind: IdentityKind::Fqdn,
-        value: pod_layout::key_server_identity(&names::key_servers(host), namespace),
+        value: pod_layout::key_server_identity(&names::key_server_set_name(host), namespace),
     }
 }
 

@@ -7,16 +7,16 @@ use crds::admin::status::{LastRekeyStatus, MemberRow};
 use crds::policy::{self, ACCEPT_UNENCRYPTED, Action, GroupPolicy, Rule};
 use crds::v1alpha1::{Direction, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep};
 
-use super::{MIGRATING, MigrationBlockers, MigrationPlanner, describe};
+use super::{MigrationBlockers, MigrationPlanner, REASON_MIGRATING, format_problem_with_names};
 use crate::conditions::{
-    ConditionStatus, ConditionUpdate, MIGRATED, READY, find, is_condition_true,
+    CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find, is_condition_true,
 };
-use crate::group_member::status::REGISTERED;
+use crate::group_member::status::CONDITION_REGISTERED;
 use crate::lists::sorted_unique;
 use crate::selection::name;
 
 /// Returns the target migration step for the group's `direction`.
-pub fn goal(group: &GetVpnGroup) -> MigrationStep {
+pub fn target_step(group: &GetVpnGroup) -> MigrationStep {
     match group.spec.direction {
         Direction::Bidirectional => MigrationStep::Bidirectional,
         Direction::ReceiveOnly => MigrationStep::InboundOnly,
@@ -24,7 +24,7 @@ pub fn goal(group: &GetVpnGroup) -> MigrationStep {
 }
 
 /// Returns the group's `status.migration`, or `None` if `spec.migration` is not set.
-pub fn status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
+pub fn migration_status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
     group
         .spec
         .migration
@@ -34,7 +34,7 @@ pub fn status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
 
 /// Returns a group's initial migration status, or `None` if the policy has no permit rule yet. A
 /// group that had permit rules before starts directly at the target step.
-pub fn start(
+pub fn initial_status(
     controller: &MigrationPlanner<'_>,
     group: &GetVpnGroup,
     policy: &GroupPolicy,
@@ -46,11 +46,11 @@ pub fn start(
     permits.peek()?;
     let before = group.status.as_ref().and_then(|it| it.policy.as_ref());
     let is_new = before.is_none_or(|it| it.permit_rules == 0);
-    Some(controller.start(is_new && permits.any(|it| !it.is_between_members())))
+    Some(controller.initial_status(is_new && permits.any(|it| !it.is_between_members())))
 }
 
 /// Adjusts the direction and rules of `policy` to implement the given migration step.
-pub fn apply(policy: &mut GroupPolicy, step: MigrationStep) {
+pub fn apply_step_to_policy(policy: &mut GroupPolicy, step: MigrationStep) {
     policy.direction = match step {
         MigrationStep::InboundOnly => policy::Direction::ReceiveOnly,
         _ => policy::Direction::Both,
@@ -87,7 +87,7 @@ pub struct GroupMigrationInputs<'a> {
 }
 
 impl GroupMigrationInputs<'_> {
-    pub fn blockers(&self) -> MigrationBlockers {
+    pub fn find_blockers(&self) -> MigrationBlockers {
         let Some(registered) = self.registered else {
             return MigrationBlockers {
                 not_applied: Some(
@@ -97,7 +97,7 @@ impl GroupMigrationInputs<'_> {
             };
         };
         let unacknowledged = registered.iter().filter(|(_, it)| it.missed_rekeys > 0);
-        let unacknowledged = describe(
+        let unacknowledged = format_problem_with_names(
             "members did not acknowledge the last rekey",
             unacknowledged.map(|(name, _)| format!("`{name}`")),
         );
@@ -111,7 +111,7 @@ impl GroupMigrationInputs<'_> {
             if member.spec.pod_selector.is_some()
                 || status.pods.as_ref().is_some_and(|it| it.injected > 0)
             {
-                return is_condition_true(&status.conditions, REGISTERED);
+                return is_condition_true(&status.conditions, CONDITION_REGISTERED);
             }
             let namespace = member.metadata.namespace.as_deref().unwrap_or_default();
             registered.contains_key(&crds::pod::identity(&name(member), namespace))
@@ -145,22 +145,25 @@ fn describe_members(
             name(it)
         )
     });
-    describe(problem, sorted_unique(names))
+    format_problem_with_names(problem, sorted_unique(names))
 }
 
 /// Builds a group's migration conditions.
 ///
 /// The `Migrated` condition is true only after all GroupMembers have also finished migrating. A
 /// migrating GroupMember does not affect the group's `Ready` condition.
-pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<ConditionUpdate> {
-    let mut updates = super::conditions(status);
+pub fn build_group_conditions(
+    status: &MigrationStatus,
+    members: &[&GroupMember],
+) -> Vec<ConditionUpdate> {
+    let mut updates = super::build_migration_conditions(status);
     if let Some(migrated) = updates
         .first()
         .filter(|it| it.status == ConditionStatus::False)
         .cloned()
     {
         updates.push(ConditionUpdate {
-            kind: READY,
+            kind: CONDITION_READY,
             ..migrated
         });
         return updates;
@@ -170,10 +173,17 @@ pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<Con
             .status
             .as_ref()
             .filter(|it| Some(it.observed_generation) == member.metadata.generation);
-        status.is_none_or(|it| find(&it.conditions, MIGRATED).is_some_and(|it| it.status != "True"))
+        status.is_none_or(|it| {
+            find(&it.conditions, CONDITION_MIGRATED).is_some_and(|it| it.status != "True")
+        })
     };
     match describe_members("GroupMembers are migrating", members, is_pending) {
-        Some(message) => vec![ConditionUpdate::new(MIGRATED, false, MIGRATING, message)],
+        Some(message) => vec![ConditionUpdate::new(
+            CONDITION_MIGRATED,
+            false,
+            REASON_MIGRATING,
+            message,
+        )],
         None => updates,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::feed::{Problem, Report};
+use crds::feed::{MigrationProblem, Report};
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
@@ -12,9 +12,9 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{MigrationBlockers, MigrationPlanner, describe, networks};
+use super::{MigrationBlockers, MigrationPlanner, format_problem_with_names, networks};
 use crate::feed::PodState;
-use crate::group_member::pods::{has_network, is_finished_or_terminating};
+use crate::group_member::pods::{is_active_with_address, is_finished_or_terminating};
 use crate::lists::sorted_unique;
 
 /// Minimum number of one-second probe rounds that each pod completes before the migration advances.
@@ -23,14 +23,14 @@ const MIN_PROBE_ROUNDS: u32 = 3;
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
 /// Maximum age of a pod that counts as newly created, in seconds. If a migration step takes too
 /// long, it stops waiting for such pods.
-const NEW_POD_SECONDS: i64 = 15;
+const NEW_POD_MAX_AGE_SECONDS: i64 = 15;
 /// Maximum age of a usable report. A migrating pod reports every second.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 
 /// Returns the target migration step for the GroupMember's `direction` and `outsiders` settings.
-pub fn goal(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
+pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
     let step = match member.spec.direction {
-        MemberDirection::Inherit => networks::goal(group),
+        MemberDirection::Inherit => networks::target_step(group),
         MemberDirection::InboundOnly => InboundOnly,
         MemberDirection::InboundOptional => InboundOptional,
         MemberDirection::Bidirectional => Bidirectional,
@@ -48,7 +48,7 @@ pub fn goal(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
 /// it is `Inherit`, so that they do not skip steps.
 pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
     match member.migration() {
-        Some(status) if status.step.min(Bidirectional) > goal(group, member) => {
+        Some(status) if status.step.min(Bidirectional) > target_step(group, member) => {
             MemberDirection::Inherit
         }
         _ => member.spec.direction,
@@ -56,7 +56,7 @@ pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> Member
 }
 
 /// Returns whether the GroupMember's pods currently reject connections from non-members.
-pub fn denies_outsiders(member: &GroupMember) -> bool {
+pub fn denies_non_members(member: &GroupMember) -> bool {
     member.spec.outsiders == Outsiders::Deny
         && member.migration().is_none_or(|it| it.step == Strict)
 }
@@ -77,17 +77,17 @@ pub struct MemberMigrationInputs<'a> {
 }
 
 impl MemberMigrationInputs<'_> {
-    pub fn blockers(&self) -> MigrationBlockers {
+    pub fn find_blockers(&self) -> MigrationBlockers {
         // Stop waiting for newly created pods once the migration step has taken too long. With
         // constant pod churn, some pod would always still be probing its peers.
-        let is_overdue = self.controller.seconds_at_step(self.status) > 2 * NEW_POD_SECONDS;
+        let is_overdue = self.controller.seconds_at_step(self.status) > 2 * NEW_POD_MAX_AGE_SECONDS;
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
             created.is_some_and(|it| {
-                self.controller.now.0.as_second() - it.0.as_second() < NEW_POD_SECONDS
+                self.controller.now.0.as_second() - it.0.as_second() < NEW_POD_MAX_AGE_SECONDS
             })
         };
-        let running = self.pods.iter().filter(|it| has_network(it));
+        let running = self.pods.iter().filter(|it| is_active_with_address(it));
         let skips_new = is_overdue && !running.clone().all(|it| is_new(it));
         let running = running.filter(|it| !(skips_new && is_new(it)));
         let uids: BTreeSet<&str> = running
@@ -98,9 +98,9 @@ impl MemberMigrationInputs<'_> {
             .iter()
             .filter(|it| uids.contains(it.uid))
             .collect();
-        let problems = self.problems(&uids);
-        let describe_pairs = |description, matches: fn(&Problem) -> bool| {
-            describe(
+        let problems = self.collect_peer_problems(&uids);
+        let describe_pairs = |description, matches: fn(&MigrationProblem) -> bool| {
+            format_problem_with_names(
                 description,
                 problems
                     .iter()
@@ -110,17 +110,19 @@ impl MemberMigrationInputs<'_> {
         };
         let probes_lost = "encrypted packets (UDP port 4500 or ESP) do not pass";
         let probe_blocker = || {
-            describe_pairs(probes_lost, |it| matches!(it, Problem::Unanswered(2..)))
-                .or_else(|| {
-                    self.describe_unconfirmed("waiting for keys and probes", &own_pods, |it| {
-                        it.probe_rounds >= MIN_PROBE_ROUNDS
-                    })
+            describe_pairs(probes_lost, |it| {
+                matches!(it, MigrationProblem::Unanswered(2..))
+            })
+            .or_else(|| {
+                self.describe_unconfirmed("waiting for keys and probes", &own_pods, |it| {
+                    it.probe_rounds >= MIN_PROBE_ROUNDS
                 })
-                .or_else(|| {
-                    describe_pairs("waiting for probes", |it| {
-                        matches!(it, Problem::Unanswered(_))
-                    })
+            })
+            .or_else(|| {
+                describe_pairs("waiting for probes", |it| {
+                    matches!(it, MigrationProblem::Unanswered(_))
                 })
+            })
         };
         let not_ready = match self.status.step {
             InboundOnly => {
@@ -131,32 +133,34 @@ impl MemberMigrationInputs<'_> {
                 let is_early =
                     self.controller.seconds_at_step(self.status) < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
-                describe(
+                format_problem_with_names(
                     "pods have no member yet (a sidecar needs a restart)",
                     not_joined,
                 )
-                .or_else(|| self.earlier_wave_blocker())
+                .or_else(|| self.describe_unfinished_prerequisite())
                 .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
                 .or_else(probe_blocker)
                 .or_else(|| {
-                    describe_pairs(not_adopted, |it| matches!(it, Problem::NotAdopted { .. }))
-                        .filter(|_| waits)
+                    describe_pairs(not_adopted, |it| {
+                        matches!(it, MigrationProblem::NotAdopted { .. })
+                    })
+                    .filter(|_| waits)
                 })
             }
             InboundOptional => probe_blocker().or_else(|| {
                 describe_pairs("packets are still unencrypted", |it| {
-                    *it == Problem::Unencrypted
+                    *it == MigrationProblem::Unencrypted
                 })
             }),
-            Bidirectional | Strict => self.outsider_blocker(&own_pods),
+            Bidirectional | Strict => self.find_strict_mode_blocker(&own_pods),
         };
         MigrationBlockers {
-            not_applied: self.not_applied(&own_pods, uids.len()),
+            not_applied: self.describe_unapplied_step(&own_pods, uids.len()),
             not_ready,
             failure: describe_pairs(probes_lost, |it| {
-                matches!(it, Problem::Unanswered(PROBE_TIMEOUT_SECONDS..))
+                matches!(it, MigrationProblem::Unanswered(PROBE_TIMEOUT_SECONDS..))
             })
-            .or_else(|| self.lost_readiness()),
+            .or_else(|| self.describe_newly_unready_pods()),
         }
     }
 
@@ -189,10 +193,14 @@ impl MemberMigrationInputs<'_> {
             !pod.report
                 .is_some_and(|(it, age)| age <= MAX_REPORT_AGE && predicate(it))
         });
-        describe(description, unconfirmed.map(|it| self.display_name(it)))
+        format_problem_with_names(description, unconfirmed.map(|it| self.display_name(it)))
     }
 
-    fn not_applied(&self, own_pods: &[&PodState<'_>], expected: usize) -> Option<String> {
+    fn describe_unapplied_step(
+        &self,
+        own_pods: &[&PodState<'_>],
+        expected: usize,
+    ) -> Option<String> {
         let (step, description) = (self.status.step, "members have not confirmed the step");
         if own_pods.len() < expected || own_pods.iter().any(|it| it.step != step.min(Bidirectional))
         {
@@ -207,35 +215,38 @@ impl MemberMigrationInputs<'_> {
         let lagging = self.roster.iter().filter(|it| {
             it.addresses_since <= sequence && it.applied < sequence && !it.is_terminating
         });
-        describe(description, lagging.map(|it| self.display_name(it)))
+        format_problem_with_names(description, lagging.map(|it| self.display_name(it)))
     }
 
     /// Lists the GroupMembers that are still migrating towards encryption, as
     /// `(namespace, wave, status)`. A wave is a numbered batch of namespaces that migrate together.
-    fn pending(&self) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
+    fn members_pending_encryption(&self) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
         self.members.iter().filter_map(|member| {
             let status = member
                 .migration()
-                .filter(|it| it.step < goal(self.group, member).min(Bidirectional))?;
+                .filter(|it| it.step < target_step(self.group, member).min(Bidirectional))?;
             let namespace = member.metadata.namespace.as_deref()?;
             Some((namespace, self.controller.spec.wave(namespace), status))
         })
     }
 
-    fn earlier_wave_blocker(&self) -> Option<String> {
-        if networks::status(self.group).is_some_and(|it| it.from.is_some()) {
+    fn describe_unfinished_prerequisite(&self) -> Option<String> {
+        if networks::migration_status(self.group).is_some_and(|it| it.from.is_some()) {
             return Some("the rules with networks migrate first".to_owned());
         }
-        let first = self.pending().map(|(_, wave, _)| wave).min()?;
+        let first = self
+            .members_pending_encryption()
+            .map(|(_, wave, _)| wave)
+            .min()?;
         (first < self.controller.spec.wave(self.namespace()))
             .then(|| format!("wave {first} is not complete"))
     }
 
     /// Collects the reported connectivity problems of this GroupMember's pods. `own_pods` holds
     /// their UIDs. Considers only peers that already encrypt or are about to.
-    fn problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, Problem)> {
+    fn collect_peer_problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, MigrationProblem)> {
         let wave = self.controller.spec.wave(self.namespace());
-        let concurrent = self.pending().filter(|(_, other, it)| {
+        let concurrent = self.members_pending_encryption().filter(|(_, other, it)| {
             self.status.step == InboundOnly && *other == wave && it.failure.is_none()
         });
         let concurrent: BTreeSet<&str> = concurrent.map(|(namespace, ..)| namespace).collect();
@@ -259,7 +270,7 @@ impl MemberMigrationInputs<'_> {
                 // runs its own probes, so another GroupMember's report must not trigger a rollback
                 // here.
                 let pair = match problem {
-                    Problem::NotAdopted { port, service }
+                    MigrationProblem::NotAdopted { port, service }
                         if own_pods.contains(pod.uid) || own_pods.contains(peer.uid) =>
                     {
                         format!("{} port {port} to {service}", self.display_name(pod))
@@ -279,7 +290,7 @@ impl MemberMigrationInputs<'_> {
         sorted_unique(found)
     }
 
-    fn lost_readiness(&self) -> Option<String> {
+    fn describe_newly_unready_pods(&self) -> Option<String> {
         let since = Some(&self.status.since_time);
         let lost = self.pods.iter().filter(|pod| {
             let Some(status) = pod
@@ -297,12 +308,12 @@ impl MemberMigrationInputs<'_> {
             ready.is_some_and(|it| it.status == "False" && it.last_transition_time.as_ref() > since)
         });
         let names = lost.filter_map(|it| Some(format!("`{}`", it.metadata.name.as_ref()?)));
-        describe("pods are no longer ready", sorted_unique(names))
+        format_problem_with_names("pods are no longer ready", sorted_unique(names))
     }
 
     /// Returns why it is not yet safe to block connections from non-members (`outsiders: Deny`), or
     /// `None` if it is safe.
-    fn outsider_blocker(&self, own_pods: &[&PodState<'_>]) -> Option<String> {
+    fn find_strict_mode_blocker(&self, own_pods: &[&PodState<'_>]) -> Option<String> {
         let hold = self.controller.spec.hold_seconds.unsigned_abs();
         let reports = || own_pods.iter().filter_map(|it| Some(it.report?.0));
         let recent = reports().flat_map(|it| &it.flows).filter(|(flow, idle)| {
@@ -315,7 +326,7 @@ impl MemberMigrationInputs<'_> {
             .map(|it| it.observed_seconds)
             .max()
             .is_some_and(|it| it < hold);
-        describe(
+        format_problem_with_names(
             "outsiders still connect; see `kubectl getvpn exposure --if-strict`",
             peers,
         )

@@ -23,7 +23,7 @@ const ESP_PORT: u16 = 4500;
 ///
 /// The result selects the same member pods and has the same `policyTypes` as `policy`. It therefore
 /// never isolates a previously unrestricted pod.
-pub fn companion_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
+pub fn build_vpn_traffic_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let name = policy.metadata.name.as_deref()?;
     let spec = policy.spec.as_ref()?;
     if is_getvpn_policy(policy) {
@@ -33,7 +33,10 @@ pub fn companion_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let types = [(ingress, "Ingress"), (egress, "Egress")];
     let types = types.into_iter().filter(|(enabled, _)| *enabled);
     let mut pods = spec.pod_selector.clone().unwrap_or_default();
-    let role = (labels::ROLE.to_owned(), labels::MEMBER.to_owned());
+    let role = (
+        labels::ROLE_LABEL.to_owned(),
+        labels::ROLE_MEMBER.to_owned(),
+    );
     pods.match_labels.get_or_insert_default().extend([role]);
     Some(NetworkPolicy {
         metadata: ObjectMeta {
@@ -54,7 +57,7 @@ pub fn companion_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
                     // Allow any source, because ESP packets also come from gateways, which have no
                     // labels.
                     from: None,
-                    ports: Some(vec![port("UDP", ESP_PORT)]),
+                    ports: Some(vec![build_policy_port("UDP", ESP_PORT)]),
                 }]
             }),
             egress: egress.then(egress_rules),
@@ -72,17 +75,26 @@ fn egress_rules() -> Vec<NetworkPolicyEgressRule> {
         to: peer.map(|peer| vec![peer]),
         ports: Some(vec![port]),
     };
-    let key_servers = [(labels::ROLE, labels::KEY_SERVER)];
+    let key_servers = [(labels::ROLE_LABEL, labels::ROLE_KEY_SERVER)];
     let operator = [PRODUCT_LABEL, ("app.kubernetes.io/component", "operator")];
     vec![
-        to(None, port("UDP", ESP_PORT)),
-        to(Some(peer(&key_servers)), port("UDP", None)),
-        to(Some(peer(&operator)), port("TCP", None)),
+        to(None, build_policy_port("UDP", ESP_PORT)),
+        to(
+            Some(build_policy_peer(&key_servers)),
+            build_policy_port("UDP", None),
+        ),
+        to(
+            Some(build_policy_peer(&operator)),
+            build_policy_port("TCP", None),
+        ),
     ]
 }
 
 /// Returns a NetworkPolicy port for `protocol`. A `number` of `None` matches all ports.
-pub(crate) fn port(protocol: &str, number: impl Into<Option<u16>>) -> NetworkPolicyPort {
+pub(crate) fn build_policy_port(
+    protocol: &str,
+    number: impl Into<Option<u16>>,
+) -> NetworkPolicyPort {
     NetworkPolicyPort {
         protocol: Some(protocol.to_owned()),
         port: number.into().map(|number| IntOrString::Int(number.into())),
@@ -91,7 +103,7 @@ pub(crate) fn port(protocol: &str, number: impl Into<Option<u16>>) -> NetworkPol
 }
 
 /// Selects the pods with these labels in all namespaces.
-fn peer(pods: &[(&str, &str)]) -> NetworkPolicyPeer {
+fn build_policy_peer(pods: &[(&str, &str)]) -> NetworkPolicyPeer {
     NetworkPolicyPeer {
         namespace_selector: Some(LabelSelector::default()),
         pod_selector: Some(label_selector(labels::from_pairs(pods))),

@@ -10,29 +10,32 @@ use crds::policy::Authorization;
 use crds::v1alpha1::{AuthorizationMode, GdoiMode, GetVpnGroup};
 
 use super::BuildError;
-use crate::group::name;
+use crate::group::name_or_empty;
 use crate::{flow, names, sharing};
 
 /// Builds the authorization rules from the group's `spec.authorization`. In `PreSharedKey` mode, a
 /// member that authenticates with a certificate is denied even if its name is allowed.
-pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildError> {
+pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, BuildError> {
     let authorization = &group.spec.authorization;
     let mut identities = match authorization.mode {
         AuthorizationMode::Disabled => Vec::new(),
         AuthorizationMode::Certificate => {
-            patterns(IdentityKind::DistinguishedName, &authorization.subjects)
+            build_identity_patterns(IdentityKind::DistinguishedName, &authorization.subjects)
         }
         AuthorizationMode::PreSharedKey if authorization.hostnames.is_empty() => {
-            patterns(IdentityKind::FqdnByPreSharedKey, &["*".to_owned()])
+            build_identity_patterns(IdentityKind::FqdnByPreSharedKey, &["*".to_owned()])
         }
         AuthorizationMode::PreSharedKey => {
-            patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
+            build_identity_patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
         }
     };
     // Also allow any IP address identity, because GDOI routers with a pre-shared key identify
     // themselves by address. This wildcard never matches a member that uses a certificate.
     if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
-        identities.extend(patterns(IdentityKind::Address, &["*".to_owned()]));
+        identities.extend(build_identity_patterns(
+            IdentityKind::Address,
+            &["*".to_owned()],
+        ));
     }
     let addresses = authorization
         .addresses
@@ -71,7 +74,11 @@ pub fn restrict_to_namespaces(
     authorization.identities = if authorization.identities.is_empty() {
         let names: Vec<String> = suffixes.iter().map(|it| format!("*{it}")).collect();
         let subjects = narrow_subjects(group, &[subject_pattern("*")], &suffixes);
-        [patterns(IdentityKind::Fqdn, &names), subjects].concat()
+        [
+            build_identity_patterns(IdentityKind::Fqdn, &names),
+            subjects,
+        ]
+        .concat()
     } else {
         narrow_subjects(group, &authorization.identities, &suffixes)
     };
@@ -87,7 +94,7 @@ fn narrow_subjects(
     let namespace = group.metadata.namespace.as_deref().unwrap_or_default();
     let mut subjects = BTreeSet::new();
     for suffix in suffixes {
-        let subject = names::member_subject(suffix, namespace, &name(&group.metadata));
+        let subject = names::member_subject(suffix, namespace, &name_or_empty(&group.metadata));
         let suffix = subject.trim_start_matches("CN=");
         subjects.extend(
             allowed
@@ -95,7 +102,7 @@ fn narrow_subjects(
                 .flat_map(|it| restrict_to_suffix(&it.value, suffix)),
         );
     }
-    patterns(IdentityKind::DistinguishedName, &subjects)
+    build_identity_patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
 /// Returns the intersection of two wildcard patterns, `pattern` and `*<suffix>`, as a list of
@@ -127,7 +134,7 @@ fn subject_pattern(pattern: &str) -> IdentityPattern {
     }
 }
 
-fn patterns<'a>(
+fn build_identity_patterns<'a>(
     kind: IdentityKind,
     values: impl IntoIterator<Item = &'a String>,
 ) -> Vec<IdentityPattern> {

@@ -12,13 +12,15 @@ use crds::v1alpha1::{
 use super::{BuildError, convert_int};
 
 /// Builds the key servers' registration policy.
-pub(crate) fn policy(registration: &Registration) -> Result<RegistrationPolicy, BuildError> {
+pub(crate) fn build_registration_policy(
+    registration: &Registration,
+) -> Result<RegistrationPolicy, BuildError> {
     let gdoi = &registration.gdoi;
     Ok(RegistrationPolicy {
         without_quorum: registration.without_quorum,
         proposals: match gdoi.mode {
             GdoiMode::Disabled | GdoiMode::Allowed => {
-                registration.proposals.iter().map(proposal).collect()
+                registration.proposals.iter().map(to_ike_proposal).collect()
             }
             GdoiMode::Only => Vec::new(),
         },
@@ -36,12 +38,12 @@ pub(crate) fn policy(registration: &Registration) -> Result<RegistrationPolicy, 
 }
 
 /// Returns the IKE proposals for `groups[].proposals` in a member's configuration.
-pub fn proposals(registration: &Registration) -> Vec<String> {
+pub fn format_ike_proposals(registration: &Registration) -> Vec<String> {
     let all = registration.proposals.iter();
-    all.map(|it| proposal(it).to_string()).collect()
+    all.map(|it| to_ike_proposal(it).to_string()).collect()
 }
 
-fn proposal(proposal: &Proposal) -> IkeProposal {
+fn to_ike_proposal(proposal: &Proposal) -> IkeProposal {
     IkeProposal {
         encryption: match proposal.encryption {
             RegistrationEncryption::Aes256Gcm => IkeEncryption::Aes256Gcm,

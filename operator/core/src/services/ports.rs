@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crds::feed::{Frontend, Port};
+use crds::feed::{Frontend, PortMapping};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::{
-    ServiceCandidate, candidate, cluster_addresses, endpoint_addresses, group_slices_by_service,
+    ServiceCandidate, cluster_addresses, endpoint_addresses, group_slices_by_service, parse_service,
 };
 use crate::fingerprint;
 
@@ -25,12 +25,12 @@ pub struct FeedService {
     pub(crate) cluster_addresses: Vec<IpAddr>,
     /// The addresses of all endpoints, ready or not.
     pub(crate) endpoints: Vec<IpAddr>,
-    pub(crate) ports: BTreeMap<String, Port>,
+    pub(crate) ports: BTreeMap<String, PortMapping>,
 }
 
 /// Converts a namespace's Services into the format that the operator streams to members.
 /// `candidates` lists the Services selected for DNAT and must be sorted by name.
-pub fn feed_services(
+pub fn build_feed_services(
     services: &[&Service],
     slices: &[&EndpointSlice],
     candidates: &[ServiceCandidate],
@@ -39,7 +39,7 @@ pub fn feed_services(
     let convert = |service: &&Service| {
         let slices = by_service.get(service.metadata.name.as_deref()?);
         let slices = slices.map(Vec::as_slice).unwrap_or_default();
-        let parsed = candidate(service, slices, false)?;
+        let parsed = parse_service(service, slices, false)?;
         let index = candidates.binary_search_by_key(&&parsed.name, |it| &it.name);
         let listed = index.ok().and_then(|index| candidates.get(index));
         let cluster_addresses = cluster_addresses(service);
@@ -66,7 +66,7 @@ pub fn feed_services(
             let frontends = frontends.collect();
             (
                 key,
-                Port {
+                PortMapping {
                     frontends,
                     ..port.backends.clone()
                 },

@@ -49,7 +49,7 @@ pub(super) fn covers_service(
 /// * /32 and /128 destinations in the GroupMembers' `bypass` and `allowClear` lists
 ///
 /// The pod still performs DNAT itself if such a Service targets member pods.
-pub fn node_translated_addresses(
+pub fn dnat_exempt_addresses(
     members: &[&GroupMember],
     associations: &[impl Borrow<SecurityAssociation>],
     environment: &MemberEnvironment,

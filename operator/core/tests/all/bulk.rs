@@ -7,7 +7,7 @@ use crate::support::{group, load, member};
 use crds::Manifests;
 use crds::enrolment::WatchResponse;
 use crds::services::Services;
-use operator_core::key_server::inputs::{Defaults, KeyServerInputs};
+use operator_core::key_server::inputs::{KeyServerDefaults, KeyServerInputs};
 use operator_core::member::MemberEnvironment;
 use operator_core::member_configuration::{KeyServer, Membership, PodIdentity, build_pod_config};
 use serde_json::{Value, json};
@@ -96,7 +96,7 @@ fn passive_mode_affects_only_selected_pods() {
 // GET VPN row 55
 #[test]
 fn default_priorities_descend_from_100_in_steps_of_5() {
-    let defaults = Defaults {
+    let defaults = KeyServerDefaults {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         image_pull_secrets: Vec::new(),

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crds::v1alpha1::{GroupMember, PodFlow};
-use operator_core::bypass_pods::{Labels, pod_queries, resolve};
+use operator_core::bypass_pods::{Labels, build_pod_queries, resolve_to_addresses};
 use serde_json::{Value, json};
 
 use crate::support::{load, member};
@@ -19,7 +19,7 @@ fn queries_for(flow: Value) -> Vec<String> {
     let edge = labels(&[("kubernetes.io/metadata.name", "edge"), ("tier", "front")]);
     let shop = labels(&[("kubernetes.io/metadata.name", "shop")]);
     let all = [("edge", &edge), ("shop", &shop)];
-    let pod_queries = pod_queries(&flow, "shop", all).into_iter();
+    let pod_queries = build_pod_queries(&flow, "shop", all).into_iter();
     pod_queries
         .map(|query| format!("{}: {}", query.namespace, query.selector))
         .collect()
@@ -79,7 +79,7 @@ fn flows(peers: &[&[&str]]) -> Value {
         .iter()
         .map(|peers| peers.iter().map(address).collect())
         .collect();
-    json!(resolve(member, &peers).spec.bypass)
+    json!(resolve_to_addresses(member, &peers).spec.bypass)
 }
 
 #[test]

@@ -7,12 +7,13 @@ use crds::admin::status::{RefusedPeer, RekeyCounts, ServerStatus};
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, KeyServersStatus, SigningKeyStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::conditions::{READY, find, time_from_millis};
+use operator_core::conditions::{CONDITION_READY, find, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
 use operator_core::key_server::observed::ObservedKeyServers;
 use operator_core::key_server::status::{
-    GroupStatusInputs, KEY_SERVER_MISMATCH, KEY_SERVERS_AVAILABLE, KEYS_CURRENT, KeyServerHost,
-    MemberCounts, SIGNING_KEY_READY, rotation_due, status, truncate_rekey_request,
+    CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_SIGNING_KEY_READY,
+    GroupStatusInputs, KeyServerSetInfo, MemberCounts, REASON_KEY_SERVER_MISMATCH, compute_status,
+    is_signing_key_rotation_due, truncate_rekey_request,
 };
 use operator_core::policy::PolicySummary;
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ fn rotates_generated_signing_key_once_at_max_age() {
         bits: 3072,
         created_time: Some(at(100)),
     };
-    let due = |days, active, now| rotation_due(&known, days, active, &at(now));
+    let due = |days, active, now| is_signing_key_rotation_due(&known, days, active, &at(now));
     assert!(due(30, Some("sha256:aa"), 130));
     assert!(!due(30, Some("sha256:aa"), 129));
     // A key's age counts only from when the status records the key.
@@ -63,7 +64,7 @@ fn status_inputs<'a>(
         policy: None,
         policy_active: None,
         policy_rejection: None,
-        host: Some(KeyServerHost {
+        host: Some(KeyServerSetInfo {
             group: "voice",
             replicas: 3,
             observed,
@@ -92,8 +93,8 @@ fn reports_security_reduction_from_gdoi() {
                 .expect("served");
         let policy = operator_core::policy::build(&validated).expect("built");
         let observed = ObservedKeyServers::default();
-        let status = status(&GroupStatusInputs {
-            policy: Some(operator_core::policy::summary(&policy)),
+        let status = compute_status(&GroupStatusInputs {
+            policy: Some(operator_core::policy::summarize(&policy)),
             ..status_inputs(&objects.groups[0], &observed)
         });
         find(&status.conditions, "SecurityReduced").map(|it| it.message.clone())
@@ -121,7 +122,7 @@ fn reports_sa_and_implicit_rule_counts() {
         revision: "abc".to_owned(),
         gdoi_losses: Vec::new(),
     };
-    let status = status(&GroupStatusInputs {
+    let status = compute_status(&GroupStatusInputs {
         policy: Some(summary),
         ..status_inputs(&objects.groups[0], &observed)
     });
@@ -147,7 +148,7 @@ fn reports_key_server_selector_and_addresses() {
         });
         let pods: Vec<Pod> = pods.collect();
         let observed = ObservedKeyServers::new("voice", None, &pods, BTreeMap::new());
-        let status = status(&status_inputs(&objects.groups[0], &observed));
+        let status = compute_status(&status_inputs(&objects.groups[0], &observed));
         status.key_servers.expect("key servers")
     };
     let resolved = |status: &KeyServersStatus| -> Vec<Option<String>> {
@@ -200,8 +201,9 @@ fn reports_partitioned_key_servers_and_their_registration_behavior() {
             servers: servers.into_iter().enumerate().collect(),
             ..ObservedKeyServers::default()
         };
-        let status = status(&status_inputs(&objects.groups[0], &observed));
-        let condition = find(&status.conditions, KEY_SERVERS_AVAILABLE).expect("a condition");
+        let status = compute_status(&status_inputs(&objects.groups[0], &observed));
+        let condition =
+            find(&status.conditions, CONDITION_KEY_SERVERS_AVAILABLE).expect("a condition");
         let message = condition.message.clone();
         (condition.status.clone(), condition.reason.clone(), message)
     };
@@ -258,8 +260,9 @@ fn does_not_report_quorum_loss_when_key_servers_were_not_queried() {
         if let Some(host) = &mut status_inputs.host {
             host.queried = queried;
         }
-        let status = status(&status_inputs);
-        let condition = find(&status.conditions, KEY_SERVERS_AVAILABLE).expect("a condition");
+        let status = compute_status(&status_inputs);
+        let condition =
+            find(&status.conditions, CONDITION_KEY_SERVERS_AVAILABLE).expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(condition_for(true), "False QuorumLost");
@@ -290,11 +293,11 @@ fn key_server_with_other_signing_key_is_reported_and_not_treated_as_primary() {
     };
     assert_eq!(observed.primary().map(|(ordinal, _)| ordinal), Some(0));
     let objects = load(&group("voice", 1, ""));
-    let status = status(&status_inputs(&objects.groups[0], &observed));
-    let condition = find(&status.conditions, SIGNING_KEY_READY).expect("a condition");
+    let status = compute_status(&status_inputs(&objects.groups[0], &observed));
+    let condition = find(&status.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
     assert_eq!(
         (condition.status.as_str(), condition.reason.as_str()),
-        ("False", KEY_SERVER_MISMATCH)
+        ("False", REASON_KEY_SERVER_MISMATCH)
     );
     assert_eq!(
         condition.message,
@@ -308,24 +311,24 @@ fn signing_key_conflict_makes_group_not_ready() {
     let objects = load(&group("voice", 1, ""));
     let observed = ObservedKeyServers::default();
     let status_for = |error: Option<(&'static str, String)>| {
-        status(&GroupStatusInputs {
+        compute_status(&GroupStatusInputs {
             signing_key_error: error,
             ..status_inputs(&objects.groups[0], &observed)
         })
     };
     let message = "another key of this label is in effect".to_owned();
     let blocked = status_for(Some(("SecretConflict", message.clone())));
-    let condition = find(&blocked.conditions, SIGNING_KEY_READY).expect("a condition");
+    let condition = find(&blocked.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
     assert_eq!(
         (condition.status.as_str(), condition.reason.as_str()),
         ("False", "SecretConflict")
     );
     assert_eq!(condition.message, message);
-    let ready = find(&blocked.conditions, READY).expect("a condition");
+    let ready = find(&blocked.conditions, CONDITION_READY).expect("a condition");
     assert_eq!(ready.status, "False");
     assert_eq!(ready.reason, "SecretConflict");
     let unblocked = status_for(None);
-    let condition = find(&unblocked.conditions, SIGNING_KEY_READY).expect("a condition");
+    let condition = find(&unblocked.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
     assert_ne!(condition.status, "False");
 }
 
@@ -344,8 +347,8 @@ fn reports_overdue_rekey_and_expired_keys() {
             servers: [(0, primary)].into(),
             ..ObservedKeyServers::default()
         };
-        let status = status(&status_inputs(&objects.groups[0], &observed));
-        let condition = find(&status.conditions, KEYS_CURRENT).expect("a condition");
+        let status = compute_status(&status_inputs(&objects.groups[0], &observed));
+        let condition = find(&status.conditions, CONDITION_KEYS_CURRENT).expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(observe(9_000, 0), "True Current");
@@ -388,7 +391,7 @@ fn counts_lost_cluster_only_when_new_cluster_serves_group() {
             previous: Some(&previous),
             ..status_inputs(&objects.groups[0], &observed)
         };
-        previous = status(&status_inputs);
+        previous = compute_status(&status_inputs);
         let known = previous.key_servers.clone().expect("key servers");
         (known.formation, known.formations_lost)
     };
@@ -458,8 +461,8 @@ fn not_ready_when_no_member_registers_within_grace_period() {
                 .members
                 .add_pod(pod, *registered, None, "", &now);
         }
-        let status = status(&status_inputs);
-        let condition = find(&status.conditions, READY).expect("a condition");
+        let status = compute_status(&status_inputs);
+        let condition = find(&status.conditions, CONDITION_READY).expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(condition_for(&[]), "True Ready");

@@ -6,7 +6,7 @@ use crate::support::load;
 use operator_core::conditions::{find, time_from_millis};
 use operator_core::key_server::observed::ObservedKeyServers;
 use operator_core::key_server::status::{
-    GroupStatusInputs, KeyServerHost, MemberCounts, POLICY_ACCEPTED, status,
+    CONDITION_POLICY_ACCEPTED, GroupStatusInputs, KeyServerSetInfo, MemberCounts, compute_status,
 };
 use operator_core::policy::PolicySummary;
 
@@ -23,7 +23,7 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
     );
     let objects = load(&text);
     let observed = ObservedKeyServers::default();
-    let status = status(&GroupStatusInputs {
+    let status = compute_status(&GroupStatusInputs {
         group: &objects.groups[0],
         previous: None,
         now: time_from_millis(0).expect("a time"),
@@ -40,7 +40,7 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
         }),
         policy_active: None,
         policy_rejection: None,
-        host: Some(KeyServerHost {
+        host: Some(KeyServerSetInfo {
             group: "voice",
             replicas: 1,
             observed: &observed,
@@ -59,7 +59,7 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
         pod_selectors: BTreeMap::new(),
         handled_rekey_request: None,
     });
-    let condition = find(&status.conditions, POLICY_ACCEPTED).expect("a condition");
+    let condition = find(&status.conditions, CONDITION_POLICY_ACCEPTED).expect("a condition");
     assert_eq!(condition.status, "True");
     condition.message.clone()
 }

@@ -11,12 +11,14 @@ use std::sync::LazyLock;
 use crate::support::{association, group, load, member, permit};
 use crds::Manifests;
 use crds::v1alpha1::Resources;
-use operator_core::injection::{AddOperation, Catalog, Decision, Template, TunDevice, decide};
+use operator_core::injection::{
+    AddOperation, Decision, InjectionTemplate, ResourceIndex, TunDevice, decide_injection,
+};
 use serde_json::{Value, json};
 
 /// Returns the injection template that all tests use.
-pub(crate) fn template() -> Template {
-    Template {
+pub(crate) fn template() -> InjectionTemplate {
+    InjectionTemplate {
         image: "getvpn/gm-sidecar:0.1.0".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         version: "0.1.0".to_owned(),
@@ -63,8 +65,8 @@ fn load_objects() -> Manifests {
     )
 }
 
-pub(crate) fn catalog(objects: &Manifests) -> Catalog<'_> {
-    Catalog::new(
+pub(crate) fn catalog(objects: &Manifests) -> ResourceIndex<'_> {
+    ResourceIndex::new(
         &objects.groups,
         &objects.security_associations,
         &objects.members,
@@ -72,13 +74,17 @@ pub(crate) fn catalog(objects: &Manifests) -> Catalog<'_> {
 }
 
 /// Returns the injection decision for `pod` with the default [`objects`].
-pub(crate) fn decide_pod(pod: &Value, template: &Template) -> Decision {
+pub(crate) fn decide_pod(pod: &Value, template: &InjectionTemplate) -> Decision {
     decide_pod_with(pod, template, objects())
 }
 
 /// Returns the injection decision for `pod` with the given `objects`.
-pub(crate) fn decide_pod_with(pod: &Value, template: &Template, objects: &Manifests) -> Decision {
-    decide(pod, &catalog(objects), template)
+pub(crate) fn decide_pod_with(
+    pod: &Value,
+    template: &InjectionTemplate,
+    objects: &Manifests,
+) -> Decision {
+    decide_injection(pod, &catalog(objects), template)
 }
 
 /// Applies `operations` to `pod` with an independent JSON Patch implementation.

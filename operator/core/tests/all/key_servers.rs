@@ -4,14 +4,18 @@ use crate::support::{group, load};
 use crds::v1alpha1::LogLevel;
 use k8s_openapi::api::core::v1::{EnvVar, PodSpec};
 use operator_core::key_server::admission::{KeyServerRestrictions, find_violations};
-use operator_core::key_server::build::{config, objects, template_hash, with_existing_claims};
+use operator_core::key_server::build::{
+    build_objects, config, template_hash, with_existing_claims,
+};
 use operator_core::key_server::build::{object_meta, secrets};
-use operator_core::key_server::inputs::{Defaults, KeyServerInputs, guest_groups};
+use operator_core::key_server::inputs::{
+    KeyServerDefaults, KeyServerInputs, find_groups_sharing_key_servers,
+};
 use operator_core::key_server::ownership::{
     ConflictingObject, conflict_message, is_owned, owner_references,
 };
 use operator_core::labels;
-use operator_core::traces::Collector;
+use operator_core::traces::TraceCollector;
 use serde_json::{Value, json};
 
 /// Returns the key server inputs for a group with `extra_spec` and the given operator settings.
@@ -22,12 +26,12 @@ fn inputs(
 ) -> KeyServerInputs {
     let objects = load(&group("voice", 7, extra_spec));
     let names = image_pull_secrets.iter();
-    let defaults = Defaults {
+    let defaults = KeyServerDefaults {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         image_pull_secrets: names.map(|name| (*name).to_owned()).collect(),
         operator_namespace: "getvpn-system".to_owned(),
-        traces: collector.map(|endpoint| Collector {
+        traces: collector.map(|endpoint| TraceCollector {
             endpoint: endpoint.to_owned(),
             ca_config_map: Some("trusted".to_owned()).filter(|_| endpoint.starts_with("https")),
         }),
@@ -36,7 +40,7 @@ fn inputs(
 }
 
 fn pod(inputs: &KeyServerInputs) -> PodSpec {
-    let set = objects(inputs).stateful_set.spec.expect("specified");
+    let set = build_objects(inputs).stateful_set.spec.expect("specified");
     set.template.spec.expect("specified")
 }
 
@@ -215,10 +219,10 @@ fn mounts_user_certificate_with_operator_trust_bundle() {
 #[test]
 fn existing_stateful_set_keeps_only_its_claim_templates() {
     let mut inputs = inputs("", None, &[]);
-    let existing = objects(&inputs).stateful_set;
+    let existing = build_objects(&inputs).stateful_set;
     inputs.key_servers.storage.size = "2Gi".to_owned();
     inputs.image = "another".to_owned();
-    let desired = objects(&inputs).stateful_set;
+    let desired = build_objects(&inputs).stateful_set;
     let applied = with_existing_claims(desired.clone(), &existing).spec;
     let applied = applied.expect("specified");
     let (existing, desired) = (existing.spec, desired.spec);
@@ -252,7 +256,7 @@ fn older_guest_wins_authentication_conflict() {
     for (group, second) in objects.groups.iter_mut().zip([0, 9, 1, 5]) {
         group.metadata.creation_timestamp = operator_core::conditions::time_from_millis(second);
     }
-    let (accepted, rejected) = guest_groups(&objects.groups[0], &objects.groups);
+    let (accepted, rejected) = find_groups_sharing_key_servers(&objects.groups[0], &objects.groups);
     let names: Vec<_> = accepted
         .iter()
         .filter_map(|group| group.metadata.name.as_deref())
@@ -282,7 +286,8 @@ fn owns_controlled_and_restored_objects() {
     let earlier = controller("GetVpnGroup", "voice", "earlier");
     let another = controller("GetVpnGroup", "video", "now, too");
     let theirs = controller("Certificate", "voice", "theirs");
-    let partial_labels = json!({ "app.kubernetes.io/managed-by": "Helm", labels::GROUP: "voice" });
+    let partial_labels =
+        json!({ "app.kubernetes.io/managed-by": "Helm", labels::GROUP_LABEL: "voice" });
     let none = Value::Null;
     for (labels, owners, expected) in [
         (&labels, &ours, true),
@@ -310,7 +315,7 @@ fn demotes_controller_reference_of_earlier_group() {
         uid.clone_into(&mut inputs.uid);
         (
             object_meta(&inputs, "voice-ks".to_owned()),
-            secrets::sealing_secret(&inputs, ""),
+            secrets::build_sealing_key_secret(&inputs, ""),
         )
     };
     let ((earlier, _), (current, sealing)) = (objects_for("earlier"), objects_for("now"));

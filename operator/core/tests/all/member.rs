@@ -4,7 +4,9 @@ use crate::support::{load, member};
 use crds::v1alpha1::{Flow, GroupMember, Preset};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use operator_core::flow;
-use operator_core::group_member::selector::{NO_MATCHING_PODS, no_matching_pods_condition};
+use operator_core::group_member::selector::{
+    CONDITION_NO_MATCHING_PODS, build_no_matching_pods_condition,
+};
 use operator_core::member::{MemberEnvironment, expand_preset, fail_close_exemptions};
 
 fn member_with(more: &str) -> GroupMember {
@@ -171,8 +173,8 @@ fn unmatched_selector_message_suggests_existing_labels() {
     let web = pod(&[("app", "web"), ("pod-template-hash", "6d4c")]);
     let message_for = |selector: &str, pods: &[ObjectMeta]| {
         let member = member_with(selector);
-        let found = no_matching_pods_condition(&member, pods)?;
-        assert_eq!(found.kind, NO_MATCHING_PODS);
+        let found = build_no_matching_pods_condition(&member, pods)?;
+        assert_eq!(found.kind, CONDITION_NO_MATCHING_PODS);
         Some(found.message)
     };
     let misspelt = "  podSelector: { matchLabels: { app: wbe } }\n";

@@ -3,8 +3,10 @@
 use crate::support::{group, load, member};
 use crds::v1alpha1::{GroupMember, GroupMemberStatus};
 use operator_core::conditions::{build_conditions, time_from_millis};
-use operator_core::group_member::certificate::{CertificateSubject, CsrInputs, authorize};
-use operator_core::group_member::gateway::gateway_condition;
+use operator_core::group_member::certificate::{
+    CertificateSubject, CsrAuthorizationInputs, authorize,
+};
+use operator_core::group_member::gateway::build_gateway_condition;
 use operator_core::selection::is_gateway;
 
 const EXTERNAL_CA_SPEC: &str = "  authentication: { mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }\n";
@@ -20,7 +22,7 @@ fn edge_subject() -> CertificateSubject {
 fn denial_reason(
     group_spec: &str,
     member_spec: &str,
-    change: impl Fn(&mut CsrInputs<'_>),
+    change: impl Fn(&mut CsrAuthorizationInputs<'_>),
 ) -> Option<String> {
     let text = [
         group("voice", 7, group_spec),
@@ -28,7 +30,7 @@ fn denial_reason(
     ];
     let objects = load(&text.concat());
     let usages = ["digital signature".to_owned(), "client auth".to_owned()];
-    let mut inputs = CsrInputs {
+    let mut inputs = CsrAuthorizationInputs {
         user: "jane",
         allowed: true,
         usages: &usages,
@@ -73,7 +75,7 @@ fn parses_only_group_member_identities() {
 #[test]
 fn approves_authorized_request_and_reports_each_denial_reason() {
     assert_eq!(denial_reason("", "", |_| {}), None);
-    let denied = |group_spec, member_spec, change: fn(&mut CsrInputs<'_>)| {
+    let denied = |group_spec, member_spec, change: fn(&mut CsrAuthorizationInputs<'_>)| {
         denial_reason(group_spec, member_spec, change).expect("the request is denied")
     };
     assert_eq!(
@@ -93,7 +95,7 @@ fn approves_authorized_request_and_reports_each_denial_reason() {
     assert_eq!(denied(EXTERNAL_CA_SPEC, "", |_| {}), "OtherAuthority");
     assert_eq!(denied(PRE_SHARED_KEY_SPEC, "", |_| {}), "NoCertificates");
     let usages = ["cert sign".to_owned()];
-    let ca_request = CsrInputs {
+    let ca_request = CsrAuthorizationInputs {
         user: "jane",
         allowed: true,
         usages: &usages,
@@ -107,7 +109,7 @@ fn approves_authorized_request_and_reports_each_denial_reason() {
 
 #[test]
 fn denial_does_not_reveal_objects_to_unauthorized_user() {
-    let inputs = |member| CsrInputs {
+    let inputs = |member| CsrAuthorizationInputs {
         user: "mallory",
         allowed: false,
         usages: &[],
@@ -126,7 +128,7 @@ fn denial_does_not_reveal_objects_to_unauthorized_user() {
 #[test]
 fn becomes_gateway_when_certified_without_pods() {
     let with_status = |member: &GroupMember, certified, has_pods| {
-        let found: Vec<_> = gateway_condition(member, certified, has_pods)
+        let found: Vec<_> = build_gateway_condition(member, certified, has_pods)
             .into_iter()
             .collect();
         let now = time_from_millis(0).expect("a time");
@@ -168,7 +170,7 @@ fn becomes_gateway_when_certified_without_pods() {
 fn denies_gateway_certificate_for_cross_namespace_group() {
     let member = member("edge", "voice, namespace: platform", "");
     let objects = load(&(group("voice", 7, "") + &member));
-    let inputs = CsrInputs {
+    let inputs = CsrAuthorizationInputs {
         user: "jane",
         allowed: true,
         usages: &[],

@@ -7,16 +7,16 @@ use crds::admin::status::{MemberActivity, MemberRow};
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::conditions::{READY, find, time_from_millis};
+use operator_core::conditions::{CONDITION_READY, find, time_from_millis};
 use operator_core::group_member::coverage::{
-    PodAddresses, TRAFFIC_UNENCRYPTED, unencrypted_traffic_condition,
+    CONDITION_TRAFFIC_UNENCRYPTED, PodAddresses, build_unencrypted_traffic_condition,
 };
 use operator_core::group_member::pods::{
-    MemberPod, belongs_to_member, count_outsiders, uninjected_pod_names,
+    MemberPod, belongs_to_member, count_uninjectable_pods, uninjected_pod_names,
 };
 use operator_core::group_member::status::{
-    MULTICAST_UNAVAILABLE, MemberStatusInputs, POLICY_IN_SYNC, REGISTERED, status,
-    status_with_conditions,
+    CONDITION_MULTICAST_UNAVAILABLE, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
+    MemberStatusInputs, compute_status, compute_status_with_conditions,
 };
 use operator_core::group_member::warnings::member_warnings;
 use operator_core::key_server::status::MemberCounts;
@@ -74,7 +74,7 @@ fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
     let evaluate = |missed: &[u8]| {
         let rows = (1..=5).map(|number| row(number, u32::from(missed.contains(&number))));
         let registered: BTreeMap<String, MemberRow> = rows.collect();
-        status(&MemberStatusInputs {
+        compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -92,19 +92,22 @@ fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
         let condition = find(&status.conditions, kind).expect("a condition");
         (condition.status.clone(), condition.reason.clone())
     };
-    assert_eq!(status_and_reason(&in_sync, READY).0, "True");
-    assert_eq!(status_and_reason(&in_sync, POLICY_IN_SYNC).0, "True");
+    assert_eq!(status_and_reason(&in_sync, CONDITION_READY).0, "True");
+    assert_eq!(
+        status_and_reason(&in_sync, CONDITION_POLICY_IN_SYNC).0,
+        "True"
+    );
     let partial = evaluate(&[2, 4]);
     assert_eq!(
-        status_and_reason(&partial, POLICY_IN_SYNC),
+        status_and_reason(&partial, CONDITION_POLICY_IN_SYNC),
         ("False".to_owned(), "StalePolicy".to_owned())
     );
     assert_eq!(
-        status_and_reason(&partial, READY).0,
+        status_and_reason(&partial, CONDITION_READY).0,
         "False",
         "stale pods block readiness"
     );
-    let message = &find(&partial.conditions, POLICY_IN_SYNC)
+    let message = &find(&partial.conditions, CONDITION_POLICY_IN_SYNC)
         .expect("the condition exists")
         .message;
     assert!(message.contains("2 pods did not acknowledge"), "{message}");
@@ -138,7 +141,7 @@ fn stale_report_does_not_override_key_servers_and_probe() {
     };
     let reports = BTreeMap::from([("uid-2".to_owned(), stale_report)]);
     let evaluate = |pods: &[MemberPod], registered: Option<&BTreeMap<String, MemberRow>>| {
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -193,7 +196,7 @@ fn unregistered(reason: &str, exposed: bool) -> (String, String) {
         }],
         ..MemberReport::default()
     };
-    let status = status(&MemberStatusInputs {
+    let status = compute_status(&MemberStatusInputs {
         member: &objects.members[0],
         now: time_from_millis(0).expect("a time"),
         rejection: None,
@@ -205,7 +208,7 @@ fn unregistered(reason: &str, exposed: bool) -> (String, String) {
         sidecar_image: "sidecar:1",
         injection: injection_allowed(),
     });
-    let condition = find(&status.conditions, REGISTERED).expect("the condition exists");
+    let condition = find(&status.conditions, CONDITION_REGISTERED).expect("the condition exists");
     (condition.reason.clone(), condition.message.clone())
 }
 
@@ -251,8 +254,8 @@ fn counts_host_network_pods_for_selecting_member() {
         outsider("Running", json!({}), "files,phones"),
         outsider("Running", opted_out, ""),
     ];
-    assert_eq!(count_outsiders(&pods, "phones", &members), 2);
-    assert_eq!(count_outsiders(&pods, "files", &members), 1);
+    assert_eq!(count_uninjectable_pods(&pods, "phones", &members), 2);
+    assert_eq!(count_uninjectable_pods(&pods, "files", &members), 1);
 }
 
 #[test]
@@ -302,7 +305,7 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
     objects.members[0].metadata.namespace = Some("wan".to_owned());
     let evaluate = |pods: &[MemberPod], names: &[&str]| {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -319,7 +322,7 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
                 .expect("the condition exists")
                 .clone()
         };
-        let (ready, registered) = (condition(READY), condition(REGISTERED));
+        let (ready, registered) = (condition(CONDITION_READY), condition(CONDITION_REGISTERED));
         assert_eq!(ready.status, registered.status);
         (registered.status, registered.reason, registered.message)
     };
@@ -343,7 +346,7 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
 fn no_pod_is_registered_with_missing_group() {
     let objects = load(&group_with_member("phones", ""));
     let registered = |group| {
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -391,7 +394,7 @@ fn warns_about_bypass_flow_blocked_before_registration() {
             "  podSelector: {{ matchLabels: {{ app: phone }} }}\n  bypass: [{{ name: ospf, protocol: OSPF }}]\n  failClosed: {fail_closed}\n"
         );
         let objects = load(&group_with_member("phones", &text));
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -403,7 +406,7 @@ fn warns_about_bypass_flow_blocked_before_registration() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        find(&status.conditions, READY)
+        find(&status.conditions, CONDITION_READY)
             .expect("the condition exists")
             .message
             .clone()
@@ -475,7 +478,7 @@ fn annotation_suppresses_lockout_warning() {
             let name = "getvpn.dev/management-access".to_owned();
             BTreeMap::from([(name, access.to_owned())])
         });
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -487,7 +490,7 @@ fn annotation_suppresses_lockout_warning() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        let ready = find(&status.conditions, READY).expect("the condition exists");
+        let ready = find(&status.conditions, CONDITION_READY).expect("the condition exists");
         ready.message.clone()
     };
     for annotation in [None, Some(""), Some("everybody")] {
@@ -508,7 +511,7 @@ fn annotation_suppresses_lockout_warning() {
 fn reports_pod_selector_and_addresses() {
     let pods = |member_spec: &str, found: &[MemberPod]| {
         let objects = load(&group_with_member("phones", member_spec));
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -562,7 +565,7 @@ fn lists_pods_without_multicast_when_rekeys_use_it() {
             ("uid-1".to_owned(), report(&[])),
             ("uid-2".to_owned(), report(without)),
         ]);
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -574,7 +577,7 @@ fn lists_pods_without_multicast_when_rekeys_use_it() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        let condition = find(&status.conditions, MULTICAST_UNAVAILABLE)?;
+        let condition = find(&status.conditions, CONDITION_MULTICAST_UNAVAILABLE)?;
         assert_eq!(condition.status, "True");
         Some(condition.message.clone())
     };
@@ -605,7 +608,7 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
             "status": { "podIP": "10.1.1.1", "podIPs": [{ "ip": "10.1.1.1" }, { "ip": "fd00::1" }] },
         }))
         .expect("a pod");
-        let extra_condition = unencrypted_traffic_condition(
+        let extra_condition = build_unencrypted_traffic_condition(
             &policy,
             &objects.members[0],
             &[PodAddresses::from_pod(&running)],
@@ -622,10 +625,10 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         };
-        status_with_conditions(&inputs, extra_condition.into_iter().collect()).conditions
+        compute_status_with_conditions(&inputs, extra_condition.into_iter().collect()).conditions
     };
     let conditions = evaluate("192.168.0.0/16");
-    let ready = find(&conditions, READY).expect("the condition exists");
+    let ready = find(&conditions, CONDITION_READY).expect("the condition exists");
     assert_eq!(
         (ready.status.as_str(), ready.reason.as_str()),
         ("False", "NoPermitRule")
@@ -639,14 +642,15 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
         assert!(ready.message.contains(part), "{part}: {}", ready.message);
     }
     assert_eq!(
-        find(&conditions, TRAFFIC_UNENCRYPTED).map(|it| it.status.as_str()),
+        find(&conditions, CONDITION_TRAFFIC_UNENCRYPTED).map(|it| it.status.as_str()),
         Some("True")
     );
     // With one address covered, the GroupMember is ready and the message lists the uncovered
     // address.
     let conditions = evaluate("10.0.0.0/8");
-    let ready = find(&conditions, READY).expect("the condition exists");
-    let unencrypted = find(&conditions, TRAFFIC_UNENCRYPTED).expect("the condition exists");
+    let ready = find(&conditions, CONDITION_READY).expect("the condition exists");
+    let unencrypted =
+        find(&conditions, CONDITION_TRAFFIC_UNENCRYPTED).expect("the condition exists");
     assert_eq!(ready.status, "True");
     assert_eq!(unencrypted.reason, "AddressWithoutPermitRule");
     for condition in [ready, unencrypted] {
@@ -668,7 +672,7 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
     };
     // Each call uses the status from the previous call as its input.
     let mut evaluate = |pods: &[MemberPod], seconds: u64| {
-        let status = status(&MemberStatusInputs {
+        let status = compute_status(&MemberStatusInputs {
             member: &objects.members[0],
             now: at(seconds),
             rejection: None,
@@ -680,7 +684,7 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        let registered = find(&status.conditions, REGISTERED)
+        let registered = find(&status.conditions, CONDITION_REGISTERED)
             .expect("the condition exists")
             .clone();
         objects.members[0].status = Some(status);

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{Flow, Join, Problem, Report, Request};
+use crds::feed::{Flow, JoinRequest, MigrationProblem, Report, Request};
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
@@ -12,9 +12,9 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::conditions::time_from_millis;
-use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
-use operator_core::labels::RETRY_REQUESTED;
-use operator_core::migration::{MigrationPlanner, conditions, pods};
+use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod, Subscriber, Topic};
+use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
+use operator_core::migration::{MigrationPlanner, build_migration_conditions, pods};
 use serde_json::json;
 
 use crate::support::{group, load, member};
@@ -84,7 +84,9 @@ impl Simulation {
     }
 
     fn message(&self, index: usize) -> String {
-        conditions(self.status(index)).remove(0).message
+        build_migration_conditions(self.status(index))
+            .remove(0)
+            .message
     }
 
     fn report(&mut self, index: usize) -> &mut Report {
@@ -111,11 +113,11 @@ impl Simulation {
         let planner = MigrationPlanner {
             spec,
             object: &member.metadata,
-            goal: pods::goal(group, member),
+            goal: pods::target_step(group, member),
             now: &self.time(),
         };
         let Some(status) = member.migration() else {
-            return planner.start(true);
+            return planner.initial_status(true);
         };
         let inputs = pods::MemberMigrationInputs {
             controller: planner,
@@ -127,10 +129,10 @@ impl Simulation {
             roster: &self
                 .topic
                 .as_ref()
-                .map(|it| it.pods(now))
+                .map(|it| it.pod_states(now))
                 .unwrap_or_default(),
         };
-        planner.advance(status, || inputs.blockers())
+        planner.advance(status, || inputs.find_blockers())
     }
 
     fn run_feed(&mut self, now: Instant) {
@@ -140,18 +142,18 @@ impl Simulation {
                 vec![address(index)],
                 vec![("all".to_owned(), self.status(index).step)],
             );
-            let pod = RosterPod {
+            let pod = PublishedMemberPod {
                 uid,
                 namespace,
                 name,
                 node,
                 addresses,
                 groups,
-                ..RosterPod::default()
+                ..PublishedMemberPod::default()
             };
             (
                 key,
-                Namespace {
+                NamespaceState {
                     pods: vec![pod],
                     revision: Some(self.status(index).step as u64),
                     services: Vec::new(),
@@ -169,9 +171,9 @@ impl Simulation {
                 );
                 topic.handle_request(
                     id,
-                    Request::Join(Join {
+                    Request::Join(JoinRequest {
                         pod: name.to_owned(),
-                        ..Join::default()
+                        ..JoinRequest::default()
                     }),
                     now,
                 );
@@ -179,9 +181,9 @@ impl Simulation {
             topic
         });
         topic.publish(
-            &Cluster {
+            &ClusterState {
                 namespaces: namespaces.into(),
-                ..Cluster::default()
+                ..ClusterState::default()
             },
             &[].into(),
             now,
@@ -198,7 +200,7 @@ impl Simulation {
 
     fn set_blocked(&mut self, is_blocked: bool) {
         self.report(WEB).problems =
-            Vec::from_iter(is_blocked.then(|| (address(DB), Problem::Unanswered(20))));
+            Vec::from_iter(is_blocked.then(|| (address(DB), MigrationProblem::Unanswered(20))));
     }
 }
 
@@ -233,7 +235,7 @@ fn blocked_pair_stalls_or_rolls_back_only_unfinished_migration() {
         assert_eq!(sim.run(8), [step, Bidirectional]);
     }
     sim.members[WEB].metadata.annotations =
-        Some([(RETRY_REQUESTED.to_owned(), "now".to_owned())].into());
+        Some([(RETRY_REQUESTED_AT_ANNOTATION.to_owned(), "now".to_owned())].into());
     assert_eq!(sim.run(30), [Bidirectional; 2]);
     sim.set_blocked(true);
     assert_eq!(sim.run(30), [Bidirectional; 2]);
@@ -265,7 +267,7 @@ fn on_failure_hold_pauses_migration_while_pod_is_unready() {
 #[test]
 fn unadopted_connection_blocks_both_peers_unless_reset_is_allowed() {
     let mut sim = Simulation::new("");
-    let problem = Problem::NotAdopted {
+    let problem = MigrationProblem::NotAdopted {
         port: 40_000,
         service: ([10, 96, 0, 7], 5432).into(),
     };
@@ -317,7 +319,7 @@ fn denies_outsiders_only_after_quiet_period_without_overflow() {
         (sim.report(DB).flows, sim.report(DB).seconds_since_overflow) =
             (vec![(flow, idle)], overflow);
         assert_eq!(sim.run(30)[DB], step);
-        assert_eq!(pods::denies_outsiders(&sim.members[DB]), step == Strict);
+        assert_eq!(pods::denies_non_members(&sim.members[DB]), step == Strict);
     }
 }
 

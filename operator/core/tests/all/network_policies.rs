@@ -8,7 +8,7 @@ use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use operator_core::network_policies::{
-    Labels, PolicyPod, allowed_traffic, companion_policy, depends_on_namespace,
+    Labels, NetworkPolicyPodInfo, allowed_traffic, build_vpn_traffic_policy, depends_on_namespace,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -88,9 +88,9 @@ fn resolved_policies_match_expected_connectivity() {
         })
         .collect();
     let namespace = &Labels::from([("team".to_owned(), "a".to_owned())]);
-    let members: Vec<PolicyPod<'_>> = pods
+    let members: Vec<NetworkPolicyPodInfo<'_>> = pods
         .iter()
-        .map(|(_, pod, addresses)| PolicyPod {
+        .map(|(_, pod, addresses)| NetworkPolicyPodInfo {
             pod,
             addresses,
             namespace,
@@ -153,7 +153,7 @@ fn resolved_policies_match_expected_connectivity() {
 #[test]
 fn companion_policy_allows_esp_without_isolating_more_pods() {
     let spec = json!({ "podSelector": { "matchLabels": { "app": "db" } }, "egress": [{}] });
-    let companion = companion_policy(&policy("db", &spec)).expect("a companion policy");
+    let companion = build_vpn_traffic_policy(&policy("db", &spec)).expect("a companion policy");
     let companion = serde_json::to_value(companion).expect("JSON");
     assert_eq!(companion["metadata"]["name"], "getvpn-db");
     let spec = &companion["spec"];
@@ -165,7 +165,7 @@ fn companion_policy_allows_esp_without_isolating_more_pods() {
     assert_eq!(spec["egress"][0], json!({ "ports": esp }));
     let companion = serde_json::from_value(companion).expect("a policy");
     assert_eq!(
-        companion_policy(&companion),
+        build_vpn_traffic_policy(&companion),
         None,
         "a companion policy gets no companion"
     );
@@ -182,7 +182,7 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
         )
     });
     let addresses = [1, 2].map(|last| [IpAddr::from([10, 0, 0, last])]);
-    let members = [0, 1].map(|index| PolicyPod {
+    let members = [0, 1].map(|index| NetworkPolicyPodInfo {
         pod: &pods[index].0,
         addresses: &addresses[index],
         namespace: &pods[index].1,

@@ -8,7 +8,9 @@ use crds::policy::{
 };
 use operator_core::group::validate;
 use operator_core::names::member_subject;
-use operator_core::policy::{REKEY_EXEMPTION, build, build_for_cluster, revision, summary};
+use operator_core::policy::{
+    REKEY_EXEMPTION_RULE_NAME, build, build_for_cluster, revision, summarize,
+};
 
 fn policy(text: &[String]) -> GroupPolicy {
     let manifests = load(&text.concat());
@@ -81,7 +83,7 @@ fn asymmetric_rule_gets_mirror_rule() {
         rules(&built),
         expected.map(|(name, text)| (name, text.to_owned()))
     );
-    let counts = summary(&built);
+    let counts = summarize(&built);
     assert_eq!(
         (
             counts.permit_rules,
@@ -141,7 +143,7 @@ fn first_rule_exempts_multicast_rekey_address() {
         assert_eq!(first.name, "early");
         assert_eq!(
             (first.rules[0].name.as_str(), first.rules[0].action),
-            (REKEY_EXEMPTION, Action::Deny)
+            (REKEY_EXEMPTION_RULE_NAME, Action::Deny)
         );
         assert_eq!(first.rules[0].source.to_string(), source);
         assert_eq!(first.rules[0].destination.addr().to_string(), address);
@@ -149,7 +151,7 @@ fn first_rule_exempts_multicast_rekey_address() {
             first.rules.len() + built.security_associations[1].rules.len(),
             3
         );
-        assert_eq!(summary(&built).implicit_rules, 1);
+        assert_eq!(summarize(&built).implicit_rules, 1);
         let address = address.parse().expect("an address");
         assert_eq!(
             built.rekey.transport,

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use operator_core::protection::{ProtectionPlan, check_storage, disallow_patch};
+use operator_core::protection::{
+    NamespaceProtection, build_disallow_namespace_patch, check_storage,
+};
 use serde_json::{Value, from_value, json};
 
 fn names(names: &[&str]) -> BTreeSet<String> {
@@ -11,30 +13,36 @@ fn names(names: &[&str]) -> BTreeSet<String> {
 }
 
 /// Returns a plan whose group was created for `shop` and then edited.
-fn plan(edit: impl FnOnce(&mut Value)) -> ProtectionPlan {
-    let mut plan = ProtectionPlan {
+fn plan(edit: impl FnOnce(&mut Value)) -> NamespaceProtection {
+    let mut plan = NamespaceProtection {
         group: "vpn/cluster".parse().expect("a name"),
         existing: None,
         placement: MemberPlacement::Sidecar,
         operator_namespace: "vpn".to_owned(),
     };
-    let [mut group, _] = plan.group_resources(&names(&["shop"]), [255; 4]);
+    let [mut group, _] = plan.build_group_manifests(&names(&["shop"]), [255; 4]);
     edit(&mut group);
     plan.existing = Some(from_value(group).expect("a group"));
     plan
 }
 
-fn problems(plan: &ProtectionPlan, name: &str, level: &str, members: &[GroupMember]) -> String {
+fn problems(
+    plan: &NamespaceProtection,
+    name: &str,
+    level: &str,
+    members: &[GroupMember],
+) -> String {
     let namespace =
         json!({ "name": name, "labels": { "pod-security.kubernetes.io/enforce": level } });
-    plan.check(&from_value(namespace).expect("metadata"), members)
+    plan.check_prerequisites(&from_value(namespace).expect("metadata"), members)
         .join("\n")
 }
 
 #[test]
 fn each_missing_prerequisite_is_named() {
     let managed = plan(|_| ());
-    let mut member: GroupMember = from_value(managed.member("data")).expect("a GroupMember");
+    let mut member: GroupMember =
+        from_value(managed.build_group_member_manifest("data")).expect("a GroupMember");
     assert_eq!(
         problems(&managed, "data", "privileged", &[member.clone()]),
         ""
@@ -58,9 +66,9 @@ fn a_group_that_its_owner_manages_is_not_changed() {
         plan(|group| group["spec"]["allowedNamespaces"] = json!({ "from": "Same" })),
     ] {
         assert!(problems(&plan, "data", "privileged", &[]).contains("does not allow"));
-        assert_eq!(plan.allow_patch(&names(&["data"])), None);
+        assert_eq!(plan.build_allow_namespaces_patch(&names(&["data"])), None);
         assert_eq!(
-            disallow_patch(&plan.existing.expect("a group"), "shop"),
+            build_disallow_namespace_patch(&plan.existing.expect("a group"), "shop"),
             None
         );
     }
@@ -74,12 +82,15 @@ fn a_patch_keeps_other_namespaces_and_applies_only_to_the_version_that_was_read(
             json!({ "metadata": { "resourceVersion": "7" }, "spec": { "allowedNamespaces": allowed } }),
         )
     };
-    assert_eq!(plan.allow_patch(&names(&["shop"])), None);
+    assert_eq!(plan.build_allow_namespaces_patch(&names(&["shop"])), None);
     assert_eq!(
-        plan.allow_patch(&names(&["data"])),
+        plan.build_allow_namespaces_patch(&names(&["data"])),
         patch(json!({ "names": ["data", "shop"] }))
     );
     let group = plan.existing.expect("a group");
-    assert_eq!(disallow_patch(&group, "data"), None);
-    assert_eq!(disallow_patch(&group, "shop"), patch(Value::Null));
+    assert_eq!(build_disallow_namespace_patch(&group, "data"), None);
+    assert_eq!(
+        build_disallow_namespace_patch(&group, "shop"),
+        patch(Value::Null)
+    );
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use crds::admin::status::ServerStatus;
 use operator_core::key_server::observed::{ObservedKeyServers, StatefulSetView};
-use operator_core::key_server::rollout::{RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan};
+use operator_core::key_server::rollout::{
+    RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
+};
 use serde_json::{Value, json};
 
 /// Returns a rollout goal of one key server.
@@ -55,7 +57,7 @@ fn sole_voter_transfers_leadership_before_removal() {
             ..ObservedKeyServers::default()
         };
         let expected = RolloutPlan { replicas: 2, step };
-        assert_eq!(plan("voice", &goal(), &observed), expected);
+        assert_eq!(plan_rollout("voice", &goal(), &observed), expected);
     }
 }
 
@@ -66,7 +68,7 @@ fn starts_all_key_servers_with_retained_volumes_before_scaling_down() {
             set,
             ..ObservedKeyServers::default()
         };
-        plan("voice", goal, &observed).replicas
+        plan_rollout("voice", goal, &observed).replicas
     };
     // The group was recreated, so only the retained volumes show that it had three key servers.
     let recreated = RolloutGoal {

@@ -9,13 +9,13 @@ use crds::services::{EndpointState, ServiceProtocol, Services};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
+use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod, Subscriber, Topic};
 use operator_core::labels;
 use operator_core::member::MemberEnvironment;
 use operator_core::selection::SelectorIndex;
 use operator_core::services::{
-    MemberPod, PodLocation, candidates, feed_services, for_location, node_translated_addresses,
-    rule_networks,
+    MemberPod, PodLocation, build_feed_services, dnat_exempt_addresses, find_services_for_dnat,
+    resolve_for_pod_location, rule_networks,
 };
 use serde_json::{Value, json};
 
@@ -71,10 +71,10 @@ fn translate(services: &[Service], slices: &[EndpointSlice], extra_spec: &str) -
     let members: Vec<&GroupMember> = objects.members.iter().collect();
     let services: Vec<&Service> = services.iter().collect();
     let slices: Vec<&EndpointSlice> = slices.iter().collect();
-    let found = candidates(&services, &slices, &pods, &members, &[]);
+    let found = find_services_for_dnat(&services, &slices, &pods, &members, &[]);
     // A Service that targets members is translated even if the node would otherwise translate its
     // address.
-    for_location(&found, &location(), &[address("10.96.0.7")])
+    resolve_for_pod_location(&found, &location(), &[address("10.96.0.7")])
 }
 
 /// Returns the names of the Services that are translated because of `rules` alone, with no member
@@ -97,9 +97,9 @@ fn translated_by_rules(
     };
     let networks = rule_networks(&objects.security_associations);
     let node_translated =
-        node_translated_addresses(&members, &objects.security_associations, &environment);
-    let found = candidates(&services, &slices, &[], &[], &networks);
-    let translated = for_location(&found, &location(), &node_translated)
+        dnat_exempt_addresses(&members, &objects.security_associations, &environment);
+    let found = find_services_for_dnat(&services, &slices, &[], &[], &networks);
+    let translated = resolve_for_pod_location(&found, &location(), &node_translated)
         .services
         .into_iter();
     translated.map(|service| service.name).collect()
@@ -410,9 +410,9 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
     let mut service = without_selector("theirs", "10.96.0.8");
     service.spec.as_mut().expect("a spec").external_ips = Some(vec!["10.96.0.9".to_owned()]);
     let networks = ["10.0.0.0/8".parse().expect("a network")];
-    let own = candidates(&[&service], &[], &[], &[], &networks);
+    let own = find_services_for_dnat(&[&service], &[], &[], &[], &networks);
     let addresses = |service| {
-        for_location(&[service], &location(), &[])
+        resolve_for_pod_location(&[service], &location(), &[])
             .services
             .remove(0)
             .addresses
@@ -441,19 +441,19 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
         ] }] },
         "status": { "podIP": "10.244.0.3", "hostIPs": [{ "ip": "192.0.2.1" }] },
     });
-    let pod = RosterPod::new(
+    let pod = PublishedMemberPod::new(
         &serde_json::from_value(pod).expect("a pod"),
         &SelectorIndex::default(),
     );
-    let pod = RosterPod {
+    let pod = PublishedMemberPod {
         groups: vec![("shop/wan".to_owned(), Default::default())],
         ..pod.expect("a member")
     };
-    let services = feed_services(&[&web, &other], &[&endpoints], &[]);
-    let cluster = Cluster {
+    let services = build_feed_services(&[&web, &other], &[&endpoints], &[]);
+    let cluster = ClusterState {
         namespaces: [(
             "shop".to_owned(),
-            Namespace {
+            NamespaceState {
                 pods: vec![pod],
                 revision: None,
                 services,
@@ -461,7 +461,7 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
         )]
         .into(),
         service_networks: ["10.96.0.0/16".parse().expect("a network")].into(),
-        ..Cluster::default()
+        ..ClusterState::default()
     };
     let now = std::time::Instant::now();
     let mut topic = Topic::new("shop/wan".to_owned(), now, now);

@@ -6,11 +6,11 @@ use crds::Manifests;
 use crds::identity::IdentityKind;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus};
 use operator_core::group::Reason;
-use operator_core::injection::{Catalog, Conflict};
+use operator_core::injection::{Conflict, ResourceIndex};
 use operator_core::labels::Labels;
-use operator_core::namespace::{validate, validate_with_shared};
+use operator_core::namespace::{validate, validate_with_shared_groups};
 use operator_core::policy;
-use operator_core::sharing::{admitted_namespaces, allows};
+use operator_core::sharing::{allows_namespace, authorized_namespaces};
 
 use crate::support::{association, group, load, member, permit};
 
@@ -44,7 +44,7 @@ fn a_group_allows_its_own_namespace_and_those_that_it_names_or_selects() {
             ("data", "a"),
             ("other", "b"),
         ]
-        .map(|(namespace, label)| allows(group, namespace, &team(label)))
+        .map(|(namespace, label)| allows_namespace(group, namespace, &team(label)))
     };
     assert_eq!(allowed(""), [true, false, false, false]);
     assert_eq!(
@@ -60,7 +60,7 @@ fn a_group_allows_its_own_namespace_and_those_that_it_names_or_selects() {
 #[test]
 fn a_reference_to_another_namespace_never_finds_a_local_group_of_that_name() {
     let own = shop("");
-    let catalog = Catalog::new(&own.groups, &own.security_associations, &own.members);
+    let catalog = ResourceIndex::new(&own.groups, &own.security_associations, &own.members);
     let result = catalog.resolve_group(&own.members[0]);
     assert!(matches!(result, Err(Conflict::NotAllowed(_))), "{result:?}");
 
@@ -89,7 +89,7 @@ fn a_group_can_require_node_agents_of_other_namespaces() {
     let rejected_field = |spec: &str| {
         let own = shop(spec);
         let (groups, rules) = (&own.groups, &own.security_associations);
-        let report = validate_with_shared(groups, rules, &own.members, &shared.groups);
+        let report = validate_with_shared_groups(groups, rules, &own.members, &shared.groups);
         let rejection = report.rejection("GroupMember", "all");
         rejection.map(|rejection| rejection.field.clone())
     };
@@ -101,7 +101,7 @@ fn a_group_can_require_node_agents_of_other_namespaces() {
 fn key_servers_admit_only_allowed_namespaces_even_after_the_field_is_removed() {
     let (a, b) = (team("a"), team("b"));
     let admitted = |group: &GetVpnGroup| {
-        let admitted = admitted_namespaces(group, [("data", &a), ("other", &b)]);
+        let admitted = authorized_namespaces(group, [("data", &a), ("other", &b)]);
         admitted.map(|names| Vec::from_iter(names).join(" "))
     };
     let shared = admitted(&platform(SHOP).groups[0]);

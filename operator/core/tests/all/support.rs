@@ -2,7 +2,7 @@
 
 use crds::Manifests;
 use operator_core::conditions::ConditionUpdate;
-use operator_core::injection::{InjectionInputs, allowed_condition};
+use operator_core::injection::{InjectionInputs, build_injection_allowed_condition};
 
 /// Parses the manifests in `text`. Panics if they are invalid.
 pub(crate) fn load(text: &str) -> Manifests {
@@ -54,7 +54,7 @@ pub(crate) fn permit(name: &str, prefix: &str) -> String {
 
 /// Returns an `InjectionAllowed` condition that is true.
 pub(crate) fn injection_allowed() -> ConditionUpdate {
-    allowed_condition(&InjectionInputs {
+    build_injection_allowed_condition(&InjectionInputs {
         applies_to_pods: true,
         on_node: false,
         node_agents: false,

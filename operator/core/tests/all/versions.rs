@@ -8,11 +8,11 @@ use crds::enrolment::MemberReport;
 use crds::v1alpha1::{GetVpnGroupStatus, GroupMemberStatus};
 use operator_core::conditions::{find, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
-use operator_core::group_member::status::{self as member_status, SIDECAR_TOO_OLD};
+use operator_core::group_member::status::{self as member_status, CONDITION_SIDECAR_TOO_OLD};
 use operator_core::key_server::observed::{ObservedKeyServers, PodState, PodView};
 use operator_core::key_server::status::{
-    self as group_status, GroupStatusInputs, KeyServerHost, MEMBERS_AHEAD, MemberCounts,
-    PODS_LEFT_BEHIND,
+    self as group_status, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_PODS_LEFT_BEHIND,
+    GroupStatusInputs, KeyServerSetInfo, MemberCounts,
 };
 
 fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {
@@ -54,7 +54,7 @@ fn group_status_with_members(servers: &[&str], members: MemberCounts) -> GetVpnG
             .collect(),
         ..ObservedKeyServers::default()
     };
-    group_status::status(&GroupStatusInputs {
+    group_status::compute_status(&GroupStatusInputs {
         group: &objects.groups[0],
         previous: None,
         now: time_from_millis(0).expect("a time"),
@@ -65,7 +65,7 @@ fn group_status_with_members(servers: &[&str], members: MemberCounts) -> GetVpnG
         policy: None,
         policy_active: None,
         policy_rejection: None,
-        host: Some(KeyServerHost {
+        host: Some(KeyServerSetInfo {
             group: "voice",
             replicas: servers.len(),
             observed: &observed,
@@ -123,7 +123,7 @@ fn member_status_for_versions(
             runs_to_completion: false,
         })
         .collect();
-    member_status::status(&member_status::MemberStatusInputs {
+    member_status::compute_status(&member_status::MemberStatusInputs {
         member: &objects.members[0],
         now: time_from_millis(0).expect("a time"),
         rejection: None,
@@ -142,7 +142,7 @@ fn member_status_for_versions(
 fn reports_members_newer_than_key_server() {
     let message_for = |servers: &[&str], members: &[(&str, &str)]| {
         let status = group_status_for_versions(servers, members);
-        let condition = find(&status.conditions, MEMBERS_AHEAD)?;
+        let condition = find(&status.conditions, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS)?;
         assert_eq!(condition.status, "True");
         assert_eq!(condition.reason, "NewerThanKeyServers");
         Some(condition.message.clone())
@@ -169,7 +169,7 @@ fn reports_members_newer_than_key_server() {
 fn reports_members_too_old_for_configured_feature() {
     let message_for = |pods: &[(&str, &str)], group_spec: &str, member_spec: &str| {
         let status = member_status_for_versions(pods, group_spec, member_spec);
-        let condition = find(&status.conditions, SIDECAR_TOO_OLD)?;
+        let condition = find(&status.conditions, CONDITION_SIDECAR_TOO_OLD)?;
         assert_eq!(condition.status, "True");
         Some(condition.message.clone())
     };
@@ -207,7 +207,7 @@ fn reports_orphaned_member_pods() {
             ..MemberCounts::default()
         };
         let status = group_status_with_members(&[], members);
-        find(&status.conditions, PODS_LEFT_BEHIND).cloned()
+        find(&status.conditions, CONDITION_PODS_LEFT_BEHIND).cloned()
     };
     let condition = condition_for(&["web-0", "web-1"]).expect("the condition exists");
     assert_eq!(condition.reason, "GroupMemberGone");
@@ -231,17 +231,20 @@ fn reader_certificate_requires_support_from_all_key_servers() {
         problem: None,
     };
     let mut observed = ObservedKeyServers::default();
-    assert!(!observed.all_support_readers(), "there are no key servers");
+    assert!(
+        !observed.all_support_read_only_clients(),
+        "there are no key servers"
+    );
     observed.pods = (0..2).map(|ordinal| (ordinal, pod(ordinal))).collect();
     observed.servers = BTreeMap::from([server(0, "2")]);
     assert!(
-        !observed.all_support_readers(),
+        !observed.all_support_read_only_clients(),
         "one key server has not responded"
     );
     let (_, mut earlier) = server(1, "1");
     earlier.knows_readers = false;
     observed.servers.insert(1, earlier);
-    assert!(!observed.all_support_readers());
+    assert!(!observed.all_support_read_only_clients());
     observed.servers.extend([server(1, "2")]);
-    assert!(observed.all_support_readers());
+    assert!(observed.all_support_read_only_clients());
 }

@@ -3,13 +3,13 @@
 use crate::support::{association, group, load, member, permit};
 use crds::policy::{AntiReplay, Encapsulation, EspEncryption, GroupPolicy};
 use crds::v1alpha1::SecurityAssociationStatus;
-use operator_core::association::{ACCEPTED, AssociationOutcome, status};
+use operator_core::association::{ACCEPTED, AssociationOutcome, build_status};
 use operator_core::conditions::{find, time_from_millis};
 use operator_core::group::validate;
-use operator_core::group_member::coverage::{PodAddresses, UncoveredPod, uncovered_pods};
+use operator_core::group_member::coverage::{PodAddresses, UncoveredPod, find_uncovered_pods};
 use operator_core::member::{MemberEnvironment, fail_close_exemptions};
 use operator_core::namespace;
-use operator_core::policy::{build, revision, summary};
+use operator_core::policy::{build, revision, summarize};
 
 /// Returns the warnings for a group whose only SecurityAssociation has `rules`.
 fn warnings(rules: &[&str]) -> Vec<String> {
@@ -52,7 +52,7 @@ fn association_status(rules: &[&str]) -> SecurityAssociationStatus {
         warnings: warnings(rules),
     };
     let now = time_from_millis(0).expect("a time");
-    status(&manifests.security_associations[0], &outcome, &now)
+    build_status(&manifests.security_associations[0], &outcome, &now)
 }
 
 // GET VPN row 8
@@ -131,7 +131,7 @@ fn a_symmetric_rule_costs_two_sas_an_asymmetric_pair_four_and_a_deny_none() {
     // `cost` returns the SA counts from the group's status and from the SecurityAssociation's
     // status.
     let cost = |rules: &[&str]| {
-        let group_count = summary(&policy_with_rules(rules)).security_associations;
+        let group_count = summarize(&policy_with_rules(rules)).security_associations;
         (group_count, association_status(rules).security_associations)
     };
     let same = permit("same", "10.0.0.0/8");
@@ -167,7 +167,7 @@ fn a_hundred_permits_make_two_hundred_sas() {
         object("low", 1, &refs(&low)),
         object("high", 2, &refs(&high)),
     ]);
-    let counts = summary(&built);
+    let counts = summarize(&built);
     assert_eq!(
         (counts.permit_rules, counts.security_associations),
         (100, 200)
@@ -253,7 +253,7 @@ fn uncovered_names(
         })
         .collect();
     let policy = policy(&text);
-    let found = uncovered_pods(&policy, &objects.members[0], &pod_addresses);
+    let found = find_uncovered_pods(&policy, &objects.members[0], &pod_addresses);
     let name = |pod: &UncoveredPod<'_>| {
         let suffix = if pod.fully_uncovered { "" } else { " partly" };
         format!("{}{suffix}", pod.pod)

@@ -14,7 +14,7 @@ use crds::v1alpha1::{EvictedStatus, GetVpnGroup, SigningKeySource};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use operator_core::key_server::observed::ObservedKeyServers;
-use operator_core::key_server::status::{rotation_due, truncate_rekey_request};
+use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_request};
 use operator_core::{labels, names, policy};
 
 use crate::cache::member_lists::MemberRows;
@@ -72,12 +72,12 @@ pub(super) async fn sync_group(
     outcome: &mut SyncOutcome,
 ) -> Result<(), Error> {
     let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
-    let Some((ordinal, client)) = admin_client.primary(observed) else {
+    let Some((ordinal, client)) = admin_client.primary_client(observed) else {
         return Ok(());
     };
     // Start from the cached member list, so that it survives a failed request.
     outcome.rows = state.member_lists.get(&namespace, &name);
-    let mut primary = PrimarySession {
+    let mut primary = PrimaryAdminSession {
         state,
         group,
         namespace: &namespace,
@@ -146,7 +146,7 @@ enum PushOutcome {
 }
 
 /// Admin API operations for one group on its primary key server.
-pub(super) struct PrimarySession<'a> {
+pub(super) struct PrimaryAdminSession<'a> {
     pub(super) state: &'a ControllerState,
     pub(super) group: &'a GetVpnGroup,
     pub(super) namespace: &'a str,
@@ -155,7 +155,7 @@ pub(super) struct PrimarySession<'a> {
     pub(super) group_state: &'a mut CachedGroupState,
 }
 
-impl PrimarySession<'_> {
+impl PrimaryAdminSession<'_> {
     /// Sends the policy to the key servers, unless it is already active.
     async fn push_policy(
         &mut self,
@@ -179,7 +179,8 @@ impl PrimarySession<'_> {
             introduces_roster &= !needs_roster(&current);
         }
         if introduces_roster
-            && let Some(message) = group_pods::roster_support_error(&self.state.context, self.group)
+            && let Some(message) =
+                group_pods::describe_outdated_pods(&self.state.context, self.group)
         {
             return Ok(PushOutcome::Rejected(message));
         }
@@ -278,8 +279,9 @@ impl PrimarySession<'_> {
         let current_fingerprint = view.signing_key.as_ref().map(|key| &*key.fingerprint);
         let rotation_in_progress = view.next_signing_key.is_some();
         if rotation_in_progress
-            || !recorded
-                .is_some_and(|recorded| rotation_due(recorded, days, current_fingerprint, &now()))
+            || !recorded.is_some_and(|recorded| {
+                is_signing_key_rotation_due(recorded, days, current_fingerprint, &now())
+            })
         {
             return Ok(());
         }
@@ -345,7 +347,11 @@ impl PrimarySession<'_> {
 /// Returns the value of the `getvpn.dev/rekey-requested-at` annotation, or `None` if it is absent
 /// or already handled.
 fn pending_rekey_request(group: &GetVpnGroup) -> Option<String> {
-    let request = truncate_rekey_request(group.annotations().get(labels::REKEY_REQUESTED)?);
+    let request = truncate_rekey_request(
+        group
+            .annotations()
+            .get(labels::REKEY_REQUESTED_AT_ANNOTATION)?,
+    );
     let status = group.status.as_ref();
     let handled = status.and_then(|status| status.last_handled_rekey_request.as_ref());
     (handled != Some(&request)).then_some(request)
@@ -360,7 +366,7 @@ pub(super) async fn remove_stale_groups(
     admin_client: &KeyServerClient,
     observed: &mut ObservedKeyServers,
 ) {
-    let Some((ordinal, client)) = admin_client.primary(observed) else {
+    let Some((ordinal, client)) = admin_client.primary_client(observed) else {
         return;
     };
     let Some(server) = observed.servers.get_mut(&ordinal) else {
@@ -371,7 +377,7 @@ pub(super) async fn remove_stale_groups(
         // Read the cache again, because the group may have been created after this reconcile
         // started.
         let object = state.context.cache.groups.get(namespace, &group.name);
-        if object.is_some_and(|object| defines_group(&object, host, group.group_id)) {
+        if object.is_some_and(|object| matches_stored_group(&object, host, group.group_id)) {
             continue;
         }
         match client.delete_group(&group.name).await {
@@ -392,7 +398,7 @@ pub(super) async fn remove_stale_groups(
 ///
 /// `spec.groupID` is immutable. A different ID therefore means that a deleted GetVpnGroup left the
 /// stored group behind on retained volumes.
-fn defines_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
+fn matches_stored_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
     object.metadata.deletion_timestamp.is_none()
         && u32::try_from(object.spec.group_id) == Ok(group_id)
@@ -409,11 +415,11 @@ mod tests {
     #[test]
     fn recreated_group_with_new_id_does_not_match_old_group() {
         let host = group("host", &json!({ "groupID": 1, "keyServers": {} }));
-        assert!(defines_group(&host, "host", 1));
-        assert!(!defines_group(&host, "host", 2));
+        assert!(matches_stored_group(&host, "host", 1));
+        assert!(!matches_stored_group(&host, "host", 2));
         let from = json!({ "groupRef": { "name": "host" } });
         let guest = group("guest", &json!({ "groupID": 2, "keyServersFrom": from }));
-        assert!(defines_group(&guest, "host", 2));
-        assert!(!defines_group(&guest, "other", 2));
+        assert!(matches_stored_group(&guest, "host", 2));
+        assert!(!matches_stored_group(&guest, "other", 2));
     }
 }

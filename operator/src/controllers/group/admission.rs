@@ -3,7 +3,7 @@
 use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::core::v1::Secret;
 use operator_core::key_server::admission::find_violations;
-use operator_core::key_server::build::secrets::TLS_CERTIFICATE;
+use operator_core::key_server::build::secrets::TLS_CERTIFICATE_FILE;
 use operator_core::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
 use zeroize::Zeroizing;
 
@@ -68,7 +68,7 @@ async fn certificate_dns_names(
     let mut names = None;
     for (entry, value) in found.and_then(|found| found.data).unwrap_or_default() {
         let value = Zeroizing::new(value.0);
-        if entry == TLS_CERTIFICATE {
+        if entry == TLS_CERTIFICATE_FILE {
             let pem = String::from_utf8_lossy(&value);
             names = inspect_certificate(&pem, "").map(|certificate| certificate.dns_names);
         }

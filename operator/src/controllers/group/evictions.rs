@@ -9,7 +9,7 @@ use crds::admin::request::EvictRequest;
 use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
 
-use super::admin_sync::PrimarySession;
+use super::admin_sync::PrimaryAdminSession;
 use crate::error::{AdminContext as _, Error};
 
 /// Limits on the evicted identities stored in the status: their number, and the length of each in
@@ -32,7 +32,7 @@ fn may_have_lost_evictions(
         || recorded.key_generation > i64::try_from(group_status.generation).ok()
 }
 
-impl PrimarySession<'_> {
+impl PrimaryAdminSession<'_> {
     /// Reapplies the evictions recorded in the status if the key servers may have lost their state.
     /// `cluster_id` identifies their current Raft cluster.
     pub(super) async fn restore_evictions(

@@ -9,11 +9,13 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::DeleteParams;
 use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
-use operator_core::key_server::build::{self, objects, with_existing_claims, with_replicas};
+use operator_core::key_server::build::{self, build_objects, with_existing_claims, with_replicas};
 use operator_core::key_server::inputs::KeyServerInputs;
 use operator_core::key_server::observed::ObservedKeyServers;
 use operator_core::key_server::ownership::{ConflictingObject, is_key_server_claim};
-use operator_core::key_server::rollout::{RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan};
+use operator_core::key_server::rollout::{
+    RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
+};
 use operator_core::key_server::status::was_bootstrapped;
 use operator_core::key_server::storage::{self, StorageStep};
 use operator_core::names;
@@ -26,7 +28,7 @@ use crate::error::{AdminContext as _, ApiContext as _, EXPAND_CLAIM_PREFIX, Erro
 use crate::k8s::apply::collect_conflicts;
 use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
-use crate::metrics::StepLabel;
+use crate::metrics::RolloutStepLabel;
 
 /// Interval for rechecking the key servers' Secrets when their inputs have not changed.
 const SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(300);
@@ -53,14 +55,14 @@ pub(super) struct KeyServerSetState {
 /// Fetches the current state of a group's key servers. `host` names the group that owns them.
 ///
 /// Writes the results to `set_state`, which keeps partial results on error.
-pub(super) async fn observe(
+pub(super) async fn fetch_key_server_state(
     state: &ControllerState,
     namespace: &str,
     host: &str,
     set_state: &mut KeyServerSetState,
 ) -> Result<(), Error> {
     set_state.observed = fetch::cached_key_servers(&state.context.cache, namespace, host);
-    let admin_client = state.key_servers.for_group(namespace, host).await?;
+    let admin_client = state.key_servers.client_for_group(namespace, host).await?;
     set_state.observed.servers = admin_client.fetch_statuses(&set_state.observed.pods).await;
     set_state.client = Some(admin_client);
     Ok(())
@@ -81,7 +83,7 @@ pub(super) async fn reconcile(
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
     // Fetch the key servers' state first. Then running key servers appear in the status and receive
     // their policy even if a later step fails.
-    let observe_result = observe(state, &namespace, &group, set_state).await;
+    let observe_result = fetch_key_server_state(state, &namespace, &group, set_state).await;
     let inputs =
         KeyServerInputs::new(host, guests, &state.defaults).map_err(KeyServerSetError::Rejected)?;
     if paused {
@@ -102,31 +104,35 @@ pub(super) async fn reconcile(
         group_state,
     )
     .await?;
-    let objects = objects(&inputs);
-    apply_owned(state, &objects, &mut conflicts).await?;
+    let objects = build_objects(&inputs);
+    apply_supporting_objects(state, &objects, &mut conflicts).await?;
     if observe_result.is_err() {
         // Retry the fetch. A new group had no CAs yet during the first attempt.
-        observe(state, &namespace, &group, set_state).await?;
+        fetch_key_server_state(state, &namespace, &group, set_state).await?;
     }
-    if !conflicts.iter().all(ConflictingObject::is_optional) {
+    if !conflicts
+        .iter()
+        .all(ConflictingObject::blocks_optional_object)
+    {
         // Do not apply the StatefulSet, because a new pod would use a conflicting object that the
         // operator does not own. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
     }
-    let mut goal = rollout_goal(host, &inputs, &set_state.observed, group_state);
+    let mut goal = build_rollout_goal(host, &inputs, &set_state.observed, group_state);
     goal.retained_replicas =
         count_retained_volumes(state, host, &goal, &set_state.observed).await?;
-    let mut next = plan(&group, &goal, &set_state.observed);
+    let mut next = plan_rollout(&group, &goal, &set_state.observed);
     if is_disruptive(&next.step) {
         // Plan again from live data, so that a stale cache never causes a key server to be removed.
-        let mut fresh = fetch::live_key_servers(&state.context.client, &namespace, &group).await?;
+        let mut fresh =
+            fetch::fetch_live_key_servers(&state.context.client, &namespace, &group).await?;
         if let Some(admin_client) = &set_state.client {
             fresh.servers = admin_client.fetch_statuses(&fresh.pods).await;
         }
         set_state.observed = fresh;
         goal.retained_replicas =
             count_retained_volumes(state, host, &goal, &set_state.observed).await?;
-        next = plan(&group, &goal, &set_state.observed);
+        next = plan_rollout(&group, &goal, &set_state.observed);
     }
     set_state.step = Some(next.step.clone());
     let expand_result =
@@ -137,7 +143,7 @@ pub(super) async fn reconcile(
                 set_state.step = Some(RolloutStep::Wait(WaitReason::StatefulSet));
                 let set = set_state.observed.set.as_ref();
                 let uid = set.map(|set| set.uid.clone()).unwrap_or_default();
-                return orphan_delete_stateful_set(state, &inputs, uid)
+                return delete_stateful_set_keeping_pods(state, &inputs, uid)
                     .await
                     .map_err(KeyServerSetError::Failed);
             }
@@ -179,7 +185,7 @@ async fn reconcile_secrets(
         }
         None => None,
     };
-    let supports_readers = observed.all_support_readers();
+    let supports_readers = observed.all_support_read_only_clients();
     let inputs_fingerprint =
         fingerprint::hash_hex(&format!("{inputs:?} {psk_version:?} {supports_readers}"));
     let fresh = group_state
@@ -188,7 +194,10 @@ async fn reconcile_secrets(
     if fresh && group_state.secrets_fingerprint == inputs_fingerprint {
         return Ok(Vec::new());
     }
-    let conflicts = state.secrets.ensure(inputs, supports_readers).await?;
+    let conflicts = state
+        .secrets
+        .reconcile_all(inputs, supports_readers)
+        .await?;
     // After a name conflict, recheck on every reconcile, because no watch event signals that it was
     // resolved.
     group_state.secrets_checked_at = conflicts.is_empty().then_some(now);
@@ -198,7 +207,7 @@ async fn reconcile_secrets(
 
 /// Applies the key servers' supporting objects, but not the StatefulSet. Name conflicts are
 /// appended to `conflicts`.
-async fn apply_owned(
+async fn apply_supporting_objects(
     state: &ControllerState,
     objects: &build::KeyServerObjects,
     conflicts: &mut Vec<ConflictingObject>,
@@ -208,7 +217,7 @@ async fn apply_owned(
         ($object:expr, $store:expr) => {
             collect_conflicts(
                 conflicts,
-                state.applier.ensure_watched(&$object, &$store).await,
+                state.applier.apply_using_cache(&$object, &$store).await,
             )?
         };
     }
@@ -221,7 +230,7 @@ async fn apply_owned(
     Ok(())
 }
 
-fn rollout_goal(
+fn build_rollout_goal(
     host: &GetVpnGroup,
     inputs: &KeyServerInputs,
     observed: &ObservedKeyServers,
@@ -263,7 +272,7 @@ async fn count_retained_volumes(
     };
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
     let client = &state.context.client;
-    fetch::retained_volume_count(client, &namespace, &group, created_before.as_ref()).await
+    fetch::infer_replicas_from_volumes(client, &namespace, &group, created_before.as_ref()).await
 }
 
 /// Returns whether the step transfers leadership, or removes or replaces a key server.
@@ -295,7 +304,7 @@ async fn plan_storage_step(
     if group_state.verified_storage == desired {
         return Ok(StorageStep::Done);
     }
-    let claims = fetch::claims(client, &inputs.namespace, &inputs.group).await?;
+    let claims = fetch::fetch_volume_claims(client, &inputs.namespace, &inputs.group).await?;
     let step = storage::next_step(size, &claims, Some(set));
     if step == StorageStep::Done {
         group_state.verified_storage = desired;
@@ -336,12 +345,12 @@ async fn expand_volumes(
 
 /// Deletes the StatefulSet and orphans its pods. A later reconcile recreates it with larger
 /// volumes.
-async fn orphan_delete_stateful_set(
+async fn delete_stateful_set_keeping_pods(
     state: &ControllerState,
     inputs: &KeyServerInputs,
     uid: String,
 ) -> Result<(), Error> {
-    let (namespace, name) = (&inputs.namespace, names::key_servers(&inputs.group));
+    let (namespace, name) = (&inputs.namespace, names::key_server_set_name(&inputs.group));
     let api: Api<StatefulSet> = Api::namespaced(state.context.client.clone(), namespace);
     let deleted = kube_requests::delete(&api, &name, Some(uid), DeleteParams::orphan()).await;
     deleted.api_context(|| format!("delete StatefulSet {namespace}/{name} to recreate it"))
@@ -372,7 +381,11 @@ async fn apply_stateful_set(
     fetch::check_claim_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
     let desired = with_replicas(desired, next.replicas);
     let existing = existing.as_deref().map(|set| &set.metadata);
-    state.applier.ensure(&desired, existing).await.map(drop)
+    state
+        .applier
+        .apply_if_changed(&desired, existing)
+        .await
+        .map(drop)
 }
 
 async fn execute_step(
@@ -393,12 +406,13 @@ async fn execute_step(
         RolloutStep::Done | RolloutStep::Wait(_) => {}
         RolloutStep::TransferLeadership(_) | RolloutStep::Remove(_) => {
             let admin_client = set_state.client.as_ref();
-            let Some((_, client)) = admin_client.and_then(|it| it.primary(&set_state.observed))
+            let Some((_, client)) =
+                admin_client.and_then(|it| it.primary_client(&set_state.observed))
             else {
                 return Ok(());
             };
             if let RolloutStep::Remove(ordinal) = step {
-                let name = names::pod(group, *ordinal);
+                let name = names::key_server_pod_name(group, *ordinal);
                 let removed = client.remove_peer(&name).await;
                 removed
                     .admin_context(&format!("remove key server {name} from the Raft cluster"))?;
@@ -410,7 +424,7 @@ async fn execute_step(
             }
         }
         RolloutStep::Replace { ordinal, uid } => {
-            let name = names::pod(group, *ordinal);
+            let name = names::key_server_pod_name(group, *ordinal);
             let pods: Api<Pod> = Api::namespaced(state.context.client.clone(), namespace);
             let deleted =
                 kube_requests::delete(&pods, &name, Some(uid.clone()), DeleteParams::default())
@@ -419,7 +433,7 @@ async fn execute_step(
         }
     }
     let steps = &state.context.metrics.rollout_steps;
-    steps.get_or_create(&StepLabel { step: label }).inc();
+    steps.get_or_create(&RolloutStepLabel { step: label }).inc();
     Ok(())
 }
 

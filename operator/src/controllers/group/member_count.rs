@@ -16,7 +16,7 @@ use crate::status::now;
 
 /// Counts the members of `group`. `rows` lists the registered members; it is `None` if the key
 /// servers did not respond.
-pub(super) fn count(
+pub(super) fn count_members(
     context: &Context,
     group: &GetVpnGroup,
     rows: Option<&MemberRows>,

@@ -3,7 +3,7 @@
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::key_server::status::{GroupStatusInputs, status_with_conditions};
+use operator_core::key_server::status::{GroupStatusInputs, compute_status_with_conditions};
 use operator_core::migration::{MigrationPlanner, networks};
 
 use crate::cache::cluster_cache::ClusterCache;
@@ -11,26 +11,26 @@ use crate::cache::member_lists::MemberRows;
 use crate::cache::sharing;
 use crate::status::now;
 
-fn controller<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<MigrationPlanner<'a>> {
+fn create_planner<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<MigrationPlanner<'a>> {
     Some(MigrationPlanner {
         spec: group.spec.migration.as_ref()?,
         object: &group.metadata,
-        goal: networks::goal(group),
+        goal: networks::target_step(group),
         now,
     })
 }
 
 /// Returns the stored migration status, or the initial status if none is stored yet.
-pub(super) fn current(
+pub(super) fn current_migration_status(
     group: &GetVpnGroup,
     policy: Option<&GroupPolicy>,
 ) -> Option<MigrationStatus> {
-    let stored = networks::status(group).cloned();
-    stored.or_else(|| networks::start(&controller(group, &now())?, group, policy?))
+    let stored = networks::migration_status(group).cloned();
+    stored.or_else(|| networks::initial_status(&create_planner(group, &now())?, group, policy?))
 }
 
 /// Builds the group's status, advancing the migration from `current`.
-pub(super) fn status(
+pub(super) fn build_group_status(
     cache: &ClusterCache,
     inputs: &GroupStatusInputs<'_>,
     current: Option<&MigrationStatus>,
@@ -38,25 +38,25 @@ pub(super) fn status(
 ) -> GetVpnGroupStatus {
     let group = inputs.group;
     let (mut migration, mut conditions) = (None, Vec::new());
-    if let Some((controller, status)) = controller(group, &inputs.now).zip(current) {
+    if let Some((planner, status)) = create_planner(group, &inputs.now).zip(current) {
         let members = sharing::allowed_members(cache, group);
         let members = &members.iter().map(AsRef::as_ref).collect::<Vec<_>>();
         let observed = networks::GroupMigrationInputs {
-            controller,
+            controller: planner,
             status,
             group,
             members,
             registered: rows
                 .filter(|_| inputs.policy_active == Some(true) && inputs.transient_error.is_none()),
             last_rekey: inputs
-                .key_server_view()
+                .group_status_from_primary()
                 .and_then(|it| it.last_rekey.as_ref()),
         };
-        let next = migration.insert(controller.advance(status, || observed.blockers()));
-        conditions = networks::conditions(next, members);
+        let next = migration.insert(planner.advance(status, || observed.find_blockers()));
+        conditions = networks::build_group_conditions(next, members);
     }
     GetVpnGroupStatus {
         migration,
-        ..status_with_conditions(inputs, conditions)
+        ..compute_status_with_conditions(inputs, conditions)
     }
 }

@@ -9,11 +9,11 @@ use crds::admin::request::{AdmitRequest, EvictRequest, EvictTogetherRequest};
 use crds::admin::status::MemberRow;
 use operator_core::sharing::namespace_of_member;
 
-use super::admin_sync::PrimarySession;
+use super::admin_sync::PrimaryAdminSession;
 use crate::cache::member_lists::MemberRows;
 use crate::error::{AdminContext as _, Error};
 
-impl PrimarySession<'_> {
+impl PrimaryAdminSession<'_> {
     /// Evicts every member whose namespace is not in `admitted`. Returns the remaining members.
     ///
     /// If the active policy already rejects those namespaces, the evicted members do not stay on

@@ -14,7 +14,7 @@ use operator_core::group_member::orphans::find_orphaned_members;
 use operator_core::group_member::pods::{is_finished, is_former_member};
 use operator_core::sharing::{namespace_of_member, was_shared};
 
-use super::admin_sync::PrimarySession;
+use super::admin_sync::PrimaryAdminSession;
 use crate::cache::member_lists::MemberRows;
 use crate::controllers::shared_state::ControllerState;
 
@@ -22,7 +22,7 @@ use crate::controllers::shared_state::ControllerState;
 /// the next reconcile.
 const MAX_POD_LOOKUPS: usize = 100;
 
-impl PrimarySession<'_> {
+impl PrimaryAdminSession<'_> {
     /// Tells the key servers which members no longer have a pod. Returns the remaining members.
     ///
     /// The next reconcile retries a failed report.
@@ -38,7 +38,7 @@ impl PrimarySession<'_> {
         let mut registration_ids = Vec::new();
         for namespace in namespaces {
             registration_ids.extend(
-                find_departed(
+                find_members_without_pods(
                     self.state,
                     namespace,
                     &rows,
@@ -77,7 +77,7 @@ impl PrimarySession<'_> {
 }
 
 /// Returns the registration IDs of members whose pods are gone.
-async fn find_departed(
+async fn find_members_without_pods(
     state: &ControllerState,
     namespace: &str,
     rows: &MemberRows,

@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use crds::v1alpha1::GetVpnGroupStatus;
-use operator_core::conditions::{STALLED, find};
+use operator_core::conditions::{CONDITION_STALLED, find};
 use runtime::health::Health;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -57,7 +57,7 @@ async fn reconcile_once(server: &FakeApiServer, state: &Arc<ControllerState>) ->
     let outcome = reconcile(Arc::new(object), state.clone()).await;
     let status = server.get(GROUP_PATH).expect("the group")["status"].clone();
     let status: GetVpnGroupStatus = serde_json::from_value(status).expect("a status");
-    let stalled = find(&status.conditions, STALLED);
+    let stalled = find(&status.conditions, CONDITION_STALLED);
     assert_eq!(stalled.is_some(), outcome.is_err(), "{outcome:?}");
     stalled.map(|stalled| {
         assert_eq!(stalled.reason, "NameTaken", "{}", stalled.message);
@@ -115,7 +115,7 @@ async fn reports_name_conflicts_and_leaves_third_party_objects_untouched() {
     server.remove(SECRET_PATH);
     assert_eq!(reconcile_once(&server, &state).await, None);
     let created = server.get(SECRET_PATH).expect("made");
-    assert_eq!(created["metadata"]["labels"][labels::GROUP], "news");
+    assert_eq!(created["metadata"]["labels"][labels::GROUP_LABEL], "news");
 }
 
 #[tokio::test]

@@ -7,8 +7,8 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::conditions::{ConditionUpdate, STALLED};
-use operator_core::group_member::pods::has_network;
+use operator_core::conditions::{CONDITION_STALLED, ConditionUpdate};
+use operator_core::group_member::pods::is_active_with_address;
 use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
 use operator_core::sharing::GroupKey;
@@ -31,7 +31,7 @@ pub(super) struct AcceptedMember<'a> {
 }
 
 impl AcceptedMember<'_> {
-    fn has_roster(&self) -> bool {
+    fn has_member_to_member_rule(&self) -> bool {
         self.policy.rules().any(Rule::is_between_members)
     }
 
@@ -40,7 +40,7 @@ impl AcceptedMember<'_> {
     /// `unjoined_pods` lists the pods that match the selector but have not joined the group.
     pub(super) async fn next_migration_status(
         &self,
-        without_member: &[String],
+        unjoined_pods: &[String],
     ) -> Result<Option<MigrationStatus>, Error> {
         let Self {
             context,
@@ -48,8 +48,8 @@ impl AcceptedMember<'_> {
             group,
             ..
         } = *self;
-        let has_only_networks =
-            !self.has_roster() && self.policy.rules().any(|it| it.action == Action::Permit);
+        let has_only_networks = !self.has_member_to_member_rule()
+            && self.policy.rules().any(|it| it.action == Action::Permit);
         let is_for_pods = member.spec.pod_selector.is_some() || !self.pods.is_empty();
         let Some(spec) = group
             .spec
@@ -60,7 +60,7 @@ impl AcceptedMember<'_> {
             return Ok(None);
         };
         let mut not_joined = Vec::new();
-        if !without_member.is_empty()
+        if !unjoined_pods.is_empty()
             && member
                 .migration()
                 .is_none_or(|it| it.step == MigrationStep::InboundOnly)
@@ -74,69 +74,82 @@ impl AcceptedMember<'_> {
                 running
                     .into_iter()
                     .filter_map(|it| it.name)
-                    .filter(|it| without_member.contains(it)),
+                    .filter(|it| unjoined_pods.contains(it)),
             );
         }
-        let controller = MigrationPlanner {
+        let planner = MigrationPlanner {
             spec,
             object: &member.metadata,
-            goal: pods::goal(group, member),
+            goal: pods::target_step(group, member),
             now: &now(),
         };
         let Some(status) = member.migration() else {
             // Skip the gradual migration if any pod already encrypts, because that pod must keep
             // encrypting. This happens, for example, when a GroupMember is recreated.
-            let has_members = self.pods.iter().any(|it| has_network(it));
+            let has_members = self.pods.iter().any(|it| is_active_with_address(it));
             return Ok(Some(
-                controller.start(!not_joined.is_empty() && !has_members),
+                planner.initial_status(!not_joined.is_empty() && !has_members),
             ));
         };
-        if labels::annotation(&group.metadata, labels::RECONCILE) == Some(labels::PAUSED) {
+        if labels::annotation(&group.metadata, labels::RECONCILE_ANNOTATION)
+            == Some(labels::RECONCILE_PAUSED)
+        {
             return Ok(Some(status.clone()));
         }
-        Ok(Some(controller.advance(status, || {
+        Ok(Some(planner.advance(status, || {
             let members = sharing::allowed_members(&context.cache, group);
             let topics = lock(&context.topics);
             let topic = topics.get(&GroupKey::from_group(group).to_string());
             let observed = pods::MemberMigrationInputs {
-                controller,
+                controller: planner,
                 status,
                 group,
                 members: &members.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
                 pods: self.pods,
                 not_joined: &not_joined,
-                roster: &topic.map(|it| it.pods(clock::now())).unwrap_or_default(),
+                roster: &topic
+                    .map(|it| it.pod_states(clock::now()))
+                    .unwrap_or_default(),
             };
-            observed.blockers()
+            observed.find_blockers()
         })))
     }
 
-    pub(super) fn conditions(&self, status: Option<&MigrationStatus>) -> Vec<ConditionUpdate> {
-        if self.member.spec.outsiders == Outsiders::Deny && !self.has_roster() {
+    pub(super) fn migration_conditions(
+        &self,
+        status: Option<&MigrationStatus>,
+    ) -> Vec<ConditionUpdate> {
+        if self.member.spec.outsiders == Outsiders::Deny && !self.has_member_to_member_rule() {
             let message =
                 "`outsiders: Deny` has no effect; add a rule with `between: Members` to the group";
             return vec![ConditionUpdate::new(
-                STALLED,
+                CONDITION_STALLED,
                 true,
                 "NoRuleBetweenMembers",
                 message,
             )];
         }
-        status.map(migration::conditions).unwrap_or_default()
+        status
+            .map(migration::build_migration_conditions)
+            .unwrap_or_default()
     }
 
-    pub(super) fn exposure(&self) -> Option<ExposureStatus> {
+    pub(super) fn unencrypted_flows_status(&self) -> Option<ExposureStatus> {
         let topics = lock(&self.context.topics);
         let topic = topics
             .get(&GroupKey::from_group(self.group).to_string())
-            .filter(|_| self.has_roster())?;
-        let report = |pod: &Pod| topic.pod(pod.metadata.uid.as_ref()?, clock::now())?.report;
-        let running = self.pods.iter().filter(|it| has_network(it));
+            .filter(|_| self.has_member_to_member_rule())?;
+        let report = |pod: &Pod| {
+            topic
+                .pod_state(pod.metadata.uid.as_ref()?, clock::now())?
+                .report
+        };
+        let running = self.pods.iter().filter(|it| is_active_with_address(it));
         let previous = self
             .member
             .status
             .as_ref()
             .and_then(|it| it.exposure.as_ref());
-        operator_core::exposure::status(running.map(|it| (*it, report(it))), previous, &now())
+        operator_core::exposure::build_status(running.map(|it| (*it, report(it))), previous, &now())
     }
 }

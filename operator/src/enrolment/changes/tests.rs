@@ -33,7 +33,7 @@ fn member_pod_does_not_wake_settings_subscribers() {
         ];
         let listeners = scopes.map(|scope| subscribe_to(&changes, scope));
         let pod = serde_json::json!({
-            "metadata": { "uid": uid, "labels": { labels::ROLE: role } },
+            "metadata": { "uid": uid, "labels": { labels::ROLE_LABEL: role } },
             "status": { "podIP": format!("10.0.0.{uid}") },
         });
         let mut pod: Pod = serde_json::from_value(pod).expect("a pod");
@@ -41,9 +41,12 @@ fn member_pod_does_not_wake_settings_subscribers() {
         changes.notify(affected_namespace(&pod.metadata), pod_scopes(&pod));
         listeners.map(is_woken)
     };
-    assert_eq!(woken("1", labels::MEMBER), [true, false, true, false]);
-    assert_eq!(woken("2", labels::MEMBER), [true, false, false, true]);
-    assert_eq!(woken("3", labels::KEY_SERVER), [true, true, false, false]);
+    assert_eq!(woken("1", labels::ROLE_MEMBER), [true, false, true, false]);
+    assert_eq!(woken("2", labels::ROLE_MEMBER), [true, false, false, true]);
+    assert_eq!(
+        woken("3", labels::ROLE_KEY_SERVER),
+        [true, true, false, false]
+    );
 }
 
 #[test]

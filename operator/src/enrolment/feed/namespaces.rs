@@ -5,15 +5,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::feed::{Cluster, Namespace, RosterPod};
-use operator_core::services::feed_services;
+use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod};
+use operator_core::services::build_feed_services;
 
 use crate::cache::validation_cache::ValidatedNamespace;
 use crate::context::Context;
 use crate::enrolment::member_config;
 
-/// A converter from Kubernetes Pods to [`RosterPod`] records. It reuses the previous record if a
-/// pod and its namespace's settings are unchanged.
+/// A converter from Kubernetes Pods to [`PublishedMemberPod`] records. It reuses the previous
+/// record if a pod and its namespace's settings are unchanged.
 #[derive(Default)]
 pub(super) struct NamespaceReader {
     sources: HashMap<String, (Arc<ValidatedNamespace>, Vec<Arc<Pod>>)>,
@@ -21,12 +21,12 @@ pub(super) struct NamespaceReader {
 }
 
 impl NamespaceReader {
-    pub(super) fn clear(&mut self, cluster: &mut Cluster) {
+    pub(super) fn clear(&mut self, cluster: &mut ClusterState) {
         self.sources.clear();
         cluster.namespaces.clear();
     }
 
-    pub(super) fn update(&mut self, context: &Context, cluster: &mut Cluster, name: String) {
+    pub(super) fn update(&mut self, context: &Context, cluster: &mut ClusterState, name: String) {
         let cache = &context.cache;
         let validated = context.validations.for_namespace(cache, &name);
         let old_sources = self
@@ -44,7 +44,7 @@ impl NamespaceReader {
             let cached = unchanged.remove(&Arc::as_ptr(&pod));
             Some((
                 cached.or_else(|| {
-                    RosterPod::new(&pod, &validated.borrow_dependent().catalog.members)
+                    PublishedMemberPod::new(&pod, &validated.borrow_dependent().catalog.members)
                 })?,
                 pod,
             ))
@@ -61,7 +61,7 @@ impl NamespaceReader {
         );
         let services: Vec<_> = services.iter().map(AsRef::as_ref).collect();
         let slices: Vec<_> = slices.iter().map(AsRef::as_ref).collect();
-        let services = feed_services(
+        let services = build_feed_services(
             &services,
             &slices,
             &member_config::service_candidates(context, &name),
@@ -72,7 +72,7 @@ impl NamespaceReader {
             self.sources.insert(name.clone(), (validated, sources));
             cluster.namespaces.insert(
                 name,
-                Namespace {
+                NamespaceState {
                     pods,
                     services,
                     revision,

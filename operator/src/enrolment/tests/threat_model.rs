@@ -70,7 +70,7 @@ fn set_up_cluster() -> (FakeApiServer, String) {
         let created = server.put(&format!("{CORE_API_PATH}/pods/{name}"), object);
         created["metadata"]["uid"].clone()
     };
-    let key_server = json!(operator_core::labels::key_servers("news"));
+    let key_server = json!(operator_core::labels::for_key_server_pods("news"));
     pod("news-ks-0", key_server, "Running");
     let member = |app: &str| json!({ "app": app, "getvpn.dev/role": "member" });
     for (name, app, phase) in [
@@ -191,7 +191,7 @@ async fn certificate_issuance_matches_threat_model() {
         changes: ChangeNotifier::default(),
         feeds: crate::enrolment::FeedHandle::default(),
         bypass_pods: BypassPodWatches::default(),
-        pod_events: PodEvents::default(),
+        pod_events: PodEventPublisher::default(),
         review_limiter: ReviewLimiter::default(),
         agent_reviews: ReviewCache::default(),
         rejection_log_limiter: Arc::default(),

@@ -85,7 +85,7 @@ fn status_update_is_not_counted_as_change() {
     let mut changes = ChangeCounters::default();
     let first = object(1, "web");
     let mut count = |event, previous: Option<&ConfigMap>| {
-        changes.record(&event, previous);
+        changes.count_event(&event, previous);
         changes.relists + changes.by_namespace.get("wan").copied().unwrap_or_default()
     };
     assert_eq!(count(Event::Apply(first.clone()), None), 1);

@@ -1,6 +1,6 @@
 //! Tests of Secret reconciliation against a fake API server.
 
-use operator_core::key_server::inputs::Defaults;
+use operator_core::key_server::inputs::KeyServerDefaults;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -9,8 +9,8 @@ use super::*;
 use crate::test_support::fake_api_server::FakeApiServer;
 use crate::test_support::fixtures::group;
 
-fn defaults() -> Defaults {
-    Defaults {
+fn defaults() -> KeyServerDefaults {
+    KeyServerDefaults {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         image_pull_secrets: Vec::new(),
@@ -36,7 +36,7 @@ async fn reissues_certificates_only_when_issuing_ca_changes() {
             CaStore::new(client.clone(), ca_namespace),
             metrics.clone(),
         );
-        secrets.ensure(&inputs, true).await.expect("Secrets");
+        secrets.reconcile_all(&inputs, true).await.expect("Secrets");
         assert_eq!(metrics.certificates.get(), issued, "{ca_namespace}");
     }
 }
@@ -62,7 +62,9 @@ async fn sealing_key_owner_follows_volume_retention() {
             .ensure_sealing_key(&inputs)
             .await
             .expect("a sealing key");
-        let key = secrets.read("wan", &names::sealing_secret("wan")).await;
+        let key = secrets
+            .read("wan", &names::sealing_key_secret_name("wan"))
+            .await;
         let key = key.expect("the request succeeds").expect("a Secret");
         let owners = key.metadata.owner_references;
         assert_eq!(owners.is_some(), owned, "{retention}");
@@ -86,16 +88,19 @@ async fn issues_reader_certificate_only_when_key_servers_support_readers() {
     let subject = |name: &str| {
         let path = format!("/api/v1/namespaces/wan/secrets/{name}");
         let secret: Secret = serde_json::from_value(server.get(&path)?).expect("a Secret");
-        let pem = secret_string(&secret, TLS_CERTIFICATE).expect("a certificate");
+        let pem = secret_string(&secret, TLS_CERTIFICATE_FILE).expect("a certificate");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
         let (_, certificate) = X509Certificate::from_der(&der).expect("a certificate");
         // `x509_parser` prints the RDNs in encoding order, so reverse them.
         let subject = certificate.subject().to_string();
         Some(subject.rsplit(", ").collect::<Vec<_>>().join(","))
     };
-    secrets.ensure(&inputs, false).await.expect("Secrets");
+    secrets
+        .reconcile_all(&inputs, false)
+        .await
+        .expect("Secrets");
     assert_eq!(subject("wan-reader"), None);
-    secrets.ensure(&inputs, true).await.expect("Secrets");
+    secrets.reconcile_all(&inputs, true).await.expect("Secrets");
     let readers = IdentityPattern {
         kind: IdentityKind::DistinguishedName,
         value: READERS.to_owned(),

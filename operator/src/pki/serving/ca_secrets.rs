@@ -35,7 +35,7 @@ pub(super) struct ServingCas {
 
 /// Loads both CAs, creating any that is missing. If the current CA was deleted, the next CA is
 /// promoted. Fails if an API request fails or a Secret is invalid.
-pub(super) async fn ensure(secrets: &Api<Secret>) -> anyhow::Result<ServingCas> {
+pub(super) async fn load_or_create_cas(secrets: &Api<Secret>) -> anyhow::Result<ServingCas> {
     let name = rbac::SERVING_SECRET;
     let current = match secrets.get_opt(name).await? {
         Some(current) => current,
@@ -129,15 +129,15 @@ mod tests {
     async fn promotes_next_ca_when_current_is_deleted() {
         let server = FakeApiServer::default();
         let secrets = Api::namespaced(server.client(), "getvpn-system");
-        let first = ensure(&secrets).await.expect("made");
+        let first = load_or_create_cas(&secrets).await.expect("made");
         assert!(first.is_restricted, "a new installation is restricted");
         assert_ne!(first.current.certificate(), first.next);
-        let again = ensure(&secrets).await.expect("there");
+        let again = load_or_create_cas(&secrets).await.expect("there");
         assert_eq!(again.current.certificate(), first.current.certificate());
         assert_eq!(again.next, first.next);
 
         server.remove(PATH);
-        let second = ensure(&secrets).await.expect("made");
+        let second = load_or_create_cas(&secrets).await.expect("made");
         assert_eq!(second.current.certificate(), first.next);
         assert_ne!(second.next, first.next, "a new next CA is generated");
         assert!(second.is_restricted);
@@ -152,7 +152,7 @@ mod tests {
             .await
             .expect("made");
         for _ in 0..2 {
-            let found = ensure(&secrets).await.expect("there");
+            let found = load_or_create_cas(&secrets).await.expect("there");
             assert!(!found.is_restricted);
             server.remove(PATH);
         }

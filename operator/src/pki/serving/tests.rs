@@ -57,14 +57,14 @@ async fn is_served(
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let (_sender, tls) = watch::channel(Arc::clone(&serving_credentials.webhook_tls));
-    let (_trigger, shutdown) = Shutdown::manual();
+    let (_trigger, shutdown) = Shutdown::without_signal_handlers();
     let router = Router::new().fallback(async || "evaluated");
     let serving = tokio::spawn(https::serve(ENDPOINT, listener, tls, router, shutdown));
 
     let mut roots = RootCertStore::empty();
     let ca = CertificateDer::from_pem_slice(serving_credentials.ca_bundle.as_bytes()).expect("PEM");
     roots.add(ca).expect("a valid CA certificate");
-    let config = ClientConfig::builder_with_provider(runtime::tls::provider())
+    let config = ClientConfig::builder_with_provider(runtime::tls::crypto_provider())
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_root_certificates(roots);

@@ -26,7 +26,7 @@ async fn start_with_max_age(
         idle_timeout: DEFAULT_IDLE_TIMEOUT,
         max_connection_age,
     };
-    let (_, shutdown) = Shutdown::manual();
+    let (_, shutdown) = Shutdown::without_signal_handlers();
     tokio::spawn(serve(
         endpoint,
         listener,

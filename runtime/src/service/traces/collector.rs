@@ -94,7 +94,7 @@ impl CollectorClient {
 
 impl BlockingTransport {
     fn new(use_tls: bool) -> Result<Self, String> {
-        let config = ClientConfig::builder_with_provider(crate::tls::provider())
+        let config = ClientConfig::builder_with_provider(crate::tls::crypto_provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
         let config = if use_tls {

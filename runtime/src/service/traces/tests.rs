@@ -28,11 +28,11 @@ fn exports_span_with_children_timing_and_status() {
         .checked_sub(3 * second)
         .expect("uptime exceeds three seconds");
     traces.record("registration", started, |span| {
-        span.set("getvpn.result", "refused");
+        span.set_attribute("getvpn.result", "refused");
         span.record_child("commit", started + second, started + 2 * second);
-        span.fail("timed_out");
+        span.set_error("timed_out");
     });
-    traces.finish();
+    traces.flush_and_shut_down();
     let parent = collector.wait_for_span("registration", "refused");
     assert!(
         span_duration(&parent) >= 3 * second,
@@ -57,7 +57,7 @@ fn time_record_and_finish() -> Duration {
     for _ in 0..10_000 {
         traces.record("registration", started, |_| {});
     }
-    traces.finish();
+    traces.flush_and_shut_down();
     let elapsed = clock::now().duration_since(started);
     listener.accept().expect("the exporter connected");
     elapsed
@@ -79,7 +79,7 @@ fn no_thread_or_connection_without_spans() {
     let (listener, address) = unresponsive_collector();
     let traces = Traces::new("gm-sidecar", &address).expect("an address");
     assert!(LazyLock::get(&traces.pipeline).is_none(), "no thread");
-    traces.finish();
+    traces.flush_and_shut_down();
     listener
         .set_nonblocking(true)
         .expect("non-blocking mode is set");

@@ -64,7 +64,7 @@ impl AuditReport {
 }
 
 /// An auditor that checks captured frames for plaintext leaks and IV reuse.
-pub struct Audit {
+pub struct TrafficAuditor {
     classifier: Classifier,
     canary: Vec<u8>,
     report: AuditReport,
@@ -73,7 +73,7 @@ pub struct Audit {
     seen: HashMap<u32, HashMap<u64, u64>>,
 }
 
-impl Audit {
+impl TrafficAuditor {
     /// Creates an auditor for a lab. Packets that contain `canary` count as leaks, unless `canary`
     /// is empty.
     pub fn new(lab: &Lab, canary: &[u8]) -> Self {
@@ -163,8 +163,8 @@ mod tests {
     use super::super::protocol;
     use super::*;
 
-    fn audit() -> Audit {
-        Audit::with_classifier(Classifier::empty(), b"canary")
+    fn audit() -> TrafficAuditor {
+        TrafficAuditor::with_classifier(Classifier::empty(), b"canary")
     }
 
     fn esp(spi: u32, iv: u64, ciphertext: &[u8]) -> Vec<u8> {

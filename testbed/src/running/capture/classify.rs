@@ -13,7 +13,7 @@ const IKE_PORTS: [u16; 2] = [500, 848];
 /// start with the non-ESP marker.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
 /// ICMPv6 types of neighbour discovery, which never leave the link (RFC 4861).
-const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u8> = 133..=137;
+const NEIGHBOUR_DISCOVERY_ICMP_TYPES: std::ops::RangeInclusive<u8> = 133..=137;
 
 /// The classification of a captured packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -184,7 +184,7 @@ fn is_link_local(packet: &Packet<'_>) -> bool {
     let neighbour_discovery = packet.protocol == protocol::ICMPV6
         && u16_at(packet.payload, 0).is_some_and(|start| {
             let [kind, _code] = start.to_be_bytes();
-            NEIGHBOUR_DISCOVERY.contains(&kind)
+            NEIGHBOUR_DISCOVERY_ICMP_TYPES.contains(&kind)
         });
     local_multicast || neighbour_discovery || packet.protocol == protocol::IGMP
 }

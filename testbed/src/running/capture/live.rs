@@ -47,7 +47,8 @@ impl<J: Send + 'static> LiveCapture<J> {
         state: J,
         on_frame: impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError> + Send + 'static,
     ) -> Result<Self, LabError> {
-        let (stopped, stop) = std::io::pipe().map_err(LabError::system("create a pipe"))?;
+        let (stopped, stop) =
+            std::io::pipe().map_err(LabError::syscall_context("create a pipe"))?;
         let (ready, started) = mpsc::channel();
         let namespace = namespace.to_owned();
         let thread = std::thread::Builder::new()
@@ -55,13 +56,13 @@ impl<J: Send + 'static> LiveCapture<J> {
             .spawn(move || {
                 namespace::enter(&namespace)?;
                 let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)
-                    .map_err(LabError::system("capture packets"))?;
+                    .map_err(LabError::syscall_context("capture packets"))?;
                 let _ = ready.send(());
-                capture(&socket, &stopped, state, on_frame)
+                run_capture_loop(&socket, &stopped, state, on_frame)
             })
-            .map_err(LabError::system("start the capture"))?;
+            .map_err(LabError::syscall_context("start the capture"))?;
         if started.recv().is_err() {
-            return Err(join(thread)
+            return Err(join_capture_thread(thread)
                 .err()
                 .unwrap_or_else(|| LabError::Environment("the capture did not start".to_owned())));
         }
@@ -74,18 +75,18 @@ impl<J: Send + 'static> LiveCapture<J> {
     /// if the capture thread hit an error.
     pub fn finish(self) -> Result<(J, u64), LabError> {
         drop(self.stop);
-        join(self.thread)
+        join_capture_thread(self.thread)
     }
 }
 
-fn join<T>(thread: JoinHandle<Result<T, LabError>>) -> Result<T, LabError> {
+fn join_capture_thread<T>(thread: JoinHandle<Result<T, LabError>>) -> Result<T, LabError> {
     match thread.join() {
         Ok(result) => result,
         Err(panic) => std::panic::resume_unwind(panic),
     }
 }
 
-fn capture<J>(
+fn run_capture_loop<J>(
     socket: &Socket,
     stopped: &PipeReader,
     mut state: J,
@@ -97,16 +98,17 @@ fn capture<J>(
             PollFd::new(socket.as_fd(), PollFlags::POLLIN),
             PollFd::new(stopped.as_fd(), PollFlags::POLLIN | PollFlags::POLLHUP),
         ];
-        poll(&mut descriptors, PollTimeout::NONE).map_err(LabError::system("wait for packets"))?;
+        poll(&mut descriptors, PollTimeout::NONE)
+            .map_err(LabError::syscall_context("wait for packets"))?;
         let stop = descriptors[1].any().unwrap_or(true);
-        drain(socket, &mut buffer, &mut state, &mut on_frame)?;
+        process_queued_packets(socket, &mut buffer, &mut state, &mut on_frame)?;
         if stop {
             return Ok((state, drop_count(socket)));
         }
     }
 }
 
-fn drain<J>(
+fn process_queued_packets<J>(
     socket: &Socket,
     buffer: &mut [u8],
     state: &mut J,
@@ -119,7 +121,7 @@ fn drain<J>(
             // Skip the packet if `virtio_net_hdr` cannot represent its GSO type, or if its
             // interface went down.
             Err(Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
-            Err(error) => return Err(LabError::system("read a captured packet")(error)),
+            Err(error) => return Err(LabError::syscall_context("read a captured packet")(error)),
         };
         let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
             continue;
@@ -128,7 +130,7 @@ fn drain<J>(
         let interface = from.ifindex();
         let captured = buffer.get(..length).unwrap_or_default();
         let mut result = Ok(());
-        offload::split(captured, |bytes| {
+        offload::split_udp_gso(captured, |bytes| {
             if result.is_ok() {
                 let frame = Frame {
                     time,

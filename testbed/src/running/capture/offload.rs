@@ -15,7 +15,7 @@ const UDP_HEADER_LEN: usize = 8;
 /// TCP GSO, is passed unchanged.
 ///
 /// `captured` must start with a `virtio_net_hdr`.
-pub(super) fn split(captured: &[u8], mut sink: impl FnMut(&[u8])) {
+pub(super) fn split_udp_gso(captured: &[u8], mut sink: impl FnMut(&[u8])) {
     let Some((header, frame)) = captured.split_at_checked(VNET_HEADER_LEN) else {
         return;
     };
@@ -81,7 +81,7 @@ mod tests {
 
     fn payloads(captured: &[u8]) -> Vec<Vec<u8>> {
         let mut found = Vec::new();
-        split(captured, |frame| {
+        split_udp_gso(captured, |frame| {
             let packet = Packet::parse(frame).expect("IPv4");
             found.push(packet.udp_payload().expect("UDP").to_vec());
         });
@@ -99,6 +99,6 @@ mod tests {
     fn an_ordinary_packet_passes_unchanged() {
         let frame = ipv4(1, 2, protocol::UDP, &udp(4500, 4500, b"aaaa"));
         assert_eq!(payloads(&with_header(0, 0, &frame)), [b"aaaa".to_vec()]);
-        split(&[0; 9], |_| panic!("too short for a frame"));
+        split_udp_gso(&[0; 9], |_| panic!("too short for a frame"));
     }
 }

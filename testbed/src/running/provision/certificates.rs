@@ -16,7 +16,7 @@ use crate::state::write_private;
 /// The Organization (O) of every certificate subject.
 const ORGANIZATION: &str = "getvpn lab";
 
-const SERVER_AND_CLIENT: &[ExtendedKeyUsagePurpose] = &[
+const SERVER_AND_CLIENT_KEY_USAGES: &[ExtendedKeyUsagePurpose] = &[
     ExtendedKeyUsagePurpose::ServerAuth,
     ExtendedKeyUsagePurpose::ClientAuth,
 ];
@@ -59,7 +59,7 @@ impl LabCa {
         let failed = |error: rcgen::Error| provision_error(common_name, &error);
         let read = |extension: &str| {
             let path = path.with_extension(extension);
-            std::fs::read_to_string(&path).map_err(LabError::file("read", path))
+            std::fs::read_to_string(&path).map_err(LabError::file_context("read", path))
         };
         let key = KeyPair::from_pem(&Zeroizing::new(read("key")?)).map_err(failed)?;
         Ok(Self {
@@ -83,7 +83,7 @@ impl LabCa {
 
     /// Generates a key, issues a certificate for it, and writes both as PEM.
     pub fn issue(&self, subject: &Subject, chain: &Path, key: &Path) -> Result<(), LabError> {
-        self.issue_until(subject, None, chain, key)
+        self.issue_with_expiry(subject, None, chain, key)
     }
 
     /// Issues and writes a certificate that is valid only for TLS client authentication, so its
@@ -116,7 +116,7 @@ impl LabCa {
 
     /// Issues and writes a certificate that expires on `not_after` (year, month, day), which may be
     /// in the past.
-    pub fn issue_until(
+    pub fn issue_with_expiry(
         &self,
         subject: &Subject,
         not_after: Option<(i32, u8, u8)>,
@@ -124,7 +124,7 @@ impl LabCa {
         key: &Path,
     ) -> Result<(), LabError> {
         write_pem_files(
-            self.sign(subject, not_after, SERVER_AND_CLIENT)?,
+            self.sign(subject, not_after, SERVER_AND_CLIENT_KEY_USAGES)?,
             chain,
             key,
         )
@@ -132,7 +132,7 @@ impl LabCa {
 
     /// Generates a key and issues a certificate for it, without writing any files.
     pub fn issue_in_memory(&self, subject: &Subject) -> Result<(Certificate, KeyPair), LabError> {
-        self.sign(subject, None, SERVER_AND_CLIENT)
+        self.sign(subject, None, SERVER_AND_CLIENT_KEY_USAGES)
     }
 
     fn sign(

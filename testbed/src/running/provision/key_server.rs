@@ -68,7 +68,7 @@ impl Provisioner<'_> {
                     key_file: "tls.key".into(),
                     trust_file: "tls-ca.pem".into(),
                 },
-                initial_members: initial_members(members),
+                initial_members: initial_raft_members(members),
             },
             admin: AdminConfig {
                 listen: SocketAddr::new(ipv4, ADMIN_PORT),
@@ -88,7 +88,7 @@ impl Provisioner<'_> {
             timing: TimingConfig::default(),
         };
         fs::create_dir(directory.join("data"))
-            .map_err(LabError::file("create", directory.join("data")))?;
+            .map_err(LabError::file_context("create", directory.join("data")))?;
         super::write_configuration(&directory, &configuration)
     }
 
@@ -124,7 +124,7 @@ impl Provisioner<'_> {
     }
 }
 
-fn initial_members(cluster: &ClusterPlan) -> Vec<MemberConfig> {
+fn initial_raft_members(cluster: &ClusterPlan) -> Vec<MemberConfig> {
     let members = cluster.key_servers.iter().map(|node| MemberConfig {
         name: node.name.clone(),
         address: Some(format!("{}:{RAFT_PORT}", node.addresses.ipv4)),

@@ -37,16 +37,18 @@ impl Provisioner<'_> {
         for (group, resource) in &node.memberships {
             specs.push(&resource.spec);
             transit.extend(self.transit_flows(node, *group, resource));
-            groups.push(self.member_group(node, *group, resource)?);
+            groups.push(self.build_group_config(node, *group, resource)?);
         }
         let identity = self.member_identity(node).to_config();
         Ok(MemberConfig {
             control_socket: Some(control_socket(&directory)),
-            ..member_configuration::host_config(&node.name, identity, &specs, &transit, groups)?
+            ..member_configuration::build_host_config(
+                &node.name, identity, &specs, &transit, groups,
+            )?
         })
     }
 
-    fn member_group(
+    fn build_group_config(
         &self,
         node: &MemberPlan,
         group: usize,
@@ -96,7 +98,8 @@ impl Provisioner<'_> {
             peer_addresses: Some(self.peer_addresses(member, group)),
             rekey_sources: Some(sources.collect()),
         };
-        member_configuration::group_config(&plan.resource, spec, local).map_err(LabError::from)
+        member_configuration::build_group_config(&plan.resource, spec, local)
+            .map_err(LabError::from)
     }
 
     /// Returns the addresses of the group's other members.

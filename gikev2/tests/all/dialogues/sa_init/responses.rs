@@ -71,8 +71,11 @@ fn forged_error_does_not_abort_registration() {
         NotifyType::NO_PROPOSAL_CHOSEN,
         NotifyType::AUTHENTICATION_FAILED,
     ] {
-        let forged = write_unencrypted(&header, &[Payload::Notify(Notify::empty(notify_type))])
-            .expect("a message");
+        let forged = write_unencrypted(
+            &header,
+            &[Payload::Notify(Notify::without_data(notify_type))],
+        )
+        .expect("a message");
         pair.inject_to_member(&forged);
     }
     pair.expect_registration();

@@ -164,8 +164,8 @@ fn rate_limits_responses_for_unknown_ike_sas() {
         flags: Flags::new(true, false),
         message_id: 9,
     };
-    let stray =
-        write_unencrypted(&header, &[Payload::VendorId(VendorId::getvpn())]).expect("a message");
+    let stray = write_unencrypted(&header, &[Payload::VendorId(VendorId::new_getvpn())])
+        .expect("a message");
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     for _ in 0..100 {
         pair.inject_to_server(source, &stray);

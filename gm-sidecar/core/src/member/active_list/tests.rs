@@ -7,7 +7,7 @@ const DELAY: Duration = Duration::from_secs(5);
 
 fn selector(network: &str) -> Selector {
     let range = AddressRange::from_network(network.parse().expect("network"));
-    Selector::between(range, range)
+    Selector::from_address_ranges(range, range)
 }
 
 fn permit(network: &str, association: u16) -> Rule {
@@ -25,12 +25,12 @@ fn deny(network: &str) -> Rule {
 }
 
 /// Returns each plan entry as (source network, encrypts outbound, rejects inbound plaintext).
-fn plan(list: &ActiveList) -> Vec<(String, bool, bool)> {
-    list.plan(7, true, true)
+fn plan(list: &ActiveAccessList) -> Vec<(String, bool, bool)> {
+    list.kernel_policy_entries(7, true, true)
         .map(|entry| {
             let (outbound, inbound) = match entry.treatment {
-                Treatment::Plaintext => (false, false),
-                Treatment::Protect { outbound, inbound } => (outbound, inbound),
+                FlowAction::Plaintext => (false, false),
+                FlowAction::Protect { outbound, inbound } => (outbound, inbound),
             };
             (entry.selector.source.display_string(), outbound, inbound)
         })
@@ -42,8 +42,8 @@ fn line(network: &str, outbound: bool, inbound: bool) -> (String, bool, bool) {
 }
 
 /// Returns a list that switches from `before` to `next` after `DELAY`. All SAs have active keys.
-fn list_in_transition(before: &[Rule], next: &[Rule], now: Instant) -> ActiveList {
-    let mut list = ActiveList::default();
+fn list_in_transition(before: &[Rule], next: &[Rule], now: Instant) -> ActiveAccessList {
+    let mut list = ActiveAccessList::default();
     list.update(before, now, |_, _| Some(now));
     list.schedule_switch(now + DELAY, &[]);
     list.update(next, now, |_, _| Some(now));
@@ -98,8 +98,8 @@ fn newly_denied_flow_stays_encrypted_until_switchover() {
 fn protected_return_traffic_rejects_plaintext_during_transition() {
     let now = Instant::now();
     let range = |network: &str| AddressRange::from_network(network.parse().expect("network"));
-    let flow = Selector::between(range("10.1.0.0/16"), range("10.2.0.0/16"));
-    let rules = [flow.clone(), flow.mirrored()].map(|selector| Rule {
+    let flow = Selector::from_address_ranges(range("10.1.0.0/16"), range("10.2.0.0/16"));
+    let rules = [flow.clone(), flow.reversed()].map(|selector| Rule {
         selector,
         action: Action::Protect { association: 1 },
     });
@@ -123,11 +123,11 @@ fn time_correction_shifts_only_pending_switchover() {
     let now = Instant::now();
     let next = [deny("10.5.0.0/16"), permit("10.0.0.0/8", 1)];
     let mut list = list_in_transition(&[permit("10.0.0.0/8", 1)], &next, now);
-    list.apply_correction(Correction::Later(DELAY), now);
+    list.apply_clock_correction(ClockCorrection::Later(DELAY), now);
     list.update(&next, now, |_, _| Some(now));
     assert_eq!(list.due, Some(now + DELAY * 2));
     let change = now + DELAY * 2;
-    list.apply_correction(Correction::Later(DELAY), change);
+    list.apply_clock_correction(ClockCorrection::Later(DELAY), change);
     list.update(&next, change, |_, _| Some(now));
     assert_eq!(list.due, Some(change + SWITCHOVER_GRACE));
 }
@@ -138,7 +138,7 @@ fn switchover_waits_for_keys_up_to_limit() {
     let next = [permit("10.1.0.0/16", 2)];
     for (first_use, change) in [
         (now + DELAY * 2, now + DELAY * 2),
-        (now + DELAY + MAX_KEY_WAIT * 2, now + DELAY),
+        (now + DELAY + MAX_KEY_ACTIVATION_WAIT * 2, now + DELAY),
     ] {
         let mut list = list_in_transition(&[permit("10.1.0.0/16", 1)], &next, now);
         list.update(&next, now, |_, _| Some(first_use));
@@ -149,7 +149,7 @@ fn switchover_waits_for_keys_up_to_limit() {
 #[test]
 fn old_list_uses_renumbered_sas() {
     let now = Instant::now();
-    let mut list = ActiveList::default();
+    let mut list = ActiveAccessList::default();
     list.update(&[permit("10.1.0.0/16", 1)], now, |_, _| Some(now));
     list.schedule_switch(now + DELAY, &[(1, 4)]);
     list.update(&[permit("10.0.0.0/8", 4)], now, |_, _| Some(now));

@@ -9,7 +9,7 @@ use gikev2::initiator::{Config, IkeSaPurpose, RegistrationParameters};
 use gikev2::wire::Identification;
 
 use super::Membership;
-use super::protocol::{Initiator, Receiver, RekeyPosition};
+use super::protocol::{Initiator, RekeyPosition, RekeyReceiver};
 use super::session::Session;
 use crate::member::capabilities;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
@@ -104,13 +104,13 @@ impl Membership {
         };
         self.reason = reason;
         if reason != RegistrationReason::Retry {
-            self.servers.restart();
+            self.servers.reset();
         }
         self.reported_teks = self.keys.unreported_spis();
         self.position_at_attempt = self.rekey_position();
         let parameters = self.registration_parameters();
         if let Some(session) = &mut self.session
-            && let Some(ike_sa) = session.ike_sa()
+            && let Some(ike_sa) = session.gikev2_initiator_mut()
             && !ike_sa.is_closed()
             && ike_sa.register(now, parameters, entropy)
         {
@@ -135,11 +135,11 @@ impl Membership {
 
     /// Returns the current position in the rekey sequence, or `None` without a Rekey SA.
     pub(super) fn rekey_position(&self) -> Option<RekeyPosition> {
-        self.receiver.as_ref().and_then(Receiver::position)
+        self.receiver.as_ref().and_then(RekeyReceiver::position)
     }
 
     pub(super) fn group_identification(&self) -> Identification {
-        Identification::group(self.settings.group_id)
+        Identification::from_group_id(self.settings.group_id)
     }
 
     fn registration_parameters(&self) -> RegistrationParameters {
@@ -161,7 +161,7 @@ impl Membership {
     fn initiator_config(&self) -> Config {
         let mut config = Config::new(
             self.settings.identity.clone(),
-            self.settings.duplicate_credentials(),
+            self.settings.clone_credentials(),
             self.settings.key_server_identities.clone(),
             IkeSaPurpose::Registration(self.registration_parameters()),
         );
@@ -176,7 +176,7 @@ impl Membership {
         RetransmissionPolicy {
             max_retransmissions: self
                 .servers
-                .failed_rounds()
+                .failed_round_count()
                 .saturating_mul(EXTRA_RETRANSMISSIONS_PER_ROUND)
                 .saturating_add(INITIAL_RETRANSMISSION_POLICY.max_retransmissions)
                 .min(MAX_RETRANSMISSIONS),
@@ -229,7 +229,7 @@ impl Membership {
         reason: RegistrationReason,
         entropy: &mut dyn Entropy,
     ) {
-        let delay = jitter::up_to(self.settings.timing.jitter, entropy);
+        let delay = jitter::random_delay(self.settings.timing.jitter, entropy);
         self.request_registration(now, reason, delay);
     }
 

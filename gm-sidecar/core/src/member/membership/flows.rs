@@ -12,7 +12,7 @@ impl Membership {
     /// Starts the transition from the old access list (`before`) to the access list of the current
     /// policy. `at` is the earliest time for the switch. Returns `false` if the two lists are
     /// equal.
-    pub(super) fn start_list_transition(&mut self, at: Instant, before: &[Rule]) -> bool {
+    pub(super) fn start_access_list_transition(&mut self, at: Instant, before: &[Rule]) -> bool {
         if before == self.policy.rules {
             return false;
         }
@@ -26,7 +26,7 @@ impl Membership {
             return true;
         }
         let replaced = replaced_associations(before, &self.policy.rules);
-        self.keys.renumber(&replaced);
+        self.keys.renumber_associations(&replaced);
         // Delay the switch only if already registered. The first access list applies immediately,
         // so that traffic is not sent as plaintext before its key becomes active.
         if self.registered.is_some() {
@@ -48,7 +48,8 @@ impl Membership {
         let before = self.policy.rules.clone();
         let was_receive_only = self.policy.receive_only;
         self.policy.block_rejected_flows(rejected);
-        if self.start_list_transition(now, &before) || was_receive_only != self.policy.receive_only
+        if self.start_access_list_transition(now, &before)
+            || was_receive_only != self.policy.receive_only
         {
             self.refresh_keys_and_rules(now);
         }

@@ -16,13 +16,13 @@ use gdoi::wire::{ExchangeType, GroupPolicy, NotifyType, TekSelector};
 use gikev2::Entropy;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
-use gikev2::exchange::delivery::Deletes;
+use gikev2::exchange::delivery::SaDeletions;
 use gikev2::initiator::{NatTraversal, RegistrationRejection};
-use gikev2::rekey::{RESET_ACTIVATION_DELAY, RESET_MESSAGE_ID};
+use gikev2::rekey::{COLD_START_ACTIVATION_DELAY, RESET_MESSAGE_ID};
 use gikev2::wire::{Direction, GroupSecurityAssociation};
 
 use super::Membership;
-use super::protocol::{Initiator, Receiver, Registration};
+use super::protocol::{Initiator, Registration, RekeyReceiver};
 use super::rekeying::RekeyUpdate;
 use crate::esp::Spi;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
@@ -34,7 +34,7 @@ impl Membership {
     pub(super) fn gdoi_config(&self, names: &GdoiIdentities) -> Option<Config> {
         let (settings, group) = (&self.settings, names.group.clone());
         let mut config = match &settings.credentials {
-            Credentials::PreSharedKey(key) => Config::new(key.duplicate(), group),
+            Credentials::PreSharedKey(key) => Config::new(key.clone_secret(), group),
             // Pass 0 as the Unix time, because the current time is supplied with each datagram.
             Credentials::Certificate(_) => {
                 Config::with_certificate(settings.gdoi_certificate.clone()?, 0, group)
@@ -60,8 +60,8 @@ impl Membership {
                 let Some(unsupported) = convert::unsupported_teks(&policy).next() else {
                     return self.accept_offer(now, &policy, entropy);
                 };
-                self.close_phase1(entropy);
-                self.block_gdoi_traffic(now, traffic(&policy).collect());
+                self.delete_phase1_sa(entropy);
+                self.block_gdoi_traffic(now, tek_selectors(&policy).collect());
                 self.fail_with_unusable_policy(now, key_server, unsupported.to_string());
             }
             Event::Registered(registration) => {
@@ -77,7 +77,7 @@ impl Membership {
                 self.handle_registered(now, Registration::Gdoi(registration, gsa), entropy);
             }
             Event::Rejected(notified) => {
-                self.close_phase1(entropy);
+                self.delete_phase1_sa(entropy);
                 self.handle_error_notification(now, key_server, notified, entropy);
             }
             Event::Failed(error) => {
@@ -86,7 +86,7 @@ impl Membership {
                     InitiatorError::InvalidPolicy(_, named) => named.clone(),
                     InitiatorError::InvalidKeys(_) => offered.unwrap_or_default(),
                     _ => {
-                        let (kind, cause) = (failure_kind(&error), error.to_string());
+                        let (kind, cause) = (classify_failure(&error), error.to_string());
                         return self.fail_attempt(now, key_server, kind, cause, entropy);
                     }
                 };
@@ -108,13 +108,13 @@ impl Membership {
         if let Some(session) = &mut self.session
             && let Initiator::Gdoi(initiator) = &mut session.initiator
         {
-            session.offered = traffic(policy).collect();
-            initiator.accept(now, self.settings.queues.count().into(), entropy);
+            session.offered = tek_selectors(policy).collect();
+            initiator.accept_policy(now, self.settings.queues.count().into(), entropy);
         }
     }
 
     /// Deletes the phase 1 SA, so that the key server stops waiting for this member.
-    fn close_phase1(&mut self, entropy: &mut dyn Entropy) {
+    fn delete_phase1_sa(&mut self, entropy: &mut dyn Entropy) {
         if let Some(Initiator::Gdoi(mut initiator)) = self.session.take().map(|it| it.initiator) {
             initiator.close(entropy);
             self.transmits
@@ -146,7 +146,7 @@ impl Membership {
 
     fn block_gdoi_traffic(&mut self, now: Instant, traffic: Vec<TekSelector>) {
         if !traffic.is_empty() {
-            self.block_rejected_flows(now, Some(&convert::blocking_gsa(traffic)));
+            self.block_rejected_flows(now, Some(&convert::build_blocking_gsa(traffic)));
         }
     }
 
@@ -157,10 +157,10 @@ impl Membership {
         message: &[u8],
         entropy: &mut dyn Entropy,
     ) -> Option<Vec<u8>> {
-        let Some(Receiver::Gdoi(receiver)) = &mut self.receiver else {
+        let Some(RekeyReceiver::Gdoi(receiver)) = &mut self.receiver else {
             return None;
         };
-        match receiver.handle(now, message) {
+        match receiver.handle_message(now, message) {
             Ok(PushOutcome::Accepted(mut accepted)) => {
                 let acknowledgement = accepted.acknowledgement.take();
                 self.apply_push(now, *accepted, entropy);
@@ -171,7 +171,7 @@ impl Membership {
                 acknowledgement
             }
             Err(error) => {
-                let rejected = receiver.take_rejected_traffic();
+                let rejected = receiver.take_rejected_selectors();
                 self.block_gdoi_traffic(now, rejected);
                 self.record_rejected_rekey(error.label(), error.to_string());
                 if matches!(error, PushError::Unreadable(_) | PushError::Content(_)) {
@@ -197,21 +197,21 @@ impl Membership {
             let has_key = |spi| data.iter().any(|(known, _)| *known == spi);
             let teks = &mut policy.teks;
             teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
-            self.complete_push_policy(now, convert::to_gsa(&policy, None), entropy)
+            self.fill_in_push_policy(now, convert::to_gsa(&policy, None), entropy)
         });
         // Keep the TEKs on a group reset, although the message deletes them all. The deletion stops
         // routers from using an old TEK with a new Sender-ID. This member is not affected, because
         // it tracks Sender-IDs per key.
         let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
         if reset {
-            self.reset_activation = Some(now + RESET_ACTIVATION_DELAY);
+            self.reset_activation = Some(now + COLD_START_ACTIVATION_DELAY);
         }
         let update = RekeyUpdate {
             message_id: push.sequence,
             gsa,
             data,
             new_rekey_sa: push.new_kek.is_some(),
-            deletes: Deletes {
+            deletes: SaDeletions {
                 data: push.deletes.teks,
                 all_data: push.deletes.all_teks && !reset,
                 excluded: push.deletes.no_kek,
@@ -226,7 +226,7 @@ impl Membership {
 
     /// Fills in the settings that a GROUPKEY-PUSH omits, using the current policy. A push carries
     /// only changes. The SA direction in a push applies only to the TEKs in that push.
-    fn complete_push_policy(
+    fn fill_in_push_policy(
         &mut self,
         now: Instant,
         mut gsa: GroupSecurityAssociation,
@@ -251,13 +251,13 @@ impl Membership {
     }
 }
 
-fn traffic(policy: &GroupPolicy) -> impl Iterator<Item = TekSelector> {
+fn tek_selectors(policy: &GroupPolicy) -> impl Iterator<Item = TekSelector> {
     policy.teks.iter().map(TekSelector::from)
 }
 
 /// Classifies a GDOI failure. Key servers usually fail silently, so the cause is inferred from
 /// which message timed out.
-fn failure_kind(error: &InitiatorError) -> FailureKind {
+fn classify_failure(error: &InitiatorError) -> FailureKind {
     if let InitiatorError::KeyServerAuth(_) = error {
         return FailureKind::AuthenticationFailed;
     }

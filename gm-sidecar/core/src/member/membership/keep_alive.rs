@@ -37,15 +37,15 @@ impl Membership {
 
     /// Sends an IKE SA liveness check if one is due. Only a member without a Rekey SA needs these
     /// checks, because its membership ends when the IKE SA closes.
-    pub(super) fn probe_key_server(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn send_liveness_check(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some(session) = &mut self.session
             && session.next_probe.is_some_and(|due| due <= now)
         {
             session.next_probe = Some(now + LIVENESS_INTERVAL);
             // Send the liveness check unless another request is in flight. The response to that
             // request also proves liveness.
-            if let Some(ike_sa) = session.ike_sa() {
-                ike_sa.probe(now, entropy);
+            if let Some(ike_sa) = session.gikev2_initiator_mut() {
+                ike_sa.send_liveness_check(now, entropy);
             }
             self.drain_session(now, entropy);
         }

@@ -8,7 +8,7 @@ use gikev2::Entropy;
 use super::Membership;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
-use crate::member::traffic_keys::SealedTotals;
+use crate::member::traffic_keys::SaUsage;
 
 impl Membership {
     /// Re-registers after an ESP packet with an unknown SPI matched this group's addresses.
@@ -16,19 +16,19 @@ impl Membership {
     /// An attacker can forge such packets, so re-registration is rate-limited with exponential
     /// backoff.
     pub fn handle_unknown_spi(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.register_rate_limited(now, RegistrationReason::UnknownSpi, entropy);
+        self.schedule_rate_limited_registration(now, RegistrationReason::UnknownSpi, entropy);
     }
 
     /// Re-registers because most of the group's packets fall outside the pseudotime window.
     pub(in crate::member) fn handle_time_skew(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.pseudotime.get().is_some() && self.keys.uses_time_window() {
-            self.register_rate_limited(now, RegistrationReason::TimeSkew, entropy);
+            self.schedule_rate_limited_registration(now, RegistrationReason::TimeSkew, entropy);
         }
     }
 
     /// Schedules a rate-limited registration. Use this for events that a remote host can cause. The
     /// minimum interval doubles with each registration.
-    fn register_rate_limited(
+    fn schedule_rate_limited_registration(
         &mut self,
         now: Instant,
         reason: RegistrationReason,
@@ -55,7 +55,7 @@ impl Membership {
     /// The member switches to its next Sender-ID, or re-registers if none is left. Does nothing if
     /// the affected SAs only use Sender-IDs from earlier registrations.
     pub fn handle_sender_id_exhausted(&mut self, now: Instant, exhausted: &[Spi]) {
-        let uses_last_grant = |spi: &Spi| self.keys.seals_with_last_grant(*spi);
+        let uses_last_grant = |spi: &Spi| self.keys.uses_latest_sender_ids(*spi);
         if !exhausted.iter().any(uses_last_grant) {
             return;
         }
@@ -71,10 +71,10 @@ impl Membership {
     /// When a TEK nears its limit, the member notifies a key server once. The key server then
     /// switches the group to the next TEK. If this member already has the next TEK, it switches
     /// early.
-    pub fn observe_sealed(&mut self, now: Instant, sealed: &[(Spi, SealedTotals)]) {
+    pub fn check_volume_limits(&mut self, now: Instant, sealed: &[(Spi, SaUsage)]) {
         let delay = self.policy.activation_delay;
         for (spi, sealed) in sealed {
-            let Some(volume) = self.keys.observe_sealed(*spi, *sealed, now, delay) else {
+            let Some(volume) = self.keys.record_usage(*spi, *sealed, now, delay) else {
                 continue;
             };
             let switches_early = self.keys.activate_successor_early(*spi, now, delay);

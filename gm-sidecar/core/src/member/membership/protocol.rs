@@ -76,7 +76,7 @@ impl Initiator {
     }
 
     /// Returns the local address and port. NAT traversal may change the port.
-    pub(super) fn local(&self) -> SocketAddr {
+    pub(super) fn local_addr(&self) -> SocketAddr {
         either!(self, it => it.addresses().0)
     }
 }
@@ -97,7 +97,7 @@ impl Registration {
     }
 
     /// Returns the keying material of the TEK with this SPI.
-    pub(super) fn key(&self, spi: Spi) -> Option<&Secret> {
+    pub(super) fn tek_secret(&self, spi: Spi) -> Option<&Secret> {
         match self {
             Self::GIkev2(it) => it.data.iter().find(|key| key.0 == spi).map(|key| &key.1),
             Self::Gdoi(it, ..) => {
@@ -122,14 +122,14 @@ impl Registration {
     }
 
     /// Returns the key server's authenticated identity.
-    pub(super) fn peer(&self) -> &Identification {
+    pub(super) fn peer_identity(&self) -> &Identification {
         match self {
             Self::GIkev2(it) => &it.peer,
             Self::Gdoi(it, ..) => &it.peer,
         }
     }
 
-    pub(super) fn proposal(&self) -> String {
+    pub(super) fn proposal_name(&self) -> String {
         match self {
             Self::GIkev2(it) => it.proposal.to_string(),
             Self::Gdoi(it, ..) => proposal_name(&it.proposal),
@@ -144,12 +144,12 @@ impl Registration {
     pub(super) fn install_rekey_sa(
         &mut self,
         now: Instant,
-        receiver: &mut Option<Receiver>,
+        receiver: &mut Option<RekeyReceiver>,
         behind: bool,
     ) -> Result<(), String> {
         let keep_receiver = self.has_rekey_sa() && !behind;
         match (self, &mut *receiver) {
-            (Self::GIkev2(it), Some(Receiver::GIkev2(known))) if keep_receiver => {
+            (Self::GIkev2(it), Some(RekeyReceiver::GIkev2(known))) if keep_receiver => {
                 known
                     .handle_registration(now, it)
                     .map_err(error_to_string)?;
@@ -158,8 +158,8 @@ impl Registration {
             // KEK might come from independent key servers, which allocate their own Sender-IDs.
             // Using those IDs with TEKs from the previous key servers could collide with another
             // member.
-            (Self::Gdoi(it, ..), Some(Receiver::Gdoi(known)))
-                if keep_receiver && known.has_kek_of(it) =>
+            (Self::Gdoi(it, ..), Some(RekeyReceiver::Gdoi(known)))
+                if keep_receiver && known.has_same_kek_as(it) =>
             {
                 known.apply_registration(now, it).map_err(error_to_string)?;
             }
@@ -168,14 +168,14 @@ impl Registration {
                 *receiver = new
                     .map_err(error_to_string)?
                     .map(Box::new)
-                    .map(Receiver::GIkev2);
+                    .map(RekeyReceiver::GIkev2);
             }
             (Self::Gdoi(it, ..), _) => {
                 let new = gdoi::push::receiver::Receiver::from_registration(now, it);
                 *receiver = new
                     .map_err(error_to_string)?
                     .map(Box::new)
-                    .map(Receiver::Gdoi);
+                    .map(RekeyReceiver::Gdoi);
             }
         }
         Ok(())
@@ -187,7 +187,7 @@ fn error_to_string(error: impl ToString) -> String {
 }
 
 /// The Rekey SAs of a group; GDOI calls them KEKs.
-pub(super) enum Receiver {
+pub(super) enum RekeyReceiver {
     GIkev2(Box<gikev2::rekey::receiver::Receiver>),
     Gdoi(Box<gdoi::push::receiver::Receiver>),
 }
@@ -199,11 +199,11 @@ pub(super) enum RekeyPosition {
     Gdoi(gdoi::push::receiver::RekeyPosition),
 }
 
-impl Receiver {
+impl RekeyReceiver {
     /// Returns whether a rekey message (without the non-ESP marker) belongs to one of these Rekey
     /// SAs.
-    pub(super) fn owns(&self, message: &[u8]) -> bool {
-        self.matches_protocol(message) && either!(self, it => it.matches_message(message))
+    pub(super) fn has_sa_for_message(&self, message: &[u8]) -> bool {
+        self.matches_protocol(message) && either!(self, it => it.matches_message_spi(message))
     }
 
     /// Returns whether `message` uses this receiver's protocol. A group may send both G-IKEv2 and
@@ -221,7 +221,7 @@ impl Receiver {
     }
 
     /// Returns the expiry time of the newest active Rekey SA.
-    pub(super) fn expires(&self) -> Option<Instant> {
+    pub(super) fn expires_at(&self) -> Option<Instant> {
         match self {
             Self::GIkev2(it) => it.expires_at(),
             Self::Gdoi(it) => it.active_kek().map(|(_, end)| end),
@@ -231,15 +231,19 @@ impl Receiver {
     pub(super) fn position(&self) -> Option<RekeyPosition> {
         match self {
             Self::GIkev2(it) => it.position().map(RekeyPosition::GIkev2),
-            Self::Gdoi(it) => it.progress().map(RekeyPosition::Gdoi),
+            Self::Gdoi(it) => it.rekey_position().map(RekeyPosition::Gdoi),
         }
     }
 
     /// Returns whether this receiver has accepted rekeys that are newer than `registration`.
     pub(super) fn is_ahead_of(&self, registration: &Registration) -> bool {
         match (self, registration) {
-            (Self::GIkev2(it), Registration::GIkev2(registration)) => it.is_ahead_of(registration),
-            (Self::Gdoi(it), Registration::Gdoi(registration, ..)) => it.is_ahead_of(registration),
+            (Self::GIkev2(it), Registration::GIkev2(registration)) => {
+                it.is_newer_than(registration)
+            }
+            (Self::Gdoi(it), Registration::Gdoi(registration, ..)) => {
+                it.is_newer_than(registration)
+            }
             _ => false,
         }
     }

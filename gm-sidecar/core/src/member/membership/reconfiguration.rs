@@ -12,7 +12,7 @@ use crate::member::settings::GroupSettings;
 
 /// Grace period for the old keys after a group is deleted and recreated. It ends early when new
 /// keys arrive.
-const DELETED_GROUP_KEY_GRACE: Duration = Duration::from_secs(30);
+const DELETED_GROUP_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 impl Membership {
     /// Applies new settings for the same group. Returns `true` if the member re-registers
@@ -36,7 +36,7 @@ impl Membership {
         let servers_changed = old.key_servers != settings.key_servers;
         let ike_settings_changed =
             old.proposals != settings.proposals || old.nat_traversal != settings.nat_traversal;
-        let credentials_changed = !same_credentials(&old.credentials, &settings.credentials);
+        let credentials_changed = !are_credentials_equal(&old.credentials, &settings.credentials);
         let uses_certificate = matches!(settings.credentials, Credentials::Certificate(_));
         let may_fix_registration = servers_changed
             || ike_settings_changed
@@ -83,7 +83,7 @@ impl Membership {
         self.group_recreated = true;
         self.receiver = None;
         self.kek_soft_expiry = None;
-        self.keys.delete(now + DELETED_GROUP_KEY_GRACE, |_| true);
+        self.keys.delete(now + DELETED_GROUP_GRACE_PERIOD, |_| true);
         self.refresh_keys_and_rules(now);
         self.restart_registration(now, RegistrationReason::Reconfigured);
     }
@@ -104,13 +104,13 @@ impl Membership {
         self.session = None;
         self.pending_connect = None;
         self.next_attempt = None;
-        self.servers.restart();
+        self.servers.reset();
         self.back_off.reset();
         self.request_registration(now, reason, Duration::ZERO);
     }
 }
 
-fn same_credentials(old: &Credentials, new: &Credentials) -> bool {
+fn are_credentials_equal(old: &Credentials, new: &Credentials) -> bool {
     match (old, new) {
         (Credentials::PreSharedKey(old), Credentials::PreSharedKey(new)) => old == new,
         (Credentials::Certificate(old), Credentials::Certificate(new)) => old.chain == new.chain,

@@ -11,7 +11,7 @@ use super::{Membership, RegistrationInfo};
 use crate::esp::SenderId;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::policy::GroupPolicy;
-use crate::member::traffic_keys::{CandidateKey, KeyDelays, SenderIdGrant, UnusablePolicy};
+use crate::member::traffic_keys::{AssignedSenderIds, CandidateKey, KeyDelays, UnusablePolicy};
 
 impl Membership {
     /// Applies a completed registration. Keeps the current policy and keys if the registration is
@@ -26,9 +26,9 @@ impl Membership {
             return;
         };
         session.registering = false;
-        let (local, key_server) = (session.initiator.local(), session.key_server);
+        let (local, key_server) = (session.initiator.local_addr(), session.key_server);
         self.update_keep_alive(now, local);
-        let (policy, candidates) = match self.check_registration(now, &registration, entropy) {
+        let (policy, candidates) = match self.validate_registration(now, &registration, entropy) {
             Ok(accepted) => accepted,
             Err(error) => {
                 self.block_rejected_flows(now, Some(registration.gsa()));
@@ -61,27 +61,27 @@ impl Membership {
         }
         let traffic_keys = candidates.len();
         let rules = std::mem::replace(&mut self.policy, policy).rules;
-        self.start_list_transition(now, &rules);
+        self.start_access_list_transition(now, &rules);
         let grace = self.policy.deactivation_delay.unwrap_or_default();
         let grace = (!std::mem::take(&mut self.group_recreated)).then_some(grace);
-        self.keys.retire_others(&candidates, now, grace);
-        self.keys.restage(&candidates, now);
-        let first_activation = candidates.iter().map(CandidateKey::activate_at).min();
+        self.keys.retire_all_except(&candidates, now, grace);
+        self.keys.postpone_newer_keys(&candidates, now);
+        let first_activation = candidates.iter().map(CandidateKey::activation_time).min();
         let is_getvpn = self.policy.revision.is_some() || self.reset_activation.is_some();
         let epoch_start = first_activation.filter(|at| *at > now && is_getvpn);
         let ids = registration.sender_ids().iter().copied();
-        let senders = SenderIdGrant {
+        let senders = AssignedSenderIds {
             ids: ids.map(SenderId).collect(),
             bits: self.policy.sender_id_bits,
         };
-        self.keys.apply_grant(senders, &candidates);
+        self.keys.assign_sender_ids(senders, &candidates);
         for candidate in candidates {
             self.keys.install(candidate, now);
         }
         let was_waiting = self.awaited_activation.take().is_some();
         if let Some(activation) = epoch_start {
             self.keys.update_schedule(self.policy.deactivation_delay);
-            let had_keys = self.keys.has_active(now) && !was_waiting;
+            let had_keys = self.keys.has_active_key(now) && !was_waiting;
             self.keys
                 .start_epoch(now, activation, self.policy.deactivation_delay);
             self.awaited_activation = (!had_keys).then_some(activation);
@@ -96,18 +96,18 @@ impl Membership {
         }
         let reported = std::mem::take(&mut self.reported_teks);
         self.keys.mark_reported(&reported);
-        self.update_rekey_group(registration.gsa());
+        self.update_rekey_multicast_address(registration.gsa());
         self.schedule_kek_refresh(now, entropy);
         self.excluded = false;
         self.registered = Some(RegistrationInfo {
             key_server,
             local,
             changed_address: None,
-            identity: registration.peer().clone(),
-            proposal: registration.proposal(),
+            identity: registration.peer_identity().clone(),
+            proposal: registration.proposal_name(),
             at: now,
         });
-        self.servers.restart();
+        self.servers.reset();
         self.back_off.reset();
         if self.reason != RegistrationReason::UnknownSpi {
             self.unknown_spi.interval = self.settings.timing.unknown_spi_interval;
@@ -119,7 +119,7 @@ impl Membership {
         self.refresh_keys_and_rules(now);
         self.events.push_back(MemberEventKind::Registered {
             key_server,
-            identity: registration.peer().to_string(),
+            identity: registration.peer_identity().to_string(),
             sender_id: registration.sender_ids().first().copied(),
             policy_revision: self.policy.revision,
             traffic_keys,
@@ -128,7 +128,7 @@ impl Membership {
 
     /// Validates a registration and returns its policy and keys, ready to be installed without
     /// further errors.
-    fn check_registration(
+    fn validate_registration(
         &self,
         now: Instant,
         registration: &Registration,
@@ -150,8 +150,8 @@ impl Membership {
             deactivation: policy.deactivation_delay.unwrap_or_default(),
         };
         let mut candidates = Vec::new();
-        for (association, data) in policy.associations(registration.gsa()) {
-            let secret = registration.key(data.spi);
+        for (association, data) in policy.numbered_sa_policies(registration.gsa()) {
+            let secret = registration.tek_secret(data.spi);
             let candidate = CandidateKey::new(association, data, secret, now, delays, entropy)?;
             candidates.push(candidate);
         }
@@ -169,7 +169,7 @@ impl Membership {
     ) {
         let group = self.group_identification();
         if let Some(session) = &mut self.session {
-            if let Some(ike_sa) = session.ike_sa() {
+            if let Some(ike_sa) = session.gikev2_initiator_mut() {
                 ike_sa.leave(now, &group, true, entropy);
             }
             while let Some(transmit) = session.initiator.poll_transmit() {

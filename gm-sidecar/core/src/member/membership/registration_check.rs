@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use gikev2::Entropy;
 use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::rekey::REGISTRATION_CHECK_INTERVAL;
-use gikev2::rekey::time::CheckResponse;
+use gikev2::rekey::time::RegistrationCheckResponse;
 
 use super::Membership;
-use super::protocol::Receiver;
+use super::protocol::RekeyReceiver;
 use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::jitter;
 
@@ -24,9 +24,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of "register again" responses to accept before the polling interval starts doubling. A
 /// rekey resets the count. Backoff is needed because an on-path attacker can forge these responses.
-const REGISTRATIONS_BEFORE_BACKOFF: u32 = 3;
+const MAX_REREGISTRATIONS_WITHOUT_BACKOFF: u32 = 3;
 /// Maximum exponent of the backoff. It caps the polling interval at 80 seconds.
-const MAX_DOUBLINGS: u32 = 3;
+const MAX_BACKOFF_EXPONENT: u32 = 3;
 
 /// State for periodically asking the key servers whether this member is still registered.
 #[derive(Debug, Default)]
@@ -49,9 +49,9 @@ impl RegistrationCheck {
     pub(super) fn schedule(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let doublings = self
             .registrations
-            .saturating_sub(REGISTRATIONS_BEFORE_BACKOFF);
-        let interval = REGISTRATION_CHECK_INTERVAL * (1 << doublings.min(MAX_DOUBLINGS));
-        self.due = Some(now + interval - jitter::up_to(interval / 4, entropy));
+            .saturating_sub(MAX_REREGISTRATIONS_WITHOUT_BACKOFF);
+        let interval = REGISTRATION_CHECK_INTERVAL * (1 << doublings.min(MAX_BACKOFF_EXPONENT));
+        self.due = Some(now + interval - jitter::random_delay(interval / 4, entropy));
         self.nonce = None;
         self.unresponsive = 0;
     }
@@ -73,7 +73,7 @@ impl Membership {
         if check.due.take_if(|due| *due <= now).is_none() {
             return;
         }
-        let (Some(registered), Some(Receiver::GIkev2(receiver))) =
+        let (Some(registered), Some(RekeyReceiver::GIkev2(receiver))) =
             (&self.registered, &self.receiver)
         else {
             return;
@@ -97,13 +97,13 @@ impl Membership {
         check.nonce = Some(nonce);
         check.due = Some(now + RESPONSE_TIMEOUT);
         let key_server = key_servers[(check.first + check.unresponsive) % key_servers.len()];
-        let (local, remote) = registered.path_to(key_server);
+        let (local, remote) = registered.endpoints_for(key_server);
         self.send(local, remote, request);
     }
 
     /// Handles a key server's response that says whether this member is still registered. Ignores
     /// any other datagram.
-    pub(in crate::member) fn handle_check_response(
+    pub(in crate::member) fn handle_registration_check_response(
         &mut self,
         now: Instant,
         local: SocketAddr,
@@ -112,15 +112,18 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) {
         let check = &mut self.registration_check;
-        let (Some(nonce), Some(Receiver::GIkev2(receiver))) = (check.nonce, &self.receiver) else {
+        let (Some(nonce), Some(RekeyReceiver::GIkev2(receiver))) = (check.nonce, &self.receiver)
+        else {
             return;
         };
         let message = strip_non_esp_marker(local, remote, datagram);
-        let Some(response) = message.and_then(|it| receiver.parse_check_response(nonce, it)) else {
+        let Some(response) =
+            message.and_then(|it| receiver.parse_registration_check_response(nonce, it))
+        else {
             return;
         };
         check.first += check.unresponsive;
-        let lost = response == CheckResponse::RegisterAgain;
+        let lost = response == RegistrationCheckResponse::RegisterAgain;
         check.registrations = check.registrations.saturating_add(lost.into());
         check.schedule(now, entropy);
         if lost {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use gikev2::exchange::datagram::strip_non_esp_marker;
-use gikev2::exchange::delivery::Deletes;
+use gikev2::exchange::delivery::SaDeletions;
 use gikev2::initiator::InbandRekey;
 use gikev2::rekey::receiver::RekeyOutcome;
 use gikev2::rekey::{RESET_MESSAGE_ID, RekeyError};
@@ -13,7 +13,7 @@ use gikev2::wire::GroupSecurityAssociation;
 use gikev2::{Entropy, Secret};
 
 use super::Membership;
-use super::protocol::Receiver;
+use super::protocol::RekeyReceiver;
 use crate::data_plane::Direction;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
@@ -32,7 +32,7 @@ pub(super) struct RekeyUpdate {
     pub(super) gsa: Option<GroupSecurityAssociation>,
     pub(super) data: Vec<(gikev2::wire::Spi, Secret)>,
     pub(super) new_rekey_sa: bool,
-    pub(super) deletes: Deletes,
+    pub(super) deletes: SaDeletions,
 }
 
 impl Membership {
@@ -42,7 +42,7 @@ impl Membership {
             &self.receiver,
             strip_non_esp_marker(local, remote, datagram),
         ) {
-            (Some(receiver), Some(message)) => receiver.owns(message),
+            (Some(receiver), Some(message)) => receiver.has_sa_for_message(message),
             _ => false,
         }
     }
@@ -67,10 +67,10 @@ impl Membership {
             .as_ref()
             .filter(|it| it.matches_protocol(message))
         {
-            Some(Receiver::GIkev2(_)) => {
+            Some(RekeyReceiver::GIkev2(_)) => {
                 self.handle_gsa_rekey(now, local, remote, message, entropy)
             }
-            Some(Receiver::Gdoi(_)) => self.handle_push(now, message, entropy),
+            Some(RekeyReceiver::Gdoi(_)) => self.handle_push(now, message, entropy),
             None => None,
         };
         if let Some(message) = acknowledgement {
@@ -87,43 +87,44 @@ impl Membership {
         message: &[u8],
         entropy: &mut dyn Entropy,
     ) -> Option<Vec<u8>> {
-        let Some(Receiver::GIkev2(receiver)) = &mut self.receiver else {
+        let Some(RekeyReceiver::GIkev2(receiver)) = &mut self.receiver else {
             return None;
         };
         let estimate = self.pseudotime.get();
         let pseudotime_ms = estimate.map(|estimate| estimate.milliseconds_at(now));
         let mut needs_time_query = false;
-        let acknowledgement = match receiver.handle_at(now, pseudotime_ms, message) {
-            Ok(RekeyOutcome::Accepted(accepted)) => {
-                let update = RekeyUpdate {
-                    message_id: accepted.message_id,
-                    gsa: accepted.gsa,
-                    data: accepted.data,
-                    new_rekey_sa: accepted.new_rekey.is_some(),
-                    deletes: accepted.deletes,
-                };
-                // Query the pseudotime after a group reset, because the reset message has no
-                // timestamp. The key servers' clocks might have been paused by a suspend.
-                let reset = update.message_id == RESET_MESSAGE_ID;
-                self.reset_received |= reset;
-                needs_time_query =
-                    pseudotime::exceeds_transit_delay(self.apply_rekey(now, update, entropy))
-                        || reset;
-                accepted.acknowledgement
-            }
-            Ok(RekeyOutcome::Duplicate { acknowledgement }) => {
-                self.record_duplicate_rekey();
-                acknowledgement
-            }
-            Ok(RekeyOutcome::Incomplete) => None,
-            Err(error) => {
-                let rejected = receiver.take_rejected_policy();
-                self.block_rejected_flows(now, rejected.as_ref());
-                needs_time_query = matches!(error, RekeyError::TooOld { .. });
-                self.handle_rejected_rekey(now, &error, entropy);
-                None
-            }
-        };
+        let acknowledgement =
+            match receiver.handle_rekey_with_age_check(now, pseudotime_ms, message) {
+                Ok(RekeyOutcome::Accepted(accepted)) => {
+                    let update = RekeyUpdate {
+                        message_id: accepted.message_id,
+                        gsa: accepted.gsa,
+                        data: accepted.data,
+                        new_rekey_sa: accepted.new_rekey.is_some(),
+                        deletes: accepted.deletes,
+                    };
+                    // Query the pseudotime after a group reset, because the reset message has no
+                    // timestamp. The key servers' clocks might have been paused by a suspend.
+                    let reset = update.message_id == RESET_MESSAGE_ID;
+                    self.reset_received |= reset;
+                    needs_time_query =
+                        pseudotime::exceeds_transit_delay(self.apply_rekey(now, update, entropy))
+                            || reset;
+                    accepted.acknowledgement
+                }
+                Ok(RekeyOutcome::Duplicate { acknowledgement }) => {
+                    self.record_duplicate_rekey();
+                    acknowledgement
+                }
+                Ok(RekeyOutcome::Incomplete) => None,
+                Err(error) => {
+                    let rejected = receiver.take_rejected_policy();
+                    self.block_rejected_flows(now, rejected.as_ref());
+                    needs_time_query = matches!(error, RekeyError::TooOld { .. });
+                    self.handle_rejected_rekey(now, &error, entropy);
+                    None
+                }
+            };
         if needs_time_query {
             self.query_pseudotime(now, local, remote, entropy);
         }
@@ -132,14 +133,14 @@ impl Membership {
 
     /// Handles an in-band rekey received over the IKE SA (RFC 9838 §2.4.2). Its keys and deletions
     /// are applied as for a GSA_REKEY.
-    pub(super) fn handle_inband(
+    pub(super) fn handle_inband_rekey(
         &mut self,
         now: Instant,
         rekey: InbandRekey,
         entropy: &mut dyn Entropy,
     ) {
         let new_rekey_sa = match (&mut self.receiver, &rekey.rekey) {
-            (Some(Receiver::GIkev2(receiver)), _) => receiver.handle_inband(now, &rekey),
+            (Some(RekeyReceiver::GIkev2(receiver)), _) => receiver.handle_inband_rekey(now, &rekey),
             (_, None) => Ok(None),
             (_, Some(_)) => Err(RekeyError::Content(
                 "missing public key for verifying rekey signatures",
@@ -184,18 +185,18 @@ impl Membership {
             self.policy.update(gsa);
             let receipt = now.checked_sub(age).unwrap_or(now);
             replaced_after = self.policy.deactivation_delay.unwrap_or_default();
-            if self.start_list_transition(receipt + self.policy.activation_delay, &rules) {
+            if self.start_access_list_transition(receipt + self.policy.activation_delay, &rules) {
                 // The old access list stays active for the activation delay, so keep its SAs at
                 // least that long.
                 replaced_after = replaced_after.max(self.policy.activation_delay);
             }
-            self.update_rekey_group(gsa);
+            self.update_rekey_multicast_address(gsa);
             let must_send = self.policy.direction(self.settings.direction) == Direction::Both;
             let delays = KeyDelays {
                 activation: self.policy.activation_delay,
                 deactivation: self.policy.deactivation_delay.unwrap_or_default(),
             };
-            for (association, data) in self.policy.associations(gsa) {
+            for (association, data) in self.policy.numbered_sa_policies(gsa) {
                 if must_send && self.keys.sender_ids().is_empty() {
                     // All supported ciphers use counter mode. A sender without a Sender-ID must
                     // therefore skip the SA and re-register (RFC 9838 §2.4.1.4).
@@ -209,7 +210,9 @@ impl Membership {
                     // a key when the server's pseudotime clock runs late.
                     Ok(candidate) if self.keys.is_superseded(&candidate, now) => {}
                     Ok(candidate) if !self.keys.has_spi_conflict(&candidate) => {
-                        let active = candidate.activate_at().saturating_duration_since(receipt);
+                        let active = candidate
+                            .activation_time()
+                            .saturating_duration_since(receipt);
                         first_activation =
                             Some(first_activation.map_or(active, |first| first.min(active)));
                         installed.push(candidate.spi());

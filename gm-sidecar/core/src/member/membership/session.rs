@@ -35,7 +35,7 @@ pub(super) struct Session {
 impl Session {
     /// Returns the G-IKEv2 initiator, or `None` for GDOI. Only G-IKEv2 supports re-registering,
     /// leaving and liveness checks over an existing SA.
-    pub(super) fn ike_sa(&mut self) -> Option<&mut Initiator> {
+    pub(super) fn gikev2_initiator_mut(&mut self) -> Option<&mut Initiator> {
         match &mut self.initiator {
             protocol::Initiator::GIkev2(initiator) => Some(initiator),
             protocol::Initiator::Gdoi(_) => None,
@@ -118,7 +118,9 @@ impl Membership {
                 // Do not fail over, because every key server would send the same policy. The
                 // initiator has already notified this key server.
                 session.registering = false;
-                let rejected = session.ike_sa().and_then(Initiator::take_rejected_policy);
+                let rejected = session
+                    .gikev2_initiator_mut()
+                    .and_then(Initiator::take_rejected_policy);
                 self.block_rejected_flows(now, rejected.as_ref());
                 self.fail_with_unusable_policy(
                     now,
@@ -137,7 +139,7 @@ impl Membership {
                     self.fail_attempt(
                         now,
                         key_server,
-                        failure_kind(&error),
+                        classify_failure(&error),
                         format_error_chain(&error),
                         entropy,
                     );
@@ -156,9 +158,11 @@ impl Membership {
                     self.handle_lost_ike_sa(now, entropy);
                 }
             }
-            Event::Rekeyed(rekey) => self.handle_inband(now, *rekey, entropy),
+            Event::Rekeyed(rekey) => self.handle_inband_rekey(now, *rekey, entropy),
             Event::RekeyUnusable(rule) => {
-                let rejected = session.ike_sa().and_then(Initiator::take_rejected_policy);
+                let rejected = session
+                    .gikev2_initiator_mut()
+                    .and_then(Initiator::take_rejected_policy);
                 self.block_rejected_flows(now, rejected.as_ref());
                 self.handle_rejected_rekey(now, &RekeyError::Content(rule), entropy);
             }
@@ -207,7 +211,7 @@ impl Membership {
         if kind == FailureKind::NotAuthorized {
             self.mark_excluded();
         }
-        self.servers.restart();
+        self.servers.reset();
         self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 
@@ -219,13 +223,13 @@ impl Membership {
     fn handle_lost_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.registered.is_some() && self.receiver.is_none() {
             let timing = &self.settings.timing;
-            let delay = timing.retry_initial + jitter::up_to(timing.jitter, entropy);
+            let delay = timing.retry_initial + jitter::random_delay(timing.jitter, entropy);
             self.request_registration(now, RegistrationReason::NoRekeySa, delay);
         }
     }
 }
 
-fn failure_kind(error: &InitiatorError) -> FailureKind {
+fn classify_failure(error: &InitiatorError) -> FailureKind {
     match error {
         InitiatorError::NoResponse { .. } => FailureKind::KeyServerUnreachable,
         InitiatorError::NoProposalChosen => FailureKind::NoCommonAlgorithms,

@@ -11,7 +11,7 @@ use gikev2::Entropy;
 use gikev2::exchange::datagram::strip_non_esp_marker;
 
 use super::Membership;
-use super::protocol::Receiver;
+use super::protocol::RekeyReceiver;
 use crate::member::pseudotime::TIME_QUERY_TIMEOUT;
 
 /// Number of retries for an unanswered pseudotime query. Each retry uses a new nonce.
@@ -54,7 +54,7 @@ impl Membership {
         let Some(registered) = &self.registered else {
             return;
         };
-        let (local, remote) = registered.path_to(registered.key_server);
+        let (local, remote) = registered.endpoints_for(registered.key_server);
         self.query_pseudotime(now, local, remote, entropy);
     }
 
@@ -81,7 +81,7 @@ impl Membership {
         let nonce = u64::from_be_bytes(nonce);
         let estimate = self.pseudotime.get();
         let estimate_ms = estimate.map_or(0, |estimate| estimate.milliseconds_at(now));
-        let Some(Receiver::GIkev2(receiver)) = &self.receiver else {
+        let Some(RekeyReceiver::GIkev2(receiver)) = &self.receiver else {
             return;
         };
         let Some(message) = receiver.build_pseudotime_query(nonce, estimate_ms) else {
@@ -105,7 +105,8 @@ impl Membership {
         remote: SocketAddr,
         datagram: &[u8],
     ) {
-        let (Some(query), Some(Receiver::GIkev2(receiver))) = (&self.time_query, &self.receiver)
+        let (Some(query), Some(RekeyReceiver::GIkev2(receiver))) =
+            (&self.time_query, &self.receiver)
         else {
             return;
         };
@@ -120,7 +121,7 @@ impl Membership {
         // schedule, because members that missed the reset still follow it.
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.apply_correction(correction, now);
-            self.list.apply_correction(correction, now);
+            self.list.apply_clock_correction(correction, now);
             self.refresh_keys_and_rules(now);
         }
     }

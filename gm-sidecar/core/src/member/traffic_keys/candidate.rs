@@ -8,7 +8,7 @@ use gikev2::wire::{
 };
 use gikev2::{Entropy, Secret};
 
-use super::{SenderIdGrant, TrafficKey, Volume};
+use super::{AssignedSenderIds, TrafficKey, VolumeLifetime};
 use crate::data_plane::AntiReplay;
 use crate::esp::{Algorithm, Encapsulation, SequenceNumbering, Spi};
 use crate::ip::Family;
@@ -18,15 +18,15 @@ use crate::member::jitter;
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Upper bound for the margin between a key's soft and hard expiry.
-const MAX_SOFT_MARGIN: Duration = Duration::from_secs(90);
+const MAX_SOFT_EXPIRY_MARGIN: Duration = Duration::from_secs(90);
 
 /// Minimum margin between soft and hard expiry. With a smaller margin, no re-registration is
 /// scheduled.
-const MIN_SOFT_MARGIN: Duration = Duration::from_millis(200);
+const MIN_SOFT_EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 
 /// Minimum soft volume limit: 80% of the hard limit, in per mille. Each key adds random jitter of
 /// up to `SOFT_VOLUME_JITTER_PERMILLE`.
-const SOFT_VOLUME_PERMILLE: u64 = 800;
+const MIN_SOFT_VOLUME_LIMIT_PERMILLE: u64 = 800;
 const SOFT_VOLUME_JITTER_PERMILLE: u64 = 100;
 
 /// Size of a kilobyte in the IKE lifetime attribute.
@@ -77,7 +77,7 @@ impl CandidateKey {
         entropy: &mut dyn Entropy,
     ) -> Result<Self, UnusablePolicy> {
         let spi = Spi(policy.spi.0);
-        let algorithm = algorithm(policy, spi)?;
+        let algorithm = parse_algorithm(policy, spi)?;
         let secret = secret
             .filter(|secret| secret.len() == algorithm.keying_material_length())
             .ok_or(UnusablePolicy::Key { spi })?;
@@ -101,7 +101,7 @@ impl CandidateKey {
             association,
             family: Family::from_address(policy.source.addresses.start()),
             algorithm,
-            secret: secret.duplicate(),
+            secret: secret.clone_secret(),
             anti_replay: match window {
                 Some(window) => AntiReplay::with_time_window(Duration::from_millis(window.into())),
                 // Disable the replay window, because other implementations are allowed to send IVs
@@ -111,7 +111,7 @@ impl CandidateKey {
                 {
                     AntiReplay::NONE
                 }
-                None => AntiReplay::COUNTER,
+                None => AntiReplay::COUNTER_BASED,
             },
             numbering,
             // ESP-in-UDP requires getvpn's private attribute, so default to raw ESP
@@ -121,20 +121,20 @@ impl CandidateKey {
                 Some(WireEncapsulation::Raw) | None => Encapsulation::Raw,
             },
             replaceable: policy.association.is_some(),
-            senders: SenderIdGrant::default(),
-            volume: Volume {
+            senders: AssignedSenderIds::default(),
+            volume: VolumeLifetime {
                 limit: policy
                     .lifetime_kilobytes
                     .map(|kilobytes| kilobytes.saturating_mul(BYTES_PER_KILOBYTE)),
-                soft_permille: soft_volume(entropy),
-                ..Volume::default()
+                soft_permille: random_soft_limit_permille(entropy),
+                ..VolumeLifetime::default()
             },
             received: receipt,
             activate_at: receipt + delay,
             early_activation: None,
             starts_epoch: false,
             expires,
-            soft_expiry: soft_limit(receipt, expires, delays.deactivation, entropy),
+            soft_expiry: compute_soft_expiry(receipt, expires, delays.deactivation, entropy),
             deleted: None,
             retired: None,
             stop_sending_at: expires,
@@ -146,17 +146,17 @@ impl CandidateKey {
         self.0.spi
     }
 
-    pub(in crate::member) fn activate_at(&self) -> Instant {
+    pub(in crate::member) fn activation_time(&self) -> Instant {
         self.0.activate_at
     }
 }
 
 /// Returns a random soft volume limit in per mille, between 80% and 90% of the hard limit. The
 /// randomness keeps members with similar traffic from requesting a rekey at the same time.
-fn soft_volume(entropy: &mut dyn Entropy) -> u64 {
+fn random_soft_limit_permille(entropy: &mut dyn Entropy) -> u64 {
     let mut random = [0; 1];
     entropy.fill(&mut random);
-    SOFT_VOLUME_PERMILLE + u64::from(random[0]) * SOFT_VOLUME_JITTER_PERMILLE / 256
+    MIN_SOFT_VOLUME_LIMIT_PERMILLE + u64::from(random[0]) * SOFT_VOLUME_JITTER_PERMILLE / 256
 }
 
 /// Computes the soft expiry of a key that is valid from `start` to `expires`. The member
@@ -165,18 +165,19 @@ fn soft_volume(entropy: &mut dyn Entropy) -> u64 {
 /// The margin before expiry is a tenth of the lifetime, capped at [`MAX_SOFT_EXPIRY_MARGIN`].
 /// Jitter spreads out the members. The group switches keys at `expires - handover`, so the result
 /// is earlier than that if possible.
-pub(in crate::member) fn soft_limit(
+pub(in crate::member) fn compute_soft_expiry(
     start: Instant,
     expires: Instant,
     handover: Duration,
     entropy: &mut dyn Entropy,
 ) -> Option<Instant> {
-    let margin = (expires.saturating_duration_since(start) / 10).min(MAX_SOFT_MARGIN);
-    if margin < MIN_SOFT_MARGIN {
+    let margin = (expires.saturating_duration_since(start) / 10).min(MAX_SOFT_EXPIRY_MARGIN);
+    if margin < MIN_SOFT_EXPIRY_MARGIN {
         return None;
     }
-    let usual = expires.checked_sub(margin - jitter::up_to(margin / 2, entropy))?;
-    let early = expires.checked_sub(handover + margin / 4 + jitter::up_to(margin / 4, entropy));
+    let usual = expires.checked_sub(margin - jitter::random_delay(margin / 2, entropy))?;
+    let early =
+        expires.checked_sub(handover + margin / 4 + jitter::random_delay(margin / 4, entropy));
     Some(
         early
             .filter(|early| *early > start)
@@ -184,7 +185,7 @@ pub(in crate::member) fn soft_limit(
     )
 }
 
-fn algorithm(policy: &DataSaPolicy, spi: Spi) -> Result<Algorithm, UnusablePolicy> {
+fn parse_algorithm(policy: &DataSaPolicy, spi: Spi) -> Result<Algorithm, UnusablePolicy> {
     let transform = policy.transform(TransformType::ENCRYPTION);
     let id = transform.map_or(0, |transform| transform.id);
     let bits = transform.and_then(|transform| transform.key_length());

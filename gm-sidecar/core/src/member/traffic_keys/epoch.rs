@@ -36,13 +36,15 @@ impl TrafficKeys {
             if key.activate_at != activation {
                 continue;
             }
-            let is_earlier =
-                |old: &&TrafficKey| old.lineage() == key.lineage() && old.activate_at < activation;
+            let is_earlier = |old: &&TrafficKey| {
+                old.association_and_family() == key.association_and_family()
+                    && old.activate_at < activation
+            };
             let ends = self
                 .keys
                 .iter()
                 .filter(is_earlier)
-                .map(|old| old.last_use(deactivation_delay));
+                .map(|old| old.send_deadline(deactivation_delay));
             let end = ends.fold(now, Instant::max);
             self.keys[index].early_activation = (end < activation).then_some(end);
             self.keys[index].starts_epoch = true;
@@ -54,18 +56,22 @@ impl TrafficKeys {
     ///
     /// Otherwise the older key would appear to replace the newer keys. The member would then delete
     /// the newer keys before the group uses them.
-    pub(in crate::member) fn restage(&mut self, candidates: &[CandidateKey], now: Instant) {
-        for earlier in candidates.iter().filter(|it| it.activate_at() <= now) {
+    pub(in crate::member) fn postpone_newer_keys(
+        &mut self,
+        candidates: &[CandidateKey],
+        now: Instant,
+    ) {
+        for earlier in candidates.iter().filter(|it| it.activation_time() <= now) {
             if self.contains(earlier.spi()) {
                 continue;
             }
             for later in candidates
                 .iter()
-                .filter(|it| it.0.lineage() == earlier.0.lineage())
+                .filter(|it| it.0.association_and_family() == earlier.0.association_and_family())
             {
                 let known = self.keys.iter_mut().find(|key| key.spi == later.spi());
-                if let Some(known) = known.filter(|_| later.activate_at() > now) {
-                    known.activate_at = later.activate_at();
+                if let Some(known) = known.filter(|_| later.activation_time() > now) {
+                    known.activate_at = later.activation_time();
                 }
             }
         }
@@ -80,7 +86,7 @@ impl TrafficKeys {
                 continue;
             }
             let overtakes = |new: &&TrafficKey| {
-                new.lineage() == old.lineage()
+                new.association_and_family() == old.association_and_family()
                     && new.deleted.is_none()
                     && new.received > old.received
                     && new.activate_at < old.activate_at
@@ -102,7 +108,7 @@ impl TrafficKeys {
 impl TrafficKey {
     /// Returns the deadline for sending with this key. The deadline is no later than
     /// `delete_at - deactivation_delay`, so that receivers still accept the last packets.
-    fn last_use(&self, deactivation_delay: Option<Duration>) -> Instant {
+    fn send_deadline(&self, deactivation_delay: Option<Duration>) -> Instant {
         let margin = deactivation_delay.and_then(|delay| self.delete_at.checked_sub(delay));
         margin.map_or(self.stop_sending_at, |at| at.min(self.stop_sending_at))
     }

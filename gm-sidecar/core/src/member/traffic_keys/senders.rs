@@ -1,6 +1,6 @@
 //! Tracks which Sender-IDs this member may use with each key.
 
-use super::{CandidateKey, SenderIdGrant, TrafficKeys};
+use super::{AssignedSenderIds, CandidateKey, TrafficKeys};
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 impl TrafficKeys {
@@ -9,9 +9,9 @@ impl TrafficKeys {
     ///
     /// The remaining keys keep their old Sender-IDs, even if the key server has reassigned those
     /// IDs.
-    pub(in crate::member) fn apply_grant(
+    pub(in crate::member) fn assign_sender_ids(
         &mut self,
-        senders: SenderIdGrant,
+        senders: AssignedSenderIds,
         candidates: &[CandidateKey],
     ) {
         for key in &mut self.keys {
@@ -32,7 +32,7 @@ impl TrafficKeys {
 
     /// Returns whether the SA uses the Sender-IDs from the latest registration and has per-sender
     /// sequence numbers.
-    pub(in crate::member) fn seals_with_last_grant(&self, spi: Spi) -> bool {
+    pub(in crate::member) fn uses_latest_sender_ids(&self, spi: Spi) -> bool {
         self.keys.iter().any(|key| {
             key.spi == spi
                 && key.senders == self.senders

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{MAX_PACKETS, REKEY_PROPAGATION_TIME, SealedTotals, TrafficKeys, Volume};
+use super::{MAX_PACKETS_PER_SA, REKEY_PROPAGATION_TIME, SaUsage, TrafficKeys, VolumeLifetime};
 use crate::esp::Spi;
 
 impl TrafficKeys {
@@ -11,13 +11,13 @@ impl TrafficKeys {
     ///
     /// An SA is nearly exhausted when it reaches its soft limit. The same applies if, at the
     /// current rate, it would reach its hard limit before a new key could activate.
-    pub(in crate::member) fn observe_sealed(
+    pub(in crate::member) fn record_usage(
         &mut self,
         spi: Spi,
-        sealed: SealedTotals,
+        sealed: SaUsage,
         now: Instant,
         activation_delay: Duration,
-    ) -> Option<Volume> {
+    ) -> Option<VolumeLifetime> {
         let key = self.keys.iter_mut().find(|key| key.spi == spi)?;
         let volume = &mut key.volume;
         let before = volume.last_sample.replace((now, sealed.bytes));
@@ -34,7 +34,7 @@ impl TrafficKeys {
             let lead_time = (activation_delay + REKEY_PROPAGATION_TIME).as_millis();
             u128::from(limit.saturating_sub(sealed.bytes)) * elapsed <= rate * lead_time
         };
-        volume.nearly_exhausted = sealed.packets >= soft(MAX_PACKETS)
+        volume.nearly_exhausted = sealed.packets >= soft(MAX_PACKETS_PER_SA)
             || volume
                 .limit
                 .is_some_and(|limit| sealed.bytes >= soft(limit) || will_exhaust(limit));
@@ -71,11 +71,15 @@ impl TrafficKeys {
         let Some(used) = self.keys.iter().find(|key| key.spi == spi) else {
             return false;
         };
-        let (lineage, since) = (used.lineage(), used.activate_at);
+        let (lineage, since) = (used.association_and_family(), used.activate_at);
         let next = self
             .keys
             .iter_mut()
-            .filter(|key| key.lineage() == lineage && key.spi != spi && key.activate_at >= since)
+            .filter(|key| {
+                key.association_and_family() == lineage
+                    && key.spi != spi
+                    && key.activate_at >= since
+            })
             .filter(|key| key.will_be_used() && !key.volume.nearly_exhausted)
             .min_by_key(|key| key.activate_at);
         match next {

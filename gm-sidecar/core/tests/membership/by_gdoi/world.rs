@@ -11,7 +11,7 @@ use gdoi::wire::{Delete, ExchangeType, GroupPolicy, Header, KeyDownload, NotifyT
 use gikev2::exchange::authentication::Credentials;
 use gikev2::wire::{Identification, RekeySpi};
 use gikev2::{Secret, Transmit};
-use gm_core::member::traffic_plan::Treatment;
+use gm_core::member::traffic_plan::FlowAction;
 use gm_core::member::{
     GdoiIdentities, GroupMember, GroupReport, GroupSettings, MemberEventKind, Protocol,
 };
@@ -73,7 +73,7 @@ impl World {
         let now = Instant::now();
         let settings = GroupSettings {
             protocol: Protocol::Gdoi(GdoiIdentities {
-                group: Identification::group(7),
+                group: Identification::from_group_id(7),
                 member: None,
                 key_servers: Vec::new(),
             }),
@@ -119,7 +119,7 @@ impl World {
         let entries = self.member.traffic_plan().entries;
         let mut entries = entries.iter();
         let first = entries.find(|it| it.selector.destination.contains(destination.into()));
-        first.is_some_and(|it| matches!(it.treatment, Treatment::Protect { outbound: true, .. }))
+        first.is_some_and(|it| matches!(it.treatment, FlowAction::Protect { outbound: true, .. }))
     }
 
     /// Builds the next GROUPKEY-PUSH, protected by `kek`.
@@ -202,7 +202,7 @@ impl World {
                     server.reject(handle, self.rejection, entropy)
                 }
                 Event::Registration { handle, .. } => {
-                    server.offer(handle, self.policy.clone(), entropy)
+                    server.send_policy(handle, self.policy.clone(), entropy)
                 }
                 Event::Accepted { handle, .. } => {
                     self.granted += 1;
@@ -213,7 +213,7 @@ impl World {
                     });
                     arriving.extend(self.racing_push.take());
                     let last = self.sequence - u32::from(!arriving.is_empty());
-                    server.deliver(handle, &keys, last)
+                    server.send_keys(handle, &keys, last)
                 }
                 _ => Ok(()),
             };

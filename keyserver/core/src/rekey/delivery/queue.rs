@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Divisor for the fast retransmission delay: `delay = acknowledgement timeout / divisor`.
-const FAST_RETRANSMIT_DIVISOR: u32 = 8;
+const FAST_RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
 /// Longest queue that is scanned for members that have left the group.
 ///
 /// The scan keeps departed members from delaying the end of a rekey delivery. In a longer queue, a
 /// departed member is removed only when its next transmission is due.
-const MAX_DEPARTURE_SCAN_LEN: usize = 64;
+const MAX_QUEUE_LEN_TO_SCAN: usize = 64;
 
 /// Retransmission state for one member.
 #[derive(Clone, Copy, Debug, Default)]
@@ -92,9 +92,9 @@ impl RecipientQueue {
 
     /// Returns the queued registration IDs, so that the caller can remove members that have left.
     /// Returns nothing if the queue is longer than `MAX_QUEUE_LEN_TO_SCAN`.
-    pub(super) fn ids_to_scan(&self) -> impl Iterator<Item = u64> + '_ {
-        let limit = if self.progress.len() <= MAX_DEPARTURE_SCAN_LEN {
-            MAX_DEPARTURE_SCAN_LEN
+    pub(super) fn pending_ids_if_queue_is_short(&self) -> impl Iterator<Item = u64> + '_ {
+        let limit = if self.progress.len() <= MAX_QUEUE_LEN_TO_SCAN {
+            MAX_QUEUE_LEN_TO_SCAN
         } else {
             0
         };
@@ -109,9 +109,9 @@ impl RecipientQueue {
 
     /// Returns the time of the next transmission. If that time has passed, returns `next_batch_at`
     /// instead.
-    pub(super) fn next_due(&self, now: Instant, overdue: Instant) -> Option<Instant> {
+    pub(super) fn next_due(&self, now: Instant, next_batch_at: Instant) -> Option<Instant> {
         let (due, _) = self.queue.first()?;
-        Some(due.filter(|due| *due > now).unwrap_or(overdue))
+        Some(due.filter(|due| *due > now).unwrap_or(next_batch_at))
     }
 
     /// Decides whether to send the rekey to a member or to give up. Get the registration ID from
@@ -158,7 +158,7 @@ impl RetransmitState {
         acknowledges: bool,
         timeout: Duration,
     ) {
-        let fast_retransmit_delay = timeout / FAST_RETRANSMIT_DIVISOR;
+        let fast_retransmit_delay = timeout / FAST_RETRANSMIT_DELAY_DIVISOR;
         self.fast_retransmitted = fast_retransmit;
         self.ack_overdue |= fast_retransmit;
         self.attempts += u32::from(!fast_retransmit);

@@ -8,10 +8,10 @@ use crate::log_time::LogTime;
 use crate::secret::SecretBytes;
 use crate::state::State;
 use crate::state::command::{
-    Action, Command, CommandKey, NewRekeySa, Register, Rekey, RekeyDatagrams, RekeyPrecondition,
-    RekeyReason,
+    Action, Command, CommandKey, NewRekeySa, RegisterParams, Rekey, RekeyDatagrams,
+    RekeyPrecondition, RekeyReason,
 };
-use crate::state::key_tree::JOIN_ENTROPY_LEN;
+use crate::state::key_tree::REGISTRATION_ENTROPY_LEN;
 use crate::state::spi::RekeySaSpi;
 
 const GROUP_ID: u32 = 7;
@@ -43,7 +43,7 @@ impl Fixture {
         for number in 1..=count {
             let [high, low] = number.to_be_bytes();
             let address = SocketAddr::from(([10, high, low, 2], 848));
-            fixture.apply(Action::Register(Box::new(Register {
+            fixture.apply(Action::Register(Box::new(RegisterParams {
                 group_id: GROUP_ID,
                 identity: MemberIdentity::new(&Identification::fqdn(&format!("m-{number}")), None),
                 other_names: Vec::new(),
@@ -54,7 +54,7 @@ impl Fixture {
                 acknowledgement_key: SecretBytes::new(vec![low; 32]),
                 fragmentation: true,
                 used_traffic_keys: Vec::new(),
-                tree_entropy: SecretBytes::new(vec![low; JOIN_ENTROPY_LEN]),
+                tree_entropy: SecretBytes::new(vec![low; REGISTRATION_ENTROPY_LEN]),
                 key_server: String::new(),
             })));
         }
@@ -115,7 +115,7 @@ impl Fixture {
     fn begin(&self, delivery: &mut RekeyDelivery, now: Instant) {
         self.group()
             .sent
-            .undelivered()
+            .undelivered_rekeys()
             .for_each(|sent| delivery.begin(now, sent, self.group()));
     }
 

@@ -15,7 +15,7 @@ use crate::group_policy;
 use crate::state::command::{Rekey, RekeyReason};
 use crate::state::group::Group;
 use crate::state::membership::Member;
-use crate::state::traffic_key::Associations;
+use crate::state::traffic_key::GroupSaTable;
 
 /// Builds the GROUPKEY-PUSH datagram for `rekey`. `associations` are the group's SAs after the
 /// rekey. With `force_reregistration`, all GDOI members must re-register.
@@ -24,7 +24,7 @@ use crate::state::traffic_key::Associations;
 pub(super) fn build(
     planner: &RekeyPlanner<'_>,
     group: &Group,
-    associations: &Associations,
+    associations: &GroupSaTable,
     rekey: &Rekey,
     sequence: u32,
     force_reregistration: bool,
@@ -41,7 +41,7 @@ pub(super) fn build(
     let Some(kek) = gdoi_policy::kek(current_sa) else {
         return Ok(None);
     };
-    let signer = gdoi_policy::signer(signing_key, gdoi).ok_or(PlanError::SigningKey)?;
+    let signer = gdoi_policy::load_rekey_signer(signing_key, gdoi).ok_or(PlanError::SigningKey)?;
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
     let force_reregistration = force_reregistration
         || policy.registration.gdoi.is_none()
@@ -75,7 +75,7 @@ pub(super) fn build(
 /// Returns whether the rekey excludes a member that might know the GDOI KEK. A member that is not
 /// currently registered might know the KEK from an earlier GDOI registration.
 fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
-    let mut excluded = rekey.excluded();
+    let mut excluded = rekey.excluded_members();
     let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
     excluded.any(|it| it.remote.port() == 0 || may_know_kek(it.registration_id))
 }
@@ -83,7 +83,7 @@ fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
 fn build_payloads(
     planner: &RekeyPlanner<'_>,
     group: &Group,
-    associations: &Associations,
+    associations: &GroupSaTable,
     rekey: &Rekey,
 ) -> Result<Option<GdoiPayloads>, PlanError> {
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);

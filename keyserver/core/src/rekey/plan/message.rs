@@ -2,7 +2,7 @@
 
 use gikev2::Secret;
 use gikev2::rekey::key_tree::KeyTreeError;
-use gikev2::rekey::sender::{self, KeyUpdate, NewRekeyKey, RekeyMessage};
+use gikev2::rekey::sender::{self, KeyUpdate, NewRekeySaKey, RekeyMessage};
 use gikev2::wire::{Delete, ProtocolId, Spi, WrappedKey};
 
 use super::RekeyPlanner;
@@ -12,7 +12,7 @@ use crate::keying_material;
 use crate::rekey::signing;
 use crate::state::command::{NewRekeySa, Rekey, RekeyReason};
 use crate::state::group::Group;
-use crate::state::traffic_key::Associations;
+use crate::state::traffic_key::GroupSaTable;
 
 /// Maximum number of SPIs in one Delete payload.
 const MAX_SPIS_PER_DELETE: usize = 256;
@@ -34,7 +34,7 @@ enum Exclusion {
 pub(super) fn build(
     planner: &RekeyPlanner<'_>,
     group: &Group,
-    associations: &Associations,
+    associations: &GroupSaTable,
     rekey: &Rekey,
     message_id: u32,
 ) -> Result<Vec<Vec<u8>>, PlanError> {
@@ -52,15 +52,18 @@ pub(super) fn build(
             && (!incremental || rekey.adds_traffic_key(entry.key.spi))
     });
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
-    let rekey_sa_policy =
-        |sa: &NewRekeySa| group_policy::rekey_policy(&sa.to_rekey_sa(time), policy, time, None);
-    let data = entries.iter().map(|it| group_policy::data_policy(it, time));
+    let rekey_sa_policy = |sa: &NewRekeySa| {
+        group_policy::build_rekey_sa_policy(&sa.to_rekey_sa(time), policy, time, None)
+    };
+    let data = entries
+        .iter()
+        .map(|it| group_policy::build_data_sa_policy(it, time));
     let policies = announced
         .map(rekey_sa_policy)
         .into_iter()
         .chain(data)
         .collect();
-    let group_wide = group_policy::group_wide_policy(&GroupWideParams {
+    let group_wide = group_policy::build_group_wide_policy(&GroupWideParams {
         policy,
         revision: group
             .policy_revision
@@ -77,15 +80,15 @@ pub(super) fn build(
             .announced_signing_key()
             .filter(|_| !rekey.adopts_signing_key),
     });
-    let gsa = group_policy::gsa_payload(policies, group_wide);
+    let gsa = group_policy::build_gsa_payload(policies, group_wide);
 
     let excludes_all = begins_epoch || matches!(exclusion, Exclusion::AllMembers);
     let deletes = match rekey.reason {
         // Make all members re-register, but do not delete the data SAs. Members use the old traffic
         // keys until the new ones activate.
-        RekeyReason::Epoch => vec![Delete::exclusion()],
-        _ if excludes_all => vec![Delete::all_data_sas(), Delete::exclusion()],
-        _ => delete_payloads(rekey),
+        RekeyReason::Epoch => vec![Delete::exclude_from_group()],
+        _ if excludes_all => vec![Delete::all_data_sas(), Delete::exclude_from_group()],
+        _ => build_delete_payloads(rekey),
     };
     let secrets: Vec<(Spi, Secret)> = entries
         .iter()
@@ -107,9 +110,9 @@ pub(super) fn build(
         let new_key = match exclusion {
             Exclusion::Wrapped { sa_keys, wrap_keys } => {
                 keys.wrap_keys = wrap_keys;
-                NewRekeyKey::Wrapped(sa_keys)
+                NewRekeySaKey::Wrapped(sa_keys)
             }
-            Exclusion::None | Exclusion::AllMembers => NewRekeyKey::Plain(secret),
+            Exclusion::None | Exclusion::AllMembers => NewRekeySaKey::Plain(secret),
         };
         keys.rekey = Some(((*spi).into(), new_key));
     }
@@ -130,7 +133,7 @@ pub(super) fn build(
     let fragment_size =
         Some(planner.fragment_size).filter(|_| group.members.all_support_fragmentation());
     let current_sa_keys = keying_material::rekey_sa_keys(&current_sa.keying_material)?;
-    let signer = signing::signer(signing_key)?;
+    let signer = signing::load_private_key(signing_key)?;
     Ok(sender::build(
         &message,
         &current_sa_keys,
@@ -170,7 +173,7 @@ fn is_incremental(planner: &RekeyPlanner<'_>, reason: RekeyReason) -> bool {
     }
 }
 
-fn delete_payloads(rekey: &Rekey) -> Vec<Delete> {
+fn build_delete_payloads(rekey: &Rekey) -> Vec<Delete> {
     let spis: Vec<Spi> = rekey.retired.iter().map(|(spi, _)| (*spi).into()).collect();
     spis.chunks(MAX_SPIS_PER_DELETE)
         .map(|spis| Delete::Data {
@@ -184,17 +187,18 @@ fn build_exclusion(group: &Group, sa: &NewRekeySa) -> Result<Exclusion, PlanErro
     let Some(update) = &sa.tree else {
         return Ok(Exclusion::None);
     };
-    let mut tree = group.tree.duplicate()?;
+    let mut tree = group.tree.try_clone_tree()?;
     let change = update.to_change();
     tree.apply(&change)?;
-    let keys =
-        match tree.exclusion_keys(&change, &keying_material::gikev2_keys(&sa.keying_material)) {
-            Ok(keys) => keys,
-            Err(KeyTreeError::Malformed) if tree.leaves().next().is_none() => {
-                return Ok(Exclusion::AllMembers);
-            }
-            Err(error) => return Err(error.into()),
-        };
+    let keys = match tree
+        .build_exclusion_keys(&change, &keying_material::gikev2_keys(&sa.keying_material))
+    {
+        Ok(keys) => keys,
+        Err(KeyTreeError::Malformed) if tree.leaves().next().is_none() => {
+            return Ok(Exclusion::AllMembers);
+        }
+        Err(error) => return Err(error.into()),
+    };
     if keys.sa_keys.is_empty() {
         return Ok(Exclusion::AllMembers);
     }

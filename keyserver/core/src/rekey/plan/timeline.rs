@@ -10,7 +10,7 @@ use crate::state::traffic_key::{KeyChain, KeyChainSlot};
 
 /// Divisor for the rekey coalescing window: `window = key lifetime / divisor`. SAs that need a new
 /// key within the window share one rekey.
-const COALESCE_LIFETIME_DIVISOR: u64 = 20;
+const COALESCE_WINDOW_DIVISOR: u64 = 20;
 /// Upper limit of the rekey coalescing window, in milliseconds. An SA can be rekeyed this much
 /// earlier to share a rekey with other SAs.
 const MAX_COALESCE_WINDOW_MS: u64 = 1_000;
@@ -29,7 +29,7 @@ impl RekeyDraft<'_> {
     /// All key server releases allocate an SPI only when a key is added. This function therefore
     /// adds dummy keys that have already expired.
     pub(super) fn skip_spis(&mut self) {
-        let Some(slot) = self.group.associations.chain_slots().next() else {
+        let Some(slot) = self.group.associations.required_key_chains().next() else {
             return;
         };
         // Add the dummy keys to an IP version that the SA does not use, if there is one. They then
@@ -53,18 +53,18 @@ impl RekeyDraft<'_> {
 
     /// Generates a new sequence of traffic keys for each selected active SA. The first key
     /// activates after `delay_ms`. `is_selected` filters by SA number.
-    pub(super) fn start_chains(
+    pub(super) fn start_key_chains(
         &mut self,
         delay_ms: u64,
         is_selected: impl Fn(u16) -> bool,
     ) -> Result<(), PlanError> {
-        let associations = self.group.associations_after(&self.rekey);
+        let associations = self.group.security_associations_after_rekey(&self.rekey);
         for slot in associations
-            .chain_slots()
+            .required_key_chains()
             .filter(|it| is_selected(it.association.number))
         {
             let expires_at = self.add_key(&slot, self.time.plus_millis(delay_ms))?;
-            self.stage_keys(
+            self.add_future_keys(
                 &slot,
                 expires_at,
                 0,
@@ -76,27 +76,29 @@ impl RekeyDraft<'_> {
 
     /// Generates more traffic keys for the SAs that need them. Includes SAs that will need keys
     /// shortly, so that they share this rekey.
-    pub(super) fn extend_due_chains(&mut self) -> Result<(), PlanError> {
-        for slot in self.group.associations.chain_slots() {
+    pub(super) fn replenish_traffic_keys(&mut self) -> Result<(), PlanError> {
+        for slot in self.group.associations.required_key_chains() {
             let (policy, chain) = (&slot.association.policy, slot.chain);
             let window_ms =
-                MAX_COALESCE_WINDOW_MS.min(policy.lifetime_ms / COALESCE_LIFETIME_DIVISOR);
+                MAX_COALESCE_WINDOW_MS.min(policy.lifetime_ms / COALESCE_WINDOW_DIVISOR);
             let horizon = self.time.plus_millis(window_ms);
-            if schedule::chain_due_time(self.policy, chain) > horizon {
+            if schedule::next_key_due_time(self.policy, chain) > horizon {
                 continue;
             }
             let mut keys = chain.into_iter().flat_map(KeyChain::keys);
             let usable = keys.any(|key| key.retired.is_none() && key.expires_at() > self.time);
             let last = chain.and_then(KeyChain::last).filter(|_| usable);
-            let staged = chain.map_or(0, |chain| chain.staged(horizon).count());
+            let staged = chain.map_or(0, |chain| chain.staged_keys(horizon).count());
             let target_count = usize::from(self.policy.prestaged_keys);
             match last {
-                Some(last) => self.stage_keys(&slot, last.ends, staged, target_count.max(1))?,
+                Some(last) => {
+                    self.add_future_keys(&slot, last.ends, staged, target_count.max(1))?
+                }
                 None => {
                     // Activate the new key immediately, because members have no usable key and are
                     // dropping traffic.
                     let expires_at = self.add_key(&slot, self.time)?;
-                    self.stage_keys(&slot, expires_at, 0, target_count)?;
+                    self.add_future_keys(&slot, expires_at, 0, target_count)?;
                 }
             }
         }
@@ -112,7 +114,7 @@ impl RekeyDraft<'_> {
         is_selected: impl Fn(Option<&KeyChain>) -> bool,
     ) -> Result<(), PlanError> {
         let activation_time = self.time_after(self.policy.activation_delay_ms);
-        for slot in self.group.associations.chain_slots() {
+        for slot in self.group.associations.required_key_chains() {
             let (policy, chain) = (&slot.association.policy, slot.chain);
             if !is_selected(chain) {
                 continue;
@@ -123,7 +125,7 @@ impl RekeyDraft<'_> {
             let mut staged = 0;
             for key in chain
                 .into_iter()
-                .flat_map(|chain| chain.staged(activation_time))
+                .flat_map(|chain| chain.staged_keys(activation_time))
             {
                 let activates = last_expiry.map_or(activation_time, |expires_at| {
                     schedule::successor_activation_time(self.policy, expires_at)
@@ -142,7 +144,7 @@ impl RekeyDraft<'_> {
                 Some(expires_at) => expires_at,
                 None => self.add_key(&slot, activation_time)?,
             };
-            self.stage_keys(
+            self.add_future_keys(
                 &slot,
                 last_expiry,
                 staged,
@@ -154,7 +156,7 @@ impl RekeyDraft<'_> {
 
     /// Generates future traffic keys until the SA has `target_count` of them. `last_expiry` is the
     /// expiry time of the newest existing key.
-    fn stage_keys(
+    fn add_future_keys(
         &mut self,
         slot: &KeyChainSlot<'_>,
         mut last_expiry: LogTime,

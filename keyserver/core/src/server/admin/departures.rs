@@ -13,7 +13,7 @@ use crate::state::membership::Member;
 impl KeyServer {
     /// Removes members as if they had deregistered. Skips registration IDs that no longer exist
     /// because the member left or re-registered.
-    pub(super) fn remove_departed(
+    pub(super) fn remove_departed_members(
         &mut self,
         now: Instant,
         group_id: u32,
@@ -37,7 +37,7 @@ impl KeyServer {
                 policy_unusable: false,
             }));
         let ids = departed.iter().map(|member| member.registration_id);
-        let key = self.propose_removal(now, group_id, ids.collect(), entropy);
-        self.admin_requests.issue_ticket(Some(key))
+        let key = self.propose_member_removal(now, group_id, ids.collect(), entropy);
+        self.admin_requests.add_pending_request(Some(key))
     }
 }

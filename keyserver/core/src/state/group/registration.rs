@@ -3,19 +3,19 @@
 use super::{ApplyContext, Group};
 use crate::identity::MemberIdentity;
 use crate::outcome::{CommandError, Outcome};
-use crate::state::command::Register;
+use crate::state::command::RegisterParams;
 use crate::state::membership::Member;
 
 impl Group {
     pub(in crate::state) fn register(
         &mut self,
-        request: &Register,
+        request: &RegisterParams,
         context: &ApplyContext,
     ) -> Outcome {
         if self.rekey_sa.is_none() {
             return Outcome::Refused(CommandError::NoKeys);
         }
-        let evicted = self.members.evicted();
+        let evicted = self.members.evicted_identities();
         let mut names = std::iter::once(&request.identity).chain(&request.other_names);
         if names.any(|name| evicted.contains(name)) {
             return Outcome::Refused(CommandError::Evicted);
@@ -25,32 +25,30 @@ impl Group {
         // to evict it.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
-            && !request
-                .other_names
-                .iter()
-                .any(MemberIdentity::is_gdoi_marker)
+            && !request.other_names.iter().any(MemberIdentity::is_gdoi_flag)
         {
             return Outcome::Refused(CommandError::Overtaken);
         }
         // Reject a command that is older than the member's current registration. The member may
         // have timed out and registered with another key server while this command was delayed.
-        let existing = self.members.by_identity(&request.identity);
+        let existing = self.members.find_by_identity(&request.identity);
         if existing.is_some_and(|existing| context.proposed_at < existing.registered_at) {
             return Outcome::Refused(CommandError::Overtaken);
         }
         let mut sender_id_counter = self.sender_ids.clone();
         let Some(sender_ids) =
-            sender_id_counter.grant(request.sender_ids, self.policy.sender_id_bits)
+            sender_id_counter.allocate(request.sender_ids, self.policy.sender_id_bits)
         else {
             self.epoch_wanted = true;
             return Outcome::Refused(CommandError::SenderIdsExhausted);
         };
         let previous = existing.map(|m| (m.registration_id, m.leaf, m.epoch));
         let leaf = match previous {
-            Some((_, leaf, epoch)) if epoch == self.epoch => {
-                self.tree.rejoin(leaf, &request.tree_entropy).map(|()| leaf)
-            }
-            _ => self.tree.join(&request.tree_entropy),
+            Some((_, leaf, epoch)) if epoch == self.epoch => self
+                .tree
+                .replace_leaf_key(leaf, &request.tree_entropy)
+                .map(|()| leaf),
+            _ => self.tree.add_member(&request.tree_entropy),
         };
         let Some(leaf) = leaf else {
             self.exclusion_wanted = !self.members.departed_leaves().is_empty();

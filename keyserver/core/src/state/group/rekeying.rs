@@ -7,11 +7,11 @@ use crds::policy::RekeyTransport;
 use super::{ApplyContext, Group};
 use crate::outcome::{CommandError, Outcome};
 use crate::state::command::{NewTrafficKey, Rekey, RekeyDatagrams, RekeyReason};
-use crate::state::key_tree::GroupTree;
+use crate::state::key_tree::GroupKeyTree;
 use crate::state::sender_id::SenderIdAllocator;
 use crate::state::sent_rekeys::SentRekey;
 use crate::state::signing_key::SigningKeyAnnouncement;
-use crate::state::traffic_key::Associations;
+use crate::state::traffic_key::GroupSaTable;
 
 impl Group {
     /// Checks that a rekey is internally consistent and was built from the current state.
@@ -36,7 +36,7 @@ impl Group {
         }
         // Reject the rekey so that it is rebuilt, if a member to exclude has left in the meantime.
         // This rekey would not evict that member.
-        let mut excluded = rekey.excluded();
+        let mut excluded = rekey.excluded_members();
         if excluded.any(|it| self.members.get(it.registration_id).is_none()) {
             return Err(Outcome::Superseded);
         }
@@ -51,7 +51,7 @@ impl Group {
         }
         let is_valid_key = |key: &NewTrafficKey| {
             let added = rekey.new_associations.iter().map(|new| new.number);
-            let mut numbers = added.chain(self.associations.active().map(|it| it.number));
+            let mut numbers = added.chain(self.associations.iter_active().map(|it| it.number));
             let known = numbers.any(|number| number == key.association);
             known && [4, 6].contains(&key.family) && key.activates < key.ends
         };
@@ -59,7 +59,7 @@ impl Group {
             return inconsistent;
         }
         let policy = rekey.policy.as_deref().unwrap_or(&self.policy);
-        let mut highest = self.associations.highest_number();
+        let mut highest = self.associations.highest_sa_number();
         for new in &rekey.new_associations {
             let mut associations = policy.security_associations.iter();
             let known = associations.any(|sa| sa.name == new.name);
@@ -82,7 +82,7 @@ impl Group {
         let recipient_epoch = self.epoch;
         let transport = self.policy.rekey.transport.clone();
         let last_expiry = self.associations.keys().map(|key| key.ends).max();
-        self.associations = self.associations_after(rekey);
+        self.associations = self.security_associations_after_rekey(rekey);
         if let Some(policy) = &rekey.policy {
             if policy.rekey.transport != self.policy.rekey.transport {
                 // Announce the next signing key again from the start. The announcement tracks
@@ -177,7 +177,7 @@ impl Group {
     }
 
     /// Returns the security associations and their keys as they will be after `rekey` is applied.
-    pub(crate) fn associations_after(&self, rekey: &Rekey) -> Associations {
+    pub(crate) fn security_associations_after_rekey(&self, rekey: &Rekey) -> GroupSaTable {
         let policy = rekey.policy.as_deref().unwrap_or(&self.policy);
         let policies = &policy.security_associations;
         let mut after = self.associations.clone();
@@ -216,8 +216,8 @@ impl Group {
         self.epoch_wanted = false;
         self.exclusion_wanted = false;
         self.sender_ids = SenderIdAllocator::default();
-        self.tree = GroupTree::default();
-        self.members.clear_departed();
+        self.tree = GroupKeyTree::default();
+        self.members.clear_departed_leaves();
     }
 
     pub(in crate::state) fn mark_delivered(&mut self, number: u64, unacknowledged: &[u64]) {
@@ -236,7 +236,7 @@ impl Group {
             announcement.record_delivery(&rekey, unacknowledged, &self.members);
         }
         if self.policy.registration.gdoi.is_none()
-            && rekey.message.for_protocol(true).next().is_some()
+            && rekey.message.datagrams_for_protocol(true).next().is_some()
         {
             // Remove the GDOI members. This rekey told them that the group no longer allows GDOI.
             let gdoi_members = self.members.iter().filter(|it| it.uses_gdoi());
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
     use crate::log_time::LogTime;
     use crate::secret::SecretBytes;
-    use crate::state::command::{NewAssociation, NewRekeySa, RekeyPrecondition};
+    use crate::state::command::{NewRekeySa, NewSecurityAssociation, RekeyPrecondition};
     use crate::state::spi::RekeySaSpi;
 
     #[test]
@@ -289,7 +289,7 @@ mod tests {
             assert!(group.associations.insert(number, association.clone()));
         }
         let check = |numbers: &[u16]| {
-            let added = numbers.iter().map(|number| NewAssociation {
+            let added = numbers.iter().map(|number| NewSecurityAssociation {
                 number: *number,
                 name: "all".to_owned(),
             });

@@ -58,7 +58,7 @@ impl World {
         let request = RegistrationRequest {
             identity: name,
             certificate: Some(certificate),
-            group: Identification::group(GROUP_ID),
+            group: Identification::from_group_id(GROUP_ID),
             capabilities: None,
             sender_ids: Some(1),
             proposal: IkeProposal::DEFAULT[0],

@@ -151,9 +151,12 @@ impl World {
             while let Some(bytes) = self.log.get(node.applied) {
                 let command = Command::decode(bytes).expect("a command");
                 let index = u64::try_from(node.applied).expect("the log index fits in u64") + 1;
-                let outcome =
-                    node.server
-                        .handle_committed(self.now, index, &command, &mut self.entropy);
+                let outcome = node.server.apply_committed_command(
+                    self.now,
+                    index,
+                    &command,
+                    &mut self.entropy,
+                );
                 match self.outcomes.get(node.applied) {
                     Some(known) => assert_eq!(
                         known, &outcome,
@@ -181,7 +184,7 @@ impl World {
                 .filter(|it| *it <= min_applied)
             {
                 node.server
-                    .handle_replicated(self.now, index, &mut self.entropy);
+                    .update_replicated_index(self.now, index, &mut self.entropy);
                 progress = true;
             }
         }

@@ -131,7 +131,8 @@ impl Member {
     /// Returns the parameters of the member's registration request.
     pub(crate) fn parameters(&self) -> RegistrationParameters {
         RegistrationParameters {
-            group: (self.group_name.clone()).unwrap_or_else(|| Identification::group(self.group)),
+            group: (self.group_name.clone())
+                .unwrap_or_else(|| Identification::from_group_id(self.group)),
             capabilities: self.capabilities.clone(),
             sender_ids: self.sender.then_some(1),
             supports_rekey_acks: self.acknowledges,
@@ -170,9 +171,9 @@ impl Member {
         if let Some(receiver) = self
             .receiver
             .as_mut()
-            .filter(|receiver| receiver.matches_message(bytes))
+            .filter(|receiver| receiver.matches_message_spi(bytes))
         {
-            let acknowledgement = match receiver.handle(now, bytes) {
+            let acknowledgement = match receiver.handle_rekey(now, bytes) {
                 Ok(RekeyOutcome::Accepted(mut accepted)) => {
                     let acknowledgement = accepted.acknowledgement.take();
                     self.apply_rekey(now, &accepted);

@@ -49,7 +49,7 @@ impl Router {
     pub(crate) fn new(number: u8) -> Self {
         Self {
             address: SocketAddr::from(([10, 99, number, 1], 848)),
-            group: Identification::group(GROUP_ID),
+            group: Identification::from_group_id(GROUP_ID),
             certificate: None,
             transform: None,
             initiator: None,
@@ -106,9 +106,9 @@ impl Router {
         if let Some(receiver) = self
             .receiver
             .as_mut()
-            .filter(|it| it.matches_message(bytes))
+            .filter(|it| it.matches_message_spi(bytes))
         {
-            let acknowledgement = match receiver.handle(now, bytes) {
+            let acknowledgement = match receiver.handle_message(now, bytes) {
                 Ok(PushOutcome::Accepted(mut accepted)) => {
                     let acknowledgement = accepted.acknowledgement.take();
                     self.apply_rekey(now, &accepted);
@@ -160,7 +160,7 @@ impl Router {
             && let Some(event) = initiator.poll_event()
         {
             match event {
-                initiator::Event::Policy(_) => assert!(initiator.accept(now, 1, entropy)),
+                initiator::Event::Policy(_) => assert!(initiator.accept_policy(now, 1, entropy)),
                 initiator::Event::Registered(registration) => {
                     let receiver = Receiver::from_registration(now, &registration);
                     self.receiver = receiver.expect("a usable KEK");

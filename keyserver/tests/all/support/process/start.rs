@@ -17,6 +17,6 @@ impl Processes {
     /// Counts the occurrences of `bytes` in the memory of key server `index`. Requires root.
     pub(crate) fn count_in_memory(&self, index: usize, bytes: &[u8]) -> usize {
         let child = self.children[index].as_ref().expect("it runs");
-        processes::copies_in_memory(child.id(), bytes).expect("process memory is readable")
+        processes::count_copies_in_memory(child.id(), bytes).expect("process memory is readable")
     }
 }

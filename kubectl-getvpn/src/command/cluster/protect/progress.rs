@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use operator_core::conditions::MIGRATED;
-use operator_core::group_member::coverage::TRAFFIC_UNENCRYPTED;
+use operator_core::conditions::CONDITION_MIGRATED;
+use operator_core::group_member::coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::group_member::pods::is_finished_or_terminating;
-use operator_core::protection::DEFAULT_MEMBER;
+use operator_core::protection::DEFAULT_GROUP_MEMBER_NAME;
 use runtime::clock;
 use serde_json::{Value, json};
 
@@ -20,16 +20,16 @@ use crate::command::CommandError;
 use crate::command::rekey_progress::POLL_INTERVAL;
 
 /// Interval between messages that report what is blocking a migration.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(20);
+const PROGRESS_MESSAGE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The result of a readiness check. `Err` describes what is still pending.
-type Progress = Result<(), String>;
+type ReadinessResult = Result<(), String>;
 
 /// Polls `check` until it succeeds, printing each state change. Returns `false` on timeout.
 pub(super) async fn wait_until(
     subject: &str,
     deadline: Instant,
-    mut check: impl AsyncFnMut() -> Result<Progress, ClusterError>,
+    mut check: impl AsyncFnMut() -> Result<ReadinessResult, ClusterError>,
 ) -> Result<bool, CommandError> {
     let mut printed = String::new();
     while let Err(state) = check().await? {
@@ -58,20 +58,20 @@ pub(super) async fn wait_for_migrations(
 ) -> Result<bool, CommandError> {
     let mut pending: BTreeMap<&String, Value> =
         namespaces.iter().map(|it| (it, Value::Null)).collect();
-    let mut next_reminder = clock::now() + REMINDER_INTERVAL;
+    let mut next_reminder = clock::now() + PROGRESS_MESSAGE_INTERVAL;
     while !pending.is_empty() {
         let now = clock::now();
         for (namespace, printed) in std::mem::take(&mut pending) {
-            let status = current_status::<GroupMember>(
+            let status = fetch_current_status::<GroupMember>(
                 &connection.with_namespace(namespace),
-                DEFAULT_MEMBER,
+                DEFAULT_GROUP_MEMBER_NAME,
             )
             .await?;
             let (migration, subject) = (&status["migration"], format!("migration of {namespace}"));
             if status.is_object() && migration.is_null() {
                 continue;
             }
-            let Err(state) = check_condition(&status, MIGRATED) else {
+            let Err(state) = check_condition(&status, CONDITION_MIGRATED) else {
                 try_println!("{subject}: done");
                 continue;
             };
@@ -92,7 +92,7 @@ pub(super) async fn wait_for_migrations(
             pending.insert(namespace, migration["step"].clone());
         }
         if now >= next_reminder {
-            next_reminder = now + REMINDER_INTERVAL;
+            next_reminder = now + PROGRESS_MESSAGE_INTERVAL;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -100,13 +100,15 @@ pub(super) async fn wait_for_migrations(
 }
 
 /// Returns the status of an object, or `null` until the operator has seen its current spec.
-pub(super) async fn current_status<K: NamespacedResource + serde::Serialize>(
+pub(super) async fn fetch_current_status<K: NamespacedResource + serde::Serialize>(
     connection: &Connection,
     name: &str,
 ) -> Result<Value, ClusterError> {
     let object = connection.namespaced_api::<K>().get(name).await;
-    let mut object =
-        json!(object.map_err(ClusterError::api(format!("read {} {name}", K::kind(&()))))?);
+    let mut object = json!(object.map_err(ClusterError::wrap_api_error(format!(
+        "read {} {name}",
+        K::kind(&())
+    )))?);
     let is_current = object["status"]["observedGeneration"] == object["metadata"]["generation"];
     Ok(if is_current {
         object["status"].take()
@@ -115,7 +117,7 @@ pub(super) async fn current_status<K: NamespacedResource + serde::Serialize>(
     })
 }
 
-pub(super) fn check_condition(status: &Value, kind: &str) -> Progress {
+pub(super) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
     let found = conditions
         .find(|it| it["type"] == kind)
@@ -131,10 +133,10 @@ pub(super) fn check_condition(status: &Value, kind: &str) -> Progress {
 pub(super) async fn check_all_registered(
     connection: &Connection,
     placement: MemberPlacement,
-) -> Result<Progress, ClusterError> {
+) -> Result<ReadinessResult, ClusterError> {
     let (pods, status) = (
         list_eligible_pods(connection).await?,
-        current_status::<GroupMember>(connection, DEFAULT_MEMBER).await?,
+        fetch_current_status::<GroupMember>(connection, DEFAULT_GROUP_MEMBER_NAME).await?,
     );
     let (total, registered) = (
         pods.iter()
@@ -145,7 +147,7 @@ pub(super) async fn check_all_registered(
     // Report "not ready" while the traffic is unencrypted. This happens if a pre-existing group has
     // no rule that covers these pods.
     if let Some(found) = array_items(&status["conditions"])
-        .find(|it| it["type"] == TRAFFIC_UNENCRYPTED && it["status"] == "True")
+        .find(|it| it["type"] == CONDITION_TRAFFIC_UNENCRYPTED && it["status"] == "True")
     {
         return Ok(Err(found["message"]
             .as_str()

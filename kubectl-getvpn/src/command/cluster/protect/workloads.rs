@@ -6,7 +6,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::group_member::pods::{
-    has_member_on_node, is_finished, is_finished_or_terminating, workload,
+    is_finished, is_finished_or_terminating, owning_workload, uses_node_agent,
 };
 use operator_core::labels;
 use operator_core::selection::{PodLabels, is_injectable};
@@ -38,7 +38,7 @@ pub(super) async fn list_eligible_pods(connection: &Connection) -> Result<Vec<Po
 }
 
 pub(super) fn is_member(pod: &Pod) -> bool {
-    labels::role(&pod.metadata) == Some(labels::MEMBER)
+    labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER)
 }
 
 pub(super) fn recreate_hint(pod: &Pod) -> String {
@@ -46,7 +46,7 @@ pub(super) fn recreate_hint(pod: &Pod) -> String {
         return format!("; `{}` is terminating", pod.name_any());
     }
     let kinds = ["ReplicaSet", "StatefulSet", "DaemonSet"];
-    if has_member_on_node(pod)
+    if uses_node_agent(pod)
         || pod
             .owner_references()
             .iter()
@@ -70,7 +70,7 @@ pub(super) async fn restart_workloads(
     let outdated = pods
         .iter()
         .filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
-    let workloads: BTreeSet<_> = outdated.filter_map(workload).collect();
+    let workloads: BTreeSet<_> = outdated.filter_map(owning_workload).collect();
     let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
     for (kind, name) in workloads {
         let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT_ANNOTATION: now.to_string() } } } } });

@@ -24,19 +24,19 @@ pub(super) struct AccessControl {
 }
 
 /// Builds the `authentication` field for a group that uses pre-shared keys.
-pub(super) fn psk_authentication(group: &str) -> Node {
-    let secret = Node::named(format!("{group}-psk"));
-    mode_node("PreSharedKey").with_field("preSharedKeySecretRef", secret)
+pub(super) fn build_psk_authentication(group: &str) -> Node {
+    let secret = Node::mapping_with_name(format!("{group}-psk"));
+    mapping_with_mode("PreSharedKey").with_field("preSharedKeySecretRef", secret)
 }
 
 /// Builds an `authorization` field for pre-shared key mode. It accepts members whose source address
 /// is in `nets`.
-pub(super) fn address_authorization(nets: &[IpNet]) -> Node {
+pub(super) fn build_address_authorization(nets: &[IpNet]) -> Node {
     let addresses = Node::string_list(nets.iter().map(ToString::to_string));
-    mode_node("PreSharedKey").with_field("addresses", addresses)
+    mapping_with_mode("PreSharedKey").with_field("addresses", addresses)
 }
 
-fn mode_node(mode: &str) -> Node {
+fn mapping_with_mode(mode: &str) -> Node {
     Node::mapping().with_field("mode", mode)
 }
 
@@ -112,9 +112,9 @@ pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl 
         notes.add(device.source, *line, Severity::Changed, message);
     }
     let authentication = if pre_shared {
-        psk_authentication(&plan.name)
+        build_psk_authentication(&plan.name)
     } else {
-        mode_node("Certificate")
+        mapping_with_mode("Certificate")
     };
     AccessControl {
         authentication,
@@ -136,11 +136,11 @@ fn convert_crypto_identity(
         (false, None) => {
             let unsupported = "the DN attributes of the crypto identity cannot be converted to subject patterns";
             let subjects = Node::string_list(subject_patterns(found).ok_or(unsupported)?);
-            Ok(("DistinguishedName", mode_node("Certificate").with_field("subjects", subjects)))
+            Ok(("DistinguishedName", mapping_with_mode("Certificate").with_field("subjects", subjects)))
         }
         (true, Some(domain)) if domain.len() <= 250 && !domain.is_empty() => {
             let names = Node::string_list([domain.clone(), format!("*.{domain}")]);
-            Ok(("Hostname", mode_node("PreSharedKey").with_field("hostnames", names)))
+            Ok(("Hostname", mapping_with_mode("PreSharedKey").with_field("hostnames", names)))
         }
         _ => Err("cannot convert the crypto identity: certificates need authorization by subject, and pre-shared keys need authorization by name or address".into()),
     }
@@ -159,7 +159,7 @@ fn convert_authorization_acl(
         _ if !pre_shared => {
             Err("cannot convert the access list: members with certificates are authorized by subject, not by address".into())
         }
-        1..=MAX_AUTHORIZATION_ENTRIES => Ok(address_authorization(&nets)),
+        1..=MAX_AUTHORIZATION_ENTRIES => Ok(build_address_authorization(&nets)),
         count => Err(format!(
             "the access list `{name}` expands to {count} prefixes, but only 1 to {MAX_AUTHORIZATION_ENTRIES} are supported"
         )),

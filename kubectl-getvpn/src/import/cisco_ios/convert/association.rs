@@ -7,17 +7,17 @@ use super::name::NameAllocator;
 use super::rule_batches::{self, RuleBudget};
 use super::rules::{self, GroupRule};
 use super::timing;
-use crate::import::cisco_ios::device::{Association, Device, Replay, TransformSet};
+use crate::import::cisco_ios::device::{Device, ReplayProtection, SaIpsecBlock, TransformSet};
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::rule::{self, AclRole};
 use crate::import::yaml::Node;
 
 /// Maximum number of ACL rules to import as written. In longer ACLs, adjacent prefixes are
 /// aggregated.
-const AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMITS;
+const AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMIT_RULES;
 /// Factor that converts the sequence number of an IOS `sa ipsec` block to a SecurityAssociation's
 /// `order` field.
-const ORDER_STEP: u32 = 100;
+const SA_ORDER_MULTIPLIER: u32 = 100;
 /// Maximum value of a SecurityAssociation's `order`.
 const MAX_ORDER: u32 = 10_000;
 
@@ -37,9 +37,9 @@ pub(super) fn build_associations(
         );
         notes.add(device.source, server.line, Severity::Lost, message);
     }
-    let mut budget = RuleBudget::for_group();
+    let mut budget = RuleBudget::for_empty_group();
     for association in &server.associations {
-        let (list, rules) = group_rules(device, association, notes);
+        let (list, rules) = convert_association_acls(device, association, notes);
         let permits = rules.iter().any(|rule| rule.rule.permit);
         let (portions, omitted_lines) = rule_batches::split_into_batches(rules, &mut budget);
         if let (Some(first), true) = (omitted_lines.first(), permits) {
@@ -47,7 +47,7 @@ pub(super) fn build_associations(
                 "{} access list lines of `sa ipsec {}`, from line {first} on, are omitted, and their traffic is not encrypted: a group has at most {} permit rules and {} SAs, and each rule uses two SAs, or four if its source and destination differ; summarise prefixes",
                 omitted_lines.len(),
                 association.number,
-                operator_core::group::MAX_PERMITS,
+                operator_core::group::MAX_PERMIT_RULES,
                 operator_core::group::MAX_SECURITY_ASSOCIATIONS,
             );
             notes.add_summary(device.source, message);
@@ -68,9 +68,9 @@ pub(super) fn build_associations(
             notes.add(device.source, association.line, Severity::Changed, message);
         }
         let transform =
-            Node::mapping().with_field("encryption", encryption(device, association, notes));
+            Node::mapping().with_field("encryption", select_cipher(device, association, notes));
         let (seconds, kilobytes) = timing::association_lifetimes(device, association, notes);
-        let anti_replay = anti_replay(device, association, notes);
+        let anti_replay = convert_anti_replay(device, association, notes);
         for batch in &portions {
             let Some(order) = allocate_order(association.number, &mut orders) else {
                 let message = "no free `order` value remains; this SecurityAssociation is omitted";
@@ -80,13 +80,13 @@ pub(super) fn build_associations(
             let base: String = plan.name.chars().take(45).collect();
             let name = names.allocate(&format!("{base}-sa-{}", association.number), 63);
             let spec = Node::mapping()
-                .with_field("groupRef", Node::named(plan.name.as_str()))
+                .with_field("groupRef", Node::mapping_with_name(plan.name.as_str()))
                 .with_field("order", i64::from(order))
                 .with_field("transform", transform.clone())
                 .with_optional_field("lifetimeSeconds", seconds)
                 .with_optional_field("lifetimeKilobytes", kilobytes)
                 .with_field("antiReplay", anti_replay.clone())
-                .with_field("rules", rules::rule_nodes(&list, batch));
+                .with_field("rules", rules::build_rule_list(&list, batch));
             nodes.push(super::group::build_resource(
                 "SecurityAssociation",
                 &name,
@@ -98,9 +98,9 @@ pub(super) fn build_associations(
 }
 
 /// Returns a rule name prefix and the rules of all ACLs of an `sa ipsec` block.
-fn group_rules(
+fn convert_association_acls(
     device: &Device,
-    association: &Association,
+    association: &SaIpsecBlock,
     notes: &mut Notes,
 ) -> (String, Vec<GroupRule>) {
     let mut expanded = Vec::new();
@@ -109,7 +109,7 @@ fn group_rules(
         match device.access_lists.get(name) {
             Some(list) => {
                 names.push(name.as_str());
-                expanded.extend(rule::expand(device, list, AclRole::Group, notes));
+                expanded.extend(rule::expand_acl(device, list, AclRole::Group, notes));
             }
             None => {
                 let message = format!(
@@ -135,8 +135,8 @@ fn group_rules(
 /// times the `sa ipsec` sequence number.
 fn allocate_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
     let preferred = number
-        .saturating_mul(ORDER_STEP)
-        .clamp(ORDER_STEP, MAX_ORDER);
+        .saturating_mul(SA_ORDER_MULTIPLIER)
+        .clamp(SA_ORDER_MULTIPLIER, MAX_ORDER);
     let order = (preferred..=MAX_ORDER)
         .chain(1..preferred)
         .find(|order| !taken.contains(order))?;
@@ -144,11 +144,11 @@ fn allocate_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
     Some(order)
 }
 
-fn anti_replay(device: &Device, association: &Association, notes: &mut Notes) -> Node {
+fn convert_anti_replay(device: &Device, association: &SaIpsecBlock, notes: &mut Notes) -> Node {
     match replay_mode(device, association) {
-        Replay::Disabled => Node::mapping().with_field("mode", "Disabled"),
-        Replay::Counter => Node::mapping().with_field("mode", "Counter"),
-        Replay::Time(window) => {
+        ReplayProtection::Disabled => Node::mapping().with_field("mode", "Disabled"),
+        ReplayProtection::Counter => Node::mapping().with_field("mode", "Counter"),
+        ReplayProtection::Time(window) => {
             let clamped = window.clamp(100, 100_000);
             if clamped != window {
                 let message = format!(
@@ -167,20 +167,20 @@ fn anti_replay(device: &Device, association: &Association, notes: &mut Notes) ->
 }
 
 /// Returns the effective anti-replay mode of an `sa ipsec` block.
-pub(super) fn replay_mode(device: &Device, association: &Association) -> Replay {
+pub(super) fn replay_mode(device: &Device, association: &SaIpsecBlock) -> ReplayProtection {
     association.replay.unwrap_or(if device.replay_disabled {
-        Replay::Disabled
+        ReplayProtection::Disabled
     } else {
         // Default to counter-based anti-replay, as IOS does.
-        Replay::Counter
+        ReplayProtection::Counter
     })
 }
 
 /// Looks up the transform set of an `sa ipsec` block through its IPsec profile. On failure, returns
 /// the line of the broken reference and the reason.
-fn transform_set<'a>(
+fn find_transform_set<'a>(
     device: &'a Device,
-    association: &Association,
+    association: &SaIpsecBlock,
 ) -> Result<&'a TransformSet, (usize, String)> {
     let Some((line, name)) = &association.profile else {
         let reason = format!("`sa ipsec {}` has no profile", association.number);
@@ -197,13 +197,13 @@ fn transform_set<'a>(
 }
 
 /// Maps the transform set of an `sa ipsec` block to a cipher. The result is always an AEAD cipher.
-pub(super) fn encryption(
+pub(super) fn select_cipher(
     device: &Device,
-    association: &Association,
+    association: &SaIpsecBlock,
     notes: &mut Notes,
 ) -> &'static str {
     const STRONGEST_CIPHER: &str = "AES256GCM";
-    let set = match transform_set(device, association) {
+    let set = match find_transform_set(device, association) {
         Ok(set) => set,
         Err((line, reason)) => {
             let message = format!("{reason}; the cipher defaults to {STRONGEST_CIPHER}");

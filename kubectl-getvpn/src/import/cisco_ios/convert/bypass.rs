@@ -7,7 +7,7 @@ use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::rule::Rule;
 use crate::import::yaml::Node;
 
-pub(super) const MAX_FLOWS: usize = 64;
+pub(super) const MAX_BYPASS_FLOWS: usize = 64;
 
 /// Builds a GroupMember's `bypass` list. The member's own flows (`local`) come first, then the
 /// flows that the group exempts from encryption. Routers use the same order.
@@ -35,7 +35,7 @@ pub(super) fn build_bypass(
         }
         let reason = if other_groups().any(|split| split.may_encrypt(rule)) {
             "the list applies to all of a member's groups, and another group encrypts part of this traffic"
-        } else if flows.len() >= MAX_FLOWS {
+        } else if flows.len() >= MAX_BYPASS_FLOWS {
             "the list is full"
         } else {
             flows.push(rule.clone());
@@ -47,5 +47,5 @@ pub(super) fn build_bypass(
         );
         notes.add(device.source, rule.line, Severity::Lost, message);
     }
-    rules::flow_nodes("deny", &flows)
+    rules::build_flow_list("deny", &flows)
 }

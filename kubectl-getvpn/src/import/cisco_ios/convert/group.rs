@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::timing::{self, Timing};
+use super::timing::{self, TimingSettings};
 use super::{GroupPlan, access, registration};
 use crate::import::cisco_ios::address;
-use crate::import::cisco_ios::device::{Device, Group, GroupIdentity, Server};
+use crate::import::cisco_ios::device::{Device, Group, GroupIdentity, ServerLocalBlock};
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
@@ -17,7 +17,7 @@ pub(super) fn build_resource(kind: &'static str, name: &str, spec: Node) -> Node
     Node::mapping()
         .with_field("apiVersion", format!("{}/{}", crds::GROUP, crds::VERSION))
         .with_field("kind", kind)
-        .with_field("metadata", Node::named(name))
+        .with_field("metadata", Node::mapping_with_name(name))
         .with_field("spec", spec)
 }
 
@@ -58,8 +58,8 @@ pub(super) fn build_group(plan: &GroupPlan<'_>, devices: &[Device], notes: &mut 
     let is_member = |device: &&Device| device.groups.iter().any(joins);
     let members: Vec<&Device> = devices.iter().filter(is_member).collect();
     let redundant = plan.addresses.len() > 1;
-    let spec = base_spec(plan, notes)
-        .with_field("keyServers", key_servers(plan, notes))
+    let spec = build_base_spec(plan, notes)
+        .with_field("keyServers", build_key_servers_field(plan, notes))
         .with_field("authentication", access.authentication)
         .with_optional_field("identity", access.identity)
         .with_optional_field("authorization", access.authorization)
@@ -71,7 +71,7 @@ pub(super) fn build_group(plan: &GroupPlan<'_>, devices: &[Device], notes: &mut 
             "traffic",
             with_traffic_lifetimes(Node::mapping(), &timing).non_empty(),
         )
-        .with_field("rekey", rekey(device, server, &timing, notes));
+        .with_field("rekey", build_rekey_field(device, server, &timing, notes));
     build_resource("GetVpnGroup", &plan.name, spec)
 }
 
@@ -85,7 +85,7 @@ pub(super) fn group_id(identity: GroupIdentity) -> u32 {
 }
 
 /// Builds the first fields of the `spec`: `groupID`, `description` and `direction`.
-pub(super) fn base_spec(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
+pub(super) fn build_base_spec(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
     let (device, group, server) = plan.first_server();
     let original = match plan.identity {
         GroupIdentity::Number(number) => number.to_string(),
@@ -109,12 +109,12 @@ pub(super) fn base_spec(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
 }
 
 /// Adds the configured traffic key lifetimes to a `traffic` node.
-pub(super) fn with_traffic_lifetimes(node: Node, timing: &Timing) -> Node {
+pub(super) fn with_traffic_lifetimes(node: Node, timing: &TimingSettings) -> Node {
     node.with_optional_field("lifetimeSeconds", timing.traffic_seconds)
         .with_optional_field("lifetimeKilobytes", timing.traffic_kilobytes)
 }
 
-fn key_servers(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
+fn build_key_servers_field(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
     let (device, _, first) = plan.first_server();
     let mut priorities = Vec::new();
     for (server_device, _, server) in &plan.servers {
@@ -173,8 +173,13 @@ fn key_servers(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
         .with_optional_field("deadPeerDetection", detection)
 }
 
-pub(super) fn rekey(device: &Device, server: &Server, timing: &Timing, notes: &mut Notes) -> Node {
-    let multicast = multicast(device, server, notes);
+pub(super) fn build_rekey_field(
+    device: &Device,
+    server: &ServerLocalBlock,
+    timing: &TimingSettings,
+    notes: &mut Notes,
+) -> Node {
+    let multicast = build_multicast_field(device, server, notes);
     let retransmit = timing.retransmit.map(|(attempts, period)| {
         Node::mapping()
             .with_field("attempts", attempts)
@@ -191,7 +196,11 @@ pub(super) fn rekey(device: &Device, server: &Server, timing: &Timing, notes: &m
 
 /// Builds the `rekey.multicast` field, or returns `None` for unicast rekeys. IOS uses multicast
 /// unless `rekey transport unicast` is set.
-fn multicast(device: &Device, server: &Server, notes: &mut Notes) -> Option<Node> {
+fn build_multicast_field(
+    device: &Device,
+    server: &ServerLocalBlock,
+    notes: &mut Notes,
+) -> Option<Node> {
     let mut changed = |line, message: &str| {
         notes.add(device.source, line, Severity::Changed, message);
         None

@@ -1,7 +1,7 @@
 //! Converts a member's crypto maps to GroupMembers.
 
 use super::GroupPlan;
-use super::bypass::{MAX_FLOWS, build_bypass};
+use super::bypass::{MAX_BYPASS_FLOWS, build_bypass};
 use super::name::{self, NameAllocator};
 use super::rules;
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
@@ -128,19 +128,19 @@ fn build_member(
             let local_flows = plaintext_rules(device, map.list.as_ref(), false, notes);
             build_bypass(plan, plans, Some(device), local_flows, notes)
         }
-        None => plaintext_flow_nodes(device, map.list.as_ref(), false, notes),
+        None => build_plaintext_flow_list(device, map.list.as_ref(), false, notes),
     };
     let (failure_mode, fail_closed) =
-        failure_settings(device, map, bypass.is_some(), router_plan.is_some(), notes);
-    let spec = Node::mapping().with_field("groupRef", Node::named(group_name));
-    let spec = interface_fields(spec, device, group, map, &interfaces, notes)
+        convert_fail_close(device, map, bypass.is_some(), router_plan.is_some(), notes);
+    let spec = Node::mapping().with_field("groupRef", Node::mapping_with_name(group_name));
+    let spec = add_interface_fields(spec, device, group, map, &interfaces, notes)
         .with_optional_field("bypass", bypass)
         .with_field("failureMode", failure_mode)
         .with_optional_field("failClosed", fail_closed)
         .with_optional_field(
             "keyServerOrder",
             plan.filter(|_| router_plan.is_none())
-                .and_then(|plan| key_server_order(device, group, plan, notes)),
+                .and_then(|plan| build_key_server_order(device, group, plan, notes)),
         )
         .with_optional_field("direction", group.passive.then_some("InboundOnly"));
     Some(super::group::build_resource("GroupMember", &name, spec))
@@ -159,7 +159,7 @@ pub(super) fn registration_interface(
         .or_else(from_crypto_map)
 }
 
-fn interface_fields(
+fn add_interface_fields(
     spec: Node,
     device: &Device,
     group: &Group,
@@ -237,20 +237,20 @@ fn plaintext_rules(
         notes.add(device.source, *line, Severity::Lost, message);
         return Vec::new();
     };
-    let rules = rule::expand(device, list, AclRole::Member, notes);
+    let rules = rule::expand_acl(device, list, AclRole::Member, notes);
     let mut flows = rules::plaintext_flows(rules, fail_close, device.source, notes);
-    if let Some(excess) = flows.get(MAX_FLOWS) {
+    if let Some(excess) = flows.get(MAX_BYPASS_FLOWS) {
         let message = format!(
-            "a list can have at most {MAX_FLOWS} flows; flows from this line on are omitted"
+            "a list can have at most {MAX_BYPASS_FLOWS} flows; flows from this line on are omitted"
         );
         notes.add(device.source, excess.line, Severity::Lost, message);
-        flows.truncate(MAX_FLOWS);
+        flows.truncate(MAX_BYPASS_FLOWS);
     }
     flows
 }
 
 /// Builds the YAML list of the flows that a member's ACL leaves unencrypted.
-fn plaintext_flow_nodes(
+fn build_plaintext_flow_list(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
@@ -263,11 +263,11 @@ fn plaintext_flow_nodes(
     } else {
         name.clone()
     };
-    rules::flow_nodes(&name, &flows)
+    rules::build_flow_list(&name, &flows)
 }
 
 /// Returns the `failureMode` and `failClosed` fields, which apply while the member has no keys.
-fn failure_settings(
+fn convert_fail_close(
     device: &Device,
     map: &CryptoMap,
     has_bypass: bool,
@@ -276,7 +276,7 @@ fn failure_settings(
 ) -> (&'static str, Option<Node>) {
     match device.fail_close.get(&map.name) {
         Some(fail_close) if fail_close.active => {
-            let allow = plaintext_flow_nodes(device, fail_close.list.as_ref(), true, notes);
+            let allow = build_plaintext_flow_list(device, fail_close.list.as_ref(), true, notes);
             if allow.is_none() {
                 let message = "while the member has no keys, only registration traffic is allowed unencrypted; make sure that the host remains reachable";
                 notes.add(device.source, fail_close.line, Severity::Hint, message);
@@ -306,7 +306,7 @@ fn failure_settings(
 
 /// Builds the `keyServerOrder` field from the member's list of key servers. Returns `None` if the
 /// member uses the group's default order.
-fn key_server_order(
+fn build_key_server_order(
     device: &Device,
     group: &Group,
     plan: &GroupPlan<'_>,

@@ -80,7 +80,7 @@ pub(in crate::import::cisco_ios) fn build_migration(
     let mut plans = super::build_plans(devices, notes);
     if plans.is_empty() {
         let message = "the input contains no key server configuration; add one that has `crypto gdoi group` with `identity` and `server local`";
-        notes.add_blocker(0, 0, message);
+        notes.add_fatal_error(0, 0, message);
         return Default::default();
     }
     for plan in &mut plans {
@@ -111,7 +111,7 @@ pub(in crate::import::cisco_ios) fn build_migration(
     }
     let routers = found.iter().map(|found| {
         let (migrate, rollback) =
-            changes::for_router(found, &addresses.key_servers).to_scripts(&found.name);
+            changes::build_router_changes(found, &addresses.key_servers).to_scripts(&found.name);
         Router {
             name: found.name.clone(),
             addresses: found.addresses.clone(),
@@ -135,7 +135,7 @@ fn reject_reused_addresses(
             let message = format!(
                 "{address} is an old key server, which must keep running to allow a rollback; give the new key servers other addresses"
             );
-            notes.add_blocker(device.source, server.line, message);
+            notes.add_fatal_error(device.source, server.line, message);
         }
     }
 }

@@ -23,9 +23,9 @@ pub(super) struct RuleBudget {
 
 impl RuleBudget {
     /// Returns the full budget of an empty group.
-    pub(super) const fn for_group() -> Self {
+    pub(super) const fn for_empty_group() -> Self {
         Self {
-            permits: operator_core::group::MAX_PERMITS,
+            permits: operator_core::group::MAX_PERMIT_RULES,
             associations: operator_core::group::MAX_SECURITY_ASSOCIATIONS,
             // Reserve one policy entry for the rule that exempts multicast rekeys from encryption.
             entries: crds::policy::MAX_ENTRIES - 1,
@@ -36,10 +36,12 @@ impl RuleBudget {
     fn reserve(&mut self, rule: &GroupRule) -> Option<()> {
         let ranges = |ports: &[(u16, u16)]| ports.len().max(1);
         let pairs = ranges(&rule.rule.source_ports) * ranges(&rule.rule.destination_ports);
-        let entries = self.entries.checked_sub(pairs * rule.expanded_count())?;
+        let entries = self.entries.checked_sub(pairs * rule.policy_rule_count())?;
         if rule.rule.permit {
             let permits = self.permits.checked_sub(1)?;
-            let associations = self.associations.checked_sub(2 * rule.expanded_count())?;
+            let associations = self
+                .associations
+                .checked_sub(2 * rule.policy_rule_count())?;
             (self.permits, self.associations) = (permits, associations);
         }
         self.entries = entries;
@@ -64,7 +66,7 @@ pub(super) fn split_into_batches(
     let has_permit = |batch: &[GroupRule]| batch.iter().any(|it| it.rule.permit);
     for rule in rules {
         let reserved = usize::from(!rule.rule.permit && !has_permit(&batch));
-        if size + rule.expanded_count() + reserved > MAX_RULES {
+        if size + rule.policy_rule_count() + reserved > MAX_RULES {
             size = 0;
             batches.push(std::mem::take(&mut batch));
         }
@@ -73,7 +75,7 @@ pub(super) fn split_into_batches(
             omitted_lines.extend(rule.rule.merged_lines);
             continue;
         }
-        size += rule.expanded_count();
+        size += rule.policy_rule_count();
         batch.push(rule);
     }
     batches.push(batch);
@@ -82,7 +84,7 @@ pub(super) fn split_into_batches(
         if has_permit(batch) || batch.is_empty() {
             continue;
         }
-        let filler = any_permit.then(|| filler_permit(&all)).flatten();
+        let filler = any_permit.then(|| build_redundant_permit(&all)).flatten();
         match filler.filter(|rule| budget.reserve(rule).is_some()) {
             Some(rule) => batch.push(rule),
             None => {
@@ -99,7 +101,7 @@ pub(super) fn split_into_batches(
 
 /// Builds a host-to-host permit rule that does not change what is encrypted. The rule is a subset
 /// of an existing permit rule and overlaps no deny rule.
-fn filler_permit(all: &[Rule]) -> Option<GroupRule> {
+fn build_redundant_permit(all: &[Rule]) -> Option<GroupRule> {
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = all.iter().partition(|rule| rule.permit);
     permits.into_iter().find_map(|permit| {
         let text = format!(
@@ -121,7 +123,7 @@ fn filler_permit(all: &[Rule]) -> Option<GroupRule> {
                 ..permit.clone()
             })
             .find(|rule| !denies.iter().any(|deny| deny.overlaps(rule)))
-            .map(GroupRule::unmirrored)
+            .map(GroupRule::new_one_way)
     })
 }
 

@@ -18,14 +18,14 @@ pub(super) struct GroupRule {
 
 impl GroupRule {
     /// Wraps a rule without adding its reverse direction.
-    pub(super) fn unmirrored(rule: Rule) -> Self {
+    pub(super) fn new_one_way(rule: Rule) -> Self {
         let one_way = rule.needs_mirror();
         Self { rule, one_way }
     }
 
     /// Returns the number of policy rules needed: 2 if a separate rule is generated for the reverse
     /// direction, otherwise 1.
-    pub(super) fn expanded_count(&self) -> usize {
+    pub(super) fn policy_rule_count(&self) -> usize {
         1 + usize::from(!self.one_way && self.rule.needs_mirror())
     }
 }
@@ -37,7 +37,7 @@ pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes)
     let mut merged: Vec<GroupRule> = Vec::new();
     for rule in rules {
         if !rule.needs_mirror() {
-            merged.push(GroupRule::unmirrored(rule));
+            merged.push(GroupRule::new_one_way(rule));
             continue;
         }
         if let Some(last) = merged.last_mut()
@@ -54,7 +54,7 @@ pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes)
             );
             notes.add(source, rule.line, Severity::Hint, message);
         }
-        merged.push(GroupRule::unmirrored(rule));
+        merged.push(GroupRule::new_one_way(rule));
     }
     merged
 }
@@ -140,7 +140,7 @@ fn protocol_fields(number: Option<u8>, ipv6: bool) -> (Option<&'static str>, Opt
     }
 }
 
-fn comment(rule: &Rule) -> String {
+fn format_source_line_comment(rule: &Rule) -> String {
     format!("line {}: {}", rule.line, rule.text)
 }
 
@@ -153,23 +153,23 @@ fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut NameAllocator) -
 }
 
 /// Builds the `rules` list of a SecurityAssociation.
-pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Node {
+pub(super) fn build_rule_list(list: &str, rules: &[GroupRule]) -> Node {
     let mut names = NameAllocator::default();
     Node::list(rules.iter().enumerate().map(|(index, it)| {
         let action = if it.rule.permit { "Permit" } else { "Deny" };
-        let node = Node::named(rule_name(list, &it.rule, index, &mut names));
+        let node = Node::mapping_with_name(rule_name(list, &it.rule, index, &mut names));
         with_selector_fields(node.with_field("action", action), &it.rule)
             .with_optional_field("mirror", it.one_way.then_some("Disabled"))
-            .with_comment(comment(&it.rule))
+            .with_comment(format_source_line_comment(&it.rule))
     }))
 }
 
 /// Builds a GroupMember flow list, or returns `None` if `flows` is empty.
-pub(super) fn flow_nodes(list: &str, flows: &[Rule]) -> Option<Node> {
+pub(super) fn build_flow_list(list: &str, flows: &[Rule]) -> Option<Node> {
     let mut names = NameAllocator::default();
     let nodes = flows.iter().enumerate().map(|(index, rule)| {
-        let node = Node::named(rule_name(list, rule, index, &mut names));
-        with_selector_fields(node, rule).with_comment(comment(rule))
+        let node = Node::mapping_with_name(rule_name(list, rule, index, &mut names));
+        with_selector_fields(node, rule).with_comment(format_source_line_comment(rule))
     });
     Node::list(nodes).non_empty()
 }

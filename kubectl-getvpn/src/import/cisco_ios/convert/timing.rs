@@ -1,27 +1,27 @@
 //! Converts key lifetimes, rekey lead time and retransmission settings, adjusting them to be
 //! mutually consistent.
 
-use crate::import::cisco_ios::device::{Association, Device, Lifetimes, Server};
+use crate::import::cisco_ios::device::{Device, Lifetimes, SaIpsecBlock, ServerLocalBlock};
 use crate::import::cisco_ios::note::{Notes, Severity};
 
 /// The allowed range of a setting, as (display name, minimum, maximum).
-type Limits = (&'static str, i64, i64);
+type SettingLimits = (&'static str, i64, i64);
 
-const TEK_LIFETIME_LIMITS: Limits = ("the traffic key lifetime", 120, 86_400);
-const KEK_LIFETIME_LIMITS: Limits = ("the KEK lifetime", 300, 86_400);
-const KILOBYTE_LIFETIME_LIMITS: Limits = ("the kilobyte lifetime", 2_560, 4_294_967_295);
-const RETRANSMIT_INTERVAL_LIMITS: Limits = ("the retransmission interval", 10, 60);
-const RETRANSMIT_ATTEMPT_LIMITS: Limits = ("the retransmission count", 0, 10);
-const MIN_LEAD_SECONDS: i64 = 10;
+const TEK_LIFETIME_LIMITS: SettingLimits = ("the traffic key lifetime", 120, 86_400);
+const KEK_LIFETIME_LIMITS: SettingLimits = ("the KEK lifetime", 300, 86_400);
+const KILOBYTE_LIFETIME_LIMITS: SettingLimits = ("the kilobyte lifetime", 2_560, 4_294_967_295);
+const RETRANSMIT_INTERVAL_LIMITS: SettingLimits = ("the retransmission interval", 10, 60);
+const RETRANSMIT_ATTEMPT_LIMITS: SettingLimits = ("the retransmission count", 0, 10);
+const MIN_REKEY_LEAD_TIME_SECONDS: i64 = 10;
 /// Default of `rekey.leadTimeSeconds`. A new key is sent at least this long before the old key
 /// expires.
-const DEFAULT_LEAD_SECONDS: i64 = 120;
-const DEFAULT_TEK_SECONDS: i64 = 3_600;
-const DEFAULT_KEK_SECONDS: i64 = 86_400;
+const DEFAULT_REKEY_LEAD_TIME_SECONDS: i64 = 120;
+const DEFAULT_TEK_LIFETIME_SECONDS: i64 = 3_600;
+const DEFAULT_KEK_LIFETIME_SECONDS: i64 = 86_400;
 
 /// The converted lifetime and rekey timing settings of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Timing {
+pub(super) struct TimingSettings {
     /// Value of `traffic.lifetimeSeconds`, if configured.
     pub(super) traffic_seconds: Option<i64>,
     /// Value of `traffic.lifetimeKilobytes`, if configured.
@@ -35,27 +35,27 @@ pub(super) struct Timing {
     pub(super) retransmit: Option<(i64, i64)>,
 }
 
-impl Timing {
+impl TimingSettings {
     /// Shortens the rekey lead time if needed, for a group that does not distribute future keys in
     /// advance.
     ///
     /// The sum of lead time, activation delay and deactivation delay must be less than the shortest
     /// traffic key lifetime.
-    pub(super) fn without_prestaged_keys(
+    pub(super) fn adjust_for_no_prestaged_keys(
         mut self,
         device: &Device,
-        server: &Server,
+        server: &ServerLocalBlock,
         notes: &mut Notes,
     ) -> Self {
-        let traffic = self.traffic_seconds.unwrap_or(DEFAULT_TEK_SECONDS);
+        let traffic = self.traffic_seconds.unwrap_or(DEFAULT_TEK_LIFETIME_SECONDS);
         let sa_lifetimes = server.associations.iter();
         let sa_lifetimes = sa_lifetimes
             .filter_map(|association| association_lifetimes(device, association, notes).0);
         let defaults = crds::v1alpha1::Traffic::default();
         let delays = defaults.activation_delay_seconds + defaults.deactivation_delay_seconds;
         let remaining = sa_lifetimes.fold(traffic, i64::min) - i64::from(delays);
-        if self.lead_seconds.unwrap_or(DEFAULT_LEAD_SECONDS) >= remaining {
-            self.lead_seconds = Some((remaining / 2).max(MIN_LEAD_SECONDS));
+        if self.lead_seconds.unwrap_or(DEFAULT_REKEY_LEAD_TIME_SECONDS) >= remaining {
+            self.lead_seconds = Some((remaining / 2).max(MIN_REKEY_LEAD_TIME_SECONDS));
         }
         self
     }
@@ -64,7 +64,7 @@ impl Timing {
 /// Clamps a value to its limits, and adds a note if the value changed.
 fn clamp_with_note(
     (line, value): (usize, i64),
-    limits: Limits,
+    limits: SettingLimits,
     source: usize,
     notes: &mut Notes,
 ) -> i64 {
@@ -82,7 +82,7 @@ fn clamp_with_note(
 /// block's IPsec profile.
 pub(super) fn association_lifetimes(
     device: &Device,
-    association: &Association,
+    association: &SaIpsecBlock,
     notes: &mut Notes,
 ) -> (Option<i64>, Option<i64>) {
     let name = association.profile.as_ref();
@@ -120,7 +120,11 @@ fn clamp_kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &m
 }
 
 /// Derives a group's timing settings from its key server's configuration.
-pub(super) fn convert(device: &Device, server: &Server, notes: &mut Notes) -> Timing {
+pub(super) fn convert(
+    device: &Device,
+    server: &ServerLocalBlock,
+    notes: &mut Notes,
+) -> TimingSettings {
     let source = device.source;
     let (traffic_seconds, traffic_kilobytes) = clamp_lifetimes(device.lifetimes, source, notes);
     let sa_lifetimes: Vec<Option<i64>> = server
@@ -136,11 +140,11 @@ pub(super) fn convert(device: &Device, server: &Server, notes: &mut Notes) -> Ti
     let max_sa_lifetime = sa_lifetimes.iter().flatten().copied().max();
     let (kek_line, rekey_seconds) = server
         .rekey_lifetime
-        .unwrap_or((server.line, DEFAULT_KEK_SECONDS));
+        .unwrap_or((server.line, DEFAULT_KEK_LIFETIME_SECONDS));
     let traffic_seconds = max_sa_lifetime
-        .filter(|_| unused && rekey_seconds < DEFAULT_TEK_SECONDS)
+        .filter(|_| unused && rekey_seconds < DEFAULT_TEK_LIFETIME_SECONDS)
         .or(traffic_seconds);
-    let traffic = traffic_seconds.unwrap_or(DEFAULT_TEK_SECONDS);
+    let traffic = traffic_seconds.unwrap_or(DEFAULT_TEK_LIFETIME_SECONDS);
     let max_lifetime = max_sa_lifetime.map_or(traffic, |max_lifetime| max_lifetime.max(traffic));
     let mut kek = clamp_with_note(
         (kek_line, rekey_seconds),
@@ -168,8 +172,8 @@ pub(super) fn convert(device: &Device, server: &Server, notes: &mut Notes) -> Ti
         source,
         notes,
     );
-    if MIN_LEAD_SECONDS + attempts * period >= traffic {
-        let max_attempts = ((traffic - MIN_LEAD_SECONDS - 1) / period).max(0);
+    if MIN_REKEY_LEAD_TIME_SECONDS + attempts * period >= traffic {
+        let max_attempts = ((traffic - MIN_REKEY_LEAD_TIME_SECONDS - 1) / period).max(0);
         let message = format!(
             "a rekey is retransmitted {max_attempts} times instead of {attempts}: retransmissions must finish within the traffic key lifetime of {traffic} s"
         );
@@ -177,13 +181,14 @@ pub(super) fn convert(device: &Device, server: &Server, notes: &mut Notes) -> Ti
         attempts = max_attempts;
     }
     let remaining = traffic - attempts * period;
-    let lead_seconds = (DEFAULT_LEAD_SECONDS >= remaining)
-        .then(|| (remaining / 2).clamp(MIN_LEAD_SECONDS, DEFAULT_LEAD_SECONDS));
+    let lead_seconds = (DEFAULT_REKEY_LEAD_TIME_SECONDS >= remaining).then(|| {
+        (remaining / 2).clamp(MIN_REKEY_LEAD_TIME_SECONDS, DEFAULT_REKEY_LEAD_TIME_SECONDS)
+    });
     let changed = (attempts, period) != (2, 10);
-    Timing {
+    TimingSettings {
         traffic_seconds,
         traffic_kilobytes,
-        kek_seconds: (kek != DEFAULT_KEK_SECONDS).then_some(kek),
+        kek_seconds: (kek != DEFAULT_KEK_LIFETIME_SECONDS).then_some(kek),
         lead_seconds,
         retransmit: (server.retransmit.is_some() || changed).then_some((attempts, period)),
     }

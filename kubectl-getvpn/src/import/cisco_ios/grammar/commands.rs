@@ -6,7 +6,7 @@ use super::Mode;
 /// Without `.`, more words may follow.
 pub(super) type CommandPatterns = &'static [&'static str];
 
-pub(super) const GLOBAL: CommandPatterns = &[
+pub(super) const GLOBAL_COMMANDS: CommandPatterns = &[
     "hostname * .",
     "crypto gdoi group *",
     "crypto gdoi group ipv6 *",
@@ -36,7 +36,7 @@ pub(super) const GLOBAL: CommandPatterns = &[
     "object-group service *",
     "interface *",
 ];
-const GROUP: CommandPatterns = &[
+const GDOI_GROUP_COMMANDS: CommandPatterns = &[
     "identity number *",
     "identity address ipv4 *",
     "identity address *",
@@ -55,7 +55,7 @@ const GROUP: CommandPatterns = &[
     "client transport-encrypt-key",
     "passive .",
 ];
-const SERVER_LOCAL: CommandPatterns = &[
+const SERVER_LOCAL_COMMANDS: CommandPatterns = &[
     "rekey transport unicast",
     "rekey transport multicast",
     "rekey address ipv4 *",
@@ -85,7 +85,7 @@ const SERVER_LOCAL: CommandPatterns = &[
     "gdoi",
     "pfs",
 ];
-const SA_IPSEC: CommandPatterns = &[
+const SA_IPSEC_COMMANDS: CommandPatterns = &[
     "profile *",
     "match address ipv4 *",
     "match address ipv6 *",
@@ -97,7 +97,7 @@ const SA_IPSEC: CommandPatterns = &[
     "tag",
     "status",
 ];
-const REDUNDANCY: CommandPatterns = &[
+const REDUNDANCY_COMMANDS: CommandPatterns = &[
     "local priority *",
     "peer address ipv4 *",
     "peer address ipv6 *",
@@ -105,7 +105,7 @@ const REDUNDANCY: CommandPatterns = &[
     "peer hostname *",
     "protocol",
 ];
-const ISAKMP_POLICY: CommandPatterns = &[
+const ISAKMP_POLICY_COMMANDS: CommandPatterns = &[
     "encryption aes",
     "encryption des",
     "encryption 3des",
@@ -117,7 +117,7 @@ const ISAKMP_POLICY: CommandPatterns = &[
     "group *",
     "lifetime *",
 ];
-const IKEV2_PROFILE: CommandPatterns = &[
+const IKEV2_PROFILE_COMMANDS: CommandPatterns = &[
     "authentication remote pre-share",
     "authentication remote rsa-sig",
     "authentication remote ecdsa-sig",
@@ -144,7 +144,7 @@ const IKEV2_PROFILE: CommandPatterns = &[
     "initial-contact",
     "description",
 ];
-const INTERFACE: CommandPatterns = &[
+const INTERFACE_COMMANDS: CommandPatterns = &[
     "crypto map * .",
     "crypto map * redundancy",
     "ipv6 crypto map * .",
@@ -182,15 +182,15 @@ impl Mode {
     /// Returns the command patterns of this mode.
     pub(super) fn commands(self) -> CommandPatterns {
         match self {
-            Self::Global => GLOBAL,
-            Self::Group => GROUP,
-            Self::ServerLocal => SERVER_LOCAL,
-            Self::SaIpsec => SA_IPSEC,
-            Self::Redundancy => REDUNDANCY,
+            Self::Global => GLOBAL_COMMANDS,
+            Self::Group => GDOI_GROUP_COMMANDS,
+            Self::ServerLocal => SERVER_LOCAL_COMMANDS,
+            Self::SaIpsec => SA_IPSEC_COMMANDS,
+            Self::Redundancy => REDUNDANCY_COMMANDS,
             Self::Identifier => &["range *", "value *"],
-            Self::IsakmpPolicy => ISAKMP_POLICY,
+            Self::IsakmpPolicy => ISAKMP_POLICY_COMMANDS,
             Self::Ikev2Proposal => &["encryption *", "integrity *", "prf *", "group *"],
-            Self::Ikev2Profile => IKEV2_PROFILE,
+            Self::Ikev2Profile => IKEV2_PROFILE_COMMANDS,
             Self::Ikev2Keyring => &[
                 "peer *",
                 "address *",
@@ -242,7 +242,7 @@ impl Mode {
                 "description",
             ],
             Self::CryptoIdentity => &["dn *", "fqdn *", "description"],
-            Self::Interface => INTERFACE,
+            Self::Interface => INTERFACE_COMMANDS,
         }
     }
 }

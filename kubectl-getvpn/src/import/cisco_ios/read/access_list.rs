@@ -81,12 +81,12 @@ fn parse_networks(line: &Statement) -> Option<Vec<IpNet>> {
     let net = match line.word(0).to_ascii_lowercase().as_str() {
         "range" => return address::range_prefixes(line.parse(1)?, line.parse(2)?),
         "host" => line.parse::<IpAddr>(1)?.into(),
-        "any" => address::any(false),
+        "any" => address::match_all_prefix(false),
         prefix if prefix.contains('/') || line.word(1).starts_with('/') => {
             let net: Ipv4Net = format!("{prefix}{}", line.word(1)).parse().ok()?;
             net.trunc().into()
         }
-        _ => address::subnet(line.parse(0)?, line.parse(1)?)?,
+        _ => address::prefix_from_netmask(line.parse(0)?, line.parse(1)?)?,
     };
     Some(vec![net])
 }

@@ -1,7 +1,9 @@
 //! Parses `crypto gdoi group` blocks of key servers and members.
 
 use super::DeviceParser;
-use crate::import::cisco_ios::device::{Association, Group, GroupIdentity, Replay, Server};
+use crate::import::cisco_ios::device::{
+    Group, GroupIdentity, ReplayProtection, SaIpsecBlock, ServerLocalBlock,
+};
 use crate::import::cisco_ios::statement::Statement;
 
 const GIKEV2_ONLY_NOTE: &str = "key servers use G-IKEv2 (RFC 9838) only";
@@ -16,7 +18,7 @@ impl DeviceParser<'_> {
         };
         let name = statement.word(at).to_owned();
         if name.is_empty() {
-            return self.note_unrecognised(statement);
+            return self.report_unrecognised_command(statement);
         }
         let mut group = Group {
             line: statement.line,
@@ -54,39 +56,39 @@ impl DeviceParser<'_> {
             ("server", "address") if let Ok(address) = line.last_word().parse() => {
                 group.key_servers.push((line.line, address));
             }
-            ("server", "hostname") => self.note_lost(
+            ("server", "hostname") => self.report_not_imported(
                 line,
                 "key servers must be specified by IP address; members in a cluster discover them automatically",
             ),
             ("client", "registration") if line.word_is(2, "interface") => {
                 group.registration_interface = Some((line.line, line.word(3).to_owned()));
             }
-            ("client", "protocol") => self.note_hint(line, "members use G-IKEv2 (RFC 9838) only"),
-            ("client", "rekey" | "transform-sets") => self.note_hint(
+            ("client", "protocol") => self.report_hint(line, "members use G-IKEv2 (RFC 9838) only"),
+            ("client", "rekey" | "transform-sets") => self.report_hint(
                 line,
                 "members accept all supported algorithms, all of which provide authenticated encryption",
             ),
-            ("client", "recovery-check") => self.note_hint(
+            ("client", "recovery-check") => self.report_hint(
                 line,
                 "members re-register automatically when they receive an unknown SPI, at most once a minute",
             ),
-            ("client", "bypass-policy") => self.note_hint(
+            ("client", "bypass-policy") => self.report_hint(
                 line,
                 "the member's own registration and rekey traffic always bypasses the group policy",
             ),
-            ("client", _) => self.note_lost(line, "getvpn members have no equivalent setting"),
+            ("client", _) => self.report_not_imported(line, "getvpn members have no equivalent setting"),
             ("passive", _) => group.passive = true,
             ("no", "passive") => group.passive = false,
             ("no", _) => {}
-            _ => self.note_unrecognised(line),
+            _ => self.report_unrecognised_command(line),
         }
     }
 
     /// Parses a `server local` block.
-    fn parse_server(&mut self, statement: &Statement) -> Server {
-        let mut server = Server {
+    fn parse_server(&mut self, statement: &Statement) -> ServerLocalBlock {
+        let mut server = ServerLocalBlock {
             line: statement.line,
-            ..Server::default()
+            ..ServerLocalBlock::default()
         };
         for line in &statement.children {
             let word = |index| line.word(index).to_ascii_lowercase();
@@ -96,55 +98,55 @@ impl DeviceParser<'_> {
                     server.unicast = false;
                 }
                 ("authorization", "address") => {
-                    server.authorization_address = Some(line.reference());
+                    server.authorization_address = Some(line.line_and_referenced_name());
                 }
                 ("authorization", "identity") => {
-                    server.authorization_identity = Some(line.reference());
+                    server.authorization_identity = Some(line.line_and_referenced_name());
                 }
                 ("sa", "receive-only") => server.receive_only = true,
                 ("sa", "ipsec") => server.associations.push(self.parse_association(line)),
                 ("address", _) => server.address = line.last_word().parse().ok(),
                 ("redundancy", _) => self.parse_redundancy(&mut server, line),
-                ("registration", "interface") => self.note_lost(
+                ("registration", "interface") => self.report_not_imported(
                     line,
                     "key servers accept registrations on every interface",
                 ),
                 ("registration", _) => {
-                    self.note_lost(line, "revocation lists are not fetched in this version")
+                    self.report_not_imported(line, "revocation lists are not fetched in this version")
                 }
-                ("identifier", _) => self.note_hint(
+                ("identifier", _) => self.report_hint(
                     line,
                     "Sender-IDs are allocated jointly by the key servers; their length is set by `traffic.senderIDBits`",
                 ),
-                ("gikev2" | "gdoi", _) if self.keep_routers => self.note_hint(
+                ("gikev2" | "gdoi", _) if self.keep_routers => self.report_hint(
                     line,
                     "routers register with GDOI, gateways and VMs with G-IKEv2 (RFC 9838)",
                 ),
                 ("gikev2", profile) if !profile.is_empty() => {
                     server.ikev2_profile = Some(line.word(1).to_owned());
-                    self.note_hint(line, GIKEV2_ONLY_NOTE);
+                    self.report_hint(line, GIKEV2_ONLY_NOTE);
                 }
-                ("gikev2" | "gdoi", _) => self.note_hint(line, GIKEV2_ONLY_NOTE),
-                ("pfs", _) => self.note_hint(
+                ("gikev2" | "gdoi", _) => self.report_hint(line, GIKEV2_ONLY_NOTE),
+                ("pfs", _) => self.report_hint(
                     line,
                     "an eviction always replaces the keys so that the evicted member cannot decrypt later traffic",
                 ),
                 ("no", _) => {}
-                _ => self.note_unrecognised(line),
+                _ => self.report_unrecognised_command(line),
             }
         }
         server
     }
 
-    fn parse_rekey(&mut self, server: &mut Server, line: &Statement) {
+    fn parse_rekey(&mut self, server: &mut ServerLocalBlock, line: &Statement) {
         match line.word(1).to_ascii_lowercase().as_str() {
             "transport" => server.unicast = line.word_is(2, "unicast"),
-            "address" => server.rekey_address = Some(line.reference()),
+            "address" => server.rekey_address = Some(line.line_and_referenced_name()),
             "lifetime" => {
                 let unit = if line.word_is(2, "days") { 86_400 } else { 1 };
                 match line.parse::<i64>(3).and_then(|it| it.checked_mul(unit)) {
                     Some(seconds) => server.rekey_lifetime = Some((line.line, seconds)),
-                    None => self.note_unrecognised(line),
+                    None => self.report_unrecognised_command(line),
                 }
             }
             "retransmit" if let Some(period) = line.parse(2) => {
@@ -153,71 +155,78 @@ impl DeviceParser<'_> {
                 server.retransmit = Some((line.line, period, number.unwrap_or(2)));
                 if line.find("periodic").is_some() {
                     let reason = "rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed";
-                    self.note_changed(line, reason);
+                    self.report_changed_behaviour(line, reason);
                 }
             }
-            "authentication" => server.signing_key = Some(line.reference()),
+            "authentication" => server.signing_key = Some(line.line_and_referenced_name()),
             "algorithm" if line.starts_with(&["rekey", "algorithm", "aes", "256"]) => {}
             "algorithm" if self.keep_routers => {
-                self.note_changed(line, "rekeys for routers are encrypted with AES-256-CBC");
+                self.report_changed_behaviour(
+                    line,
+                    "rekeys for routers are encrypted with AES-256-CBC",
+                );
             }
-            "algorithm" => self.note_changed(line, "rekeys are always encrypted with AES-256-GCM"),
+            "algorithm" => {
+                self.report_changed_behaviour(line, "rekeys are always encrypted with AES-256-GCM")
+            }
             "sig-hash" if line.word_is(3, "sha256") => {}
-            "sig-hash" => self.note_changed(line, "rekeys are signed using SHA-256 (or Ed25519)"),
+            "sig-hash" => {
+                self.report_changed_behaviour(line, "rekeys are signed using SHA-256 (or Ed25519)")
+            }
             "acknowledgement" if self.keep_routers => {
                 server.standard_acknowledgements = line.word_is(2, "interoperable");
             }
             "acknowledgement" => {
-                self.note_hint(
+                self.report_hint(
                     line,
                     "unicast rekeys are acknowledged as specified in RFC 9838",
                 );
             }
-            _ => self.note_unrecognised(line),
+            _ => self.report_unrecognised_command(line),
         }
     }
 
-    fn parse_redundancy(&mut self, server: &mut Server, statement: &Statement) {
+    fn parse_redundancy(&mut self, server: &mut ServerLocalBlock, statement: &Statement) {
         server.redundancy = true;
         for line in &statement.children {
             if line.starts_with(&["local", "priority"]) {
                 match line.parse(2) {
                     Some(priority) => server.priority = Some((line.line, priority)),
-                    None => self.note_unrecognised(line),
+                    None => self.report_unrecognised_command(line),
                 }
             } else if line.starts_with(&["peer", "address"]) {
                 match line.last_word().parse().ok() {
                     Some(address) => server.peers.push(address),
-                    None => self.note_unrecognised(line),
+                    None => self.report_unrecognised_command(line),
                 }
             } else if line.word_is(0, "protocol") {
-                self.note_hint(
+                self.report_hint(
                     line,
                     "key servers use Raft, whose timers need no configuration",
                 );
             } else if !line.word_is(0, "no") {
-                self.note_unrecognised(line);
+                self.report_unrecognised_command(line);
             }
         }
     }
 
     /// Parses an `sa ipsec NUMBER` block.
-    fn parse_association(&mut self, statement: &Statement) -> Association {
-        let mut association = Association {
+    fn parse_association(&mut self, statement: &Statement) -> SaIpsecBlock {
+        let mut association = SaIpsecBlock {
             line: statement.line,
             number: statement.parse(2).unwrap_or(0),
-            ..Association::default()
+            ..SaIpsecBlock::default()
         };
         for line in &statement.children {
             if line.word_is(0, "profile") {
                 association.profile = Some((line.line, line.word(1).to_owned()));
             } else if line.starts_with(&["match", "address"]) {
-                association.lists.push(line.reference());
+                association.lists.push(line.line_and_referenced_name());
             } else if line.starts_with(&["no", "replay"]) {
-                association.replay = Some(Replay::Disabled);
+                association.replay = Some(ReplayProtection::Disabled);
             } else if line.starts_with(&["replay", "counter"]) {
-                association.replay = Some(Replay::Counter);
-                self.note_hint(
+                association.replay = Some(ReplayProtection::Counter);
+                self.report_hint(
                     line,
                     "the counter-based anti-replay window has a fixed size",
                 );
@@ -228,15 +237,15 @@ impl DeviceParser<'_> {
                     (3, 1000)
                 };
                 match line.parse::<i64>(at).and_then(|it| it.checked_mul(unit)) {
-                    Some(window) => association.replay = Some(Replay::Time(window)),
-                    None => self.note_unrecognised(line),
+                    Some(window) => association.replay = Some(ReplayProtection::Time(window)),
+                    None => self.report_unrecognised_command(line),
                 }
             } else if line.word_is(0, "no") {
                 // Ignore other `no` commands, because a disabled feature needs no conversion.
             } else if line.word_is(0, "tag") {
-                self.note_lost(line, "security group tags are not supported");
+                self.report_not_imported(line, "security group tags are not supported");
             } else {
-                self.note_unrecognised(line);
+                self.report_unrecognised_command(line);
             }
         }
         association

@@ -9,11 +9,11 @@ use crate::import::cisco_ios::statement::Statement;
 
 /// First priority number assigned to IKEv2 proposals, which have none in IOS. The high value sorts
 /// proposals after ISAKMP policies.
-const UNNUMBERED_PRIORITY: u32 = 100_000;
+const FALLBACK_IKE_POLICY_PRIORITY: u32 = 100_000;
 
 /// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies
 /// to a whole network.
-fn single_peer(statement: &Statement) -> Option<Ipv4Addr> {
+fn parse_psk_peer_address(statement: &Statement) -> Option<Ipv4Addr> {
     // Search from the end, because the key itself may be the word `address`.
     let at = (4..statement.words.len()).rfind(|at| statement.word_is(*at, "address"))?;
     let address: Ipv4Addr = statement.parse(at + 1)?;
@@ -28,17 +28,17 @@ impl DeviceParser<'_> {
             "policy" => self.parse_isakmp_policy(statement),
             "key" => {
                 self.device.ike.pre_shared_key_lines.push(statement.line);
-                self.device.ike.peers.extend(single_peer(statement));
+                self.device.ike.peers.extend(parse_psk_peer_address(statement));
             }
             "identity" => {
                 self.device.ike.identity = Some(statement.word(3).to_ascii_lowercase());
             }
             "keepalive" => self.parse_keepalive(statement),
-            "profile" => self.note_lost(
+            "profile" => self.report_not_imported(
                 statement,
                 "ISAKMP profiles are not supported; all registration settings are in the GetVpnGroup",
             ),
-            "invalid-spi-recovery" => self.note_hint(
+            "invalid-spi-recovery" => self.report_hint(
                 statement,
                 "not needed: members re-register automatically when they receive an unknown SPI",
             ),
@@ -51,7 +51,7 @@ impl DeviceParser<'_> {
     fn parse_isakmp_policy(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
-            number: statement.parse(3).unwrap_or(UNNUMBERED_PRIORITY),
+            number: statement.parse(3).unwrap_or(FALLBACK_IKE_POLICY_PRIORITY),
             // Default to certificate authentication, as IOS does.
             pre_shared: Some(false),
             ..IkePolicy::default()
@@ -64,7 +64,7 @@ impl DeviceParser<'_> {
                 "authentication" => match rest().as_str() {
                     "pre-share" => policy.pre_shared = Some(true),
                     "rsa-sig" | "ecdsa-sig" => policy.pre_shared = Some(false),
-                    _ => self.note_lost(
+                    _ => self.report_not_imported(
                         line,
                         "members can authenticate only by certificate or by pre-shared key",
                     ),
@@ -72,7 +72,7 @@ impl DeviceParser<'_> {
                 "group" => policy.group = line.parse(1),
                 "lifetime" => policy.lifetime = line.parse(1),
                 "no" => {}
-                _ => self.note_unrecognised(line),
+                _ => self.report_unrecognised_command(line),
             }
         }
         self.device.ike.policies.push(policy);
@@ -83,7 +83,8 @@ impl DeviceParser<'_> {
     pub(super) fn parse_ikev2_proposal(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
-            number: UNNUMBERED_PRIORITY.saturating_add(u32::try_from(statement.line).unwrap_or(0)),
+            number: FALLBACK_IKE_POLICY_PRIORITY
+                .saturating_add(u32::try_from(statement.line).unwrap_or(0)),
             ..IkePolicy::default()
         };
         for line in &statement.children {
@@ -94,7 +95,7 @@ impl DeviceParser<'_> {
                 "integrity" => policy.hash = policy.hash.take().or_else(first),
                 "group" => policy.group = line.parse(1),
                 "no" => {}
-                _ => self.note_unrecognised(line),
+                _ => self.report_unrecognised_command(line),
             }
         }
         self.device.ike.policies.push(policy);
@@ -129,7 +130,7 @@ impl DeviceParser<'_> {
     /// Parses `crypto isakmp keepalive SECONDS [RETRY] [periodic | on-demand]`.
     fn parse_keepalive(&mut self, statement: &Statement) {
         let Some(seconds) = statement.parse(3) else {
-            return self.note_unrecognised(statement);
+            return self.report_unrecognised_command(statement);
         };
         self.device.ike.keepalive = Some(Keepalive {
             line: statement.line,
@@ -152,7 +153,7 @@ impl DeviceParser<'_> {
             } else if line.word_is(0, "fqdn") {
                 identity.domain = Some(line.word(1).to_owned());
             } else if !line.word_is(0, "no") && !line.word_is(0, "description") {
-                self.note_unrecognised(line);
+                self.report_unrecognised_command(line);
             }
         }
         self.device

@@ -17,12 +17,12 @@ impl DeviceParser<'_> {
             .insert(statement.word(3).to_owned(), set);
         for line in &statement.children {
             if line.starts_with(&["mode", "transport"]) {
-                self.note_hint(
+                self.report_hint(
                     line,
                     "packets always use tunnel mode with IP header preservation",
                 );
             } else if !line.word_is(0, "mode") && !line.word_is(0, "no") {
-                self.note_unrecognised(line);
+                self.report_unrecognised_command(line);
             }
         }
     }
@@ -37,21 +37,21 @@ impl DeviceParser<'_> {
             if line.starts_with(&["set", "transform-set"]) {
                 profile.transform_set = Some(line.word(2).to_owned());
                 if line.words.len() > 3 {
-                    self.note_changed(line, "only the first transform set is imported");
+                    self.report_changed_behaviour(line, "only the first transform set is imported");
                 }
             } else if line.starts_with(&["set", "security-association", "lifetime"]) {
                 if parse_lifetime(line, 3, &mut profile.lifetimes).is_none() {
-                    self.note_unrecognised(line);
+                    self.report_unrecognised_command(line);
                 }
             } else if line.starts_with(&["set", "security-association", "replay"]) {
-                self.note_hint(
+                self.report_hint(
                     line,
                     "anti-replay settings are taken from the group's `sa ipsec`",
                 );
             } else if line.starts_with(&["set", "pfs"]) {
-                self.note_hint(line, "group keys are never negotiated between members");
+                self.report_hint(line, "group keys are never negotiated between members");
             } else if !line.word_is(0, "description") && !line.word_is(0, "no") {
-                self.note_unrecognised(line);
+                self.report_unrecognised_command(line);
             }
         }
         self.device
@@ -63,14 +63,14 @@ impl DeviceParser<'_> {
     pub(super) fn parse_ipsec_global(&mut self, statement: &Statement) {
         if statement.word_is(3, "lifetime") {
             if parse_lifetime(statement, 4, &mut self.device.lifetimes).is_none() {
-                self.note_unrecognised(statement);
+                self.report_unrecognised_command(statement);
             }
         } else if statement.word_is(3, "replay") {
             if statement.word_is(4, "disable") {
                 self.device.replay_disabled = true;
             }
         } else if !statement.word_is(3, "multi-sn") {
-            self.note_unrecognised(statement);
+            self.report_unrecognised_command(statement);
         }
     }
 }

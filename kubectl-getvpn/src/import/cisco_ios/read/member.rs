@@ -1,7 +1,7 @@
 //! Parses a member's crypto maps and the interfaces that they are applied to.
 
 use super::DeviceParser;
-use crate::import::cisco_ios::device::{CryptoMap, FailClose, Interface};
+use crate::import::cisco_ios::device::{CryptoMap, FailCloseBlock, Interface};
 use crate::import::cisco_ios::statement::Statement;
 
 impl DeviceParser<'_> {
@@ -23,7 +23,7 @@ impl DeviceParser<'_> {
         } else if gdoi(at + 2) {
             self.parse_gdoi_entry(name, statement);
         } else if statement.parse::<u32>(at + 1).is_some() {
-            self.note_lost(
+            self.report_not_imported(
                 statement,
                 "this entry is for a point-to-point tunnel; only group members are imported",
             );
@@ -44,18 +44,18 @@ impl DeviceParser<'_> {
             } else if line.starts_with(&["set", "group"]) {
                 map.group = Some(line.word(2).to_owned());
             } else if line.starts_with(&["match", "address"]) {
-                map.list = Some(line.reference());
+                map.list = Some(line.line_and_referenced_name());
             } else if !line.word_is(0, "description") {
-                self.note_unrecognised(line);
+                self.report_unrecognised_command(line);
             }
         }
         self.device.crypto_maps.push(map);
     }
 
     fn parse_fail_close(&mut self, name: String, statement: &Statement) {
-        let mut fail_close = FailClose {
+        let mut fail_close = FailCloseBlock {
             line: statement.line,
-            ..FailClose::default()
+            ..FailCloseBlock::default()
         };
         for line in &statement.children {
             if line.word_is(0, "activate") {
@@ -64,9 +64,9 @@ impl DeviceParser<'_> {
                 // Ignore `no` commands. An earlier parsing step has already removed the commands
                 // that they negate.
             } else if line.starts_with(&["match", "address"]) {
-                fail_close.list = Some(line.reference());
+                fail_close.list = Some(line.line_and_referenced_name());
             } else {
-                self.note_unrecognised(line);
+                self.report_unrecognised_command(line);
             }
         }
         self.device.fail_close.insert(name, fail_close);

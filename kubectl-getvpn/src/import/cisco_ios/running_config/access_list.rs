@@ -5,7 +5,7 @@ use crate::import::cisco_ios::grammar::Mode;
 use crate::import::cisco_ios::statement::Statement;
 
 /// Increment between automatically assigned ACL sequence numbers.
-const SEQUENCE_STEP: u32 = 10;
+const ACL_SEQUENCE_INCREMENT: u32 = 10;
 
 /// Parses the word at `index` as an ACL number or a sequence number.
 pub(super) fn number_at(words: &[String], index: usize) -> Option<u32> {
@@ -36,7 +36,7 @@ impl RunningConfig {
             return;
         }
         let last = entries.last().map_or(0, |entry| entry.sequence);
-        let sequence = number.unwrap_or(last.saturating_add(SEQUENCE_STEP));
+        let sequence = number.unwrap_or(last.saturating_add(ACL_SEQUENCE_INCREMENT));
         let at = entries.partition_point(|entry| entry.sequence <= sequence);
         // Prefer `permit` over `deny` if two entries have the same sequence number. Some IOS
         // releases keep the old entry and others keep the new one. Keeping the `permit` is safe in
@@ -68,7 +68,7 @@ impl RunningConfig {
     /// Applies `ip access-list resequence NAME START STEP`.
     pub(super) fn resequence(&mut self, words: &[String]) {
         let [mut sequence, step] =
-            [4, 5].map(|index| number_at(words, index).unwrap_or(SEQUENCE_STEP));
+            [4, 5].map(|index| number_at(words, index).unwrap_or(ACL_SEQUENCE_INCREMENT));
         let named = |it: &Statement| it.mode == Mode::AccessList && it.words.last() == words.get(3);
         let lists = self.root.children.iter_mut().filter(|it| named(it));
         for entry in lists.flat_map(|list| &mut list.children) {

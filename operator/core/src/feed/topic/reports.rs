@@ -38,7 +38,7 @@ impl Topic {
         let entry = self.pods.get(&uid);
         let has_joined = entry.is_some_and(|it| it.stream == Some(id))
             || self.joins.contains_key(&(id, uid.clone()));
-        if !has_joined || report.flows.len().max(report.problems.len()) > Report::MAX_ITEMS {
+        if !has_joined || report.flows.len().max(report.problems.len()) > Report::MAX_LIST_LEN {
             return;
         }
         let reports = self.reports.entry(id).or_default();
@@ -54,12 +54,12 @@ impl Topic {
 
     /// Returns the namespaces and names of the pods whose flows have changed since the previous
     /// call.
-    pub fn take_new_flows(&mut self) -> BTreeSet<(String, String)> {
+    pub fn take_pods_with_changed_flows(&mut self) -> BTreeSet<(String, String)> {
         std::mem::take(&mut self.new_flows)
     }
 
     /// Returns the state of a member pod, or `None` if the pod is unknown or has no address.
-    pub fn pod(&self, uid: &str, now: Instant) -> Option<PodState<'_>> {
+    pub fn pod_state(&self, uid: &str, now: Instant) -> Option<PodState<'_>> {
         let (uid, entry) = self
             .pods
             .get_key_value(uid)
@@ -74,18 +74,18 @@ impl Topic {
             step: entry.step,
             addresses_since: entry.addresses_since,
             step_since: entry.step_since,
-            applied: entry.applied(&self.publisher),
+            applied: entry.last_applied_sequence(&self.publisher),
             report: report
                 .map(|(report, arrived)| (report, now.saturating_duration_since(*arrived))),
         })
     }
 
     /// Returns the states of all pods, sorted by name.
-    pub fn pods(&self, now: Instant) -> Vec<PodState<'_>> {
+    pub fn pod_states(&self, now: Instant) -> Vec<PodState<'_>> {
         let mut pods: Vec<_> = self
             .pods
             .keys()
-            .filter_map(|uid| self.pod(uid, now))
+            .filter_map(|uid| self.pod_state(uid, now))
             .collect();
         pods.sort_unstable_by_key(|it| (it.namespace, it.name));
         pods

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use crds::feed::{Join, Port};
+use crds::feed::{JoinRequest, PortMapping};
 use crds::v1alpha1::MigrationStep;
 
-use super::{BARRIER_TIMEOUT, Barrier, PodEntry, Subscriber, Topic};
-use crate::feed::{Cluster, RosterPod};
+use super::{ADDRESS_ACK_TIMEOUT, AddressAckWait, PodEntry, Subscriber, Topic};
+use crate::feed::{ClusterState, PublishedMemberPod};
 
 /// A group's member pods in one namespace.
 #[derive(Debug, Default)]
@@ -17,18 +17,22 @@ pub(super) struct NamespaceRoster {
     revision: Option<u64>,
     uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
-    pub(super) host_ports: Vec<(String, Port)>,
+    pub(super) host_ports: Vec<(String, PortMapping)>,
     /// Whether any pod in the namespace has not yet reached the `Bidirectional` migration step.
     pub(super) has_migrating_pods: bool,
 }
 
 /// Pending join requests with their stream IDs, by pod UID.
-type PendingJoins = HashMap<String, Vec<(u64, Join)>>;
+type PendingJoins = HashMap<String, Vec<(u64, JoinRequest)>>;
 
 impl Topic {
     /// Updates the list of member pods from `cluster` and processes pending join requests. Returns
     /// the UIDs of the removed pods.
-    pub(super) fn update_roster(&mut self, cluster: &Cluster, now: Instant) -> BTreeSet<String> {
+    pub(super) fn update_roster(
+        &mut self,
+        cluster: &ClusterState,
+        now: Instant,
+    ) -> BTreeSet<String> {
         let (mut old, mut joins, mut removed) = (
             std::mem::take(&mut self.namespaces),
             PendingJoins::new(),
@@ -72,7 +76,7 @@ impl Topic {
 
     fn update_pod(
         &mut self,
-        pod: &RosterPod,
+        pod: &PublishedMemberPod,
         roster: &mut NamespaceRoster,
         joins: &mut PendingJoins,
         now: Instant,
@@ -103,9 +107,9 @@ impl Topic {
             entry.detach_stream(&self.publisher);
             (entry.stream, entry.agent_addresses) = (Some(id), join.addresses);
             if !join.confirmed {
-                let due = now + BARRIER_TIMEOUT;
+                let due = now + ADDRESS_ACK_TIMEOUT;
                 self.barriers
-                    .insert(pod.uid.clone(), Barrier { due, behind: None });
+                    .insert(pod.uid.clone(), AddressAckWait { due, behind: None });
             }
         }
         let claimed = entry
@@ -129,7 +133,7 @@ impl Topic {
 
     /// Maps pod addresses to migration steps, omitting addresses that have reached `Bidirectional`.
     /// If a new pod and an old pod share an address, the more advanced step is used.
-    pub(super) fn steps(&self) -> BTreeMap<IpAddr, MigrationStep> {
+    pub(super) fn migration_steps_by_address(&self) -> BTreeMap<IpAddr, MigrationStep> {
         let all = || {
             self.pods
                 .values()

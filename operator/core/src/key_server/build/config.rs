@@ -28,12 +28,12 @@ pub(super) const TLS_DIRECTORY: &str = "/run/getvpn/tls";
 /// Mount path of the key server's IKE credentials (certificate or pre-shared keys).
 pub(super) const IKE_DIRECTORY: &str = "/run/getvpn/ike";
 /// Mount path of the sealing key, which encrypts the state on the persistent volume.
-pub(super) const SEALING_DIRECTORY: &str = "/run/getvpn/sealing";
+pub(super) const SEALING_KEY_DIRECTORY: &str = "/run/getvpn/sealing";
 
 /// Builds the ConfigMap that holds the configuration file.
-pub(super) fn config_map(inputs: &KeyServerInputs) -> ConfigMap {
+pub(super) fn build_config_map(inputs: &KeyServerInputs) -> ConfigMap {
     ConfigMap {
-        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
         data: Some(BTreeMap::from([(
             CONFIG_FILE_NAME.to_owned(),
             render_yaml(inputs),
@@ -57,18 +57,18 @@ pub fn render_yaml(inputs: &KeyServerInputs) -> String {
 fn build_config(inputs: &KeyServerInputs) -> KeyServerConfig {
     let ike = |file: &str| PathBuf::from(format!("{IKE_DIRECTORY}/{file}"));
     let members = (0..inputs.replicas).map(|ordinal| MemberConfig {
-        name: names::pod(&inputs.group, ordinal),
+        name: names::key_server_pod_name(&inputs.group, ordinal),
         address: None,
         priority: inputs.priorities.get(ordinal).copied().unwrap_or(1),
     });
     let tls = |file: &str| PathBuf::from(format!("{TLS_DIRECTORY}/{file}"));
     let (certificate_file, key_file, trust) = (tls("tls.crt"), tls("tls.key"), tls("ca.crt"));
     let wildcard_address = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-    let set = names::key_servers(&inputs.group);
+    let set = names::key_server_set_name(&inputs.group);
     KeyServerConfig {
         name: None,
         data_directory: STATE_DIRECTORY.into(),
-        sealing_key_file: format!("{SEALING_DIRECTORY}/key").into(),
+        sealing_key_file: format!("{SEALING_KEY_DIRECTORY}/key").into(),
         priority: None,
         ike: IkeConfig {
             addresses: None,
@@ -93,7 +93,10 @@ fn build_config(inputs: &KeyServerInputs) -> KeyServerConfig {
         },
         cooperative: CooperativeConfig {
             listen: wildcard_address(RAFT_PORT),
-            domain: Some(names::domain(&inputs.group, &inputs.namespace)),
+            domain: Some(names::key_server_dns_domain(
+                &inputs.group,
+                &inputs.namespace,
+            )),
             tls: PeerTls {
                 certificate_file: certificate_file.clone(),
                 key_file: key_file.clone(),
@@ -114,7 +117,7 @@ fn build_config(inputs: &KeyServerInputs) -> KeyServerConfig {
         },
         metrics: Some(MetricsConfig {
             listen: wildcard_address(METRICS_PORT),
-            certificate_renew_before_seconds: certificates::renew_before(inputs),
+            certificate_renew_before_seconds: certificates::renew_before_seconds(inputs),
         }),
         timing: TimingConfig::default(),
     }

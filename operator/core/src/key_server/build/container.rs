@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::config::{CONFIG_DIRECTORY, CONFIG_FILE_NAME};
-use super::resources::resources;
+use super::resources::build_resource_requirements;
 use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, volumes};
 use crate::key_server::inputs::KeyServerInputs;
 
 /// Name of the container of a key server.
-pub const NAME: &str = "key-server";
+pub const CONTAINER_NAME: &str = "key-server";
 /// Environment variable with the key server's name.
 const NAME_VARIABLE: &str = "GETVPN_NAME";
 /// Environment variable with the key server's comma-separated IP addresses.
@@ -23,19 +23,19 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Container {
     let level = inputs.key_servers.log_level.as_str();
     let arguments = ["--config", &file, "--log", level, "--log-format", "json"];
     Container {
-        name: NAME.to_owned(),
+        name: CONTAINER_NAME.to_owned(),
         image: Some(inputs.image.clone()),
         image_pull_policy: Some(inputs.image_pull_policy.clone()),
         args: Some(arguments.map(str::to_owned).into()),
-        env: Some(environment(inputs)),
+        env: Some(build_env_vars(inputs)),
         ports: Some(vec![
-            port("gikev2", "UDP", inputs.port),
-            port("gikev2-nat-t", "UDP", inputs.nat_traversal_port),
-            port("cooperative", "TCP", RAFT_PORT),
-            port("admin", "TCP", ADMIN_PORT),
-            port("metrics", "TCP", METRICS_PORT),
+            build_container_port("gikev2", "UDP", inputs.port),
+            build_container_port("gikev2-nat-t", "UDP", inputs.nat_traversal_port),
+            build_container_port("cooperative", "TCP", RAFT_PORT),
+            build_container_port("admin", "TCP", ADMIN_PORT),
+            build_container_port("metrics", "TCP", METRICS_PORT),
         ]),
-        resources: Some(resources(&inputs.key_servers.resources)),
+        resources: Some(build_resource_requirements(&inputs.key_servers.resources)),
         security_context: Some(SecurityContext {
             allow_privilege_escalation: Some(false),
             read_only_root_filesystem: Some(true),
@@ -46,22 +46,22 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Container {
             ..SecurityContext::default()
         }),
         // Allow one minute to open the volume and load the stored state.
-        startup_probe: Some(probe("/livez", 1, 60, 2)),
-        liveness_probe: Some(probe("/livez", 10, 3, 5)),
-        readiness_probe: Some(probe("/readyz", 2, 2, 2)),
-        volume_mounts: Some(volumes::mounts(inputs)),
+        startup_probe: Some(build_http_probe("/livez", 1, 60, 2)),
+        liveness_probe: Some(build_http_probe("/livez", 10, 3, 5)),
+        readiness_probe: Some(build_http_probe("/readyz", 2, 2, 2)),
+        volume_mounts: Some(volumes::build_mounts(inputs)),
         ..Container::default()
     }
 }
 
-fn environment(inputs: &KeyServerInputs) -> Vec<EnvVar> {
+fn build_env_vars(inputs: &KeyServerInputs) -> Vec<EnvVar> {
     let mut variables = vec![
         field_ref_env_var(NAME_VARIABLE, "metadata.name"),
         field_ref_env_var(ADDRESSES_VARIABLE, "status.podIPs"),
     ];
     if let Some(collector) = &inputs.traces {
         let pod = format!("$({NAME_VARIABLE})");
-        let trace_variables = collector.environment(&inputs.namespace, &pod).into_iter();
+        let trace_variables = collector.env_vars(&inputs.namespace, &pod).into_iter();
         variables.extend(trace_variables.map(|(name, value)| EnvVar {
             name: name.to_owned(),
             value: Some(value),
@@ -71,7 +71,7 @@ fn environment(inputs: &KeyServerInputs) -> Vec<EnvVar> {
     variables
 }
 
-fn port(name: &str, protocol: &str, number: u16) -> ContainerPort {
+fn build_container_port(name: &str, protocol: &str, number: u16) -> ContainerPort {
     ContainerPort {
         name: Some(name.to_owned()),
         protocol: Some(protocol.to_owned()),
@@ -94,7 +94,7 @@ fn field_ref_env_var(name: &str, path: &str) -> EnvVar {
     }
 }
 
-fn probe(path: &str, period: i32, failures: i32, timeout: i32) -> Probe {
+fn build_http_probe(path: &str, period: i32, failures: i32, timeout: i32) -> Probe {
     Probe {
         http_get: Some(HTTPGetAction {
             path: Some(path.to_owned()),

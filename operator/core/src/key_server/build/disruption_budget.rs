@@ -11,7 +11,7 @@ use crate::names;
 /// server adds no availability and can always be evicted.
 pub(super) fn build(inputs: &KeyServerInputs) -> PodDisruptionBudget {
     PodDisruptionBudget {
-        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(PodDisruptionBudgetSpec {
             max_unavailable: Some(IntOrString::Int(1)),
             selector: Some(meta::selector(inputs)),

@@ -39,5 +39,5 @@ pub fn owner_reference(group: &str, uid: &str) -> OwnerReference {
 
 /// Returns the label selector for the group's key server pods.
 pub(super) fn selector(inputs: &KeyServerInputs) -> LabelSelector {
-    label_selector(labels::key_servers(&inputs.group))
+    label_selector(labels::for_key_server_pods(&inputs.group))
 }

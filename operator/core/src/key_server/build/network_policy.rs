@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::{
 
 use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta};
 use crate::key_server::inputs::KeyServerInputs;
-use crate::network_policies::transport::{label_selector, port};
+use crate::network_policies::transport::{build_policy_port, label_selector};
 use crate::{labels, names};
 
 /// Builds the key servers' NetworkPolicy.
@@ -32,19 +32,25 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
         ..NetworkPolicyPeer::default()
     };
     let open = vec![
-        port("UDP", inputs.port),
-        port("UDP", inputs.nat_traversal_port),
-        port("TCP", METRICS_PORT),
+        build_policy_port("UDP", inputs.port),
+        build_policy_port("UDP", inputs.nat_traversal_port),
+        build_policy_port("TCP", METRICS_PORT),
     ];
     NetworkPolicy {
-        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(NetworkPolicySpec {
             pod_selector: Some(meta::selector(inputs)),
             policy_types: Some(vec!["Ingress".to_owned()]),
             ingress: Some(vec![
                 rule(open, None),
-                rule(vec![port("TCP", RAFT_PORT)], Some(vec![key_servers])),
-                rule(vec![port("TCP", ADMIN_PORT)], Some(vec![operator])),
+                rule(
+                    vec![build_policy_port("TCP", RAFT_PORT)],
+                    Some(vec![key_servers]),
+                ),
+                rule(
+                    vec![build_policy_port("TCP", ADMIN_PORT)],
+                    Some(vec![operator]),
+                ),
             ]),
             egress: None,
         }),

@@ -10,7 +10,7 @@ use crate::labels::from_pairs;
 
 /// Returns the configured resources. The default is a small request, so that the scheduler accounts
 /// for the pod.
-pub(super) fn resources(configured: &Resources) -> ResourceRequirements {
+pub(super) fn build_resource_requirements(configured: &Resources) -> ResourceRequirements {
     let defaults = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
     let requests = if configured.is_empty() {
         &defaults
@@ -18,13 +18,15 @@ pub(super) fn resources(configured: &Resources) -> ResourceRequirements {
         &configured.requests
     };
     ResourceRequirements {
-        requests: quantities(requests),
-        limits: quantities(&configured.limits),
+        requests: to_quantity_map(requests),
+        limits: to_quantity_map(&configured.limits),
         claims: None,
     }
 }
 
-pub(super) fn quantities(values: &BTreeMap<String, String>) -> Option<BTreeMap<String, Quantity>> {
+pub(super) fn to_quantity_map(
+    values: &BTreeMap<String, String>,
+) -> Option<BTreeMap<String, Quantity>> {
     let quantity = |(name, value): (&String, &String)| (name.clone(), Quantity(value.clone()));
     (!values.is_empty()).then(|| values.iter().map(quantity).collect())
 }

@@ -12,21 +12,21 @@ use crate::key_server::inputs::KeyServerInputs;
 use crate::names;
 
 /// Secret entry for the TLS certificate.
-pub const TLS_CERTIFICATE: &str = "tls.crt";
+pub const TLS_CERTIFICATE_FILE: &str = "tls.crt";
 /// Secret entry for the TLS private key.
-pub const TLS_KEY: &str = "tls.key";
+pub const TLS_KEY_FILE: &str = "tls.key";
 /// Secret entry for the TLS CA bundle.
-pub const TLS_TRUST: &str = "ca.crt";
+pub const TLS_CA_BUNDLE_FILE: &str = "ca.crt";
 /// Secret entry for the certificate chain that key servers present to members.
-pub const IKE_CHAIN: &str = "chain.pem";
+pub const IKE_CERT_CHAIN_FILE: &str = "chain.pem";
 /// Secret entry for the private key of the IKE certificate.
-pub const IKE_KEY: &str = "key.pem";
+pub const IKE_KEY_FILE: &str = "key.pem";
 /// Secret entry for the CA bundle that verifies members.
-pub const IKE_TRUST: &str = "trust.pem";
+pub const IKE_CA_BUNDLE_FILE: &str = "trust.pem";
 /// Secret entry for the pre-shared keys file.
-pub const PRE_SHARED_KEYS: &str = "pre-shared-keys.yaml";
+pub const PRE_SHARED_KEYS_FILE: &str = "pre-shared-keys.yaml";
 /// Name of the Secret entry that holds the sealing key, which encrypts key server state at rest.
-pub const SEALING_KEY: &str = "key";
+pub const SEALING_KEY_FILE: &str = "key";
 
 /// A PEM-encoded certificate, private key and CA bundle.
 pub struct PemCredentials<'a> {
@@ -36,7 +36,7 @@ pub struct PemCredentials<'a> {
 }
 
 /// Builds the Secret with the credentials that key servers use to authenticate to members.
-pub fn ike_secret(
+pub fn build_ike_secret(
     inputs: &KeyServerInputs,
     pem: Option<&PemCredentials<'_>>,
     pre_shared_keys: Option<&str>,
@@ -44,15 +44,20 @@ pub fn ike_secret(
     let mut entries = BTreeMap::new();
     if let Some(pem) = pem {
         entries.extend([
-            (IKE_CHAIN, pem.certificate),
-            (IKE_KEY, pem.key),
-            (IKE_TRUST, pem.trust),
+            (IKE_CERT_CHAIN_FILE, pem.certificate),
+            (IKE_KEY_FILE, pem.key),
+            (IKE_CA_BUNDLE_FILE, pem.trust),
         ]);
     }
     if let Some(keys) = pre_shared_keys {
-        entries.insert(PRE_SHARED_KEYS, keys);
+        entries.insert(PRE_SHARED_KEYS_FILE, keys);
     }
-    secret(inputs, names::ike_secret(&inputs.group), "Opaque", entries)
+    build_secret(
+        inputs,
+        names::ike_secret_name(&inputs.group),
+        "Opaque",
+        entries,
+    )
 }
 
 /// Builds the Secret for the hex-encoded sealing key, which encrypts the state on the key servers'
@@ -60,10 +65,10 @@ pub fn ike_secret(
 ///
 /// If the volumes are retained after group deletion, the Secret must be retained too. It then gets
 /// no owner reference.
-pub fn sealing_secret(inputs: &KeyServerInputs, key: &str) -> Secret {
-    let entries = BTreeMap::from([(SEALING_KEY, key)]);
-    let name = names::sealing_secret(&inputs.group);
-    let mut secret = secret(inputs, name, "Opaque", entries);
+pub fn build_sealing_key_secret(inputs: &KeyServerInputs, key: &str) -> Secret {
+    let entries = BTreeMap::from([(SEALING_KEY_FILE, key)]);
+    let name = names::sealing_key_secret_name(&inputs.group);
+    let mut secret = build_secret(inputs, name, "Opaque", entries);
     secret.immutable = Some(true);
     if inputs.key_servers.storage.retention == Retention::Retain {
         secret.metadata.owner_references = None;
@@ -72,16 +77,20 @@ pub fn sealing_secret(inputs: &KeyServerInputs, key: &str) -> Secret {
 }
 
 /// Builds a TLS Secret for Raft or the admin API.
-pub fn tls_secret(inputs: &KeyServerInputs, name: String, pem: &PemCredentials<'_>) -> Secret {
+pub fn build_tls_secret(
+    inputs: &KeyServerInputs,
+    name: String,
+    pem: &PemCredentials<'_>,
+) -> Secret {
     let entries = BTreeMap::from([
-        (TLS_CERTIFICATE, pem.certificate),
-        (TLS_KEY, pem.key),
-        (TLS_TRUST, pem.trust),
+        (TLS_CERTIFICATE_FILE, pem.certificate),
+        (TLS_KEY_FILE, pem.key),
+        (TLS_CA_BUNDLE_FILE, pem.trust),
     ]);
-    secret(inputs, name, "kubernetes.io/tls", entries)
+    build_secret(inputs, name, "kubernetes.io/tls", entries)
 }
 
-fn secret(
+fn build_secret(
     inputs: &KeyServerInputs,
     name: String,
     kind: &str,

@@ -9,17 +9,17 @@ use crate::{labels, names};
 
 /// Builds the headless Service that gives the key servers DNS names. It publishes unready pods,
 /// because key servers must find each other to become ready.
-pub(super) fn peer_service(inputs: &KeyServerInputs) -> Service {
+pub(super) fn build_peer_service(inputs: &KeyServerInputs) -> Service {
     Service {
-        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(ServiceSpec {
             cluster_ip: Some("None".to_owned()),
             publish_not_ready_addresses: Some(true),
-            selector: Some(labels::key_servers(&inputs.group)),
+            selector: Some(labels::for_key_server_pods(&inputs.group)),
             ports: Some(vec![
-                port("cooperative", "TCP", RAFT_PORT),
-                port("admin", "TCP", ADMIN_PORT),
-                port("metrics", "TCP", METRICS_PORT),
+                build_service_port("cooperative", "TCP", RAFT_PORT),
+                build_service_port("admin", "TCP", ADMIN_PORT),
+                build_service_port("metrics", "TCP", METRICS_PORT),
             ]),
             ..ServiceSpec::default()
         }),
@@ -29,9 +29,9 @@ pub(super) fn peer_service(inputs: &KeyServerInputs) -> Service {
 
 /// Builds the registration Service, which gives all key servers a single address. `ClientIP`
 /// session affinity pins each member to one key server per Service port.
-pub(super) fn registration_service(inputs: &KeyServerInputs) -> Service {
+pub(super) fn build_registration_service(inputs: &KeyServerInputs) -> Service {
     let service = &inputs.key_servers.service;
-    let mut metadata = meta::object_meta(inputs, names::register_service(&inputs.group));
+    let mut metadata = meta::object_meta(inputs, names::registration_service_name(&inputs.group));
     if !service.annotations.is_empty() {
         metadata.annotations = Some(service.annotations.clone());
     }
@@ -40,10 +40,10 @@ pub(super) fn registration_service(inputs: &KeyServerInputs) -> Service {
         spec: Some(ServiceSpec {
             type_: Some(variant_name(service.service_type)),
             session_affinity: Some("ClientIP".to_owned()),
-            selector: Some(labels::key_servers(&inputs.group)),
+            selector: Some(labels::for_key_server_pods(&inputs.group)),
             ports: Some(vec![
-                port("gikev2", "UDP", inputs.port),
-                port("gikev2-nat-t", "UDP", inputs.nat_traversal_port),
+                build_service_port("gikev2", "UDP", inputs.port),
+                build_service_port("gikev2-nat-t", "UDP", inputs.nat_traversal_port),
             ]),
             ..ServiceSpec::default()
         }),
@@ -51,7 +51,7 @@ pub(super) fn registration_service(inputs: &KeyServerInputs) -> Service {
     }
 }
 
-fn port(name: &str, protocol: &str, number: u16) -> ServicePort {
+fn build_service_port(name: &str, protocol: &str, number: u16) -> ServicePort {
     ServicePort {
         name: Some(name.to_owned()),
         protocol: Some(protocol.to_owned()),

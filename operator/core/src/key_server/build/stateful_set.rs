@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
-use super::resources::quantities;
+use super::resources::to_quantity_map;
 use super::{container, meta, variant_name, volumes};
 use crate::fingerprint;
 use crate::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
@@ -26,16 +26,16 @@ const NONROOT_UID: i64 = 65_532;
 const TERMINATION_GRACE_SECONDS: i64 = 30;
 /// Version of the pod template. Increment it when a template change requires replacing running key
 /// servers.
-const TEMPLATE_GENERATION: u32 = 1;
+const POD_TEMPLATE_VERSION: u32 = 1;
 
 /// Builds the key server StatefulSet. Its replica count is the target to reach at the end of
 /// scaling.
 pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
     StatefulSet {
-        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(StatefulSetSpec {
-            service_name: Some(names::key_servers(&inputs.group)),
-            replicas: Some(replica_count(inputs.replicas)),
+            service_name: Some(names::key_server_set_name(&inputs.group)),
+            replicas: Some(replicas_to_i32(inputs.replicas)),
             // Start all pods at once: they bootstrap the Raft cluster together, so no pod becomes
             // ready alone.
             pod_management_policy: Some("Parallel".to_owned()),
@@ -44,7 +44,7 @@ pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
                 rolling_update: None,
             }),
             selector: meta::selector(inputs),
-            template: template(inputs),
+            template: build_pod_template(inputs),
             volume_claim_templates: Some(vec![volume_claim_template(inputs)]),
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
@@ -64,7 +64,7 @@ pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
 /// Overrides the replica count of `stateful_set`. Used to remove key servers one at a time.
 pub fn with_replicas(mut stateful_set: StatefulSet, replicas: usize) -> StatefulSet {
     if let Some(spec) = &mut stateful_set.spec {
-        spec.replicas = Some(replica_count(replicas));
+        spec.replicas = Some(replicas_to_i32(replicas));
     }
     stateful_set
 }
@@ -90,7 +90,7 @@ pub fn with_existing_claims(mut stateful_set: StatefulSet, existing: &StatefulSe
 pub fn template_hash(inputs: &KeyServerInputs) -> String {
     let key_servers = &inputs.key_servers;
     let mut hashed = vec![
-        json!(TEMPLATE_GENERATION),
+        json!(POD_TEMPLATE_VERSION),
         json!(inputs.image),
         json!(inputs.port),
         json!(inputs.nat_traversal_port),
@@ -126,17 +126,20 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
     fingerprint::hash_hex(&hashed)
 }
 
-fn replica_count(replicas: usize) -> i32 {
+fn replicas_to_i32(replicas: usize) -> i32 {
     i32::try_from(replicas).unwrap_or(i32::MAX)
 }
 
-fn template(inputs: &KeyServerInputs) -> PodTemplateSpec {
+fn build_pod_template(inputs: &KeyServerInputs) -> PodTemplateSpec {
     let key_servers = &inputs.key_servers;
     let mut pod_labels = key_servers.pod_metadata.labels.clone();
     pod_labels.extend(labels::for_group(&inputs.group));
-    pod_labels.extend(labels::key_servers(&inputs.group));
+    pod_labels.extend(labels::for_key_server_pods(&inputs.group));
     let mut annotations = key_servers.pod_metadata.annotations.clone();
-    annotations.insert(labels::TEMPLATE_HASH.to_owned(), template_hash(inputs));
+    annotations.insert(
+        labels::TEMPLATE_HASH_ANNOTATION.to_owned(),
+        template_hash(inputs),
+    );
     PodTemplateSpec {
         metadata: Some(ObjectMeta {
             labels: Some(pod_labels),
@@ -144,7 +147,7 @@ fn template(inputs: &KeyServerInputs) -> PodTemplateSpec {
             ..ObjectMeta::default()
         }),
         spec: Some(PodSpec {
-            service_account_name: Some(names::key_servers(&inputs.group)),
+            service_account_name: Some(names::key_server_set_name(&inputs.group)),
             automount_service_account_token: Some(false),
             enable_service_links: Some(false),
             image_pull_secrets: image_pull_secrets(inputs),
@@ -152,7 +155,7 @@ fn template(inputs: &KeyServerInputs) -> PodTemplateSpec {
             priority_class_name: key_servers.priority_class_name.clone(),
             node_selector: (!key_servers.placement.node_selector.is_empty())
                 .then(|| key_servers.placement.node_selector.clone()),
-            tolerations: tolerations(inputs),
+            tolerations: build_tolerations(inputs),
             topology_spread_constraints: Some(spread_constraints(inputs)),
             security_context: Some(PodSecurityContext {
                 run_as_non_root: Some(true),
@@ -184,7 +187,7 @@ fn image_pull_secrets(inputs: &KeyServerInputs) -> Option<Vec<LocalObjectReferen
     (!references.is_empty()).then_some(references)
 }
 
-fn tolerations(inputs: &KeyServerInputs) -> Option<Vec<Toleration>> {
+fn build_tolerations(inputs: &KeyServerInputs) -> Option<Vec<Toleration>> {
     let tolerations = &inputs.key_servers.placement.tolerations;
     let convert = |toleration: &crds::v1alpha1::Toleration| Toleration {
         key: toleration.key.clone(),
@@ -229,7 +232,7 @@ fn volume_claim_template(inputs: &KeyServerInputs) -> PersistentVolumeClaim {
             access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
             storage_class_name: storage.class_name.clone(),
             resources: Some(VolumeResourceRequirements {
-                requests: quantities(&from_pairs(&[("storage", &storage.size)])),
+                requests: to_quantity_map(&from_pairs(&[("storage", &storage.size)])),
                 limits: None,
             }),
             ..PersistentVolumeClaimSpec::default()

@@ -6,9 +6,12 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::config::{
-    CONFIG_DIRECTORY, IKE_DIRECTORY, SEALING_DIRECTORY, STATE_DIRECTORY, TLS_DIRECTORY,
+    CONFIG_DIRECTORY, IKE_DIRECTORY, SEALING_KEY_DIRECTORY, STATE_DIRECTORY, TLS_DIRECTORY,
 };
-use super::secrets::{IKE_CHAIN, IKE_KEY, IKE_TRUST, PRE_SHARED_KEYS, TLS_CERTIFICATE, TLS_KEY};
+use super::secrets::{
+    IKE_CA_BUNDLE_FILE, IKE_CERT_CHAIN_FILE, IKE_KEY_FILE, PRE_SHARED_KEYS_FILE,
+    TLS_CERTIFICATE_FILE, TLS_KEY_FILE,
+};
 use crate::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
 use crate::names;
 
@@ -21,21 +24,21 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Vec<Volume> {
         Volume {
             name: "config".to_owned(),
             config_map: Some(ConfigMapVolumeSource {
-                name: names::key_servers(group),
+                name: names::key_server_set_name(group),
                 ..ConfigMapVolumeSource::default()
             }),
             ..Volume::default()
         },
-        secret_volume("tls", names::tls_secret(group)),
+        secret_volume("tls", names::tls_secret_name(group)),
         Volume {
             name: "ike".to_owned(),
             projected: Some(ProjectedVolumeSource {
                 default_mode: Some(SECRET_FILE_MODE),
-                sources: Some(ike_projections(inputs)),
+                sources: Some(build_ike_volume_sources(inputs)),
             }),
             ..Volume::default()
         },
-        secret_volume("sealing", names::sealing_secret(group)),
+        secret_volume("sealing", names::sealing_key_secret_name(group)),
     ];
     volumes.extend(collector_ca_volume(inputs).map(|(volume, _)| volume));
     volumes
@@ -48,7 +51,7 @@ fn collector_ca_volume(inputs: &KeyServerInputs) -> Option<(Volume, &'static str
 
 /// Builds the key server container's volume mounts. The state volume is referenced by its name in
 /// `volumeClaimTemplates`.
-pub(super) fn mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
+pub(super) fn build_mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
         name: name.to_owned(),
         mount_path: path.to_owned(),
@@ -60,7 +63,7 @@ pub(super) fn mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
         mount("config", CONFIG_DIRECTORY, true),
         mount("tls", TLS_DIRECTORY, true),
         mount("ike", IKE_DIRECTORY, true),
-        mount("sealing", SEALING_DIRECTORY, true),
+        mount("sealing", SEALING_KEY_DIRECTORY, true),
     ];
     let collector_ca = collector_ca_volume(inputs);
     mounts.extend(collector_ca.map(|(volume, path)| mount(&volume.name, path, true)));
@@ -87,7 +90,7 @@ fn secret_volume(name: &str, secret: String) -> Volume {
 ///
 /// The CA bundle always comes from the operator-managed Secret. It contains both the operator's and
 /// the user's CAs.
-fn ike_projections(inputs: &KeyServerInputs) -> Vec<VolumeProjection> {
+fn build_ike_volume_sources(inputs: &KeyServerInputs) -> Vec<VolumeProjection> {
     let projection = |name: String, items: Option<Vec<KeyToPath>>| VolumeProjection {
         secret: Some(SecretProjection {
             name,
@@ -101,14 +104,17 @@ fn ike_projections(inputs: &KeyServerInputs) -> Vec<VolumeProjection> {
         path: path.to_owned(),
         mode: None,
     };
-    let operator_secret = names::ike_secret(&inputs.group);
+    let operator_secret = names::ike_secret_name(&inputs.group);
     match &inputs.certificate {
         Some(IkeCertificateSource::Secret(user_secret)) => {
-            let mut files = vec![item(IKE_TRUST, IKE_TRUST)];
+            let mut files = vec![item(IKE_CA_BUNDLE_FILE, IKE_CA_BUNDLE_FILE)];
             if inputs.pre_shared_keys.is_some() {
-                files.push(item(PRE_SHARED_KEYS, PRE_SHARED_KEYS));
+                files.push(item(PRE_SHARED_KEYS_FILE, PRE_SHARED_KEYS_FILE));
             }
-            let certificate = vec![item(TLS_CERTIFICATE, IKE_CHAIN), item(TLS_KEY, IKE_KEY)];
+            let certificate = vec![
+                item(TLS_CERTIFICATE_FILE, IKE_CERT_CHAIN_FILE),
+                item(TLS_KEY_FILE, IKE_KEY_FILE),
+            ];
             vec![
                 projection(operator_secret, Some(files)),
                 projection(user_secret.clone(), Some(certificate)),

@@ -3,32 +3,32 @@
 
 use crds::v1alpha1::WithoutQuorum;
 
-use super::status_inputs::{GroupStatusInputs, KeyServerHost};
-use super::{PROVISIONING, was_bootstrapped};
+use super::status_inputs::{GroupStatusInputs, KeyServerSetInfo};
+use super::{REASON_PROVISIONING, was_bootstrapped};
 use crate::conditions::{ConditionStatus, ConditionUpdate};
 use crate::key_server::observed::PodProblem;
 
 /// Condition type: the group has key servers with the quorum needed to rekey.
-pub const KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";
+pub const CONDITION_KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";
 
-fn condition(
+fn build_condition(
     status: ConditionStatus,
     reason: &'static str,
     message: impl Into<String>,
 ) -> ConditionUpdate {
-    ConditionUpdate::new(KEY_SERVERS_AVAILABLE, status, reason, message)
+    ConditionUpdate::new(CONDITION_KEY_SERVERS_AVAILABLE, status, reason, message)
 }
 
-pub(super) fn key_servers_available(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+pub(super) fn build_availability_condition(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
     let Some(host) = &inputs.host else {
         let message = "no key servers serve this group";
-        return condition(ConditionStatus::False, "InvalidReference", message);
+        return build_condition(ConditionStatus::False, "InvalidReference", message);
     };
     let Some(cluster) = host.observed.raft_cluster(host.group) else {
-        return no_primary_condition(inputs, host);
+        return build_no_primary_condition(inputs, host);
     };
     let voters = cluster.voters().count();
-    let reachable = cluster.reachable_voters(None);
+    let reachable = cluster.count_reachable_voters(None);
     let summary = format!(
         "{reachable} of {voters} voting key servers are reachable; {} is primary",
         cluster.primary_name
@@ -40,29 +40,29 @@ pub(super) fn key_servers_available(inputs: &GroupStatusInputs<'_>) -> Condition
             partitioned.join(", "),
             describe_registration_without_quorum(inputs)
         );
-        return condition(ConditionStatus::True, "KeyServersCutOff", message);
+        return build_condition(ConditionStatus::True, "KeyServersCutOff", message);
     }
     // Do not report `QuorumAtRisk` for a cluster with a single voter, because that configuration is
     // deliberate.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
         let message = format!("{summary}; losing one more key server stops rekeys");
-        return condition(ConditionStatus::True, "QuorumAtRisk", message);
+        return build_condition(ConditionStatus::True, "QuorumAtRisk", message);
     }
-    condition(ConditionStatus::True, "QuorumHealthy", summary)
+    build_condition(ConditionStatus::True, "QuorumHealthy", summary)
 }
 
-fn no_primary_condition(
+fn build_no_primary_condition(
     inputs: &GroupStatusInputs<'_>,
-    host: &KeyServerHost<'_>,
+    host: &KeyServerSetInfo<'_>,
 ) -> ConditionUpdate {
     let mut pods = host.observed.pods.values();
     let detail = match pods.find_map(|pod| Some((&pod.name, pod.problem.as_ref()?))) {
         Some((pod, PodProblem::WaitingForStorage(message))) => {
             let message = format!("{pod}: {message}");
-            return condition(ConditionStatus::False, "WaitingForStorage", message);
+            return build_condition(ConditionStatus::False, "WaitingForStorage", message);
         }
         Some((pod, PodProblem::Unschedulable(message))) => {
-            return condition(
+            return build_condition(
                 ConditionStatus::False,
                 "Unschedulable",
                 format!("{pod}: {message}"),
@@ -74,17 +74,17 @@ fn no_primary_condition(
     let bootstrapped = inputs.previous.is_some_and(was_bootstrapped);
     if bootstrapped && !host.queried {
         let message = "the key servers could not be queried";
-        return condition(ConditionStatus::Unknown, "NotAsked", message);
+        return build_condition(ConditionStatus::Unknown, "NotAsked", message);
     }
     if bootstrapped || host.observed.any_bootstrapped() {
         let message = format!(
             "no key server is primary{detail}; no new keys are generated, members keep using their current keys, and {}",
             describe_registration_without_quorum(inputs)
         );
-        return condition(ConditionStatus::False, "QuorumLost", message);
+        return build_condition(ConditionStatus::False, "QuorumLost", message);
     }
     let message = format!("the key servers are starting{detail}");
-    condition(ConditionStatus::Unknown, PROVISIONING, message)
+    build_condition(ConditionStatus::Unknown, REASON_PROVISIONING, message)
 }
 
 /// Describes how a key server without a quorum treats new registrations.

@@ -2,11 +2,14 @@
 
 use crds::v1alpha1::KeyProtocol;
 
-use super::PROVISIONING;
-use super::availability::key_servers_available;
-use super::keys::{keys_current, signing_key_ready};
+use super::REASON_PROVISIONING;
+use super::availability::build_availability_condition;
+use super::keys::{build_keys_current_condition, build_signing_key_ready_condition};
 use super::status_inputs::GroupStatusInputs;
-use crate::conditions::{ConditionStatus, ConditionUpdate, PAUSED, READY, RECONCILING, STALLED};
+use crate::conditions::{
+    CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING, CONDITION_STALLED, ConditionStatus,
+    ConditionUpdate,
+};
 use crate::key_server::rollout::{RolloutStep, WaitReason};
 use crate::key_server::warnings::group_warnings;
 use crate::lists::{join, join_truncated};
@@ -15,20 +18,20 @@ use crate::rejection::{Reason, Rejection};
 use crate::versions::{ReportedVersion, describe_newer_members};
 
 /// Condition type: all of the group's SecurityAssociations were accepted into its policy.
-pub const POLICY_ACCEPTED: &str = "PolicyAccepted";
+pub const CONDITION_POLICY_ACCEPTED: &str = "PolicyAccepted";
 
 /// Condition type: a member runs a newer version than one of its key servers.
-pub const MEMBERS_AHEAD: &str = "MembersAhead";
+pub const CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS: &str = "MembersAhead";
 
 /// Condition type: some pods are still members although no GroupMember selects them.
-pub const PODS_LEFT_BEHIND: &str = "PodsLeftBehind";
+pub const CONDITION_PODS_LEFT_BEHIND: &str = "PodsLeftBehind";
 
 /// Condition type: the group uses or allows GDOI, which is weaker than G-IKEv2.
-const SECURITY_REDUCED: &str = "SecurityReduced";
+const CONDITION_SECURITY_REDUCED: &str = "SecurityReduced";
 
 /// Reason used in the `Ready` condition when every member is still unregistered after its startup
 /// grace period.
-const NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
+const REASON_NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
 
 /// Returns all of the group's conditions, starting with `Ready`.
 pub(super) fn compute(inputs: &GroupStatusInputs<'_>) -> Vec<ConditionUpdate> {
@@ -37,34 +40,34 @@ pub(super) fn compute(inputs: &GroupStatusInputs<'_>) -> Vec<ConditionUpdate> {
         // contacts them.
         Some(_) => Vec::new(),
         None => vec![
-            key_servers_available(inputs),
-            policy_accepted(inputs),
-            signing_key_ready(inputs),
-            keys_current(inputs),
+            build_availability_condition(inputs),
+            build_policy_accepted_condition(inputs),
+            build_signing_key_ready_condition(inputs),
+            build_keys_current_condition(inputs),
         ],
     };
-    let stalled = stalled_condition(inputs);
+    let stalled = build_stalled_condition(inputs);
     let message = "the annotation `getvpn.dev/reconcile: paused` is set; rekeys continue, but the operator makes no changes";
-    let paused = ConditionUpdate::new(PAUSED, true, "ReconcileAnnotation", message);
-    let mut updates = vec![ready_condition(inputs, &parts, stalled.as_ref())];
+    let paused = ConditionUpdate::new(CONDITION_PAUSED, true, "ReconcileAnnotation", message);
+    let mut updates = vec![build_ready_condition(inputs, &parts, stalled.as_ref())];
     updates.extend(parts);
-    updates.extend(reconciling_condition(inputs, stalled.is_some()));
+    updates.extend(build_reconciling_condition(inputs, stalled.is_some()));
     updates.extend(stalled);
     updates.extend(inputs.paused.then_some(paused));
-    updates.extend(members_ahead(inputs));
-    updates.extend(orphaned_pods_condition(inputs));
-    updates.extend(security_reduced(inputs));
+    updates.extend(build_version_skew_condition(inputs));
+    updates.extend(build_orphaned_pods_condition(inputs));
+    updates.extend(build_security_reduced_condition(inputs));
     updates
 }
 
-fn ready_condition(
+fn build_ready_condition(
     inputs: &GroupStatusInputs<'_>,
     parts: &[ConditionUpdate],
     stalled: Option<&ConditionUpdate>,
 ) -> ConditionUpdate {
     if inputs.paused {
         return ConditionUpdate::new(
-            READY,
+            CONDITION_READY,
             ConditionStatus::Unknown,
             "Paused",
             "reconciliation is paused",
@@ -72,11 +75,11 @@ fn ready_condition(
     }
     let first = |status| parts.iter().find(|part| part.status == status);
     if let Some(failed) = stalled.or(first(ConditionStatus::False)) {
-        return ConditionUpdate::new(READY, false, failed.reason, &failed.message);
+        return ConditionUpdate::new(CONDITION_READY, false, failed.reason, &failed.message);
     }
     if let Some(unknown) = first(ConditionStatus::Unknown) {
         return ConditionUpdate::new(
-            READY,
+            CONDITION_READY,
             ConditionStatus::Unknown,
             unknown.reason,
             &unknown.message,
@@ -84,14 +87,14 @@ fn ready_condition(
     }
     if inputs.policy_active == Some(false) {
         let message = "the key servers have not applied the group's policy yet";
-        return ConditionUpdate::new(READY, false, PROVISIONING, message);
+        return ConditionUpdate::new(CONDITION_READY, false, REASON_PROVISIONING, message);
     }
     if let Some(host) = &inputs.host
         && host.observed.ready_count() < host.replicas
     {
         let (ready, desired) = (host.observed.ready_count(), host.replicas);
         let message = format!("{ready} of {desired} key servers are ready");
-        return ConditionUpdate::new(READY, false, PROVISIONING, message);
+        return ConditionUpdate::new(CONDITION_READY, false, REASON_PROVISIONING, message);
     }
     // Report `Ready=False` if all expected members have failed to register. A group without members
     // counts as ready.
@@ -100,33 +103,43 @@ fn ready_condition(
         let message = format!(
             "none of {missing} members is registered; `kubectl getvpn diagnose` shows the cause"
         );
-        return ConditionUpdate::new(READY, false, NO_MEMBER_REGISTERED, message);
+        return ConditionUpdate::new(CONDITION_READY, false, REASON_NO_MEMBER_REGISTERED, message);
     }
     if inputs.host.is_none() && inputs.group.spec.external_key_servers.is_some() {
         let message = "members register with key servers that the operator does not watch";
-        return ConditionUpdate::new(READY, true, "ExternalKeyServers", message);
+        return ConditionUpdate::new(CONDITION_READY, true, "ExternalKeyServers", message);
     }
-    ConditionUpdate::new(READY, true, "Ready", "the group is served")
+    ConditionUpdate::new(CONDITION_READY, true, "Ready", "the group is served")
 }
 
-fn policy_accepted(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
     if let Some(first) = inputs.group_rejections.first() {
         return ConditionUpdate::new(
-            POLICY_ACCEPTED,
+            CONDITION_POLICY_ACCEPTED,
             false,
             condition_reason(first),
             format_rejections(inputs.group_rejections),
         );
     }
     if let Some(message) = &inputs.policy_rejection {
-        return ConditionUpdate::new(POLICY_ACCEPTED, false, "PolicyRejected", message.clone());
+        return ConditionUpdate::new(
+            CONDITION_POLICY_ACCEPTED,
+            false,
+            "PolicyRejected",
+            message.clone(),
+        );
     }
     if let Some(first) = inputs.rejections.first() {
         let message = format!(
             "the policy omits rejected objects: {}",
             format_rejections(inputs.rejections)
         );
-        return ConditionUpdate::new(POLICY_ACCEPTED, false, condition_reason(first), message);
+        return ConditionUpdate::new(
+            CONDITION_POLICY_ACCEPTED,
+            false,
+            condition_reason(first),
+            message,
+        );
     }
     let warnings = inputs.warnings.iter();
     let object_warnings = warnings.map(|(object, message)| format!("`{object}`: {message}"));
@@ -136,7 +149,7 @@ fn policy_accepted(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
             .chain(object_warnings);
         join(words, "; ")
     });
-    ConditionUpdate::new(POLICY_ACCEPTED, true, "Accepted", message)
+    ConditionUpdate::new(CONDITION_POLICY_ACCEPTED, true, "Accepted", message)
 }
 
 /// Maps an object's rejection to the reason of the group's `PolicyAccepted` condition.
@@ -149,22 +162,26 @@ fn condition_reason(rejection: &Rejection) -> &'static str {
 
 /// Formats up to three rejections, followed by a count of the rest.
 fn format_rejections(rejections: &[Rejection]) -> String {
-    const MAX_LISTED: usize = 3;
+    const MAX_LISTED_REJECTIONS: usize = 3;
     let describe = |rejection: &Rejection| match rejection.kind {
         "GetVpnGroup" => rejection.field_message(),
         _ => format!("`{}`: {}", rejection.name, rejection.field_message()),
     };
-    let more = rejections.len().saturating_sub(MAX_LISTED);
+    let more = rejections.len().saturating_sub(MAX_LISTED_REJECTIONS);
     let more = (more > 0).then(|| format!("and {more} more"));
     join(
-        rejections.iter().take(MAX_LISTED).map(describe).chain(more),
+        rejections
+            .iter()
+            .take(MAX_LISTED_REJECTIONS)
+            .map(describe)
+            .chain(more),
         "; ",
     )
 }
 
 /// Builds the `MembersAhead` condition if a member runs a newer software version than a key server.
 /// An older key server might not understand all of that member's messages.
-fn members_ahead(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+fn build_version_skew_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
     let members = inputs.members.versions.iter();
     let members = members.map(|(name, version)| ReportedVersion { name, version });
     let servers = inputs.host.as_ref()?.observed.servers.values();
@@ -172,39 +189,52 @@ fn members_ahead(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
         name: &server.name,
         version: &server.version,
     });
-    describe_newer_members(members, servers)
-        .map(|message| ConditionUpdate::new(MEMBERS_AHEAD, true, "NewerThanKeyServers", message))
+    describe_newer_members(members, servers).map(|message| {
+        ConditionUpdate::new(
+            CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS,
+            true,
+            "NewerThanKeyServers",
+            message,
+        )
+    })
 }
 
 /// Returns the `PodsLeftBehind` condition for pods whose GroupMember was deleted or renamed. Such
 /// pods keep receiving new keys.
-fn orphaned_pods_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+fn build_orphaned_pods_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
     let pods = inputs.members.orphaned_pods.iter();
     let pods = join_truncated(pods.map(|pod| format!("`{pod}`")))?;
     let message = format!(
         "no GroupMember selects {pods} any more, but the pods are still members and receive every new key: create a GroupMember with any name that selects them, or restart them (`kubectl rollout restart`), after which they send unencrypted"
     );
-    let update = ConditionUpdate::new(PODS_LEFT_BEHIND, true, "GroupMemberGone", message);
+    let update = ConditionUpdate::new(CONDITION_PODS_LEFT_BEHIND, true, "GroupMemberGone", message);
     Some(update)
 }
 
-fn security_reduced(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+fn build_security_reduced_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
     let external = inputs.group.spec.external_key_servers.as_ref();
     if external.is_some_and(|it| it.protocol == KeyProtocol::Gdoi) {
         let message = "the key servers use GDOI: members do not detect replayed packets, and registration has no protection against quantum computers";
-        let update = ConditionUpdate::new(SECURITY_REDUCED, true, "GDOIKeyServers", message);
+        let update =
+            ConditionUpdate::new(CONDITION_SECURITY_REDUCED, true, "GDOIKeyServers", message);
         return Some(update);
     }
     let losses = &inputs.policy.as_ref()?.gdoi_losses;
     (!losses.is_empty()).then(|| {
         let message = format!("`registration.gdoi` admits GDOI: {}", losses.join("; "));
-        ConditionUpdate::new(SECURITY_REDUCED, true, "GDOIAdmitted", message)
+        ConditionUpdate::new(CONDITION_SECURITY_REDUCED, true, "GDOIAdmitted", message)
     })
 }
 
-fn stalled_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
-    let stalled =
-        |reason, message: String| Some(ConditionUpdate::new(STALLED, true, reason, message));
+fn build_stalled_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+    let stalled = |reason, message: String| {
+        Some(ConditionUpdate::new(
+            CONDITION_STALLED,
+            true,
+            reason,
+            message,
+        ))
+    };
     if let Some(failure) = &inputs.failure {
         return stalled(failure.reason, failure.message.clone());
     }
@@ -218,15 +248,18 @@ fn stalled_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> 
     stalled("InvalidReference", reference.field_message())
 }
 
-fn reconciling_condition(inputs: &GroupStatusInputs<'_>, stalled: bool) -> Option<ConditionUpdate> {
+fn build_reconciling_condition(
+    inputs: &GroupStatusInputs<'_>,
+    stalled: bool,
+) -> Option<ConditionUpdate> {
     if inputs.paused || stalled {
         return None;
     }
     let in_progress = |message: String| {
         Some(ConditionUpdate::new(
-            RECONCILING,
+            CONDITION_RECONCILING,
             true,
-            PROVISIONING,
+            REASON_PROVISIONING,
             message,
         ))
     };
@@ -239,7 +272,7 @@ fn reconciling_condition(inputs: &GroupStatusInputs<'_>, stalled: bool) -> Optio
         // fails. Possible causes include a quota, an admission policy or a missing PriorityClass.
         (Some(RolloutStep::Wait(waiting @ WaitReason::Pod(_))), _) => format!(
             "{waiting}; if this persists, see the Events at the end of `kubectl describe statefulset {}`",
-            names::key_servers(host.group)
+            names::key_server_set_name(host.group)
         ),
         (Some(RolloutStep::Wait(waiting)), _) => format!("{waiting}"),
         (Some(RolloutStep::TransferLeadership(ordinal)), _) => {

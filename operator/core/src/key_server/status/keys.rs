@@ -1,32 +1,37 @@
 //! Computes the conditions for a group's signing key and for the timely rotation of its traffic
 //! keys.
 
-use super::PROVISIONING;
+use super::REASON_PROVISIONING;
 use super::status_inputs::GroupStatusInputs;
 use crate::conditions::{ConditionStatus, ConditionUpdate};
 
 /// Condition type: the rekey signing key is available.
-pub const SIGNING_KEY_READY: &str = "SigningKeyReady";
+pub const CONDITION_SIGNING_KEY_READY: &str = "SigningKeyReady";
 /// Reason used in [`CONDITION_SIGNING_KEY_READY`] when a key server has the wrong signing key
 /// because it loaded another group's state.
-pub const KEY_SERVER_MISMATCH: &str = "KeyServerMismatch";
+pub const REASON_KEY_SERVER_MISMATCH: &str = "KeyServerMismatch";
 /// Condition type: rekeys happen on schedule.
-pub const KEYS_CURRENT: &str = "KeysCurrent";
+pub const CONDITION_KEYS_CURRENT: &str = "KeysCurrent";
 
 /// Threshold for reporting `SenderSpaceLow`: 9/10 of the group's Sender-IDs are in use.
-const SENDER_SPACE_LOW_TENTHS: u64 = 9;
+const SENDER_ID_USAGE_THRESHOLD_TENTHS: u64 = 9;
 /// Delay in milliseconds after which a late rekey is reported. The delay allows for electing a new
 /// primary.
 const REKEY_OVERDUE_THRESHOLD_MS: u64 = 60_000;
 
-pub(super) fn signing_key_ready(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+pub(super) fn build_signing_key_ready_condition(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
     if let Some((reason, message)) = &inputs.signing_key_error {
-        return ConditionUpdate::new(SIGNING_KEY_READY, false, reason, message.clone());
+        return ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, false, reason, message.clone());
     }
     if let Some(message) = rejected_peers_message(inputs) {
-        return ConditionUpdate::new(SIGNING_KEY_READY, false, KEY_SERVER_MISMATCH, message);
+        return ConditionUpdate::new(
+            CONDITION_SIGNING_KEY_READY,
+            false,
+            REASON_KEY_SERVER_MISMATCH,
+            message,
+        );
     }
-    let view = inputs.key_server_view();
+    let view = inputs.group_status_from_primary();
     if let Some(key) = view.and_then(|view| view.signing_key.as_ref()) {
         let mut message = format!("{}, {}", key.algorithm, key.fingerprint);
         if let Some(next) = view.and_then(|view| view.next_signing_key.as_ref()) {
@@ -35,16 +40,21 @@ pub(super) fn signing_key_ready(inputs: &GroupStatusInputs<'_>) -> ConditionUpda
                 next.fingerprint
             );
         }
-        return ConditionUpdate::new(SIGNING_KEY_READY, true, "Synchronized", message);
+        return ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, true, "Synchronized", message);
     }
     // No primary responded. A signing key does not disappear, so report the previously known key.
     let previous = inputs.previous.filter(|_| view.is_none());
     if let Some(key) = previous.and_then(|previous| previous.signing_key.as_ref()) {
-        return ConditionUpdate::new(SIGNING_KEY_READY, true, "Synchronized", &key.fingerprint);
+        return ConditionUpdate::new(
+            CONDITION_SIGNING_KEY_READY,
+            true,
+            "Synchronized",
+            &key.fingerprint,
+        );
     }
     let message = "the key servers generate the signing key when they receive the first policy";
     ConditionUpdate::new(
-        SIGNING_KEY_READY,
+        CONDITION_SIGNING_KEY_READY,
         ConditionStatus::Unknown,
         "Generating",
         message,
@@ -61,13 +71,13 @@ fn rejected_peers_message(inputs: &GroupStatusInputs<'_>) -> Option<String> {
     (!messages.is_empty()).then(|| messages.join("; "))
 }
 
-pub(super) fn keys_current(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+pub(super) fn build_keys_current_condition(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
     let condition = |status: ConditionStatus, reason, message: &str| {
-        ConditionUpdate::new(KEYS_CURRENT, status, reason, message)
+        ConditionUpdate::new(CONDITION_KEYS_CURRENT, status, reason, message)
     };
-    let Some(view) = inputs.key_server_view() else {
+    let Some(view) = inputs.group_status_from_primary() else {
         let message = "no primary key server could be queried";
-        return condition(ConditionStatus::Unknown, PROVISIONING, message);
+        return condition(ConditionStatus::Unknown, REASON_PROVISIONING, message);
     };
     if view.keys_left_ms == Some(0) {
         let message = "the last traffic key has expired, so members drop protected traffic; see the primary key server's log for the cause";
@@ -79,7 +89,7 @@ pub(super) fn keys_current(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
     }
     let used = view.sender_ids_used.saturating_mul(10);
     let capacity = view.sender_ids_capacity;
-    if capacity > 0 && used >= capacity.saturating_mul(SENDER_SPACE_LOW_TENTHS) {
+    if capacity > 0 && used >= capacity.saturating_mul(SENDER_ID_USAGE_THRESHOLD_TENTHS) {
         let message = "90% of the Sender-IDs are used; a new epoch begins when they are all used";
         return condition(ConditionStatus::True, "SenderSpaceLow", message);
     }

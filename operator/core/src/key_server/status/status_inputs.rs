@@ -36,7 +36,7 @@ pub struct GroupStatusInputs<'a> {
     pub policy_rejection: Option<String>,
     /// The group's key servers, which another group may own. `None` if the owning group does not
     /// exist or has no key servers.
-    pub host: Option<KeyServerHost<'a>>,
+    pub host: Option<KeyServerSetInfo<'a>>,
     pub members: MemberCounts,
     /// A permanent failure, which retrying cannot fix.
     pub failure: Option<PermanentFailure>,
@@ -56,7 +56,7 @@ pub struct GroupStatusInputs<'a> {
 
 /// The key servers that serve a group.
 #[derive(Clone, Debug)]
-pub struct KeyServerHost<'a> {
+pub struct KeyServerSetInfo<'a> {
     /// Name of the group that owns the key servers.
     pub group: &'a str,
     /// Desired number of key servers.
@@ -130,7 +130,7 @@ pub struct PermanentFailure {
 
 impl GroupStatusInputs<'_> {
     /// Returns the group's status as reported by the primary key server.
-    pub fn key_server_view(&self) -> Option<&GroupStatus> {
+    pub fn group_status_from_primary(&self) -> Option<&GroupStatus> {
         let (_, primary) = self.host.as_ref()?.observed.primary()?;
         let name = self.group.metadata.name.as_deref()?;
         primary.groups.iter().find(|group| group.name == name)

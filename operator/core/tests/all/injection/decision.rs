@@ -1,9 +1,10 @@
 //! Tests which pods are injected, and the messages for pods that are not.
 
 use operator_core::injection::{
-    Decision, OperatorIdentity, Reason, TunDevice, find_sidecar_defect, join_patch, leave_patch,
+    Decision, InjectionFailureReason, OperatorIdentity, TunDevice, build_group_join_patch,
+    build_group_leave_patch, find_sidecar_defect,
 };
-use operator_core::traces::Collector;
+use operator_core::traces::TraceCollector;
 use serde_json::{Value, json};
 
 use super::{
@@ -11,7 +12,7 @@ use super::{
     objects, phone, template,
 };
 
-fn expect_rejection(pod: &Value) -> (Reason, String) {
+fn expect_rejection(pod: &Value) -> (InjectionFailureReason, String) {
     match decide_pod(pod, &template()) {
         Decision::Reject(failure) => (failure.reason, failure.message),
         other => panic!("not rejected: {other:?}"),
@@ -58,7 +59,7 @@ fn rejects_annotation_with_unknown_group_member() {
     let Decision::Reject(failure) = decide_pod(&annotated_pod("files, phnoes"), &template()) else {
         panic!("not rejected")
     };
-    assert_eq!(failure.reason, Reason::UnknownGroupMember);
+    assert_eq!(failure.reason, InjectionFailureReason::UnknownGroupMember);
     assert!(failure.message.contains("`phnoes`"), "{}", failure.message);
     assert_eq!(failure.members, ["files"]);
 }
@@ -75,7 +76,7 @@ fn does_not_echo_invalid_names() {
 #[test]
 fn rejects_member_of_missing_group() {
     let (reason, message) = expect_rejection(&annotated_pod("lost"));
-    assert_eq!(reason, Reason::GroupNotFound);
+    assert_eq!(reason, InjectionFailureReason::GroupNotFound);
     assert!(message.contains("GetVpnGroup `nowhere`"), "{message}");
 }
 
@@ -95,7 +96,11 @@ fn rejects_conflicting_members_and_names_both() {
         ),
     ] {
         let (reason, message) = expect_rejection(&annotated_pod(members));
-        assert_eq!(reason, Reason::ConflictingMembers, "{members}");
+        assert_eq!(
+            reason,
+            InjectionFailureReason::ConflictingMembers,
+            "{members}"
+        );
         for part in parts {
             assert!(message.contains(part), "{members}: {message}");
         }
@@ -123,7 +128,7 @@ fn skips_host_network_pod_and_labels_it_once() {
     else {
         panic!("not skipped")
     };
-    assert_eq!(failure.reason, Reason::HostNetwork);
+    assert_eq!(failure.reason, InjectionFailureReason::HostNetwork);
     assert!(
         failure.message.contains("GroupMember phones"),
         "{}",
@@ -152,7 +157,10 @@ fn skips_mirror_pod_without_patch() {
     else {
         panic!("not skipped")
     };
-    assert_eq!((failure.reason, patch), (Reason::MirrorPod, vec![]));
+    assert_eq!(
+        (failure.reason, patch),
+        (InjectionFailureReason::MirrorPod, vec![])
+    );
 }
 
 #[test]
@@ -164,7 +172,7 @@ fn rejects_windows_pod_and_suggests_opt_out() {
         let mut pod = phone();
         pod["spec"] = spec;
         let (reason, message) = expect_rejection(&pod);
-        assert_eq!(reason, Reason::Windows);
+        assert_eq!(reason, InjectionFailureReason::Windows);
         assert!(message.contains("getvpn.dev/inject: disabled"), "{message}");
     }
 }
@@ -176,7 +184,7 @@ fn rejects_reserved_container_and_volume_names() {
     let mut volume = phone();
     volume["spec"]["volumes"] = json!([{ "name": "getvpn-state", "emptyDir": {} }]);
     for pod in [container, volume] {
-        assert_eq!(expect_rejection(&pod).0, Reason::NameTaken);
+        assert_eq!(expect_rejection(&pod).0, InjectionFailureReason::NameTaken);
     }
 }
 
@@ -188,7 +196,7 @@ fn rejects_application_mount_of_sidecar_volume() {
             let mut pod = pod.clone();
             pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }, { "name": volume, "mountPath": "/stolen" }]);
             let (reason, message) = expect_rejection(&pod);
-            assert_eq!(reason, Reason::NameTaken);
+            assert_eq!(reason, InjectionFailureReason::NameTaken);
             assert!(
                 message.contains(volume) && message.contains("`app`"),
                 "{message}"
@@ -226,7 +234,7 @@ fn rejects_pod_that_references_gateway_group_member() {
 
 #[test]
 fn passes_operator_identity_to_sidecar() {
-    let template = operator_core::injection::Template {
+    let template = operator_core::injection::InjectionTemplate {
         operator: Some(OperatorIdentity {
             name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
             ca_fingerprints: vec!["aa".to_owned(), "bb".to_owned()],
@@ -255,7 +263,11 @@ fn rejects_malformed_pod() {
         let mut pod = phone();
         pod["metadata"]["annotations"] = json!({});
         *pod.pointer_mut(pointer).expect("the path exists") = value;
-        assert_eq!(expect_rejection(&pod).0, Reason::Malformed, "{pointer}");
+        assert_eq!(
+            expect_rejection(&pod).0,
+            InjectionFailureReason::Malformed,
+            "{pointer}"
+        );
     }
     for spec in [
         json!({ "initContainers": {} }),
@@ -267,7 +279,7 @@ fn rejects_malformed_pod() {
         pod["spec"] = spec;
         assert_eq!(
             expect_rejection(&pod).0,
-            Reason::Malformed,
+            InjectionFailureReason::Malformed,
             "{}",
             pod["spec"]
         );
@@ -314,7 +326,7 @@ fn rejects_each_sidecar_defect() {
         let mut pod = intact.clone();
         damage(&mut pod);
         let (reason, message) = expect_rejection(&pod);
-        assert_eq!(reason, Reason::SidecarAltered);
+        assert_eq!(reason, InjectionFailureReason::SidecarAltered);
         assert!(message.contains(expected), "{message}");
         assert!(find_sidecar_defect(&pod).is_some());
     }
@@ -338,7 +350,7 @@ fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
         ),
         (TunDevice::Runtime, Value::Null),
     ] {
-        let template = operator_core::injection::Template { tun, ..template() };
+        let template = operator_core::injection::InjectionTemplate { tun, ..template() };
         let pod = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template)));
         let container = &pod["spec"]["initContainers"][0];
         assert_eq!(container["resources"]["limits"]["example.com/tun"], limit);
@@ -351,8 +363,8 @@ fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
 
 #[test]
 fn configures_trace_collector_and_pod_attributes() {
-    let template = operator_core::injection::Template {
-        traces: Some(Collector {
+    let template = operator_core::injection::InjectionTemplate {
+        traces: Some(TraceCollector {
             endpoint: "https://collector:4318".to_owned(),
             ca_config_map: Some("trusted".to_owned()),
         }),
@@ -425,7 +437,7 @@ fn user_namespace_pod_cannot_use_host_path_tun_device() {
     let mut pod = phone();
     pod["spec"]["hostUsers"] = json!(false);
     let (reason, message) = expect_rejection(&pod);
-    assert_eq!(reason, Reason::UserNamespace);
+    assert_eq!(reason, InjectionFailureReason::UserNamespace);
     assert!(message.contains("injection.tunDevice"), "{message}");
     let mut template = template();
     template.tun = TunDevice::Runtime;
@@ -464,14 +476,14 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
     let repair = expect_patch(decide_pod_with(&altered, &template(), &objects));
     assert_eq!(apply_patch(&altered, &repair), after);
 
-    let without_agents = operator_core::injection::Template {
+    let without_agents = operator_core::injection::InjectionTemplate {
         node_agents: false,
         ..template()
     };
     let Decision::Reject(failure) = decide_pod_with(&pod, &without_agents, &objects) else {
         panic!("the pod must be rejected without node agents");
     };
-    assert_eq!(failure.reason, Reason::NoNodeAgent);
+    assert_eq!(failure.reason, InjectionFailureReason::NoNodeAgent);
 }
 
 #[test]
@@ -483,7 +495,7 @@ fn running_pod_joins_like_new_pod_and_leaves_only_on_opt_out() {
         pod
     };
     let placed = node_placement_objects();
-    let join = |pod: &Value| join_patch(&typed(pod), &catalog(&placed), &template());
+    let join = |pod: &Value| build_group_join_patch(&typed(pod), &catalog(&placed), &template());
     let mut member = merged(&phone(), join(&phone()));
     let new = apply_patch(
         &phone(),
@@ -492,7 +504,7 @@ fn running_pod_joins_like_new_pod_and_leaves_only_on_opt_out() {
     assert_eq!(member["metadata"], new["metadata"]);
     assert_eq!(member["spec"], phone()["spec"]);
 
-    let sidecar = join_patch(&typed(&phone()), &catalog(objects()), &template());
+    let sidecar = build_group_join_patch(&typed(&phone()), &catalog(objects()), &template());
     assert_eq!(sidecar, None, "no container can be added");
     let mut host_network = phone();
     host_network["spec"]["hostNetwork"] = json!(true);
@@ -500,16 +512,16 @@ fn running_pod_joins_like_new_pod_and_leaves_only_on_opt_out() {
 
     member["metadata"]["labels"]["app"] = json!("fax");
     assert_eq!(
-        leave_patch(&typed(&member)),
+        build_group_leave_patch(&typed(&member)),
         None,
         "an unselected pod must remain a member"
     );
     member["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
-    let left = merged(&member, leave_patch(&typed(&member)));
+    let left = merged(&member, build_group_leave_patch(&typed(&member)));
     let labels = json!({ "app": "fax", "getvpn.dev/inject": "disabled" });
     assert_eq!(left["metadata"]["labels"], labels);
     assert_eq!(left["metadata"]["annotations"], json!({}));
-    assert_eq!(leave_patch(&typed(&left)), None);
+    assert_eq!(build_group_leave_patch(&typed(&left)), None);
 }
 
 #[test]

@@ -103,7 +103,9 @@ fn strip_injection(mut after: Value, before: &Value) -> Value {
         let Some(values) = after["metadata"][map].as_object_mut() else {
             continue;
         };
-        values.retain(|key, _| !key.contains("getvpn.dev/") && key != labels::SAFE_TO_EVICT);
+        values.retain(|key, _| {
+            !key.contains("getvpn.dev/") && key != labels::SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION
+        });
         if before["metadata"].get(map).is_none() {
             after["metadata"]
                 .as_object_mut()

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::node_context::{
-    name_servers, parse_next_hops, pod_location, probe_ports, probe_sources, service_destinations,
+    kubelet_probe_source_addresses, name_servers, parse_next_hops, pod_location, probe_ports,
+    service_destinations,
 };
 use serde_json::{Value, json};
 
@@ -31,12 +32,13 @@ fn node() -> Node {
 #[test]
 fn probes_come_from_the_nodes_own_addresses_and_never_from_a_pod() {
     assert_eq!(
-        probe_sources(&node(), &[], &|_| false),
+        kubelet_probe_source_addresses(&node(), &[], &|_| false),
         ["10.0.1.7", "10.244.1.1", "192.0.2.1", "fd00:1::1"].map(address)
     );
     let pod_address = address("10.244.1.1");
     assert!(
-        !probe_sources(&node(), &[], &|candidate| candidate == pod_address).contains(&pod_address)
+        !kubelet_probe_source_addresses(&node(), &[], &|candidate| candidate == pod_address)
+            .contains(&pod_address)
     );
     let location = pod_location(&node());
     assert_eq!(
@@ -52,9 +54,9 @@ fn uses_next_hops_as_probe_sources_without_cni_annotations() {
     node.metadata.annotations = None;
     let router = parse_next_hops("10.0.0.148, fe80::1,169.254.1.1,127.0.0.1,0.0.0.0,ff02::1,none");
     assert_eq!(router, [address("10.0.0.148")]);
-    assert!(probe_sources(&node, &router, &|_| false).contains(&router[0]));
+    assert!(kubelet_probe_source_addresses(&node, &router, &|_| false).contains(&router[0]));
     let is_pod = |candidate| candidate == router[0];
-    assert!(!probe_sources(&node, &router, &is_pod).contains(&router[0]));
+    assert!(!kubelet_probe_source_addresses(&node, &router, &is_pod).contains(&router[0]));
     let many: Vec<String> = (1..100).map(|last| format!("192.0.2.{last}")).collect();
     assert!(parse_next_hops(&many.join(",")).len() < 10);
 }
@@ -69,7 +71,7 @@ fn on_ovn_kubernetes_probes_come_from_the_second_address_of_the_nodes_network() 
             "metadata": { "annotations": { "k8s.ovn.org/node-subnets": subnets } },
         }))
         .expect("a Node");
-        let found = probe_sources(&node, &[], &|_| false);
+        let found = kubelet_probe_source_addresses(&node, &[], &|_| false);
         let known = ["10.128.2.2", "fd01:0:0:3::2"].map(address);
         assert_eq!(found, known[..found.len()], "{subnets}");
         assert!(!found.is_empty(), "{subnets}");

@@ -2,7 +2,7 @@
 
 use axum::{Json, Router};
 use http::{StatusCode, Uri};
-use operator_core::key_server::inputs::Defaults;
+use operator_core::key_server::inputs::KeyServerDefaults;
 use operator_core::key_server::observed::StatefulSetView;
 
 use super::*;
@@ -17,7 +17,7 @@ fn client_with_claim(size: &'static str) -> Client {
         }
         let storage = json!({ "storage": size });
         let claim = json!({
-            "metadata": { "labels": operator_core::labels::key_servers("wan") },
+            "metadata": { "labels": operator_core::labels::for_key_server_pods("wan") },
             "spec": { "resources": { "requests": storage } },
             "status": { "capacity": storage },
         });
@@ -31,7 +31,7 @@ fn client_with_claim(size: &'static str) -> Client {
 async fn expands_adopted_claims_then_stops_checking_them() {
     let spec = json!({ "groupID": 1, "keyServers": { "storage": { "size": "2Gi" } } });
     let group = group("wan", &spec);
-    let defaults = Defaults {
+    let defaults = KeyServerDefaults {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         image_pull_secrets: Vec::new(),

@@ -66,8 +66,16 @@ pub(super) fn to_gsa(
     } else {
         wire::Direction::Both
     };
-    let rekey = policy.kek.iter().map(rekey_policy).map(SaPolicy::Rekey);
-    let data = policy.teks.iter().map(data_policy).map(SaPolicy::Data);
+    let rekey = policy
+        .kek
+        .iter()
+        .map(to_rekey_sa_policy)
+        .map(SaPolicy::Rekey);
+    let data = policy
+        .teks
+        .iter()
+        .map(to_data_sa_policy)
+        .map(SaPolicy::Data);
     GroupSecurityAssociation {
         policies: rekey.chain(data).collect(),
         group_wide: Some(GroupWidePolicy {
@@ -82,10 +90,10 @@ pub(super) fn to_gsa(
 
 /// Returns a GSA that requires encryption for `traffic` but has no transforms, so that the traffic
 /// is blocked.
-pub(super) fn blocking_gsa(
+pub(super) fn build_blocking_gsa(
     traffic: impl IntoIterator<Item = TekSelector>,
 ) -> GroupSecurityAssociation {
-    let policy = |traffic| SaPolicy::Data(esp(wire::Spi::ZERO, traffic, Vec::new()));
+    let policy = |traffic| SaPolicy::Data(build_esp_policy(wire::Spi::ZERO, traffic, Vec::new()));
     GroupSecurityAssociation {
         policies: traffic.into_iter().map(policy).collect(),
         group_wide: Some(GroupWidePolicy {
@@ -97,7 +105,7 @@ pub(super) fn blocking_gsa(
 
 /// Converts a GDOI KEK policy to a Rekey SA policy. Only the destination address and port are used
 /// afterwards. The GROUPKEY-PUSH receiver handles the other KEK settings.
-fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
+fn to_rekey_sa_policy(kek: &KekPolicy) -> RekeySaPolicy {
     let port = Some(kek.destination.port).filter(|port| *port != 0);
     let destination = Endpoint {
         port: port.unwrap_or(DEFAULT_REKEY_PORT),
@@ -105,8 +113,8 @@ fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
     };
     RekeySaPolicy {
         spi: kek.spi,
-        source: selector(UDP, kek.source),
-        destination: selector(UDP, destination),
+        source: to_traffic_selector(UDP, kek.source),
+        destination: to_traffic_selector(UDP, destination),
         transforms: Vec::new(),
         lifetime_seconds: Some(kek.lifetime_seconds),
         initial_message_id: None,
@@ -115,7 +123,7 @@ fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
     }
 }
 
-fn data_policy(tek: &TekPolicy) -> DataSaPolicy {
+fn to_data_sa_policy(tek: &TekPolicy) -> DataSaPolicy {
     let transforms = match tek.transform {
         EspTransform::AesGcm(length) => {
             let bits = u16::try_from(length.byte_len() * 8).ok();
@@ -129,17 +137,21 @@ fn data_policy(tek: &TekPolicy) -> DataSaPolicy {
         lifetime_seconds: Some(tek.lifetime_seconds),
         lifetime_kilobytes: tek.lifetime_kilobytes.filter(|it| *it != 0).map(u64::from),
         encapsulation: Some(wire::Encapsulation::Raw),
-        ..esp(tek.spi, tek.into(), transforms)
+        ..build_esp_policy(tek.spi, tek.into(), transforms)
     }
 }
 
-fn esp(spi: wire::Spi, traffic: TekSelector, transforms: Vec<Transform>) -> DataSaPolicy {
-    let source = selector(traffic.protocol, traffic.source);
-    let destination = selector(traffic.protocol, traffic.destination);
+fn build_esp_policy(
+    spi: wire::Spi,
+    traffic: TekSelector,
+    transforms: Vec<Transform>,
+) -> DataSaPolicy {
+    let source = to_traffic_selector(traffic.protocol, traffic.source);
+    let destination = to_traffic_selector(traffic.protocol, traffic.destination);
     DataSaPolicy::esp(spi, source, destination, transforms)
 }
 
-fn selector(protocol: u8, endpoint: Endpoint) -> TrafficSelector {
+fn to_traffic_selector(protocol: u8, endpoint: Endpoint) -> TrafficSelector {
     TrafficSelector {
         protocol,
         ports: match endpoint.port {

@@ -6,11 +6,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use operator_core::group::MAX_PERMITS;
+use operator_core::group::MAX_PERMIT_RULES;
 
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::convert::{GroupPlan, rule_batches};
-use crate::import::cisco_ios::device::{Device, Server};
+use crate::import::cisco_ios::device::{Device, ServerLocalBlock};
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::port::UDP;
 use crate::import::cisco_ios::rule::{self, AclRole, Rule};
@@ -55,13 +55,13 @@ impl SplitPolicy {
                 "group `{}` encrypts nothing; it needs an `sa ipsec` whose access list has a permit entry",
                 group.name
             );
-            notes.add_blocker(device.source, server.line, message);
-        } else if count > MAX_PERMITS {
+            notes.add_fatal_error(device.source, server.line, message);
+        } else if count > MAX_PERMIT_RULES {
             let message = format!(
-                "group `{}` needs {count} security associations, one per permit entry; the limit is {MAX_PERMITS}, so some traffic would go unencrypted; summarise prefixes in the file",
+                "group `{}` needs {count} security associations, one per permit entry; the limit is {MAX_PERMIT_RULES}, so some traffic would go unencrypted; summarise prefixes in the file",
                 group.name
             );
-            notes.add_blocker(device.source, server.line, message);
+            notes.add_fatal_error(device.source, server.line, message);
             return Self::default();
         }
         split.collect_exemptions(&rules, device.source, notes);
@@ -135,7 +135,11 @@ impl SplitPolicy {
 
 /// Returns a key server's ACL rules in evaluation order, as pairs of `sa ipsec` block index and
 /// rule.
-fn collect_rules(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, Rule)> {
+fn collect_rules(
+    device: &Device,
+    server: &ServerLocalBlock,
+    notes: &mut Notes,
+) -> Vec<(usize, Rule)> {
     let mut associations: Vec<_> = server.associations.iter().enumerate().collect();
     associations.sort_by_key(|(_, association)| association.number);
     let mut lists = Vec::new();
@@ -152,22 +156,22 @@ fn collect_rules(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(us
                 let message = format!(
                     "there is no access list `{name}` in this configuration, so its traffic would go unencrypted; add it to the file"
                 );
-                notes.add_blocker(device.source, *line, message);
+                notes.add_fatal_error(device.source, *line, message);
                 continue;
             };
-            let rules = rule::expand(device, list, AclRole::Group, notes);
+            let rules = rule::expand_acl(device, list, AclRole::Group, notes);
             if rules.len() >= rule::MAX_RULES {
                 let message = format!(
                     "the access list `{name}` is too long to import completely; summarise prefixes in the file"
                 );
-                notes.add_blocker(device.source, *line, message);
+                notes.add_fatal_error(device.source, *line, message);
                 continue;
             }
             lists.push((sa_index, rules));
         }
     }
     let all = lists.iter().flat_map(|(_, rules)| rules);
-    let too_many = all.filter(|rule| rule.permit).count() > MAX_PERMITS;
+    let too_many = all.filter(|rule| rule.permit).count() > MAX_PERMIT_RULES;
     let lists = lists.into_iter().flat_map(|(sa_index, mut rules)| {
         if too_many {
             rules = rule_batches::aggregate_rules(rules);
@@ -195,7 +199,8 @@ fn remove_shadowed(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
 fn expand_permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> Vec<(usize, Rule)> {
     let mut permits = Vec::new();
     for (sa_index, rule) in rules.iter().filter(|(_, rule)| rule.permit) {
-        let mut sides = [&rule.source_ports, &rule.destination_ports].map(|it| single_ports(it));
+        let mut sides =
+            [&rule.source_ports, &rule.destination_ports].map(|it| expand_port_ranges(it));
         if sides[0].len() * sides[1].len() > MAX_SAS_PER_RULE {
             sides = [vec![Vec::new()], vec![Vec::new()]];
         }
@@ -226,7 +231,7 @@ fn expand_permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> 
 ///
 /// Returns a port wildcard instead if there are too many ports. Port 0 also yields a wildcard,
 /// because GDOI uses 0 to mean all ports.
-fn single_ports(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
+fn expand_port_ranges(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
     let ports = ranges.iter().flat_map(|(first, last)| *first..=*last);
     let ports: Vec<u16> = ports.take(MAX_SAS_PER_RULE + 1).collect();
     if ports.is_empty() || ports.len() > MAX_SAS_PER_RULE || ports.contains(&0) {
@@ -239,7 +244,7 @@ fn single_ports(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
 fn registration_rules(key_server: Ipv4Addr) -> [Rule; 2] {
     let outbound = Rule {
         protocol: Some(UDP),
-        source: address::any(false),
+        source: address::match_all_prefix(false),
         destination: IpAddr::V4(key_server).into(),
         source_ports: vec![(GDOI_PORT, GDOI_PORT)],
         destination_ports: vec![(GDOI_PORT, GDOI_PORT)],

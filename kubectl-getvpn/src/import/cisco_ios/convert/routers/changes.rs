@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use super::SplitPolicy;
-use super::commands::{self, Changes, KEY_PLACEHOLDER, in_mode};
+use super::commands::{self, ConfigChanges, KEY_PLACEHOLDER, wrap_in_submode};
 use super::discovery::{DiscoveredRouter, Membership};
 use crate::import::cisco_ios::convert::{GroupPlan, group};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, GroupIdentity, IkePolicy};
@@ -37,7 +37,7 @@ impl<'a> JoinedGroup<'a> {
         let split = plan.split.as_ref()?;
         let (group, maps) = match &membership.configured {
             Some((group, maps)) => (Group::clone(group), maps.iter().copied().cloned().collect()),
-            None => placeholders(plan, split),
+            None => build_placeholder_config(plan, split),
         };
         Some(Self {
             plan,
@@ -48,7 +48,7 @@ impl<'a> JoinedGroup<'a> {
     }
 }
 
-fn placeholders(plan: &GroupPlan<'_>, split: &SplitPolicy) -> (Group, Vec<CryptoMap>) {
+fn build_placeholder_config(plan: &GroupPlan<'_>, split: &SplitPolicy) -> (Group, Vec<CryptoMap>) {
     let family = family_keyword(split.is_ipv6());
     let name = format!("<GROUP-{}>", group::group_id(plan.identity));
     let old = plan.addresses.iter().flatten();
@@ -78,20 +78,23 @@ struct ChangeBuilder<'a> {
     has_config: bool,
     /// Names of the router's ACLs.
     acl_names: BTreeSet<String>,
-    changes: Changes,
+    changes: ConfigChanges,
 }
 
 /// Computes the configuration changes that migrate one router. The first change enables fail-close
 /// mode, so that no plaintext leaks during the migration. The last change switches to the new key
 /// servers.
-pub(super) fn for_router(found: &DiscoveredRouter<'_>, key_servers: &[Ipv4Addr]) -> Changes {
+pub(super) fn build_router_changes(
+    found: &DiscoveredRouter<'_>,
+    key_servers: &[Ipv4Addr],
+) -> ConfigChanges {
     let empty = Device::default();
     let device = found.device.unwrap_or(&empty);
     let mut router = ChangeBuilder {
         device,
         has_config: found.device.is_some(),
         acl_names: device.access_lists.keys().cloned().collect(),
-        changes: Changes::default(),
+        changes: ConfigChanges::default(),
     };
     let joined: Vec<JoinedGroup<'_>> = found
         .memberships
@@ -106,9 +109,9 @@ pub(super) fn for_router(found: &DiscoveredRouter<'_>, key_servers: &[Ipv4Addr])
         }
     }
     for ((name, ipv6), entries) in &by_map {
-        router.add_fail_close(name, *ipv6, entries);
+        router.add_fail_close_acl(name, *ipv6, entries);
     }
-    router.add_registration(found, key_servers);
+    router.add_registration_settings(found, key_servers);
     for it in &joined {
         for map in &it.maps {
             router.add_exemptions(it, map);
@@ -140,7 +143,12 @@ impl ChangeBuilder<'_> {
 
     /// Adds a fail-close ACL to a crypto map. The ACL applies while the router has no keys. It
     /// blocks only traffic that should be encrypted.
-    fn add_fail_close(&mut self, map: &str, ipv6: bool, entries: &[(&SplitPolicy, &CryptoMap)]) {
+    fn add_fail_close_acl(
+        &mut self,
+        map: &str,
+        ipv6: bool,
+        entries: &[(&SplitPolicy, &CryptoMap)],
+    ) {
         let present = self.device.fail_close.get(map);
         if present.is_some_and(|it| it.active) {
             return;
@@ -159,8 +167,8 @@ impl ChangeBuilder<'_> {
         // allows plaintext and unmatched traffic is dropped.
         lines.push(format!("deny {} any any", if ipv6 { "ipv6" } else { "ip" }));
         let name = self.allocate_acl_name("GETVPN-FAIL-CLOSE");
-        let mut migrate = in_mode(&commands::acl_header(&name, ipv6), lines);
-        migrate.extend(in_mode(
+        let mut migrate = wrap_in_submode(&commands::acl_header(&name, ipv6), lines);
+        migrate.extend(wrap_in_submode(
             &format!("crypto map {}{map} gdoi fail-close", family_keyword(ipv6)),
             [format!("match address {name}"), "activate".to_owned()],
         ));
@@ -174,7 +182,11 @@ impl ChangeBuilder<'_> {
 
     /// Adds the IKE phase 1 policy, identity and pre-shared key, and disables counter-based
     /// anti-replay.
-    fn add_registration(&mut self, found: &DiscoveredRouter<'_>, key_servers: &[Ipv4Addr]) {
+    fn add_registration_settings(
+        &mut self,
+        found: &DiscoveredRouter<'_>,
+        key_servers: &[Ipv4Addr],
+    ) {
         let ike = &self.device.ike;
         if !ike.policies.iter().any(is_acceptable_policy) {
             let free = |number: &u32| ike.policies.iter().all(|it| it.number != *number);
@@ -190,7 +202,7 @@ impl ChangeBuilder<'_> {
             ];
             self.changes.add(
                 "Add an ISAKMP policy that the new key servers accept.",
-                in_mode(&policy, settings.map(str::to_owned)),
+                wrap_in_submode(&policy, settings.map(str::to_owned)),
                 vec![format!("no {policy}")],
             );
         }
@@ -217,7 +229,8 @@ impl ChangeBuilder<'_> {
                 let keys =
                     each.map(|it| format!("pre-shared-key address {it} key {KEY_PLACEHOLDER}"));
                 let rollback = vec![format!("no {keyring}")];
-                self.changes.add(comment, in_mode(&keyring, keys), rollback);
+                self.changes
+                    .add(comment, wrap_in_submode(&keyring, keys), rollback);
             } else {
                 let keys =
                     each.map(|it| format!("crypto isakmp key {KEY_PLACEHOLDER} address {it}"));
@@ -256,7 +269,8 @@ impl ChangeBuilder<'_> {
             "List the unencrypted traffic locally, because GDOI cannot distribute deny entries. If the crypto map already has an access list, put those entries first."
         };
         let rollback = vec![format!("no {list}")];
-        self.changes.add(comment, in_mode(&list, lines), rollback);
+        self.changes
+            .add(comment, wrap_in_submode(&list, lines), rollback);
         let old = map.list.iter().map(|(_, it)| format!("match address {it}"));
         self.changes.replace(
             "Apply the new access list to the crypto map.",

@@ -35,7 +35,7 @@ impl RouterScript {
 }
 
 /// One configuration change on a router, with the commands that undo it.
-struct Change {
+struct ConfigChange {
     comment: &'static str,
     migrate: Vec<String>,
     rollback: Vec<String>,
@@ -43,13 +43,13 @@ struct Change {
 
 /// The ordered configuration changes for one router.
 #[derive(Default)]
-pub(super) struct Changes {
-    all: Vec<Change>,
+pub(super) struct ConfigChanges {
+    all: Vec<ConfigChange>,
     /// Names of the migrated groups, as configured on the router.
     pub(super) groups: Vec<String>,
 }
 
-impl Changes {
+impl ConfigChanges {
     /// Adds a change and its rollback commands.
     pub(super) fn add(
         &mut self,
@@ -57,7 +57,7 @@ impl Changes {
         migrate: Vec<String>,
         rollback: Vec<String>,
     ) {
-        self.all.push(Change {
+        self.all.push(ConfigChange {
             comment,
             migrate,
             rollback,
@@ -75,7 +75,7 @@ impl Changes {
     ) {
         let swap = |old: &[String], new: &[String]| {
             let removed = old.iter().map(|command| format!("no {command}"));
-            in_mode(mode, removed.chain(new.iter().cloned()))
+            wrap_in_submode(mode, removed.chain(new.iter().cloned()))
         };
         self.add(comment, swap(old, new), swap(new, old));
     }
@@ -120,7 +120,10 @@ impl Changes {
 
 /// Returns IOS commands that enter a submode, run `commands` and exit. `mode` is the command that
 /// enters the submode.
-pub(super) fn in_mode(mode: &str, commands: impl IntoIterator<Item = String>) -> Vec<String> {
+pub(super) fn wrap_in_submode(
+    mode: &str,
+    commands: impl IntoIterator<Item = String>,
+) -> Vec<String> {
     let inner = commands.into_iter().chain(["exit".to_owned()]);
     let inner = inner.map(|command| format!(" {command}"));
     std::iter::once(mode.to_owned()).chain(inner).collect()

@@ -54,7 +54,7 @@ pub(super) fn discover_routers<'a>(
             let message = format!(
                 "{address} is also the address of another router or of a new key server; key servers identify routers by address, so each needs its own"
             );
-            notes.add_blocker(device.source, 0, message);
+            notes.add_fatal_error(device.source, 0, message);
         }
         routers.push(router);
     }

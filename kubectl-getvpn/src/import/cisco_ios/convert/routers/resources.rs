@@ -8,13 +8,13 @@ use crate::import::cisco_ios::convert::bypass::build_bypass;
 use crate::import::cisco_ios::convert::name::NameAllocator;
 use crate::import::cisco_ios::convert::rules::{self, GroupRule};
 use crate::import::cisco_ios::convert::{GroupPlan, access, association, group, timing};
-use crate::import::cisco_ios::device::Replay;
+use crate::import::cisco_ios::device::ReplayProtection;
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
 /// Gap between the `order` fields of consecutive SecurityAssociations. This leaves room for exactly
 /// 100 SecurityAssociations.
-const ORDER_STEP: i64 = 100;
+const SA_ORDER_SPACING: i64 = 100;
 
 /// Builds a GetVpnGroup that accepts GDOI members.
 pub(super) fn build_group(
@@ -25,7 +25,7 @@ pub(super) fn build_group(
 ) -> Node {
     let (device, _, server) = plan.first_server();
     let timing =
-        timing::convert(device, server, notes).without_prestaged_keys(device, server, notes);
+        timing::convert(device, server, notes).adjust_for_no_prestaged_keys(device, server, notes);
     add_migration_notes(plan, notes);
     let gdoi = Node::mapping()
         .with_field("mode", "Allowed")
@@ -36,16 +36,22 @@ pub(super) fn build_group(
     let replicas = i64::try_from(addresses.key_servers.len()).unwrap_or(1);
     let traffic =
         group::with_traffic_lifetimes(Node::mapping().with_field("prestagedKeys", 0), &timing);
-    let spec = group::base_spec(plan, notes)
+    let spec = group::build_base_spec(plan, notes)
         .with_field(
             "keyServers",
             Node::mapping().with_field("replicas", replicas),
         )
-        .with_field("authentication", access::psk_authentication(&plan.name))
-        .with_optional_field("authorization", authorization(plan, routers, notes))
+        .with_field(
+            "authentication",
+            access::build_psk_authentication(&plan.name),
+        )
+        .with_optional_field("authorization", build_authorization(plan, routers, notes))
         .with_field("registration", Node::mapping().with_field("gdoi", gdoi))
         .with_field("traffic", traffic)
-        .with_field("rekey", group::rekey(device, server, &timing, notes));
+        .with_field(
+            "rekey",
+            group::build_rekey_field(device, server, &timing, notes),
+        );
     group::build_resource("GetVpnGroup", &plan.name, spec)
 }
 
@@ -86,7 +92,7 @@ fn add_migration_notes(plan: &GroupPlan<'_>, notes: &mut Notes) {
 
 /// Builds an address-based `authorization` field, because key servers identify routers only by
 /// address.
-fn authorization(
+fn build_authorization(
     plan: &GroupPlan<'_>,
     routers: &[DiscoveredRouter<'_>],
     notes: &mut Notes,
@@ -103,7 +109,7 @@ fn authorization(
         .as_ref()
         .filter(|it| by_name.is_none() && within_limit(it))
     {
-        return Some(access::address_authorization(nets));
+        return Some(access::build_address_authorization(nets));
     }
     let known: Vec<IpNet> = routers
         .iter()
@@ -126,13 +132,13 @@ fn authorization(
             "{reason}; only the routers of this import may join: add other members to `authorization.addresses`"
         );
         notes.add(device.source, *line, Severity::Changed, message);
-        return Some(access::address_authorization(&known));
+        return Some(access::build_address_authorization(&known));
     }
     let message = format!(
         "{reason}; every member with a pre-shared key could join; replace this line with `authorization address ipv4 LIST` (1 to {} prefixes), or also import the configurations of the group's routers",
         access::MAX_AUTHORIZATION_ENTRIES
     );
-    notes.add_blocker(device.source, *line, message);
+    notes.add_fatal_error(device.source, *line, message);
     None
 }
 
@@ -149,7 +155,7 @@ pub(super) fn build_associations(
     for ((sa_index, rule), count) in permits.zip(1..) {
         let old = &server.associations[*sa_index];
         let transform = Node::mapping()
-            .with_field("encryption", association::encryption(device, old, notes))
+            .with_field("encryption", association::select_cipher(device, old, notes))
             .with_field("encapsulation", "ESP");
         let (seconds, kilobytes) = timing::association_lifetimes(device, old, notes);
         let mut lost = |message: &str| notes.add(device.source, old.line, Severity::Lost, message);
@@ -157,29 +163,29 @@ pub(super) fn build_associations(
             lost("the kilobyte lifetime is not sent to routers; it applies only to other members");
         }
         let replay = match association::replay_mode(device, old) {
-            Replay::Disabled => "Disabled",
-            Replay::Counter => {
+            ReplayProtection::Disabled => "Disabled",
+            ReplayProtection::Counter => {
                 lost(
                     "routers no longer detect replayed packets: their single replay counter does not work with several senders; other members keep a counter for each sender",
                 );
                 "Counter"
             }
-            Replay::Time(_) => {
+            ReplayProtection::Time(_) => {
                 lost(
                     "time-based anti-replay is Cisco-proprietary and is not supported for routers, which no longer detect replayed packets; other members keep a counter for each sender",
                 );
                 "Counter"
             }
         };
-        let rule = GroupRule::unmirrored(rule.clone());
+        let rule = GroupRule::new_one_way(rule.clone());
         let spec = Node::mapping()
-            .with_field("groupRef", Node::named(plan.name.as_str()))
-            .with_field("order", count * ORDER_STEP)
+            .with_field("groupRef", Node::mapping_with_name(plan.name.as_str()))
+            .with_field("order", count * SA_ORDER_SPACING)
             .with_field("transform", transform)
             .with_optional_field("lifetimeSeconds", seconds)
             .with_optional_field("lifetimeKilobytes", kilobytes)
             .with_field("antiReplay", Node::mapping().with_field("mode", replay))
-            .with_field("rules", rules::rule_nodes("permit", &[rule]));
+            .with_field("rules", rules::build_rule_list("permit", &[rule]));
         let base: String = plan.name.chars().take(40).collect();
         let name = names.allocate(&format!("{base}-sa-{}-{count}", old.number), 63);
         nodes.push(group::build_resource("SecurityAssociation", &name, spec));
@@ -197,7 +203,7 @@ pub(super) fn build_gateway_member(
 ) -> Node {
     let bypass = build_bypass(plan, plans, None, Vec::new(), notes);
     let spec = Node::mapping()
-        .with_field("groupRef", Node::named(plan.name.as_str()))
+        .with_field("groupRef", Node::mapping_with_name(plan.name.as_str()))
         .with_optional_field("bypass", bypass);
     let name = names.allocate(&format!("{}-gateways", plan.name), 63);
     group::build_resource("GroupMember", &name, spec)
