@@ -122,7 +122,7 @@ fn operator_account_can_change_only_getvpn_objects() {
         ),
         (
             create(&stateful_set("wan-ks", &host_path_volume)),
-            "nothing of their node",
+            "must not access their node",
         ),
         (dry_run(&pods, &Value::Null), "only change objects"),
         (dry_run(&dns, &Value::Null), "cannot delete resource"),

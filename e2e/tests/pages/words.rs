@@ -10,7 +10,7 @@ const EXCEPTIONS: &[&str] = &[
     ".octets()",
     "SignedOctets",
     "16 octet ICV",
-    // Released JSON keys, metrics, log fields, message codes and public items of `crds`.
+    // Released JSON keys, metrics, alerts, log fields, message codes and public items of `crds`.
     "free_octets",
     "size_octets",
     "peer_octets",
@@ -28,6 +28,7 @@ const EXCEPTIONS: &[&str] = &[
     "\"stood_still\"",
     "TrafficInClear",
     "inClear",
+    "GetVpnClearTraffic",
 ];
 
 /// Returns the phrases in backticks in the first column of the table under "Words".

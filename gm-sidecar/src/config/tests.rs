@@ -103,7 +103,7 @@ fn parses_proposals_or_uses_defaults() {
         .expect_err("must be refused")
         .to_string();
     assert!(
-        wrong.contains("`AES256GCM-MD5-X25519`: a proposal is"),
+        wrong.contains("`AES256GCM-MD5-X25519`: invalid IKE proposal"),
         "{wrong}"
     );
     let none = parse_with("[]").expect_err("must be refused").to_string();

@@ -160,7 +160,7 @@ async fn no_primary_and_no_commits_without_majority() {
     let proposer = cluster.node(primary).consensus.handle.clone();
     let error = proposer
         .propose(
-            CommandBytes::new(b"lonely".to_vec()),
+            CommandBytes::new(b"no quorum".to_vec()),
             Duration::from_secs(2),
         )
         .await

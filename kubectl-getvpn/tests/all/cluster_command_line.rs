@@ -134,7 +134,7 @@ fn request_timeout_is_parsed_and_enforced() {
     let server = ApiServer::start(|_| None);
     let (code, _, stderr) = run(&server, &["groups", "--request-timeout", "50ms"]);
     assert_eq!(code, 1);
-    assert!(stderr.contains("silent for 50ms"), "{stderr}");
+    assert!(stderr.contains("within 50ms"), "{stderr}");
     for invalid in [
         "soon",
         "",

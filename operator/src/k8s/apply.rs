@@ -367,7 +367,7 @@ mod tests {
             .await;
         let message = rejected.expect_err("not ours").to_string();
         assert!(
-            message.starts_with("ConfigMap `news-ks` is there"),
+            message.starts_with("ConfigMap `news-ks` is not owned"),
             "{message}"
         );
         assert_eq!(server.get(PATH), Some(second));

@@ -106,8 +106,11 @@ fn failed_rounds_back_off() {
         .collect();
     assert!(gaps.len() >= 8, "{gaps:?}");
     assert!(gaps[0] < seconds(12), "{gaps:?}");
-    let last = gaps.last().expect("several");
-    assert!(*last > seconds(30) && *last < seconds(150), "{gaps:?}");
+    // Each delay has jitter, so check the mean of the capped delays.
+    let capped = &gaps[5..];
+    let mean = capped.iter().sum::<Duration>() / capped.len() as u32;
+    assert!(mean > seconds(30), "{gaps:?}");
+    assert!(gaps.iter().all(|gap| *gap < seconds(150)), "{gaps:?}");
     assert!(world.member.traffic_plan().closed, "still closed");
     world.set_servers_up(true);
     world.run_until_registered();

@@ -106,7 +106,7 @@ async fn reports_name_conflicts_and_leaves_third_party_objects_untouched() {
         .await
         .expect("a name is taken");
     assert!(
-        message.starts_with("Secret `news-admin` is there"),
+        message.starts_with("Secret `news-admin` is not owned"),
         "{message}"
     );
     assert!(server.get(STATEFUL_SET_PATH).is_some());
