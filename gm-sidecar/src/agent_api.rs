@@ -48,7 +48,7 @@ pub(crate) enum Request {
     /// before it replaces those processes.
     HandOver,
     /// Moves the NAT entries for a pod's Service connections from the node into the pod. `pod` is
-    /// the pod's UID. The response is the result of [`crate::open_connections::adopt`].
+    /// the pod's UID. The response is the result of [`crate::open_connections::take_over_node_nat`].
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,

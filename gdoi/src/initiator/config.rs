@@ -17,7 +17,7 @@ pub struct Config {
     /// Additional IKE identities that the key server can present. The key server's IP address is
     /// always accepted.
     pub key_server_identities: Vec<Identification>,
-    /// Group to register with, identified by a number ([`Identification::group`]) or an address.
+    /// Group to register with, identified by a number ([`Identification::from_group_id`]) or an address.
     pub group: Identification,
     /// Phase 1 proposals to offer, in order of preference.
     pub proposals: Vec<Proposal>,

@@ -1,6 +1,6 @@
 //! Blocking client for a member's control socket.
 
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 

@@ -312,7 +312,7 @@ impl Handle {
     }
 
     /// Returns the senders that recently failed anti-replay checks. A sender can appear in several
-    /// queues. Use [`gm_core::offenders::recent_offenders`] to merge the duplicates.
+    /// queues. Use [`gm_core::drop_sources::recent_offenders`] to merge the duplicates.
     pub fn replay_offenders(&self) -> Vec<Offender> {
         self.shared.replay_offenders()
     }

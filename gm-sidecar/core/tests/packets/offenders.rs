@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
 use gm_core::data_plane::{AntiReplay, Pseudotime};
+use gm_core::drop_sources::{Offence, Offender};
 use gm_core::esp::SenderId;
-use gm_core::offenders::{Offence, Offender};
 use gm_core::sad::OuterHeader;
 
 use super::packet::{PacketSpec, V4};
