@@ -98,14 +98,14 @@ spec:
             properties:
               allowedNamespaces:
                 description: |-
-                  Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`.
-                  Members of a namespace that is no longer allowed are evicted.
+                  Additional namespaces whose pods can join the group. A GroupMember in such a namespace must
+                  set `groupRef.namespace`. Disallowing a namespace evicts its members.
                 properties:
                   from:
                     default: Same
                     description: |-
-                      `Same`: only the group's namespace. `Selector`: also the namespaces that `names` lists or
-                      `selector` matches. `All`: every namespace.
+                      The namespaces to allow. `Same`: only the group's namespace. `Selector`: the group's
+                      namespace, plus those listed in `names` or matched by `selector`. `All`: every namespace.
                     enum:
                     - Same
                     - Selector
@@ -126,9 +126,10 @@ spec:
                   placement:
                     default: Sidecar
                     description: |-
-                      `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a
-                      key. `Sidecar`: they may use either placement. Sidecars that already run stay members until
-                      their certificates expire.
+                      Placement allowed for pods in other namespaces. `Node`: these pods must use
+                      `placement: Node`, which keeps the keys out of their containers. `Sidecar`: both placements
+                      are allowed. After a change to `Node`, existing sidecars remain members until their
+                      certificates expire.
                     enum:
                     - Sidecar
                     - Node
@@ -150,8 +151,9 @@ spec:
                               type: string
                             operator:
                               description: |-
-                                `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
-                                `Exists`: the label is present. `DoesNotExist`: the label is absent.
+                                Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+                                absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+                                label is absent.
                               enum:
                               - In
                               - NotIn
@@ -221,10 +223,9 @@ spec:
                         type: integer
                       expiredMembers:
                         description: |-
-                          Handling of a member whose certificate has expired and that has not re-registered with a new
-                          certificate. `Exclude`: the other members get new keys, and the member may register again
-                          with a valid certificate. `Keep`: the member remains in the group as long as it acknowledges
-                          rekeys.
+                          Action to take when a member's certificate expires before the member re-registers with a new
+                          one. `Exclude`: the other members get new keys; the expired member can rejoin with a valid
+                          certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
                         enum:
                         - Exclude
                         - Keep
@@ -245,7 +246,7 @@ spec:
                         properties:
                           kind:
                             default: Issuer
-                            description: "`Issuer` in the same namespace, or `ClusterIssuer`."
+                            description: "Kind of the cert-manager issuer: `Issuer` (in the same namespace) or `ClusterIssuer`."
                             enum:
                             - Issuer
                             - ClusterIssuer
@@ -260,15 +261,15 @@ spec:
                         type: object
                       renewBeforeSeconds:
                         default: 2592000
-                        description: Time before expiry at which a certificate is renewed, in seconds.
+                        description: How long before expiry a certificate is renewed, in seconds.
                         format: int32
                         maximum: 31536000
                         minimum: 300
                         type: integer
                       secretRef:
                         description: |-
-                          Secret of type `kubernetes.io/tls`, with `ca.crt`, that holds the key servers' certificate.
-                          Must be set if and only if `issuer` is 'Secret'.
+                          Secret that holds the key servers' certificate. It must have type `kubernetes.io/tls` and
+                          include `ca.crt`. Must be set if and only if `issuer` is 'Secret'.
                         properties:
                           name:
                             description: Name of the Secret, in the same namespace.
@@ -300,8 +301,9 @@ spec:
                     type: string
                   preSharedKeySecretRef:
                     description: |-
-                      Secret with the pre-shared keys: one entry per host name or IPv4 address, and the entry
-                      `key` for pods. Must be set if and only if `mode` is 'PreSharedKey'.
+                      Secret that holds the pre-shared keys. Each entry is named after a member's host name or
+                      IPv4 address. Pods use the entry named `key`. Must be set if and only if `mode` is
+                      'PreSharedKey'.
                     properties:
                       name:
                         description: Name of the Secret, in the same namespace.
@@ -354,7 +356,7 @@ spec:
                     description: |-
                       Authorization method. `Disabled`: every authenticated member may join. `Certificate`: the
                       member's certificate must match one of `subjects`. `PreSharedKey`: the member must match
-                      `addresses` and `hostnames`, whichever of them are set.
+                      `addresses` (if set) and `hostnames` (if set).
                     enum:
                     - Disabled
                     - Certificate
@@ -396,10 +398,10 @@ spec:
                 type: string
               externalKeyServers:
                 description: |-
-                  Uses key servers that the operator does not manage, such as those of an existing GET VPN
-                  network. These servers control the traffic rules, membership and rekeying. The group
-                  therefore has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
-                  `rekey` have no effect. An existing group cannot switch to or from this field.
+                  Key servers that the operator does not manage, for example in an existing GET VPN network.
+                  These servers control the traffic rules, membership and rekeying, so the group has no
+                  SecurityAssociations. The `authorization`, `direction`, `traffic` and `rekey` fields are
+                  ignored. This field cannot be added to or removed from an existing group.
                 properties:
                   addresses:
                     description: IP addresses of the key servers, in the order in which members try them.
@@ -416,8 +418,8 @@ spec:
                       rule: self.all(address, isIP(address))
                   groupAddress:
                     description: |-
-                      GDOI only: the IPv4 address that identifies the group, if the key servers do not use a
-                      numeric group ID.
+                      IPv4 address that identifies the group (GDOI only). Set it if the key servers identify
+                      groups by address instead of by number.
                     maxLength: 15
                     type: string
                     x-kubernetes-validations:
@@ -478,8 +480,8 @@ spec:
               identity:
                 default: Address
                 description: |-
-                  Type of a member's IKE identity: its `Hostname` (an FQDN) or the `DistinguishedName` of its
-                  certificate. `Address` has the same effect as `Hostname`.
+                  Type of IKE identity that members use. `Hostname`: an FQDN. `DistinguishedName`: the
+                  certificate subject. `Address`: treated as `Hostname`.
                 enum:
                 - Address
                 - Hostname
@@ -497,15 +499,16 @@ spec:
                       retryLimit: 5
                       retryPeriodSeconds: 2
                     description: |-
-                      Dead peer detection between key servers. Accepted for imported policies but ignored: key
-                      servers check each other several times a second. Members are not checked.
+                      Dead peer detection between key servers. This field is ignored and exists only so that
+                      router configurations can be imported. Key servers always check each other several times a
+                      second, and never check members.
                     properties:
                       mode:
                         default: Periodic
                         description: |-
-                          DPD mode. `Periodic`: check at a fixed interval, which key servers always do. `OnDemand`:
-                          check only when a peer seems unresponsive. `Disabled`: do not check. `OnDemand` and
-                          `Disabled` have no effect, which a condition of the group reports.
+                          DPD mode. `Periodic`: check at a fixed interval. `OnDemand`: check only when a peer seems
+                          unresponsive. `Disabled`: do not check. Key servers always behave as in `Periodic`. If you
+                          set another mode, a status condition reports that it has no effect.
                         enum:
                         - Periodic
                         - OnDemand
@@ -582,7 +585,9 @@ spec:
                               type: string
                             operator:
                               default: Exists
-                              description: "`Exists`: matches any taint value. `Equal`: matches only `value`."
+                              description: |-
+                                Operator for matching the taint's value. `Exists` matches any value. `Equal` matches only
+                                `value`.
                               enum:
                               - Exists
                               - Equal
@@ -694,8 +699,8 @@ spec:
                     properties:
                       defaultOrder:
                         description: |-
-                          Order in which members try the key servers, as a list of ordinals. Unlisted key servers are
-                          tried last, in ordinal order. A GroupMember may override it.
+                          Order in which members try the key servers, as a list of StatefulSet ordinals. Unlisted key
+                          servers are tried last, in ascending order. A GroupMember can override this order.
                         items:
                           format: int32
                           maximum: 7
@@ -709,8 +714,8 @@ spec:
                           rule: self.all(item, self.exists_one(other, other == item))
                       interfaceName:
                         description: |-
-                          Network interface on which key servers accept registrations; empty for any. Accepted for
-                          imported policies but ignored: key servers listen on every interface.
+                          Network interface for registrations; empty for any. This field is ignored and exists only so
+                          that router configurations can be imported. Key servers listen on all interfaces.
                         maxLength: 15
                         type: string
                       selection:
@@ -776,8 +781,8 @@ spec:
                       natTraversalPort:
                         default: 4500
                         description: |-
-                          UDP port for registration through a NAT, which includes registration through this Service.
-                          Must be 4500.
+                          UDP port for NAT traversal. Must be 4500. Registrations through this Service use this port,
+                          because a Service performs NAT.
                         format: int32
                         maximum: 65535
                         minimum: 1
@@ -795,10 +800,10 @@ spec:
                       type:
                         default: ClusterIP
                         description: |-
-                          Service type. Use `LoadBalancer` for members outside the cluster. Use `ClusterIP` for
-                          members inside the cluster, or for external members that have a route to the cluster IP.
-                          Members never connect to node ports, so use `NodePort` only behind your own load balancer or
-                          NAT that exposes `port` and 4500.
+                          Service type. Use `ClusterIP` if all members have a route to the cluster IP, as members
+                          inside the cluster do. Otherwise, use `LoadBalancer`. Members never connect to node ports
+                          directly, so `NodePort` needs your own load balancer or NAT. That device must expose both
+                          `port` and port 4500.
                         enum:
                         - ClusterIP
                         - NodePort
@@ -852,11 +857,14 @@ spec:
                   rule: "!has(self.registration) || !has(self.registration.defaultOrder) || self.registration.defaultOrder.all(ordinal, ordinal < self.replicas)"
               keyServersFrom:
                 description: |-
-                  Uses the key servers of another group. Members must then be authorized for each group. An
-                  existing group cannot switch between `keyServers` and this field.
+                  Reference to another group whose key servers this group shares. Members must then be
+                  authorized separately for each group. An existing group cannot switch between `keyServers`
+                  and this field.
                 properties:
                   groupRef:
-                    description: The group that owns the key servers, in the same namespace.
+                    description: >-
+                      The group that owns the key servers. It must be in the same namespace as this
+                      group.
                     properties:
                       name:
                         description: Name of the GetVpnGroup.
@@ -865,8 +873,8 @@ spec:
                         type: string
                       namespace:
                         description: |-
-                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
-                          set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
+                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
+                          GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -887,15 +895,15 @@ spec:
                   rule: "!has(self.groupRef.__namespace__)"
               migration:
                 description: |-
-                  Lets the operator enable and disable encryption in steps, without losing traffic. The
-                  `direction` of the group and of its GroupMembers then specifies the target state. Existing
-                  traffic stays unencrypted until the members involved are ready.
+                  Settings for turning encryption on or off gradually, without packet loss. If set,
+                  `direction` (on the group and its GroupMembers) is a target that the operator approaches in
+                  steps. Existing traffic stays unencrypted until the affected members are ready.
                 properties:
                   holdSeconds:
                     default: 30
                     description: |-
-                      Seconds for which the operator watches members before they start to drop unencrypted
-                      packets.
+                      Soak time, in seconds. The operator watches for failures for this long, and only then tells
+                      members to drop unencrypted packets.
                     format: int32
                     maximum: 3600
                     minimum: 1
@@ -903,8 +911,8 @@ spec:
                   mode:
                     default: Automatic
                     description: |-
-                      `Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step
-                      towards more encryption.
+                      Whether the migration is running or paused. `Automatic`: the operator advances as soon as it
+                      can. `Paused`: the operator does not advance, but can still roll back.
                     enum:
                     - Automatic
                     - Paused
@@ -912,9 +920,9 @@ spec:
                   onFailure:
                     default: RollBack
                     description: |-
-                      Action if members fail during the hold period. `RollBack`: members revert to sending
-                      unencrypted until you retry. `Hold`: members stay at their current step until the failure
-                      clears.
+                      Action to take if members fail during the soak time (`holdSeconds`). `RollBack`: members go
+                      back to sending plaintext until you retry. `Hold`: members stay at their current step until
+                      the failure clears.
                     enum:
                     - RollBack
                     - Hold
@@ -922,21 +930,23 @@ spec:
                   openConnections:
                     default: Wait
                     description: |-
-                      Action if a member cannot take over an open connection to a Service. `Wait`: the step waits
-                      until the connection closes. `Reset`: the step proceeds and breaks the connection.
+                      Action to take if a migration step would break an open Service connection. This happens when
+                      the member cannot take over the connection's NAT from the node. `Wait`: wait until the
+                      connection closes. `Reset`: proceed and break the connection.
                     enum:
                     - Wait
                     - Reset
                     type: string
                   waves:
                     description: |-
-                      The order in which namespaces start encrypting under a member-to-member rule. Each wave
-                      starts when all earlier waves are complete. Unlisted namespaces form the last wave.
+                      Batches of namespaces (waves), in the order in which they start encrypting. Applies to
+                      `between: Members` rules. Each wave starts when all earlier waves are complete. Unlisted
+                      namespaces form the last wave.
                     items:
-                      description: Namespaces that migrate at the same time.
+                      description: A batch of namespaces that start encrypting together.
                       properties:
                         namespaces:
-                          description: Names of namespaces.
+                          description: Names of the namespaces in this batch.
                           items:
                             maxLength: 63
                             minLength: 1
@@ -957,8 +967,8 @@ spec:
                 description: |-
                   Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the
                   network must deliver to all receivers. `HeadEndReplication`: the sender sends a unicast copy
-                  to every other member, at the cost of one packet per member. Use it on networks without
-                  multicast, which includes most pod networks.
+                  to each of the other members. Use `HeadEndReplication` if the network lacks multicast, as
+                  most pod networks do.
                 enum:
                 - Multicast
                 - HeadEndReplication
@@ -988,9 +998,9 @@ spec:
                       acknowledgements:
                         default: Required
                         description: |-
-                          Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that does not
-                          acknowledge is removed like any unresponsive member. `Disabled`: for routers without
-                          acknowledgement support; key servers then cannot confirm that a rekey was delivered.
+                          Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that sends no
+                          acknowledgements is removed as unresponsive. `Disabled`: key servers cannot confirm that
+                          rekeys are delivered. Use `Disabled` for routers that do not support acknowledgements.
                         enum:
                         - Required
                         - Disabled
@@ -1031,8 +1041,9 @@ spec:
                   keyServerLifetimeSeconds:
                     default: 86400
                     description: |-
-                      Lifetime of a registration's IKE SA on the key server, in seconds. Accepted for imported
-                      policies but ignored: key servers close an IKE SA after ten idle seconds.
+                      Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored and
+                      exists only so that router configurations can be imported. Key servers close an IKE SA after
+                      ten idle seconds.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1040,8 +1051,8 @@ spec:
                   memberLifetimeSeconds:
                     default: 3600
                     description: |-
-                      Lifetime of a registration's IKE SA on the member, in seconds. Accepted for imported
-                      policies but ignored, like `keyServerLifetimeSeconds`.
+                      Lifetime of the registration IKE SA on the member, in seconds. This field is ignored and
+                      exists only so that router configurations can be imported.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1058,9 +1069,8 @@ spec:
                       encryption: AES256GCM
                       prf: SHA384
                     description: |-
-                      IKE proposals for registration, in order of preference. Members offer these proposals. A key
-                      server accepts only these for this group, even if other groups on the same key servers allow
-                      more.
+                      IKE proposals that members offer when they register, in order of preference. Key servers
+                      accept no others for this group, even if they also serve groups that allow more.
                     items:
                       description: One combination of algorithms for the registration exchange.
                       properties:
@@ -1097,9 +1107,9 @@ spec:
                   requestLimit:
                     default: 0
                     description: |-
-                      Maximum number of concurrent registrations per key server; 0 for no limit. A member over the
-                      limit gets no response and retries. Registered members are not affected. Key servers shared
-                      by several groups apply the lowest limit.
+                      Maximum number of concurrent registrations per key server; 0 for no limit. Excess requests
+                      get no response, and their senders retry. Registered members are not affected. If several
+                      groups share the key servers, the lowest limit applies.
                     format: int32
                     maximum: 99999
                     minimum: 0
@@ -1107,9 +1117,9 @@ spec:
                   resourceThresholdPercent:
                     default: 75
                     description: |-
-                      Percentage of connection slots in use at which a key server rejects new members until slots
-                      are freed. A key server has 4,096 slots for unauthenticated members and 32,768 in total. Key
-                      servers shared by several groups apply the lowest percentage.
+                      Connection usage threshold, in percent. A key server that reaches it rejects new members
+                      until usage drops. A key server holds up to 32,768 connections, of which 4,096 can be
+                      unauthenticated. If several groups share the key servers, the lowest threshold applies.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -1154,7 +1164,9 @@ spec:
                     type: integer
                   leadTimeSeconds:
                     default: 120
-                    description: Minimum number of seconds before a key expires at which its replacement is sent.
+                    description: |-
+                      Rekey margin: a replacement key is sent at least this many seconds before the old key
+                      expires.
                     format: int32
                     maximum: 3600
                     minimum: 10
@@ -1283,8 +1295,9 @@ spec:
                   transport:
                     default: Unicast
                     description: |-
-                      `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the
-                      same packet; the network must support multicast, which pod networks rarely do.
+                      Transport of rekey messages. `Unicast`: every member gets its own copy and acknowledges it.
+                      `Multicast`: all members get the same packet. Multicast needs network support, which most
+                      pod networks lack.
                     enum:
                     - Unicast
                     - Multicast
@@ -1312,9 +1325,7 @@ spec:
                         type: integer
                       evictionThreshold:
                         default: 3
-                        description: >-
-                          Consecutive rekeys that a member may leave unacknowledged before it must
-                          register again.
+                        description: Number of consecutive unacknowledged rekeys that forces a member to re-register.
                         format: int32
                         maximum: 10
                         minimum: 1
@@ -1338,8 +1349,8 @@ spec:
                   activationDelaySeconds:
                     default: 5
                     description: |-
-                      Seconds that a member waits before sending with a new key that takes effect immediately. The
-                      delay lets all members install the key for receiving first.
+                      Delay between receiving an immediate rekey and sending with the new key, in seconds. This
+                      gives all receivers time to install the key.
                     format: int32
                     maximum: 60
                     minimum: 1
@@ -1347,8 +1358,8 @@ spec:
                   deactivationDelaySeconds:
                     default: 15
                     description: |-
-                      Seconds for which a replaced key is still accepted for receiving, so that packets in transit
-                      are not lost.
+                      How long receivers keep accepting an old key after a rollover, in seconds. This avoids
+                      dropping packets in flight.
                     format: int32
                     maximum: 120
                     minimum: 2
@@ -1356,15 +1367,18 @@ spec:
                   lifetimeKilobytes:
                     default: 4608000
                     description: |-
-                      Kilobytes that one member may encrypt with a key before the key is replaced. Whichever of
-                      the time and volume limits is reached first applies. A SecurityAssociation may override it.
+                      Volume-based lifetime of a traffic key, in kilobytes encrypted per member. The key is
+                      replaced when it reaches either this limit or `lifetimeSeconds`. A SecurityAssociation can
+                      override this value.
                     format: int64
                     maximum: 4294967295
                     minimum: 2560
                     type: integer
                   lifetimeSeconds:
                     default: 3600
-                    description: Lifetime of a traffic key in seconds. A SecurityAssociation may override it.
+                    description: >-
+                      Lifetime of a traffic key, in seconds. A SecurityAssociation can override this
+                      value.
                     format: int32
                     maximum: 86400
                     minimum: 120
@@ -1372,9 +1386,9 @@ spec:
                   prestagedKeys:
                     default: 1
                     description: |-
-                      Number of future keys that every member holds in addition to the current key. If all key
-                      servers are lost, traffic continues for about this many more key lifetimes. An eviction also
-                      replaces the future keys.
+                      Number of future traffic keys that members receive in advance. If all key servers are down,
+                      each future key keeps traffic flowing for about one more key lifetime. Evicting a member
+                      also replaces the future keys.
                     format: int32
                     maximum: 3
                     minimum: 0
@@ -1382,9 +1396,9 @@ spec:
                   senderIDBits:
                     default: 24
                     description: |-
-                      Number of bits of the 64-bit IV that hold the Sender-ID. More bits allow more registrations
-                      before a new key epoch is needed. Fewer bits allow more packets per sender: 2^(64 -
-                      `senderIDBits`).
+                      Width of the Sender-ID within the 64-bit IV, in bits. More bits allow more registrations
+                      before the IDs are exhausted and all members must re-register. Fewer bits allow more packets
+                      per sender: 2^(64 - `senderIDBits`).
                     enum:
                     - 8
                     - 12
@@ -1479,7 +1493,8 @@ spec:
                 description: |-
                   Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
                   SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
-                  MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated.
+                  MembersAhead, PodsLeftBehind, SecurityReduced. Present only if `spec.migration` is set:
+                  Migrated.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1531,16 +1546,16 @@ spec:
                 properties:
                   epoch:
                     description: |-
-                      Key epoch at the time the eviction list was read. After a restore from snapshots, the key
-                      servers report a different epoch or a lower `keyGeneration`.
+                      Value of `status.keys.epoch` when the operator last read the eviction list. Used to detect a
+                      restore from snapshots, which changes the epoch or lowers `keyGeneration`.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   formation:
-                    description: >-
-                      ID of the key server cluster that holds these evictions, as in
-                      `keyServers.formation`.
+                    description: |-
+                      ID of the Raft cluster that reported these evictions. Has the same format as
+                      `status.keyServers.formation`.
                     maxLength: 64
                     type: string
                   identities:
@@ -1554,7 +1569,7 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   keyGeneration:
-                    description: Key generation at the time the eviction list was read.
+                    description: Value of the key change counter when the operator last read the eviction list.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1663,7 +1678,7 @@ spec:
                 description: State of the keys, without key material.
                 properties:
                   epoch:
-                    description: Current key epoch.
+                    description: "Key epoch: a counter that increases whenever all members must re-register."
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1683,8 +1698,8 @@ spec:
                 type: object
               lastHandledRekeyRequest:
                 description: |-
-                  The most recently handled value of the annotation `getvpn.dev/rekey-requested-at`, truncated
-                  if it is too long.
+                  The last `getvpn.dev/rekey-requested-at` annotation value that the operator acted on. Long
+                  values are truncated.
                 maxLength: 256
                 type: string
               members:
@@ -1721,17 +1736,17 @@ spec:
                 type: object
               migration:
                 description: |-
-                  Migration progress of the CIDR-based rules, if the group has `migration`. All members
-                  advance through these steps together.
+                  Progress of the migration to encryption, for rules that match by CIDR. All members take each
+                  step together. Present only if `spec.migration` is set.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
                     maxLength: 8192
                     type: string
                   from:
-                    description: >-
-                      A step of a migration. Traffic between two pods follows the lower of their two
-                      steps.
+                    description: |-
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
+                      traffic follows the earlier step.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1740,8 +1755,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
-                      migration starts again when the annotation changes.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
+                      back. Changing the annotation restarts the migration.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -1750,9 +1765,9 @@ spec:
                     type: string
                   step:
                     description: |-
-                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
-                      encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
-                      packets. `Strict`: members also reject connections from outsiders.
+                      The current migration step. `InboundOnly`: members send plaintext. `InboundOptional`:
+                      members encrypt but still accept unencrypted packets. `Bidirectional`: members drop
+                      unencrypted packets. `Strict`: members also reject connections from non-members.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1760,7 +1775,7 @@ spec:
                     - Strict
                     type: string
                   waitingFor:
-                    description: The condition that the migration is waiting for.
+                    description: Description of what must happen before the next migration step.
                     maxLength: 8192
                     type: string
                 required:
@@ -1769,8 +1784,9 @@ spec:
                 type: object
               namespaces:
                 description: |-
-                  Participating namespaces: the group's own namespace, and each allowed namespace that has a
-                  GroupMember for the group. Absent if the group never had `allowedNamespaces`.
+                  Namespaces that take part in the group. The group's own namespace is always listed. Another
+                  namespace is listed if it is allowed and has a GroupMember for this group. Absent if
+                  `allowedNamespaces` was never set.
                 items:
                   maxLength: 63
                   type: string
@@ -1808,9 +1824,9 @@ spec:
                   type: array
                   x-kubernetes-list-type: atomic
                 description: |-
-                  Pod selectors of the group's GroupMembers, indexed by one label of each selector, such as
-                  `app=web`. The empty key holds selectors that match all pods. The API server rejects a
-                  matching pod that has no sidecar.
+                  Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
+                  that lack a sidecar. Each map key is one label from the selector, such as `app=web`.
+                  Selectors that match all pods are under the empty key.
                 maxProperties: 5000
                 type: object
               policy:
@@ -1825,7 +1841,7 @@ spec:
                     minimum: 0
                     type: integer
                   permitRules:
-                    description: Number of Permit rules, including reverse rules.
+                    description: Number of Permit rules, including those generated for return traffic.
                     format: int32
                     maximum: 1000
                     minimum: 0
@@ -1835,7 +1851,7 @@ spec:
                     maxLength: 64
                     type: string
                   securityAssociations:
-                    description: Number of security associations that each member holds.
+                    description: Number of security associations installed on each member.
                     format: int32
                     maximum: 1000
                     minimum: 0
@@ -1847,13 +1863,15 @@ spec:
                   same key.
                 properties:
                   capacity:
-                    description: Number of Sender-IDs available per epoch.
+                    description: >-
+                      Size of the Sender-ID pool. When the pool is exhausted, all members must
+                      re-register.
                     format: int64
                     maximum: 4294967296
                     minimum: 0
                     type: integer
                   used:
-                    description: Number of Sender-IDs assigned in this epoch.
+                    description: Number of Sender-IDs assigned so far. Resets when all members must re-register.
                     format: int64
                     maximum: 4294967296
                     minimum: 0

@@ -107,14 +107,14 @@ spec:
             properties:
               allowedNamespaces:
                 description: |-
-                  Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`.
-                  Members of a namespace that is no longer allowed are evicted.
+                  Additional namespaces whose pods can join the group. A GroupMember in such a namespace must
+                  set `groupRef.namespace`. Disallowing a namespace evicts its members.
                 properties:
                   from:
                     default: Same
                     description: |-
-                      `Same`: only the group's namespace. `Selector`: also the namespaces that `names` lists or
-                      `selector` matches. `All`: every namespace.
+                      The namespaces to allow. `Same`: only the group's namespace. `Selector`: the group's
+                      namespace, plus those listed in `names` or matched by `selector`. `All`: every namespace.
                     enum:
                     - Same
                     - Selector
@@ -135,9 +135,10 @@ spec:
                   placement:
                     default: Sidecar
                     description: |-
-                      `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a
-                      key. `Sidecar`: they may use either placement. Sidecars that already run stay members until
-                      their certificates expire.
+                      Placement allowed for pods in other namespaces. `Node`: these pods must use
+                      `placement: Node`, which keeps the keys out of their containers. `Sidecar`: both placements
+                      are allowed. After a change to `Node`, existing sidecars remain members until their
+                      certificates expire.
                     enum:
                     - Sidecar
                     - Node
@@ -159,8 +160,9 @@ spec:
                               type: string
                             operator:
                               description: |-
-                                `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
-                                `Exists`: the label is present. `DoesNotExist`: the label is absent.
+                                Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+                                absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+                                label is absent.
                               enum:
                               - In
                               - NotIn
@@ -230,10 +232,9 @@ spec:
                         type: integer
                       expiredMembers:
                         description: |-
-                          Handling of a member whose certificate has expired and that has not re-registered with a new
-                          certificate. `Exclude`: the other members get new keys, and the member may register again
-                          with a valid certificate. `Keep`: the member remains in the group as long as it acknowledges
-                          rekeys.
+                          Action to take when a member's certificate expires before the member re-registers with a new
+                          one. `Exclude`: the other members get new keys; the expired member can rejoin with a valid
+                          certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
                         enum:
                         - Exclude
                         - Keep
@@ -254,7 +255,7 @@ spec:
                         properties:
                           kind:
                             default: Issuer
-                            description: "`Issuer` in the same namespace, or `ClusterIssuer`."
+                            description: "Kind of the cert-manager issuer: `Issuer` (in the same namespace) or `ClusterIssuer`."
                             enum:
                             - Issuer
                             - ClusterIssuer
@@ -269,15 +270,15 @@ spec:
                         type: object
                       renewBeforeSeconds:
                         default: 2592000
-                        description: Time before expiry at which a certificate is renewed, in seconds.
+                        description: How long before expiry a certificate is renewed, in seconds.
                         format: int32
                         maximum: 31536000
                         minimum: 300
                         type: integer
                       secretRef:
                         description: |-
-                          Secret of type `kubernetes.io/tls`, with `ca.crt`, that holds the key servers' certificate.
-                          Must be set if and only if `issuer` is 'Secret'.
+                          Secret that holds the key servers' certificate. It must have type `kubernetes.io/tls` and
+                          include `ca.crt`. Must be set if and only if `issuer` is 'Secret'.
                         properties:
                           name:
                             description: Name of the Secret, in the same namespace.
@@ -309,8 +310,9 @@ spec:
                     type: string
                   preSharedKeySecretRef:
                     description: |-
-                      Secret with the pre-shared keys: one entry per host name or IPv4 address, and the entry
-                      `key` for pods. Must be set if and only if `mode` is 'PreSharedKey'.
+                      Secret that holds the pre-shared keys. Each entry is named after a member's host name or
+                      IPv4 address. Pods use the entry named `key`. Must be set if and only if `mode` is
+                      'PreSharedKey'.
                     properties:
                       name:
                         description: Name of the Secret, in the same namespace.
@@ -363,7 +365,7 @@ spec:
                     description: |-
                       Authorization method. `Disabled`: every authenticated member may join. `Certificate`: the
                       member's certificate must match one of `subjects`. `PreSharedKey`: the member must match
-                      `addresses` and `hostnames`, whichever of them are set.
+                      `addresses` (if set) and `hostnames` (if set).
                     enum:
                     - Disabled
                     - Certificate
@@ -405,10 +407,10 @@ spec:
                 type: string
               externalKeyServers:
                 description: |-
-                  Uses key servers that the operator does not manage, such as those of an existing GET VPN
-                  network. These servers control the traffic rules, membership and rekeying. The group
-                  therefore has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
-                  `rekey` have no effect. An existing group cannot switch to or from this field.
+                  Key servers that the operator does not manage, for example in an existing GET VPN network.
+                  These servers control the traffic rules, membership and rekeying, so the group has no
+                  SecurityAssociations. The `authorization`, `direction`, `traffic` and `rekey` fields are
+                  ignored. This field cannot be added to or removed from an existing group.
                 properties:
                   addresses:
                     description: IP addresses of the key servers, in the order in which members try them.
@@ -425,8 +427,8 @@ spec:
                       rule: self.all(address, isIP(address))
                   groupAddress:
                     description: |-
-                      GDOI only: the IPv4 address that identifies the group, if the key servers do not use a
-                      numeric group ID.
+                      IPv4 address that identifies the group (GDOI only). Set it if the key servers identify
+                      groups by address instead of by number.
                     maxLength: 15
                     type: string
                     x-kubernetes-validations:
@@ -487,8 +489,8 @@ spec:
               identity:
                 default: Address
                 description: |-
-                  Type of a member's IKE identity: its `Hostname` (an FQDN) or the `DistinguishedName` of its
-                  certificate. `Address` has the same effect as `Hostname`.
+                  Type of IKE identity that members use. `Hostname`: an FQDN. `DistinguishedName`: the
+                  certificate subject. `Address`: treated as `Hostname`.
                 enum:
                 - Address
                 - Hostname
@@ -506,15 +508,16 @@ spec:
                       retryLimit: 5
                       retryPeriodSeconds: 2
                     description: |-
-                      Dead peer detection between key servers. Accepted for imported policies but ignored: key
-                      servers check each other several times a second. Members are not checked.
+                      Dead peer detection between key servers. This field is ignored and exists only so that
+                      router configurations can be imported. Key servers always check each other several times a
+                      second, and never check members.
                     properties:
                       mode:
                         default: Periodic
                         description: |-
-                          DPD mode. `Periodic`: check at a fixed interval, which key servers always do. `OnDemand`:
-                          check only when a peer seems unresponsive. `Disabled`: do not check. `OnDemand` and
-                          `Disabled` have no effect, which a condition of the group reports.
+                          DPD mode. `Periodic`: check at a fixed interval. `OnDemand`: check only when a peer seems
+                          unresponsive. `Disabled`: do not check. Key servers always behave as in `Periodic`. If you
+                          set another mode, a status condition reports that it has no effect.
                         enum:
                         - Periodic
                         - OnDemand
@@ -591,7 +594,9 @@ spec:
                               type: string
                             operator:
                               default: Exists
-                              description: "`Exists`: matches any taint value. `Equal`: matches only `value`."
+                              description: |-
+                                Operator for matching the taint's value. `Exists` matches any value. `Equal` matches only
+                                `value`.
                               enum:
                               - Exists
                               - Equal
@@ -703,8 +708,8 @@ spec:
                     properties:
                       defaultOrder:
                         description: |-
-                          Order in which members try the key servers, as a list of ordinals. Unlisted key servers are
-                          tried last, in ordinal order. A GroupMember may override it.
+                          Order in which members try the key servers, as a list of StatefulSet ordinals. Unlisted key
+                          servers are tried last, in ascending order. A GroupMember can override this order.
                         items:
                           format: int32
                           maximum: 7
@@ -718,8 +723,8 @@ spec:
                           rule: self.all(item, self.exists_one(other, other == item))
                       interfaceName:
                         description: |-
-                          Network interface on which key servers accept registrations; empty for any. Accepted for
-                          imported policies but ignored: key servers listen on every interface.
+                          Network interface for registrations; empty for any. This field is ignored and exists only so
+                          that router configurations can be imported. Key servers listen on all interfaces.
                         maxLength: 15
                         type: string
                       selection:
@@ -785,8 +790,8 @@ spec:
                       natTraversalPort:
                         default: 4500
                         description: |-
-                          UDP port for registration through a NAT, which includes registration through this Service.
-                          Must be 4500.
+                          UDP port for NAT traversal. Must be 4500. Registrations through this Service use this port,
+                          because a Service performs NAT.
                         format: int32
                         maximum: 65535
                         minimum: 1
@@ -804,10 +809,10 @@ spec:
                       type:
                         default: ClusterIP
                         description: |-
-                          Service type. Use `LoadBalancer` for members outside the cluster. Use `ClusterIP` for
-                          members inside the cluster, or for external members that have a route to the cluster IP.
-                          Members never connect to node ports, so use `NodePort` only behind your own load balancer or
-                          NAT that exposes `port` and 4500.
+                          Service type. Use `ClusterIP` if all members have a route to the cluster IP, as members
+                          inside the cluster do. Otherwise, use `LoadBalancer`. Members never connect to node ports
+                          directly, so `NodePort` needs your own load balancer or NAT. That device must expose both
+                          `port` and port 4500.
                         enum:
                         - ClusterIP
                         - NodePort
@@ -861,11 +866,14 @@ spec:
                   rule: "!has(self.registration) || !has(self.registration.defaultOrder) || self.registration.defaultOrder.all(ordinal, ordinal < self.replicas)"
               keyServersFrom:
                 description: |-
-                  Uses the key servers of another group. Members must then be authorized for each group. An
-                  existing group cannot switch between `keyServers` and this field.
+                  Reference to another group whose key servers this group shares. Members must then be
+                  authorized separately for each group. An existing group cannot switch between `keyServers`
+                  and this field.
                 properties:
                   groupRef:
-                    description: The group that owns the key servers, in the same namespace.
+                    description: >-
+                      The group that owns the key servers. It must be in the same namespace as this
+                      group.
                     properties:
                       name:
                         description: Name of the GetVpnGroup.
@@ -874,8 +882,8 @@ spec:
                         type: string
                       namespace:
                         description: |-
-                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
-                          set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
+                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
+                          GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -896,15 +904,15 @@ spec:
                   rule: "!has(self.groupRef.__namespace__)"
               migration:
                 description: |-
-                  Lets the operator enable and disable encryption in steps, without losing traffic. The
-                  `direction` of the group and of its GroupMembers then specifies the target state. Existing
-                  traffic stays unencrypted until the members involved are ready.
+                  Settings for turning encryption on or off gradually, without packet loss. If set,
+                  `direction` (on the group and its GroupMembers) is a target that the operator approaches in
+                  steps. Existing traffic stays unencrypted until the affected members are ready.
                 properties:
                   holdSeconds:
                     default: 30
                     description: |-
-                      Seconds for which the operator watches members before they start to drop unencrypted
-                      packets.
+                      Soak time, in seconds. The operator watches for failures for this long, and only then tells
+                      members to drop unencrypted packets.
                     format: int32
                     maximum: 3600
                     minimum: 1
@@ -912,8 +920,8 @@ spec:
                   mode:
                     default: Automatic
                     description: |-
-                      `Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step
-                      towards more encryption.
+                      Whether the migration is running or paused. `Automatic`: the operator advances as soon as it
+                      can. `Paused`: the operator does not advance, but can still roll back.
                     enum:
                     - Automatic
                     - Paused
@@ -921,9 +929,9 @@ spec:
                   onFailure:
                     default: RollBack
                     description: |-
-                      Action if members fail during the hold period. `RollBack`: members revert to sending
-                      unencrypted until you retry. `Hold`: members stay at their current step until the failure
-                      clears.
+                      Action to take if members fail during the soak time (`holdSeconds`). `RollBack`: members go
+                      back to sending plaintext until you retry. `Hold`: members stay at their current step until
+                      the failure clears.
                     enum:
                     - RollBack
                     - Hold
@@ -931,21 +939,23 @@ spec:
                   openConnections:
                     default: Wait
                     description: |-
-                      Action if a member cannot take over an open connection to a Service. `Wait`: the step waits
-                      until the connection closes. `Reset`: the step proceeds and breaks the connection.
+                      Action to take if a migration step would break an open Service connection. This happens when
+                      the member cannot take over the connection's NAT from the node. `Wait`: wait until the
+                      connection closes. `Reset`: proceed and break the connection.
                     enum:
                     - Wait
                     - Reset
                     type: string
                   waves:
                     description: |-
-                      The order in which namespaces start encrypting under a member-to-member rule. Each wave
-                      starts when all earlier waves are complete. Unlisted namespaces form the last wave.
+                      Batches of namespaces (waves), in the order in which they start encrypting. Applies to
+                      `between: Members` rules. Each wave starts when all earlier waves are complete. Unlisted
+                      namespaces form the last wave.
                     items:
-                      description: Namespaces that migrate at the same time.
+                      description: A batch of namespaces that start encrypting together.
                       properties:
                         namespaces:
-                          description: Names of namespaces.
+                          description: Names of the namespaces in this batch.
                           items:
                             maxLength: 63
                             minLength: 1
@@ -966,8 +976,8 @@ spec:
                 description: |-
                   Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the
                   network must deliver to all receivers. `HeadEndReplication`: the sender sends a unicast copy
-                  to every other member, at the cost of one packet per member. Use it on networks without
-                  multicast, which includes most pod networks.
+                  to each of the other members. Use `HeadEndReplication` if the network lacks multicast, as
+                  most pod networks do.
                 enum:
                 - Multicast
                 - HeadEndReplication
@@ -997,9 +1007,9 @@ spec:
                       acknowledgements:
                         default: Required
                         description: |-
-                          Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that does not
-                          acknowledge is removed like any unresponsive member. `Disabled`: for routers without
-                          acknowledgement support; key servers then cannot confirm that a rekey was delivered.
+                          Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that sends no
+                          acknowledgements is removed as unresponsive. `Disabled`: key servers cannot confirm that
+                          rekeys are delivered. Use `Disabled` for routers that do not support acknowledgements.
                         enum:
                         - Required
                         - Disabled
@@ -1040,8 +1050,9 @@ spec:
                   keyServerLifetimeSeconds:
                     default: 86400
                     description: |-
-                      Lifetime of a registration's IKE SA on the key server, in seconds. Accepted for imported
-                      policies but ignored: key servers close an IKE SA after ten idle seconds.
+                      Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored and
+                      exists only so that router configurations can be imported. Key servers close an IKE SA after
+                      ten idle seconds.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1049,8 +1060,8 @@ spec:
                   memberLifetimeSeconds:
                     default: 3600
                     description: |-
-                      Lifetime of a registration's IKE SA on the member, in seconds. Accepted for imported
-                      policies but ignored, like `keyServerLifetimeSeconds`.
+                      Lifetime of the registration IKE SA on the member, in seconds. This field is ignored and
+                      exists only so that router configurations can be imported.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1067,9 +1078,8 @@ spec:
                       encryption: AES256GCM
                       prf: SHA384
                     description: |-
-                      IKE proposals for registration, in order of preference. Members offer these proposals. A key
-                      server accepts only these for this group, even if other groups on the same key servers allow
-                      more.
+                      IKE proposals that members offer when they register, in order of preference. Key servers
+                      accept no others for this group, even if they also serve groups that allow more.
                     items:
                       description: One combination of algorithms for the registration exchange.
                       properties:
@@ -1106,9 +1116,9 @@ spec:
                   requestLimit:
                     default: 0
                     description: |-
-                      Maximum number of concurrent registrations per key server; 0 for no limit. A member over the
-                      limit gets no response and retries. Registered members are not affected. Key servers shared
-                      by several groups apply the lowest limit.
+                      Maximum number of concurrent registrations per key server; 0 for no limit. Excess requests
+                      get no response, and their senders retry. Registered members are not affected. If several
+                      groups share the key servers, the lowest limit applies.
                     format: int32
                     maximum: 99999
                     minimum: 0
@@ -1116,9 +1126,9 @@ spec:
                   resourceThresholdPercent:
                     default: 75
                     description: |-
-                      Percentage of connection slots in use at which a key server rejects new members until slots
-                      are freed. A key server has 4,096 slots for unauthenticated members and 32,768 in total. Key
-                      servers shared by several groups apply the lowest percentage.
+                      Connection usage threshold, in percent. A key server that reaches it rejects new members
+                      until usage drops. A key server holds up to 32,768 connections, of which 4,096 can be
+                      unauthenticated. If several groups share the key servers, the lowest threshold applies.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -1163,7 +1173,9 @@ spec:
                     type: integer
                   leadTimeSeconds:
                     default: 120
-                    description: Minimum number of seconds before a key expires at which its replacement is sent.
+                    description: |-
+                      Rekey margin: a replacement key is sent at least this many seconds before the old key
+                      expires.
                     format: int32
                     maximum: 3600
                     minimum: 10
@@ -1292,8 +1304,9 @@ spec:
                   transport:
                     default: Unicast
                     description: |-
-                      `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the
-                      same packet; the network must support multicast, which pod networks rarely do.
+                      Transport of rekey messages. `Unicast`: every member gets its own copy and acknowledges it.
+                      `Multicast`: all members get the same packet. Multicast needs network support, which most
+                      pod networks lack.
                     enum:
                     - Unicast
                     - Multicast
@@ -1321,9 +1334,7 @@ spec:
                         type: integer
                       evictionThreshold:
                         default: 3
-                        description: >-
-                          Consecutive rekeys that a member may leave unacknowledged before it must
-                          register again.
+                        description: Number of consecutive unacknowledged rekeys that forces a member to re-register.
                         format: int32
                         maximum: 10
                         minimum: 1
@@ -1347,8 +1358,8 @@ spec:
                   activationDelaySeconds:
                     default: 5
                     description: |-
-                      Seconds that a member waits before sending with a new key that takes effect immediately. The
-                      delay lets all members install the key for receiving first.
+                      Delay between receiving an immediate rekey and sending with the new key, in seconds. This
+                      gives all receivers time to install the key.
                     format: int32
                     maximum: 60
                     minimum: 1
@@ -1356,8 +1367,8 @@ spec:
                   deactivationDelaySeconds:
                     default: 15
                     description: |-
-                      Seconds for which a replaced key is still accepted for receiving, so that packets in transit
-                      are not lost.
+                      How long receivers keep accepting an old key after a rollover, in seconds. This avoids
+                      dropping packets in flight.
                     format: int32
                     maximum: 120
                     minimum: 2
@@ -1365,15 +1376,18 @@ spec:
                   lifetimeKilobytes:
                     default: 4608000
                     description: |-
-                      Kilobytes that one member may encrypt with a key before the key is replaced. Whichever of
-                      the time and volume limits is reached first applies. A SecurityAssociation may override it.
+                      Volume-based lifetime of a traffic key, in kilobytes encrypted per member. The key is
+                      replaced when it reaches either this limit or `lifetimeSeconds`. A SecurityAssociation can
+                      override this value.
                     format: int64
                     maximum: 4294967295
                     minimum: 2560
                     type: integer
                   lifetimeSeconds:
                     default: 3600
-                    description: Lifetime of a traffic key in seconds. A SecurityAssociation may override it.
+                    description: >-
+                      Lifetime of a traffic key, in seconds. A SecurityAssociation can override this
+                      value.
                     format: int32
                     maximum: 86400
                     minimum: 120
@@ -1381,9 +1395,9 @@ spec:
                   prestagedKeys:
                     default: 1
                     description: |-
-                      Number of future keys that every member holds in addition to the current key. If all key
-                      servers are lost, traffic continues for about this many more key lifetimes. An eviction also
-                      replaces the future keys.
+                      Number of future traffic keys that members receive in advance. If all key servers are down,
+                      each future key keeps traffic flowing for about one more key lifetime. Evicting a member
+                      also replaces the future keys.
                     format: int32
                     maximum: 3
                     minimum: 0
@@ -1391,9 +1405,9 @@ spec:
                   senderIDBits:
                     default: 24
                     description: |-
-                      Number of bits of the 64-bit IV that hold the Sender-ID. More bits allow more registrations
-                      before a new key epoch is needed. Fewer bits allow more packets per sender: 2^(64 -
-                      `senderIDBits`).
+                      Width of the Sender-ID within the 64-bit IV, in bits. More bits allow more registrations
+                      before the IDs are exhausted and all members must re-register. Fewer bits allow more packets
+                      per sender: 2^(64 - `senderIDBits`).
                     enum:
                     - 8
                     - 12
@@ -1488,7 +1502,8 @@ spec:
                 description: |-
                   Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
                   SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
-                  MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated.
+                  MembersAhead, PodsLeftBehind, SecurityReduced. Present only if `spec.migration` is set:
+                  Migrated.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1540,16 +1555,16 @@ spec:
                 properties:
                   epoch:
                     description: |-
-                      Key epoch at the time the eviction list was read. After a restore from snapshots, the key
-                      servers report a different epoch or a lower `keyGeneration`.
+                      Value of `status.keys.epoch` when the operator last read the eviction list. Used to detect a
+                      restore from snapshots, which changes the epoch or lowers `keyGeneration`.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   formation:
-                    description: >-
-                      ID of the key server cluster that holds these evictions, as in
-                      `keyServers.formation`.
+                    description: |-
+                      ID of the Raft cluster that reported these evictions. Has the same format as
+                      `status.keyServers.formation`.
                     maxLength: 64
                     type: string
                   identities:
@@ -1563,7 +1578,7 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   keyGeneration:
-                    description: Key generation at the time the eviction list was read.
+                    description: Value of the key change counter when the operator last read the eviction list.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1672,7 +1687,7 @@ spec:
                 description: State of the keys, without key material.
                 properties:
                   epoch:
-                    description: Current key epoch.
+                    description: "Key epoch: a counter that increases whenever all members must re-register."
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1692,8 +1707,8 @@ spec:
                 type: object
               lastHandledRekeyRequest:
                 description: |-
-                  The most recently handled value of the annotation `getvpn.dev/rekey-requested-at`, truncated
-                  if it is too long.
+                  The last `getvpn.dev/rekey-requested-at` annotation value that the operator acted on. Long
+                  values are truncated.
                 maxLength: 256
                 type: string
               members:
@@ -1730,17 +1745,17 @@ spec:
                 type: object
               migration:
                 description: |-
-                  Migration progress of the CIDR-based rules, if the group has `migration`. All members
-                  advance through these steps together.
+                  Progress of the migration to encryption, for rules that match by CIDR. All members take each
+                  step together. Present only if `spec.migration` is set.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
                     maxLength: 8192
                     type: string
                   from:
-                    description: >-
-                      A step of a migration. Traffic between two pods follows the lower of their two
-                      steps.
+                    description: |-
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
+                      traffic follows the earlier step.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1749,8 +1764,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
-                      migration starts again when the annotation changes.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
+                      back. Changing the annotation restarts the migration.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -1759,9 +1774,9 @@ spec:
                     type: string
                   step:
                     description: |-
-                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
-                      encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
-                      packets. `Strict`: members also reject connections from outsiders.
+                      The current migration step. `InboundOnly`: members send plaintext. `InboundOptional`:
+                      members encrypt but still accept unencrypted packets. `Bidirectional`: members drop
+                      unencrypted packets. `Strict`: members also reject connections from non-members.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1769,7 +1784,7 @@ spec:
                     - Strict
                     type: string
                   waitingFor:
-                    description: The condition that the migration is waiting for.
+                    description: Description of what must happen before the next migration step.
                     maxLength: 8192
                     type: string
                 required:
@@ -1778,8 +1793,9 @@ spec:
                 type: object
               namespaces:
                 description: |-
-                  Participating namespaces: the group's own namespace, and each allowed namespace that has a
-                  GroupMember for the group. Absent if the group never had `allowedNamespaces`.
+                  Namespaces that take part in the group. The group's own namespace is always listed. Another
+                  namespace is listed if it is allowed and has a GroupMember for this group. Absent if
+                  `allowedNamespaces` was never set.
                 items:
                   maxLength: 63
                   type: string
@@ -1817,9 +1833,9 @@ spec:
                   type: array
                   x-kubernetes-list-type: atomic
                 description: |-
-                  Pod selectors of the group's GroupMembers, indexed by one label of each selector, such as
-                  `app=web`. The empty key holds selectors that match all pods. The API server rejects a
-                  matching pod that has no sidecar.
+                  Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
+                  that lack a sidecar. Each map key is one label from the selector, such as `app=web`.
+                  Selectors that match all pods are under the empty key.
                 maxProperties: 5000
                 type: object
               policy:
@@ -1834,7 +1850,7 @@ spec:
                     minimum: 0
                     type: integer
                   permitRules:
-                    description: Number of Permit rules, including reverse rules.
+                    description: Number of Permit rules, including those generated for return traffic.
                     format: int32
                     maximum: 1000
                     minimum: 0
@@ -1844,7 +1860,7 @@ spec:
                     maxLength: 64
                     type: string
                   securityAssociations:
-                    description: Number of security associations that each member holds.
+                    description: Number of security associations installed on each member.
                     format: int32
                     maximum: 1000
                     minimum: 0
@@ -1856,13 +1872,15 @@ spec:
                   same key.
                 properties:
                   capacity:
-                    description: Number of Sender-IDs available per epoch.
+                    description: >-
+                      Size of the Sender-ID pool. When the pool is exhausted, all members must
+                      re-register.
                     format: int64
                     maximum: 4294967296
                     minimum: 0
                     type: integer
                   used:
-                    description: Number of Sender-IDs assigned in this epoch.
+                    description: Number of Sender-IDs assigned so far. Resets when all members must re-register.
                     format: int64
                     maximum: 4294967296
                     minimum: 0
@@ -2149,12 +2167,12 @@ spec:
                   evaluated after `bypass`. Not supported for gateways and VMs.
                 items:
                   description: |-
-                    A flow that stays unencrypted between the member and pods outside its group. The operator
-                    resolves the pods' addresses and keeps them up to date.
+                    An encryption exemption for traffic between the member and selected non-member pods. The
+                    operator tracks the addresses of the selected pods.
                   properties:
                     destinationPorts:
-                      description: >-
-                        Ports of the peer pods that the member connects to; any by default. Only for
+                      description: |-
+                        Ports on the peer's side, for connections from the member. Defaults to any port. Only for
                         TCP and UDP.
                       items:
                         maxLength: 11
@@ -2199,8 +2217,9 @@ spec:
                                 type: string
                               operator:
                                 description: |-
-                                  `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
-                                  `Exists`: the label is present. `DoesNotExist`: the label is absent.
+                                  Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+                                  absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+                                  label is absent.
                                 enum:
                                 - In
                                 - NotIn
@@ -2256,8 +2275,9 @@ spec:
                                 type: string
                               operator:
                                 description: |-
-                                  `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
-                                  `Exists`: the label is present. `DoesNotExist`: the label is absent.
+                                  Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+                                  absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+                                  label is absent.
                                 enum:
                                 - In
                                 - NotIn
@@ -2312,9 +2332,9 @@ spec:
                       - ESP
                       type: string
                     sourcePorts:
-                      description: >-
-                        Ports of the member that the peer pods connect to; any by default. Only for TCP
-                        and UDP.
+                      description: |-
+                        Ports on the member's side, for connections from the peer pods. Defaults to any port. Only
+                        for TCP and UDP.
                       items:
                         maxLength: 11
                         minLength: 1
@@ -2354,9 +2374,9 @@ spec:
                 default: Inherit
                 description: |-
                   Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
-                  send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, send
-                  unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the
-                  group has `migration` and a member-to-member rule, pods reach this direction step by step.
+                  send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, but send
+                  plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. A change is
+                  applied in steps if the group sets `migration` and has a `between: Members` rule.
                 enum:
                 - Inherit
                 - Bidirectional
@@ -2507,11 +2527,12 @@ spec:
                     - KubernetesAPI
                     - RegistrationTransit
                     description: |-
-                      Predefined flows that a pod needs in order to start. `KubeletProbes`: probes from the node.
-                      `ClusterDNS`: name resolution. `KubernetesAPI`: the API server. `RegistrationTransit`: other
-                      members' registrations with the same key servers, forwarded by a gateway.
+                      Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
+                      the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
+                      `RegistrationTransit`: registration traffic that a gateway forwards from other members to
+                      its own key servers.
                     items:
-                      description: A predefined flow that a pod needs in order to start.
+                      description: A predefined exception for traffic that a pod needs at startup.
                       enum:
                       - KubeletProbes
                       - ClusterDNS
@@ -2543,8 +2564,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
-                      set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
+                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -2591,18 +2612,19 @@ spec:
                   rule: self.all(item, self.exists_one(other, other == item))
               localInterface:
                 description: |-
-                  Interface that provides the source address for registration; by default, routing selects it.
-                  Required when more than one interface is listed. Routing still selects the egress interface,
-                  and the network must deliver responses to this address.
+                  Interface whose address is used as the source address for registration. Required if
+                  `interfaces` has more than one entry. By default, the routing table selects the address.
+                  This field does not change the egress interface, so the network must route responses back to
+                  the address.
                 maxLength: 15
                 minLength: 1
                 type: string
               natTraversal:
                 default: Auto
                 description: |-
-                  Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: if a NAT is
-                  detected, and always when registering through the key servers' Service. `Required`: always.
-                  `Disabled`: never. A change takes effect at the next registration.
+                  Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: switch if a NAT is
+                  detected or the member connects through the key servers' Service. `Required`: always switch.
+                  `Disabled`: never switch. A change takes effect at the next registration.
                 enum:
                 - Auto
                 - Required
@@ -2622,10 +2644,10 @@ spec:
               outsiders:
                 default: Allow
                 description: |-
-                  Whether pods accept connections from non-members. `Allow`: such connections are accepted
-                  unencrypted. `Deny`: they are accepted only if a preset, `bypass`, `bypassPods` or a `Deny`
-                  rule matches; this requires a member-to-member rule. Outbound connections are not
-                  restricted.
+                  Whether pods accept inbound connections from non-members. `Allow`: accept them unencrypted.
+                  `Deny`: reject them, unless they match `failClosed.presets`, `bypass`, `bypassPods` or a
+                  rule with `action: Deny`. Rejecting requires a `between: Members` rule in the group.
+                  Outbound connections are not restricted.
                 enum:
                 - Allow
                 - Deny
@@ -2633,10 +2655,10 @@ spec:
               placement:
                 default: Sidecar
                 description: |-
-                  Location of a pod's member process. `Sidecar`: a container in the pod. `Node`: the node
-                  agent runs the member, so the pod needs no privileges and its namespace may enforce Pod
-                  Security `restricted`. The chart installs the agents with `nodeAgent.enabled`. A change
-                  takes effect for new pods.
+                  Location of a pod's member process. `Sidecar`: it runs as a container in the pod. `Node`:
+                  the node agent runs it, so the pod needs no privileges and can meet the `restricted` Pod
+                  Security Standard. Set the Helm value `nodeAgent.enabled` to install the node agents. A
+                  change applies only to new pods.
                 enum:
                 - Sidecar
                 - Node
@@ -2749,7 +2771,8 @@ spec:
                 description: |-
                   Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-                  TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
+                  TrafficInClear, NoMatchingPods, Gateway. Present only if the group sets `spec.migration`:
+                  Migrated, Paused.
                 items:
                   properties:
                     lastTransitionTime:
@@ -2796,13 +2819,13 @@ spec:
                 x-kubernetes-list-type: map
               exposure:
                 description: |-
-                  The pods' unencrypted flows, if the group has a member-to-member rule.
-                  `kubectl getvpn exposure` shows the flows with resolved names.
+                  Report of the pods' unencrypted traffic. Present only if the group has a `between: Members`
+                  rule. Run `kubectl getvpn exposure` to see names instead of addresses.
                 properties:
                   flows:
                     description: |-
-                      The unencrypted flows. If the list is truncated, connections from outsiders are omitted
-                      last.
+                      The unencrypted flows. If the list must be truncated, connections from non-members have
+                      priority.
                     items:
                       description: >-
                         Unencrypted connections of a workload, aggregated by peer address and server
@@ -2815,7 +2838,7 @@ spec:
                           - Outbound
                           type: string
                         lastSeenTime:
-                          description: Time of the client's most recent packet.
+                          description: Time of the most recent packet from the side that opened the connections.
                           format: date-time
                           type: string
                         peer:
@@ -2837,9 +2860,10 @@ spec:
                         reason:
                           description: |-
                             The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
-                            the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: one end has not
-                            completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a
-                            preset, a bypass or a `Deny` rule matches.
+                            the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: the pod or its peer
+                            is still migrating to encryption. `NoRule`: the peer is a member, but no rule matches.
+                            `Exception`: the flow is exempted by a preset (such as `ClusterDNS`), a bypass entry or a
+                            `Deny` rule.
                           enum:
                           - Outsider
                           - Refused
@@ -2876,7 +2900,9 @@ spec:
                     format: date-time
                     type: string
                   sinceTime:
-                    description: Start of the period during which all workloads have been observed.
+                    description: >-
+                      Start of the reporting period. Flows have been recorded for all workloads since
+                      this time.
                     format: date-time
                     type: string
                   unobservedPods:
@@ -2894,18 +2920,18 @@ spec:
                 - updateTime
                 type: object
               migration:
-                description: >-
-                  Migration progress of the pods under a member-to-member rule, if the group has
-                  `migration`.
+                description: |-
+                  Progress of the pods' migration to encryption, for `between: Members` rules. Present only if
+                  the group sets `spec.migration`.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
                     maxLength: 8192
                     type: string
                   from:
-                    description: >-
-                      A step of a migration. Traffic between two pods follows the lower of their two
-                      steps.
+                    description: |-
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
+                      traffic follows the earlier step.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -2914,8 +2940,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
-                      migration starts again when the annotation changes.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
+                      back. Changing the annotation restarts the migration.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -2924,9 +2950,9 @@ spec:
                     type: string
                   step:
                     description: |-
-                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
-                      encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
-                      packets. `Strict`: members also reject connections from outsiders.
+                      The current migration step. `InboundOnly`: members send plaintext. `InboundOptional`:
+                      members encrypt but still accept unencrypted packets. `Bidirectional`: members drop
+                      unencrypted packets. `Strict`: members also reject connections from non-members.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -2934,7 +2960,7 @@ spec:
                     - Strict
                     type: string
                   waitingFor:
-                    description: The condition that the migration is waiting for.
+                    description: Description of what must happen before the next migration step.
                     maxLength: 8192
                     type: string
                 required:
@@ -3140,10 +3166,11 @@ spec:
                   mode:
                     default: TimeBased
                     description: |-
-                      Anti-replay mode. `TimeBased`: each packet carries the group's pseudotime, and packets older
-                      than the window are dropped; the sender's counter detects duplicates within the window.
-                      `Counter`: only the sender's counter is checked. `Disabled`: replays are not detected. With
-                      `Counter`, a restarted member accepts one replay of each packet whose key is still valid.
+                      Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
+                      (pseudotime). Receivers drop packets that are older than the window, and detect duplicates
+                      with a per-sender packet counter. `Counter`: only the packet counter is checked. After a
+                      restart, a member accepts each replayed packet once, as long as the key is valid.
+                      `Disabled`: replays are not detected.
                     enum:
                     - TimeBased
                     - Counter
@@ -3186,8 +3213,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
-                      set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
+                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -3203,7 +3230,9 @@ spec:
                 - message: is immutable
                   rule: self == oldSelf
               lifetimeKilobytes:
-                description: Kilobytes that one member may encrypt with a key. Defaults to the group's value.
+                description: |-
+                  Volume-based lifetime of a traffic key, in kilobytes encrypted per member. Defaults to the
+                  group's value.
                 format: int64
                 maximum: 4294967295
                 minimum: 2560
@@ -3216,8 +3245,8 @@ spec:
                 type: integer
               order:
                 description: |-
-                  Position of these rules among the group's other SecurityAssociations: lower numbers are
-                  evaluated first. No two SecurityAssociations of a group may have the same number.
+                  Evaluation order of this SecurityAssociation. Lower numbers are evaluated first. Must be
+                  unique within the group.
                 format: int32
                 maximum: 10000
                 minimum: 1
@@ -3236,7 +3265,7 @@ spec:
                       - Deny
                       type: string
                     between:
-                      description: Endpoints of a rule that matches by group membership instead of by CIDR.
+                      description: A traffic selector based on group membership instead of CIDRs.
                       enum:
                       - Members
                       type: string
@@ -3271,8 +3300,8 @@ spec:
                     mirror:
                       default: Auto
                       description: |-
-                        `Auto`: if source and destination differ, a reverse rule is added for return traffic.
-                        `Disabled`: no reverse rule is added.
+                        Whether to add a reverse rule for return traffic. `Auto`: add one if source and destination
+                        differ. `Disabled`: never add one.
                       enum:
                       - Auto
                       - Disabled
@@ -3381,8 +3410,8 @@ spec:
                   encapsulation:
                     default: UDP
                     description: |-
-                      ESP encapsulation. `UDP`: ESP in UDP port 4500, which traverses NATs and is spread across
-                      receive queues. `ESP`: native ESP (IP protocol 50).
+                      ESP encapsulation. `UDP`: UDP-encapsulated ESP on port 4500. It traverses NATs and lets
+                      receivers spread packets across queues. `ESP`: native ESP (IP protocol 50).
                     enum:
                     - UDP
                     - ESP
@@ -3390,8 +3419,9 @@ spec:
                   encryption:
                     default: AES256GCM
                     description: |-
-                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
-                      `AES256CBC-SHA256`, is only for groups of routers, whose `registration.gdoi.mode` is 'Only'.
+                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. Groups of routers can also use
+                      AES-CBC with an HMAC, such as `AES256CBC-SHA256`. CBC requires the group's
+                      `registration.gdoi.mode` to be 'Only'.
                     enum:
                     - AES256GCM
                     - AES128GCM
@@ -3495,13 +3525,15 @@ spec:
                 minimum: -1
                 type: integer
               permitRules:
-                description: Number of Permit rules, including reverse rules.
+                description: Number of Permit rules, including those generated for return traffic.
                 format: int32
                 maximum: 1000
                 minimum: 0
                 type: integer
               securityAssociations:
-                description: Number of inbound and outbound SAs that each member holds for this object.
+                description: >-
+                  Number of IPsec SAs (inbound and outbound) that this object creates on each
+                  member.
                 format: int32
                 maximum: 1000
                 minimum: 0

@@ -1124,7 +1124,7 @@ spec:
         && (variables.pod.containers + (has(variables.pod.initContainers) ? variables.pod.initContainers : [])).all(container,
         !has(container.securityContext) || !has(container.securityContext.privileged)
         || !container.securityContext.privileged)
-      message: "key servers may access nothing of their node: no host namespace, hostPath volume or privileged container"
+      message: "key servers must not access their node: no host namespace, hostPath volume or privileged container"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

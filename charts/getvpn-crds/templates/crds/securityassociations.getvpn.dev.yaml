@@ -92,10 +92,11 @@ spec:
                   mode:
                     default: TimeBased
                     description: |-
-                      Anti-replay mode. `TimeBased`: each packet carries the group's pseudotime, and packets older
-                      than the window are dropped; the sender's counter detects duplicates within the window.
-                      `Counter`: only the sender's counter is checked. `Disabled`: replays are not detected. With
-                      `Counter`, a restarted member accepts one replay of each packet whose key is still valid.
+                      Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
+                      (pseudotime). Receivers drop packets that are older than the window, and detect duplicates
+                      with a per-sender packet counter. `Counter`: only the packet counter is checked. After a
+                      restart, a member accepts each replayed packet once, as long as the key is valid.
+                      `Disabled`: replays are not detected.
                     enum:
                     - TimeBased
                     - Counter
@@ -138,8 +139,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
-                      set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
+                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -155,7 +156,9 @@ spec:
                 - message: is immutable
                   rule: self == oldSelf
               lifetimeKilobytes:
-                description: Kilobytes that one member may encrypt with a key. Defaults to the group's value.
+                description: |-
+                  Volume-based lifetime of a traffic key, in kilobytes encrypted per member. Defaults to the
+                  group's value.
                 format: int64
                 maximum: 4294967295
                 minimum: 2560
@@ -168,8 +171,8 @@ spec:
                 type: integer
               order:
                 description: |-
-                  Position of these rules among the group's other SecurityAssociations: lower numbers are
-                  evaluated first. No two SecurityAssociations of a group may have the same number.
+                  Evaluation order of this SecurityAssociation. Lower numbers are evaluated first. Must be
+                  unique within the group.
                 format: int32
                 maximum: 10000
                 minimum: 1
@@ -188,7 +191,7 @@ spec:
                       - Deny
                       type: string
                     between:
-                      description: Endpoints of a rule that matches by group membership instead of by CIDR.
+                      description: A traffic selector based on group membership instead of CIDRs.
                       enum:
                       - Members
                       type: string
@@ -223,8 +226,8 @@ spec:
                     mirror:
                       default: Auto
                       description: |-
-                        `Auto`: if source and destination differ, a reverse rule is added for return traffic.
-                        `Disabled`: no reverse rule is added.
+                        Whether to add a reverse rule for return traffic. `Auto`: add one if source and destination
+                        differ. `Disabled`: never add one.
                       enum:
                       - Auto
                       - Disabled
@@ -333,8 +336,8 @@ spec:
                   encapsulation:
                     default: UDP
                     description: |-
-                      ESP encapsulation. `UDP`: ESP in UDP port 4500, which traverses NATs and is spread across
-                      receive queues. `ESP`: native ESP (IP protocol 50).
+                      ESP encapsulation. `UDP`: UDP-encapsulated ESP on port 4500. It traverses NATs and lets
+                      receivers spread packets across queues. `ESP`: native ESP (IP protocol 50).
                     enum:
                     - UDP
                     - ESP
@@ -342,8 +345,9 @@ spec:
                   encryption:
                     default: AES256GCM
                     description: |-
-                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
-                      `AES256CBC-SHA256`, is only for groups of routers, whose `registration.gdoi.mode` is 'Only'.
+                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. Groups of routers can also use
+                      AES-CBC with an HMAC, such as `AES256CBC-SHA256`. CBC requires the group's
+                      `registration.gdoi.mode` to be 'Only'.
                     enum:
                     - AES256GCM
                     - AES128GCM
@@ -447,13 +451,15 @@ spec:
                 minimum: -1
                 type: integer
               permitRules:
-                description: Number of Permit rules, including reverse rules.
+                description: Number of Permit rules, including those generated for return traffic.
                 format: int32
                 maximum: 1000
                 minimum: 0
                 type: integer
               securityAssociations:
-                description: Number of inbound and outbound SAs that each member holds for this object.
+                description: >-
+                  Number of IPsec SAs (inbound and outbound) that this object creates on each
+                  member.
                 format: int32
                 maximum: 1000
                 minimum: 0

@@ -228,12 +228,12 @@ spec:
                   evaluated after `bypass`. Not supported for gateways and VMs.
                 items:
                   description: |-
-                    A flow that stays unencrypted between the member and pods outside its group. The operator
-                    resolves the pods' addresses and keeps them up to date.
+                    An encryption exemption for traffic between the member and selected non-member pods. The
+                    operator tracks the addresses of the selected pods.
                   properties:
                     destinationPorts:
-                      description: >-
-                        Ports of the peer pods that the member connects to; any by default. Only for
+                      description: |-
+                        Ports on the peer's side, for connections from the member. Defaults to any port. Only for
                         TCP and UDP.
                       items:
                         maxLength: 11
@@ -278,8 +278,9 @@ spec:
                                 type: string
                               operator:
                                 description: |-
-                                  `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
-                                  `Exists`: the label is present. `DoesNotExist`: the label is absent.
+                                  Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+                                  absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+                                  label is absent.
                                 enum:
                                 - In
                                 - NotIn
@@ -335,8 +336,9 @@ spec:
                                 type: string
                               operator:
                                 description: |-
-                                  `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
-                                  `Exists`: the label is present. `DoesNotExist`: the label is absent.
+                                  Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+                                  absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+                                  label is absent.
                                 enum:
                                 - In
                                 - NotIn
@@ -391,9 +393,9 @@ spec:
                       - ESP
                       type: string
                     sourcePorts:
-                      description: >-
-                        Ports of the member that the peer pods connect to; any by default. Only for TCP
-                        and UDP.
+                      description: |-
+                        Ports on the member's side, for connections from the peer pods. Defaults to any port. Only
+                        for TCP and UDP.
                       items:
                         maxLength: 11
                         minLength: 1
@@ -433,9 +435,9 @@ spec:
                 default: Inherit
                 description: |-
                   Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
-                  send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, send
-                  unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the
-                  group has `migration` and a member-to-member rule, pods reach this direction step by step.
+                  send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, but send
+                  plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. A change is
+                  applied in steps if the group sets `migration` and has a `between: Members` rule.
                 enum:
                 - Inherit
                 - Bidirectional
@@ -586,11 +588,12 @@ spec:
                     - KubernetesAPI
                     - RegistrationTransit
                     description: |-
-                      Predefined flows that a pod needs in order to start. `KubeletProbes`: probes from the node.
-                      `ClusterDNS`: name resolution. `KubernetesAPI`: the API server. `RegistrationTransit`: other
-                      members' registrations with the same key servers, forwarded by a gateway.
+                      Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
+                      the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
+                      `RegistrationTransit`: registration traffic that a gateway forwards from other members to
+                      its own key servers.
                     items:
-                      description: A predefined flow that a pod needs in order to start.
+                      description: A predefined exception for traffic that a pod needs at startup.
                       enum:
                       - KubeletProbes
                       - ClusterDNS
@@ -622,8 +625,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
-                      set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
+                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -670,18 +673,19 @@ spec:
                   rule: self.all(item, self.exists_one(other, other == item))
               localInterface:
                 description: |-
-                  Interface that provides the source address for registration; by default, routing selects it.
-                  Required when more than one interface is listed. Routing still selects the egress interface,
-                  and the network must deliver responses to this address.
+                  Interface whose address is used as the source address for registration. Required if
+                  `interfaces` has more than one entry. By default, the routing table selects the address.
+                  This field does not change the egress interface, so the network must route responses back to
+                  the address.
                 maxLength: 15
                 minLength: 1
                 type: string
               natTraversal:
                 default: Auto
                 description: |-
-                  Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: if a NAT is
-                  detected, and always when registering through the key servers' Service. `Required`: always.
-                  `Disabled`: never. A change takes effect at the next registration.
+                  Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: switch if a NAT is
+                  detected or the member connects through the key servers' Service. `Required`: always switch.
+                  `Disabled`: never switch. A change takes effect at the next registration.
                 enum:
                 - Auto
                 - Required
@@ -701,10 +705,10 @@ spec:
               outsiders:
                 default: Allow
                 description: |-
-                  Whether pods accept connections from non-members. `Allow`: such connections are accepted
-                  unencrypted. `Deny`: they are accepted only if a preset, `bypass`, `bypassPods` or a `Deny`
-                  rule matches; this requires a member-to-member rule. Outbound connections are not
-                  restricted.
+                  Whether pods accept inbound connections from non-members. `Allow`: accept them unencrypted.
+                  `Deny`: reject them, unless they match `failClosed.presets`, `bypass`, `bypassPods` or a
+                  rule with `action: Deny`. Rejecting requires a `between: Members` rule in the group.
+                  Outbound connections are not restricted.
                 enum:
                 - Allow
                 - Deny
@@ -712,10 +716,10 @@ spec:
               placement:
                 default: Sidecar
                 description: |-
-                  Location of a pod's member process. `Sidecar`: a container in the pod. `Node`: the node
-                  agent runs the member, so the pod needs no privileges and its namespace may enforce Pod
-                  Security `restricted`. The chart installs the agents with `nodeAgent.enabled`. A change
-                  takes effect for new pods.
+                  Location of a pod's member process. `Sidecar`: it runs as a container in the pod. `Node`:
+                  the node agent runs it, so the pod needs no privileges and can meet the `restricted` Pod
+                  Security Standard. Set the Helm value `nodeAgent.enabled` to install the node agents. A
+                  change applies only to new pods.
                 enum:
                 - Sidecar
                 - Node
@@ -828,7 +832,8 @@ spec:
                 description: |-
                   Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-                  TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
+                  TrafficInClear, NoMatchingPods, Gateway. Present only if the group sets `spec.migration`:
+                  Migrated, Paused.
                 items:
                   properties:
                     lastTransitionTime:
@@ -875,13 +880,13 @@ spec:
                 x-kubernetes-list-type: map
               exposure:
                 description: |-
-                  The pods' unencrypted flows, if the group has a member-to-member rule.
-                  `kubectl getvpn exposure` shows the flows with resolved names.
+                  Report of the pods' unencrypted traffic. Present only if the group has a `between: Members`
+                  rule. Run `kubectl getvpn exposure` to see names instead of addresses.
                 properties:
                   flows:
                     description: |-
-                      The unencrypted flows. If the list is truncated, connections from outsiders are omitted
-                      last.
+                      The unencrypted flows. If the list must be truncated, connections from non-members have
+                      priority.
                     items:
                       description: >-
                         Unencrypted connections of a workload, aggregated by peer address and server
@@ -894,7 +899,7 @@ spec:
                           - Outbound
                           type: string
                         lastSeenTime:
-                          description: Time of the client's most recent packet.
+                          description: Time of the most recent packet from the side that opened the connections.
                           format: date-time
                           type: string
                         peer:
@@ -916,9 +921,10 @@ spec:
                         reason:
                           description: |-
                             The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
-                            the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: one end has not
-                            completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a
-                            preset, a bypass or a `Deny` rule matches.
+                            the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: the pod or its peer
+                            is still migrating to encryption. `NoRule`: the peer is a member, but no rule matches.
+                            `Exception`: the flow is exempted by a preset (such as `ClusterDNS`), a bypass entry or a
+                            `Deny` rule.
                           enum:
                           - Outsider
                           - Refused
@@ -955,7 +961,9 @@ spec:
                     format: date-time
                     type: string
                   sinceTime:
-                    description: Start of the period during which all workloads have been observed.
+                    description: >-
+                      Start of the reporting period. Flows have been recorded for all workloads since
+                      this time.
                     format: date-time
                     type: string
                   unobservedPods:
@@ -973,18 +981,18 @@ spec:
                 - updateTime
                 type: object
               migration:
-                description: >-
-                  Migration progress of the pods under a member-to-member rule, if the group has
-                  `migration`.
+                description: |-
+                  Progress of the pods' migration to encryption, for `between: Members` rules. Present only if
+                  the group sets `spec.migration`.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
                     maxLength: 8192
                     type: string
                   from:
-                    description: >-
-                      A step of a migration. Traffic between two pods follows the lower of their two
-                      steps.
+                    description: |-
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
+                      traffic follows the earlier step.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -993,8 +1001,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
-                      migration starts again when the annotation changes.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
+                      back. Changing the annotation restarts the migration.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -1003,9 +1011,9 @@ spec:
                     type: string
                   step:
                     description: |-
-                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
-                      encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
-                      packets. `Strict`: members also reject connections from outsiders.
+                      The current migration step. `InboundOnly`: members send plaintext. `InboundOptional`:
+                      members encrypt but still accept unencrypted packets. `Bidirectional`: members drop
+                      unencrypted packets. `Strict`: members also reject connections from non-members.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1013,7 +1021,7 @@ spec:
                     - Strict
                     type: string
                   waitingFor:
-                    description: The condition that the migration is waiting for.
+                    description: Description of what must happen before the next migration step.
                     maxLength: 8192
                     type: string
                 required:

@@ -1,6 +1,6 @@
-# Notes of the import, one for each thing that is not as it was:
+# Import notes, one for each difference from the original configuration:
 #   02-key-server-multicast.cfg:9: changed: `encryption aes 256`: registration is encrypted with AES-256-GCM
-#   02-key-server-multicast.cfg:25: hint: the RSA key `VIDEO` is not in a configuration; the key servers make one of 3072 bits (`kubectl getvpn rsa import video --file FILE --label LABEL` brings one along)
+#   02-key-server-multicast.cfg:25: hint: the RSA key `VIDEO` is not part of the configuration text; the key servers generate a new 3072-bit key (`kubectl getvpn rsa import video --file FILE --label LABEL` imports an existing key)
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

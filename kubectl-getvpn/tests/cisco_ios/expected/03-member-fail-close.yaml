@@ -1,11 +1,11 @@
-# Notes of the import, one for each thing that is not as it was:
+# Import notes, one for each difference from the original configuration:
 #   01-key-server-unicast.cfg:5: changed: `encryption aes 256`: registration is encrypted with AES-256-GCM
-#   01-key-server-unicast.cfg:11: lost: pre-shared keys are not taken over: put a new one for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
-#   01-key-server-unicast.cfg:14: changed: `esp-aes 256 esp-sha256-hmac`: the cipher becomes AES256GCM: CBC and a hash become GCM, which does both
+#   01-key-server-unicast.cfg:11: lost: pre-shared keys are not imported: put a new key for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
+#   01-key-server-unicast.cfg:14: changed: `esp-aes 256 esp-sha256-hmac`: the cipher becomes AES256GCM: GCM replaces CBC with HMAC, and provides both encryption and integrity
 #   01-key-server-unicast.cfg:23: hint: priorities of 2 more key servers are in their own configurations; import those together with this one, or set `keyServers.priorities`
-#   01-key-server-unicast.cfg:27: hint: the RSA key `GETVPN-KEY` is not in a configuration; the key servers make one of 3072 bits (`kubectl getvpn rsa import getvpn-group --file FILE --label LABEL` brings one along)
-#   03-member-fail-close.cfg:19: hint: interface GigabitEthernet0/1 is called eth0 here; write the name it has on the host
-#   03-member-fail-close.cfg:31: hint: `permit ip any any`: not needed: without keys everything is held back that no flow lets through
+#   01-key-server-unicast.cfg:27: hint: the RSA key `GETVPN-KEY` is not part of the configuration text; the key servers generate a new 3072-bit key (`kubectl getvpn rsa import getvpn-group --file FILE --label LABEL` imports an existing key)
+#   03-member-fail-close.cfg:19: hint: interface GigabitEthernet0/1 is imported as eth0; replace that with the interface's name on the host
+#   03-member-fail-close.cfg:31: hint: `permit ip any any`: not needed: a member without keys blocks all traffic that no flow allows
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

@@ -1,8 +1,8 @@
-# Notes of the import, one for each thing that is not as it was:
-#   05-gikev2-ipv6.cfg:9: lost: pre-shared keys are not taken over: put a new one for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
-#   05-gikev2-ipv6.cfg:16: hint: `gikev2 PROFILE`: key servers speak G-IKEv2 (RFC 9838) only
-#   05-gikev2-ipv6.cfg:18: changed: `rekey sig-hash algorithm sha512`: rekeys are signed over SHA-256 (or by Ed25519)
-#   05-gikev2-ipv6.cfg:25: hint: `identifier`: sender identifiers are given out by the key servers together; their length is `traffic.senderIDBits`
+# Import notes, one for each difference from the original configuration:
+#   05-gikev2-ipv6.cfg:9: lost: pre-shared keys are not imported: put a new key for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
+#   05-gikev2-ipv6.cfg:16: hint: `gikev2 PROFILE`: key servers use G-IKEv2 (RFC 9838) only
+#   05-gikev2-ipv6.cfg:18: changed: `rekey sig-hash algorithm sha512`: rekeys are signed using SHA-256 (or Ed25519)
+#   05-gikev2-ipv6.cfg:25: hint: `identifier`: Sender-IDs are allocated jointly by the key servers; their length is set by `traffic.senderIDBits`
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

@@ -1,8 +1,8 @@
-# Notes of the import, one for each thing that is not as it was:
-#   06-two-groups.cfg:2: changed: Diffie-Hellman group 1 is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384
-#   06-two-groups.cfg:4: lost: pre-shared keys are not taken over: put a new one for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
-#   06-two-groups.cfg:5: changed: `esp-aes esp-sha-hmac`: the cipher becomes AES128GCM: CBC and a hash become GCM, which does both
-#   06-two-groups.cfg:6: changed: `esp-aes 256 esp-sha-hmac`: the cipher becomes AES256GCM: CBC and a hash become GCM, which does both
+# Import notes, one for each difference from the original configuration:
+#   06-two-groups.cfg:2: changed: Diffie-Hellman group 1 is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384
+#   06-two-groups.cfg:4: lost: pre-shared keys are not imported: put a new key for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
+#   06-two-groups.cfg:5: changed: `esp-aes esp-sha-hmac`: the cipher becomes AES128GCM: GCM replaces CBC with HMAC, and provides both encryption and integrity
+#   06-two-groups.cfg:6: changed: `esp-aes 256 esp-sha-hmac`: the cipher becomes AES256GCM: GCM replaces CBC with HMAC, and provides both encryption and integrity
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

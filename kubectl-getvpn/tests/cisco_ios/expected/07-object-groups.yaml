@@ -1,10 +1,10 @@
-# Notes of the import, one for each thing that is not as it was:
+# Import notes, one for each difference from the original configuration:
 #   07-object-groups.cfg:8: changed: `encryption aes 256`: registration is encrypted with AES-256-GCM
-#   07-object-groups.cfg:25: hint: `deny ip host 10.1.1.1 host 10.1.1.2`: the list has no entry for the way back, so the way back is not in the result either; remove `mirror: Disabled` to add it
-#   07-object-groups.cfg:26: hint: `deny tcp any neq 179 host 10.5.5.5`: the list has no entry for the way back, so the way back is not in the result either; remove `mirror: Disabled` to add it
-#   07-object-groups.cfg:29: changed: `permit ip object-group NOT-THERE any`: there is no object group of networks named `NOT-THERE`; all packets are encrypted that fit the rest
+#   07-object-groups.cfg:25: hint: `deny ip host 10.1.1.1 host 10.1.1.2`: the access list has no entry for the reverse direction, so the imported rule is one-way; remove `mirror: Disabled` to cover both directions
+#   07-object-groups.cfg:26: hint: `deny tcp any neq 179 host 10.5.5.5`: the access list has no entry for the reverse direction, so the imported rule is one-way; remove `mirror: Disabled` to cover both directions
+#   07-object-groups.cfg:29: changed: `permit ip object-group NOT-THERE any`: there is no object group of networks named `NOT-THERE`; all packets that match the rest of the entry are encrypted
 #   result: hint: SecurityAssociation `og-sa-1`: rule `og-150` covers public addresses (`0.0.0.0/0`): encrypted packets show the addresses of hosts, so send them over a private network only
-#   result: hint: SecurityAssociation `og-sa-1`: 6 permit rules are for adjacent networks that 1 would cover (0.0.0.0/0); fewer, wider rules take fewer SAs
+#   result: hint: SecurityAssociation `og-sa-1`: 6 permit rules cover adjacent networks and could be merged into 1 (0.0.0.0/0); fewer, wider rules take fewer SAs
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

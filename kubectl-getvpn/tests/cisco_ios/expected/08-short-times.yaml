@@ -1,13 +1,13 @@
-# Notes of the import, one for each thing that is not as it was:
-#   08-short-times.cfg:2: changed: Diffie-Hellman group 1 is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384
-#   08-short-times.cfg:2: changed: members keep the association of a registration 60 s, not longer than the key servers
-#   08-short-times.cfg:5: changed: `esp-aes 192 esp-md5-hmac`: the cipher becomes AES256GCM: CBC and a hash become GCM, which has no key of 192 bits
-#   08-short-times.cfg:8: changed: a key always has a volume; 4294967295 kilobytes is the largest
-#   08-short-times.cfg:11: changed: identity 192.0.2.77 becomes the number 1073742413, which members must name: groups have numbers up to 2147483647
-#   08-short-times.cfg:14: changed: a lifetime of the key encryption key of 200 becomes 300; 300 to 86400 is possible
-#   08-short-times.cfg:15: changed: `rekey retransmit 60 number 10 periodic`: a rekey is not repeated for ever; silent members are asked and in the end removed
-#   08-short-times.cfg:15: changed: a rekey is repeated 1 times instead of 10: repetitions must be over before a traffic key of 120 s ends
-#   08-short-times.cfg:23: lost: priority 0 is not possible; 1 to 100 is
+# Import notes, one for each difference from the original configuration:
+#   08-short-times.cfg:2: changed: Diffie-Hellman group 1 is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384
+#   08-short-times.cfg:2: changed: the members' registration SA lifetime is reduced to 60 s, because it must not exceed the key servers' lifetime
+#   08-short-times.cfg:5: changed: `esp-aes 192 esp-md5-hmac`: the cipher becomes AES256GCM: GCM replaces CBC with HMAC, and 192-bit keys are not supported
+#   08-short-times.cfg:8: changed: the kilobyte lifetime cannot be disabled; the maximum of 4294967295 kilobytes is used
+#   08-short-times.cfg:11: changed: identity 192.0.2.77 becomes group ID 1073742413, which members must use; group IDs are numbers up to 2147483647
+#   08-short-times.cfg:14: changed: the KEK lifetime of 200 becomes 300; the allowed range is 300 to 86400
+#   08-short-times.cfg:15: changed: `rekey retransmit 60 number 10 periodic`: rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed
+#   08-short-times.cfg:15: changed: a rekey is retransmitted 1 times instead of 10: retransmissions must finish within the traffic key lifetime of 120 s
+#   08-short-times.cfg:23: lost: priority 0 is out of range; it must be 1 to 100
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

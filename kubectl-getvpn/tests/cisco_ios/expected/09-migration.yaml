@@ -1,8 +1,8 @@
-# Notes of the import, one for each thing that is not as it was:
-#   09-migration.cfg:2: changed: Diffie-Hellman group 1 is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384
+# Import notes, one for each difference from the original configuration:
+#   09-migration.cfg:2: changed: Diffie-Hellman group 1 is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384
 #   09-migration.cfg:17: hint: group `MIG-AS-MEMBER`: its policy is in the key servers' configurations; import these too
-#   09-migration.cfg:21: hint: no fail-close: before the first registration traffic goes unencrypted, as on IOS; `failureMode: FailClosed` holds it back
-#   09-migration.cfg:23: hint: interface FastEthernet0/0 is called eth0 here; write the name it has on the host
+#   09-migration.cfg:21: hint: no fail-close: traffic is sent unencrypted until the first registration, as on IOS; `failureMode: FailClosed` blocks it
+#   09-migration.cfg:23: hint: interface FastEthernet0/0 is imported as eth0; replace that with the interface's name on the host
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

@@ -1,7 +1,7 @@
-# Notes of the import, one for each thing that is not as it was:
+# Import notes, one for each difference from the original configuration:
 #   10-pasted-flat.cfg:2: changed: `encryption aes 256`: registration is encrypted with AES-256-GCM
-#   10-pasted-flat.cfg:8: lost: pre-shared keys are not taken over: put a new one for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
-#   10-pasted-flat.cfg:9: changed: `esp-aes 256 esp-sha-hmac`: the cipher becomes AES256GCM: CBC and a hash become GCM, which does both
+#   10-pasted-flat.cfg:8: lost: pre-shared keys are not imported: put a new key for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names
+#   10-pasted-flat.cfg:9: changed: `esp-aes 256 esp-sha-hmac`: the cipher becomes AES256GCM: GCM replaces CBC with HMAC, and provides both encryption and integrity
 #   10-pasted-flat.cfg:15: hint: priorities of 1 more key servers are in their own configurations; import those together with this one, or set `keyServers.priorities`
 ---
 apiVersion: getvpn.dev/v1alpha1

@@ -1,6 +1,6 @@
-# Notes of the import, one for each thing that is not as it was:
-#   13-large-list.cfg:2: changed: Diffie-Hellman group 1 is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384
-#   13-large-list.cfg:11: changed: its list has more rules than one object may hold; it becomes 2 objects with keys of their own
+# Import notes, one for each difference from the original configuration:
+#   13-large-list.cfg:2: changed: Diffie-Hellman group 1 is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384
+#   13-large-list.cfg:11: changed: the access list has too many rules for one SecurityAssociation; it is split into 2 SecurityAssociations with separate keys
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

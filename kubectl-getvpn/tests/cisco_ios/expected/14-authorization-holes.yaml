@@ -1,5 +1,5 @@
-# Notes of the import, one for each thing that is not as it was:
-#   14-authorization-holes.cfg:2: changed: Diffie-Hellman group 1 is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384
+# Import notes, one for each difference from the original configuration:
+#   14-authorization-holes.cfg:2: changed: Diffie-Hellman group 1 is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup

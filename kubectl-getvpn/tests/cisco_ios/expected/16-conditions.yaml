@@ -1,14 +1,14 @@
-# Notes of the import, one for each thing that is not as it was:
-#   16-conditions.cfg:2: changed: Diffie-Hellman group 1 is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384
-#   16-conditions.cfg:4: changed: `esp-null esp-sha-hmac`: the cipher becomes AES256GCM: packets that are only authenticated do not exist here: they are encrypted too
-#   16-conditions.cfg:17: lost: `deny tcp any any established`: there is no condition `established`; the entry is left out, so that nothing more goes unencrypted
-#   16-conditions.cfg:18: lost: `deny icmp any any echo`: there is no condition `echo`; the entry is left out, so that nothing more goes unencrypted
-#   16-conditions.cfg:19: changed: `permit udp 10.1.0.0 0.0.255.255 10.2.0.0 0.0.255.255 dscp ef`: rules have no condition `dscp ef`; all packets are encrypted that fit the rest
-#   16-conditions.cfg:19: hint: `permit udp 10.1.0.0 0.0.255.255 10.2.0.0 0.0.255.255 dscp ef`: the list has no entry for the way back, so the way back is not in the result either; remove `mirror: Disabled` to add it
-#   16-conditions.cfg:20: hint: `permit tcp 10.1.0.0 0.0.255.255 10.2.0.0 0.0.255.255 eq www`: the list has no entry for the way back, so the way back is not in the result either; remove `mirror: Disabled` to add it
-#   16-conditions.cfg:22: changed: `permit ip 10.0.0.0 0.255.0.255 any`: the wildcard mask stands for too many separate prefixes; all packets are encrypted that fit the rest
-#   16-conditions.cfg:22: hint: `permit ip 10.0.0.0 0.255.0.255 any`: the list has no entry for the way back, so the way back is not in the result either; remove `mirror: Disabled` to add it
-#   16-conditions.cfg:23: changed: `permit frob any any`: the protocol is not understood; all packets are encrypted that fit the rest
+# Import notes, one for each difference from the original configuration:
+#   16-conditions.cfg:2: changed: Diffie-Hellman group 1 is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384
+#   16-conditions.cfg:4: changed: `esp-null esp-sha-hmac`: the cipher becomes AES256GCM: authentication-only transforms are not supported, so packets are also encrypted
+#   16-conditions.cfg:17: lost: `deny tcp any any established`: unsupported condition `established`; the entry is omitted so that no additional traffic is unencrypted
+#   16-conditions.cfg:18: lost: `deny icmp any any echo`: unsupported condition `echo`; the entry is omitted so that no additional traffic is unencrypted
+#   16-conditions.cfg:19: changed: `permit udp 10.1.0.0 0.0.255.255 10.2.0.0 0.0.255.255 dscp ef`: rules do not support the condition `dscp ef`; all packets that match the rest of the entry are encrypted
+#   16-conditions.cfg:19: hint: `permit udp 10.1.0.0 0.0.255.255 10.2.0.0 0.0.255.255 dscp ef`: the access list has no entry for the reverse direction, so the imported rule is one-way; remove `mirror: Disabled` to cover both directions
+#   16-conditions.cfg:20: hint: `permit tcp 10.1.0.0 0.0.255.255 10.2.0.0 0.0.255.255 eq www`: the access list has no entry for the reverse direction, so the imported rule is one-way; remove `mirror: Disabled` to cover both directions
+#   16-conditions.cfg:22: changed: `permit ip 10.0.0.0 0.255.0.255 any`: the wildcard mask expands to too many separate prefixes; all packets that match the rest of the entry are encrypted
+#   16-conditions.cfg:22: hint: `permit ip 10.0.0.0 0.255.0.255 any`: the access list has no entry for the reverse direction, so the imported rule is one-way; remove `mirror: Disabled` to cover both directions
+#   16-conditions.cfg:23: changed: `permit frob any any`: unknown protocol; all packets that match the rest of the entry are encrypted
 #   result: hint: SecurityAssociation `cond-sa-1`: rule `one-40` covers public addresses (`0.0.0.0/0`): encrypted packets show the addresses of hosts, so send them over a private network only
 #   result: hint: SecurityAssociation `cond-sa-1`: rule `one-50` covers public addresses (`0.0.0.0/0`): encrypted packets show the addresses of hosts, so send them over a private network only
 ---

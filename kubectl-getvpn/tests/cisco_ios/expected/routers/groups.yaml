@@ -1,16 +1,16 @@
-# Notes of the import, one for each thing that is not as it was:
-#   01-key-server-unicast.cfg:11: changed: pre-shared keys are not taken over: each router gets a new random one
-#   01-key-server-unicast.cfg:14: changed: `esp-aes 256 esp-sha256-hmac`: the cipher becomes AES256GCM: CBC and a hash become GCM, which does both
-#   01-key-server-unicast.cfg:23: lost: the new key servers cannot cooperate with the old ones, whose protocol is not public; their priorities are in their own configuration
-#   01-key-server-unicast.cfg:23: changed: Cisco's own acknowledgements of rekeys are not understood, so none are asked for; set `registration.gdoi.acknowledgements: Required` if all routers send those of RFC 8263
-#   01-key-server-unicast.cfg:27: hint: the RSA key `GETVPN-KEY` is not needed: the new key servers create one, and routers learn it when they register; it signs with SHA-256 (`registration.gdoi.signatureHash`)
-#   01-key-server-unicast.cfg:29: lost: time-based anti-replay is Cisco's own and is not offered to routers, which no longer detect replayed packets; other members keep a counter for each sender
-#   01-key-server-unicast.cfg:48: changed: `deny ospf any any`: GDOI cannot tell members what to leave unencrypted; the entry moves into the list of each router, and into `bypass` of the other members
-#   01-key-server-unicast.cfg:49: changed: `deny tcp any any eq 22`: GDOI cannot tell members what to leave unencrypted; the entry moves into the list of each router, and into `bypass` of the other members
-#   01-key-server-unicast.cfg:50: changed: `deny tcp any eq 22 any`: GDOI cannot tell members what to leave unencrypted; the entry moves into the list of each router, and into `bypass` of the other members
-#   01-key-server-unicast.cfg:51: changed: `deny udp any eq 848 any eq 848`: GDOI cannot tell members what to leave unencrypted; the entry moves into the list of each router, and into `bypass` of the other members
-#   03-member-fail-close.cfg:19: hint: interface GigabitEthernet0/1 is called eth0 here; write the name it has on the host
-#   03-member-fail-close.cfg:31: hint: `permit ip any any`: not needed: without keys everything is held back that no flow lets through
+# Import notes, one for each difference from the original configuration:
+#   01-key-server-unicast.cfg:11: changed: pre-shared keys are not imported: each router gets a new random key
+#   01-key-server-unicast.cfg:14: changed: `esp-aes 256 esp-sha256-hmac`: the cipher becomes AES256GCM: GCM replaces CBC with HMAC, and provides both encryption and integrity
+#   01-key-server-unicast.cfg:23: lost: the new key servers cannot cooperate with the old key servers, because Cisco's COOP protocol is proprietary; set the new key servers' priorities in their own configuration
+#   01-key-server-unicast.cfg:23: changed: Cisco's proprietary rekey acknowledgements are not supported, so acknowledgements are disabled; set `registration.gdoi.acknowledgements: Required` if all routers send RFC 8263 acknowledgements
+#   01-key-server-unicast.cfg:27: hint: the RSA key `GETVPN-KEY` is not needed: the new key servers generate a signing key, whose public key routers receive when they register; rekeys are signed with SHA-256 (`registration.gdoi.signatureHash`)
+#   01-key-server-unicast.cfg:29: lost: time-based anti-replay is Cisco-proprietary and is not supported for routers, which no longer detect replayed packets; other members keep a counter for each sender
+#   01-key-server-unicast.cfg:48: changed: `deny ospf any any`: GDOI cannot distribute deny entries; the entry moves into each router's local access list, and into `bypass` of the other members
+#   01-key-server-unicast.cfg:49: changed: `deny tcp any any eq 22`: GDOI cannot distribute deny entries; the entry moves into each router's local access list, and into `bypass` of the other members
+#   01-key-server-unicast.cfg:50: changed: `deny tcp any eq 22 any`: GDOI cannot distribute deny entries; the entry moves into each router's local access list, and into `bypass` of the other members
+#   01-key-server-unicast.cfg:51: changed: `deny udp any eq 848 any eq 848`: GDOI cannot distribute deny entries; the entry moves into each router's local access list, and into `bypass` of the other members
+#   03-member-fail-close.cfg:19: hint: interface GigabitEthernet0/1 is imported as eth0; replace that with the interface's name on the host
+#   03-member-fail-close.cfg:31: hint: `permit ip any any`: not needed: a member without keys blocks all traffic that no flow allows
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup
