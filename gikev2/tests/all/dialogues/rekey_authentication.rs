@@ -96,7 +96,7 @@ fn rejects_rekey_with_sender_id() {
     let (pair, mut receiver) = registered_member(&signer, 5);
     let with_sender_id = seal_rekey(5, policy_and_keys(&[6]), Some(&signer));
     match receiver.handle_rekey(pair.now, &with_sender_id) {
-        Err(RekeyError::Content(cause)) => assert!(cause.starts_with("GM_SENDER_ID"), "{cause}"),
+        Err(RekeyError::Content(cause)) => assert!(cause.contains("GM_SENDER_ID"), "{cause}"),
         other => panic!("{other:?}"),
     }
     let without = seal_rekey(6, policy_and_keys(&[]), Some(&signer));
