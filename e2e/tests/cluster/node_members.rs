@@ -170,10 +170,10 @@ const RAW_SOCKET_SCRIPT: &str = "
 import socket, sys
 from scapy.all import Ether, IP, UDP
 packet = IP(src=sys.argv[1], dst=sys.argv[2]) / UDP(sport=9, dport=9)
-def frame(device, bytes, past_the_queue):
+def frame(device, data, bypass_qdisc):
     raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-    raw.setsockopt(263, 20, past_the_queue)
-    raw.sendto(bytes(bytes), (device, 0x800))
+    raw.setsockopt(263, 20, bypass_qdisc)
+    raw.sendto(bytes(data), (device, 0x800))
 def marked():
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     udp.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, int(sys.argv[3]))
