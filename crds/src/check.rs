@@ -1,8 +1,7 @@
-//! Offline equivalent of the API server's validation: structural schema, bounds, defaults and CEL
-//! rules.
+//! Offline validation of custom resources: structural schema, bounds, defaults and CEL rules.
 //!
-//! Objects are validated against the schema in the generated CRD, so an object that passes here
-//! also passes in a cluster.
+//! This module uses the same CRD schema as the API server. An object that is valid here is also
+//! valid in a cluster.
 
 mod structure;
 
@@ -80,7 +79,8 @@ fn validate_object(kind: Kind, object: &Value, old: Option<&Value>) -> Result<()
         violations = errors
             .into_vec()
             .into_iter()
-            // Strip the leading dot that root-level rules leave in their field path.
+            // Strip the leading dot from the field path. CEL rules at the schema root produce such
+            // a dot.
             .map(|error| Violation {
                 field: error.field_path.trim_start_matches('.').to_owned(),
                 message: error.message,

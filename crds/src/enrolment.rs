@@ -9,23 +9,23 @@ use serde::{Deserialize, Serialize};
 /// `POST` [`EnrolRequest`]; returns [`EnrolResponse`].
 pub const ENROL: &str = "/v1/enrol";
 
-/// `POST` [`WatchRequest`]: long-polls for a configuration change.
+/// Path that members long-poll for configuration changes, by POSTing a [`WatchRequest`].
 ///
-/// Returns [`WatchResponse`] once the configuration differs from the member's revision. Otherwise
-/// returns status 204 after [`WatchRequest::wait_seconds`], or earlier if the operator needs a
-/// fresh report from the member.
+/// The operator sends a [`WatchResponse`] as soon as the member's configuration is out of date.
+/// Otherwise, it sends status 204 after [`WatchRequest::wait_seconds`]. It responds earlier if it
+/// needs a new status report from the member.
 pub const WATCH: &str = "/v1/watch";
 
 /// Request header that lists the pod's gateway (next-hop) addresses, separated by commas. On many
 /// networks, kubelet probes come from these addresses.
 ///
-/// Members send it with enrol and watch requests. A header is used because some operator versions
-/// reject unknown body fields.
+/// Members send this header with enrol and watch requests. The list is not in the body, because
+/// some operator versions reject unknown body fields.
 pub const NEXT_HOPS: &str = "getvpn-next-hops";
 
 /// Request header that advertises support for [`crate::member_config::network_policies`]. Members
-/// send it with enrol and watch requests. A member without this support rejects any configuration
-/// that contains network policies.
+/// send the header with enrol and watch requests. A member that lacks support would reject a
+/// configuration with network policies.
 pub const ENFORCES_NETWORK_POLICIES: &str = "getvpn-enforces-network-policies";
 
 /// Maximum duration of a watch request, in seconds.
@@ -53,15 +53,15 @@ pub struct EnrolRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EnrolResponse {
-    /// The member's configuration.
+    /// The member's configuration and its revision, in the same format as a watch response.
     #[serde(flatten)]
     pub configured: WatchResponse,
     /// One certificate for each group that authenticates by certificate.
     pub certificates: Vec<GroupCertificate>,
     /// Seconds after which the member should enrol again to renew its certificates.
     pub renew_after_seconds: u64,
-    /// Updated list of trusted CAs for the enrolment endpoint. Uses the format of
-    /// [`crate::pod::OPERATOR_CA_FINGERPRINTS`].
+    /// Fingerprints of the CAs that the member should now trust for the enrolment endpoint. Uses
+    /// the format of [`crate::pod::OPERATOR_CA_FINGERPRINTS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
 }
@@ -88,7 +88,7 @@ pub struct GroupCertificate {
 pub struct WatchRequest {
     /// Revision of the member's current configuration.
     pub revision: String,
-    /// Maximum time to wait for a new revision; 1 to [`MAX_WAIT_SECONDS`].
+    /// Maximum time to wait for a configuration change, in seconds: 1 to [`MAX_WAIT_SECONDS`].
     pub wait_seconds: u32,
     /// State of the member.
     pub report: MemberReport,
@@ -100,16 +100,17 @@ pub struct WatchRequest {
 pub struct WatchResponse {
     /// Revision of this configuration. Equal configurations have equal revisions.
     pub revision: String,
-    /// The member's configuration file as JSON. Credential paths are relative to the member's state
-    /// directory: `GROUP/chain.pem`, `GROUP/trust.pem` and `member.key`. Pre-shared keys are
-    /// mounted.
+    /// The member's configuration file as JSON. The paths `GROUP/chain.pem`, `GROUP/trust.pem` and
+    /// `member.key` are relative to the member's state directory. Pre-shared keys come from a
+    /// mounted volume instead.
     pub configuration: serde_json::Value,
-    /// Instance identifier of each group. Lets the member detect that a group was deleted and
+    /// The origin of each group: an identifier that changes when the group is deleted and
     /// recreated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<GroupOrigin>,
-    /// Settings for the operator's stream of member addresses and Services. Present only if the
-    /// member supports that stream; `configuration` then omits Services.
+    /// Settings for subscribing to the feed, the operator's stream of member addresses and
+    /// Services. Present only if the member supports the feed. In that case, `configuration` omits
+    /// Services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feed: Option<crate::feed::SubscriptionSettings>,
 }
@@ -121,8 +122,8 @@ pub type WatchAnswer = WatchResponse;
 impl WatchResponse {
     /// Returns whether this configuration has the given revision.
     ///
-    /// A revision has two parts, separated by a dot: one for `configuration` and one for `origins`.
-    /// The first part alone also matches, because older operators sent only that part.
+    /// A revision has the form `A.B`. `A` covers the `configuration` field, and `B` covers the
+    /// `origins` field. A bare `A` also matches, because older operators did not send `B`.
     #[must_use]
     pub fn matches_revision(&self, revision: &str) -> bool {
         let document = self.revision.split_once('.').map(|(document, _)| document);
@@ -176,10 +177,11 @@ impl MemberReport {
         self.groups.iter().map(|group| group.group_id).collect()
     }
 
-    /// Truncates oversized strings and lists.
+    /// Truncates oversized strings and lists in this report, so that they fit in the resource's
+    /// status fields.
     ///
-    /// The operator copies the report into size-limited status fields. The report is untrusted,
-    /// because the pod's owner controls the sidecar.
+    /// The operator cannot trust the report, because the pod's owner controls the sidecar that
+    /// sends it.
     #[must_use]
     pub fn within_limits(mut self) -> Self {
         let shorten = |text: &mut String| {
@@ -208,8 +210,8 @@ pub struct GroupReport {
     pub registered: bool,
     /// CamelCase reason why the member is not registered; empty if it is registered.
     pub reason: String,
-    /// Whether the member sends the group's traffic in plaintext. This happens when a fail-open
-    /// member has never registered.
+    /// Whether the member sends the group's traffic in plaintext. In fail-open mode, a member does
+    /// so until its first registration.
     pub exposed: bool,
 }
 
@@ -217,7 +219,8 @@ pub struct GroupReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RejectionBody {
-    /// CamelCase reason, also used as the metric label and the Event reason.
+    /// Reason for the rejection, in CamelCase. Also used as a metric label and as the reason of a
+    /// Kubernetes Event.
     pub reason: String,
     /// Human-readable cause and remedy.
     pub message: String,

@@ -1,13 +1,12 @@
-//! The feed: a stream of cluster state from the operator to a group's members. It carries the
-//! addresses of all member pods (the roster) and the Services.
+//! The feed, a stream of cluster state from the operator to a group's members. It carries Services
+//! and the addresses of all member pods.
 //!
-//! A subscriber sends an HTTP upgrade request (`POST`) to [`ENDPOINT_PATH`], using the same token
-//! as for [`crate::enrolment`]. The connection then carries newline-delimited JSON: [`Response`]s
-//! from the operator and [`Request`]s from the subscriber.
+//! A subscriber sends an HTTP upgrade request (`POST`) to [`ENDPOINT_PATH`]. It authenticates with
+//! its [`crate::enrolment`] token. The connection then carries newline-delimited JSON:
+//! [`Response`]s from the operator and [`Request`]s from the subscriber.
 //!
-//! Only the leader replica of the operator serves the feed, so all subscribers see a group's
-//! changes in the same order. A node agent subscribes once and relays the stream to the members on
-//! its node.
+//! Only the operator's leader replica serves the feed, so all subscribers see a group's changes in
+//! the same order. A node agent subscribes once and relays the stream to the members on its node.
 
 mod items;
 mod publisher;
@@ -26,8 +25,8 @@ pub use report::{Flow, MigrationProblem, Report};
 /// URL path of the endpoint that streams member addresses and Services.
 pub const ENDPOINT_PATH: &str = "/v1/feed";
 
-/// Protocol name in the HTTP `Upgrade` header. Also used as a header name: members add that header
-/// to their other requests to advertise support for the protocol.
+/// Protocol name in the HTTP `Upgrade` header. Members also advertise support for this protocol by
+/// sending a request header of the same name.
 pub const UPGRADE_PROTOCOL: &str = "getvpn-feed";
 
 /// The header that names the group, as `NAMESPACE/NAME`.
@@ -36,11 +35,11 @@ pub const GROUP_HEADER: &str = "getvpn-group";
 /// Rejection reason that a non-leader operator replica returns to subscribers.
 pub const NOT_LEADER_REASON: &str = "NotLeader";
 
-/// Interval between heartbeats (empty updates) on an idle stream.
+/// Interval between heartbeats on an idle stream. A heartbeat is an empty update message.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Read timeout of a stream. Both the publisher and the subscriber close the stream when this
-/// timeout expires.
+/// Idle timeout of a stream. A publisher or subscriber closes the stream if it receives nothing for
+/// this long.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum length of a [`Response`], in bytes.
@@ -73,8 +72,9 @@ pub struct SubscriptionSettings {
     pub node: String,
     /// The topology zone of the pod's node.
     pub zone: Option<String>,
-    /// Service addresses whose DNAT is left to the node instead of the member. Applies only to
-    /// Services without member endpoints (see [`Frontend::optional`]).
+    /// Service addresses that the member does not DNAT; the node DNATs them instead. An entry
+    /// applies only if none of the Service's endpoints is a group member (see
+    /// [`Frontend::optional`]).
     pub left_to_node: Vec<IpAddr>,
     /// Whether the pod is migrating between plaintext and encryption. During a migration, the
     /// member probes its peers and sends a report every second.
@@ -102,12 +102,13 @@ pub enum Response {
     Snapshot(FeedState),
     /// An incremental change to the member addresses and Services.
     Update(Update),
-    /// The pod has been added to the group's member list and is allowed to start. Resent whenever
-    /// the `behind` list shrinks.
+    /// Notice that a pod is now in the group's member list and can start. The notice is resent
+    /// whenever more members acknowledge the pod's addresses.
     Admitted {
         /// The pod's UID.
         pod: String,
-        /// Addresses of the members that have not yet acknowledged the new pod.
+        /// Addresses of the members that lag behind. They have not yet acknowledged the update that
+        /// added this pod.
         behind: Vec<IpAddr>,
     },
 }
@@ -116,15 +117,15 @@ pub enum Response {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    /// Acknowledges the oldest unacknowledged snapshot or update. Sent once all pods on this stream
-    /// have applied the change to the kernel.
+    /// Acknowledgement of the oldest outstanding snapshot or update. The subscriber sends it after
+    /// all subscribed pods have applied the change to the kernel.
     Ack,
     /// Subscribes a pod to this stream.
     Join(JoinRequest),
     /// Unsubscribes the pod with the given UID. The pod remains in the group's member list.
     Leave(String),
-    /// A status report from a subscribed pod. If an update triggers a report, the subscriber sends
-    /// the report first and then acknowledges the update.
+    /// A traffic report from a subscribed pod. A report that results from an update is sent before
+    /// that update is acknowledged.
     Report(Report),
 }
 
@@ -135,10 +136,10 @@ pub struct JoinRequest {
     /// The pod's UID. Ignored if a sidecar sends it, because the sidecar's service account token
     /// already identifies the pod.
     pub pod: String,
-    /// The pod's IP addresses. The node agent sends them because the API server may not know them
-    /// yet. Ignored if a sidecar sends them.
+    /// The pod's IP addresses, which the API server may not know yet. Only a node agent can set
+    /// this field; a value from a sidecar is ignored.
     pub addresses: Vec<IpAddr>,
-    /// Whether all members have already acknowledged this pod as a member. If false, the operator
-    /// sends [`Response::Admitted`].
+    /// Whether all members have already acknowledged this pod's addresses. If false, the operator
+    /// reports their progress with [`Response::Admitted`].
     pub confirmed: bool,
 }

@@ -1,8 +1,8 @@
 //! Generation of CRD manifests from the Rust types.
 //!
-//! The derived schema is post-processed: bounds become integers (the derive emits `1.0`), optional
-//! fields lose `nullable`, and `status` defaults to "not observed yet". Keys are sorted so that the
-//! output is deterministic.
+//! This module post-processes the output of the derive macro. It converts bounds such as `1.0` to
+//! integers and removes `nullable` from optional fields. It gives `status` a default that means
+//! "not reconciled yet". It also sorts keys, so that the output is deterministic.
 
 use std::sync::LazyLock;
 
@@ -76,9 +76,9 @@ fn add_standard_fields(properties: &mut Value, kind: Kind) {
     properties["kind"] = string_schema(format!("`{kind}`."));
     // Declare `metadata.name` in the schema, so that a CEL rule's `fieldPath` can refer to it.
     //
-    // Set `maxLength`, because the API server rejects CEL rules on unbounded names. The rules
-    // themselves enforce stricter limits. Declare `generateName` too, or the API server ignores
-    // `maxLength`.
+    // Set `maxLength`, because the API server rejects CEL rules on a name of unbounded length. The
+    // CEL rules enforce the real, shorter limits. Also declare `generateName`; without it, the API
+    // server ignores `maxLength`.
     let name = json!({ "type": "string", "maxLength": 253 });
     properties["metadata"] =
         json!({ "type": "object", "properties": { "generateName": name, "name": name } });
@@ -89,8 +89,8 @@ fn add_standard_fields(properties: &mut Value, kind: Kind) {
     status["default"] = json!({ "observedGeneration": NEVER_OBSERVED });
 }
 
-/// Recursively removes schema defaults, so that unobserved status fields are absent rather than
-/// zero.
+/// Recursively removes defaults from a schema. A status field then stays absent, rather than zero,
+/// until the operator sets it.
 fn remove_defaults(value: &mut Value) {
     match value {
         Value::Object(object) => {
@@ -102,7 +102,8 @@ fn remove_defaults(value: &mut Value) {
     }
 }
 
-/// Recursively converts bounds to integers and removes `nullable` and `title`.
+/// Recursively normalizes a JSON schema. Converts numbers such as `1.0` to integers, and removes
+/// the `nullable` and `title` keywords.
 fn normalize_schema(value: &mut Value) {
     match value {
         Value::Object(object) => {

@@ -18,10 +18,10 @@ pub enum IdentityKind {
     DistinguishedName,
     /// ID_IPV4_ADDR or ID_IPV6_ADDR.
     Address,
-    /// ID_FQDN of a member that authenticated with a pre-shared key. Used only in a group policy's
-    /// member allowlist.
+    /// ID_FQDN of a member that authenticated with a pre-shared key. Used only in the list of
+    /// allowed identities in a group policy.
     ///
-    /// Add new variants at the end of this enum, because stored policies encode variants by index.
+    /// Stored policies encode these variants by position, so add new variants at the end.
     #[serde(rename = "FQDNByPreSharedKey")]
     FqdnByPreSharedKey,
 }

@@ -36,7 +36,7 @@ pub struct KeyServerConfig {
     pub cooperative: CooperativeConfig,
     /// The admin endpoint.
     pub admin: AdminConfig,
-    /// The endpoint for probes and Prometheus.
+    /// HTTP endpoint for health probes and Prometheus metrics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
     /// Raft timeouts and intervals.
@@ -74,8 +74,8 @@ pub struct Authentication {
     pub expired_members: ExpiredMembers,
 }
 
-/// Action to take when a member's certificate expires before the member re-registers with a new
-/// one.
+/// Handling of a member whose certificate has expired. Applies unless the member has re-registered
+/// with a new certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum ExpiredMembers {
@@ -119,11 +119,10 @@ pub struct PeerTls {
 pub struct MemberConfig {
     /// Name of the key server.
     pub name: String,
-    /// Raft address (`host:port`) of the key server. Defaults to its name in the configured
-    /// `domain`.
+    /// Raft address (`host:port`) of the key server. The default host is `<name>.<domain>`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Priority for becoming primary, 1 to 100.
+    /// Priority for becoming primary (Raft leader), 1 to 100.
     #[serde(default = "default_priority")]
     pub priority: u8,
 }
@@ -163,20 +162,21 @@ pub struct AdminTls {
     pub client_trust_file: PathBuf,
 }
 
-/// The endpoint for probes and Prometheus.
+/// HTTP endpoint for health probes and Prometheus metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MetricsConfig {
     /// Listen address (plain HTTP).
     pub listen: SocketAddr,
-    /// How long before expiry the issuer renews a certificate. Capped at half of the certificate's
-    /// lifetime. The key server only exports this value for monitoring.
+    /// Certificate renewal margin: the issuer renews a certificate this long before it expires.
+    /// Capped at half of the certificate's lifetime. The key server uses this value only in its
+    /// metrics.
     #[serde(default = "default_certificate_renew_before")]
     pub certificate_renew_before_seconds: u64,
 }
 
-/// Maximum lifetime of a connection between key servers, in seconds. Equals the IKE SA lifetime
-/// between GET VPN cooperative (COOP) key servers.
+/// Maximum lifetime of a connection between key servers, in seconds. GET VPN uses the same lifetime
+/// for the IKE SA between cooperative (COOP) key servers.
 pub const MAX_CONNECTION_LIFETIME_SECONDS: u64 = 86_400;
 
 #[doc(hidden)]
@@ -187,7 +187,7 @@ pub const LONGEST_CONNECTION: u64 = MAX_CONNECTION_LIFETIME_SECONDS;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct TimingConfig {
-    /// Interval between the primary's heartbeats.
+    /// Interval between the Raft leader's heartbeats.
     pub heartbeat_milliseconds: u64,
     /// Lower bound of the Raft election timeout.
     pub election_minimum_milliseconds: u64,
@@ -229,7 +229,8 @@ fn default_readers() -> Vec<String> {
     vec![READERS.to_owned()]
 }
 
-/// Returns 30 days in seconds, which matches the operator's default renewal time.
+/// Returns the default certificate renewal margin in seconds: 30 days before expiry. The operator
+/// has the same default.
 #[must_use]
 pub const fn default_certificate_renew_before() -> u64 {
     30 * 86_400

@@ -22,8 +22,8 @@
 //! * [`reference_markdown()`] generates the API reference.
 
 #![warn(missing_docs)]
-// Allow this lint because the schema derive macro triggers it: the macro copies each `pub` type
-// into a function body.
+// Allow `unreachable_pub`. The schema derive macro triggers it by copying each `pub` type into a
+// function body.
 #![allow(unreachable_pub)]
 
 pub mod admin;

@@ -24,13 +24,13 @@ pub use flow::{FlowEntry, Ports, Protocol};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MemberConfig {
-    /// Name of this member: 1–63 letters, digits, `-` or `_`. Also used in the names of its kernel
-    /// objects.
+    /// Name of this member: 1–63 letters, digits, `-` or `_`. The member also uses it to name the
+    /// objects that it creates in the kernel.
     pub name: String,
     /// Protected network interfaces, 1–8.
     pub interfaces: Vec<String>,
-    /// Interface whose address is used as the source address for registration. Must be listed in
-    /// `interfaces`. If absent, the routing table decides.
+    /// Interface that provides the source address for registration. Must be listed in `interfaces`.
+    /// If absent, the routing table selects the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_interface: Option<String>,
     /// Name of the TUN device to create.
@@ -39,7 +39,7 @@ pub struct MemberConfig {
     /// Path of the control socket; `/run/getvpn/<name>.sock` when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_socket: Option<PathBuf>,
-    /// HTTP endpoint for probes and Prometheus.
+    /// HTTP endpoint for health probes and Prometheus metrics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
     /// IKE identity that this member presents to key servers. Not used for GDOI with a pre-shared
@@ -48,8 +48,8 @@ pub struct MemberConfig {
     /// Maximum size of an encrypted packet in bytes; 0 uses the MTU of the protected interfaces.
     #[serde(default)]
     pub mtu_bytes: u16,
-    /// Number of data path queues: 1, 2, 4, 8 or 16. Each queue has one thread per direction and
-    /// its own Sender-ID. Use half the CPU count for a gateway, and 1 for a pod.
+    /// Number of data path queues: 1, 2, 4, 8 or 16. Each queue has an inbound thread, an outbound
+    /// thread and its own Sender-ID. Use 1 for a pod. For a gateway, use half the number of CPUs.
     #[serde(
         default = "default_packet_queues",
         skip_serializing_if = "is_default_packet_queues"
@@ -58,18 +58,18 @@ pub struct MemberConfig {
     /// Handling of traffic before the first registration.
     #[serde(default)]
     pub failure_mode: FailureMode,
-    /// Flows that are allowed in plaintext before the first registration. Each flow is written with
-    /// the member as the source.
+    /// Flows that are allowed in plaintext before the first registration. In each flow, `source` is
+    /// the member's side.
     #[serde(default)]
     pub allow_clear: Vec<FlowEntry>,
-    /// Whether each group's `bypass` list (flows exempt from encryption) already applies before the
-    /// first registration.
+    /// Whether bypass flows are allowed before the first registration. Bypass flows are exempt from
+    /// encryption and are listed per group.
     #[serde(default)]
     pub local_bypass: LocalBypass,
     /// The member's UDP ports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ike: IkeConfig,
-    /// The fwmark, routing table and rule preference that this member uses.
+    /// The fwmark, routing table ID and `ip rule` priority that this member uses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub network: NetworkConfig,
     /// Kubernetes Services that the member DNATs before encryption.
@@ -127,7 +127,7 @@ pub enum FailureMode {
 }
 
 impl FailureMode {
-    /// Returns the name used in manifests and in a pod's environment.
+    /// Returns the name of the failure mode, as written in manifests and environment variables.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::FailClosed => "FailClosed",
@@ -168,16 +168,16 @@ impl Default for IkeConfig {
     }
 }
 
-/// The fwmark, routing table and rule preference that a member uses. Change them if they conflict
-/// with other software.
+/// The fwmark, routing table ID and `ip rule` priority that a member uses. Change these values if
+/// they conflict with other software.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NetworkConfig {
-    /// The fwmark on the member's own sockets. Marked packets skip the firewall rules and the
-    /// group's routes.
+    /// The fwmark that the member sets on its own sockets. Packets with this fwmark skip the
+    /// member's firewall rules and routes.
     pub mark: u32,
-    /// First routing table ID that the member uses. This table routes into the TUN device. The next
-    /// table routes forwarded packets after encryption. Higher IDs hold lists of networks.
+    /// ID of the member's first routing table, N. Table N routes packets into the TUN device. Table
+    /// N+1 routes forwarded packets after encryption. The following tables store lists of networks.
     pub routing_table: u32,
     /// Priority of the member's first `ip rule`. Additional rules count up from this value.
     pub rule_preference: u32,
@@ -212,45 +212,47 @@ pub struct GroupConfig {
     pub group_address: Option<Ipv4Addr>,
     /// 1–8 key servers as `address:port`, in order of preference.
     ///
-    /// Use port 4500 if several key servers share an address, such as a Service IP. All messages of
-    /// a registration then reach the same server.
+    /// Use port 4500 if several key servers share an address, such as a Service IP. The
+    /// registration then never changes ports, so all of its messages reach the same server.
     pub key_servers: Vec<SocketAddr>,
-    /// IKE identity for this group. Defaults to the top-level `identity`. With GDOI and a
-    /// pre-shared key, defaults to the member's IP address.
+    /// The member's IKE identity in this group. Defaults to the top-level `identity`. If the group
+    /// uses GDOI with a pre-shared key, the default is the member's IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<IdentityConfig>,
-    /// Accepted key server identities. A leading `*.` in an FQDN matches any subdomain.
+    /// Identities that the member accepts from key servers. A leading `*.` in an FQDN matches any
+    /// subdomain.
     ///
-    /// GDOI does not support wildcards. A GDOI key server's own IP address is always accepted as
-    /// its identity.
+    /// With GDOI, wildcards are not supported, and a key server can always identify itself by its
+    /// IP address.
     #[serde(default)]
     pub key_server_identities: Vec<IdentityConfig>,
     /// Credentials for mutual authentication with the key servers.
     pub authentication: AuthenticationConfig,
-    /// 1–8 IKE proposals, in order of preference. Each names a cipher, PRF and key exchange, for
-    /// example `AES256GCM-SHA384-X25519MLKEM768`.
+    /// 1–8 IKE proposals, in order of preference. A proposal consists of a cipher, a PRF and a key
+    /// exchange, for example `AES256GCM-SHA384-X25519MLKEM768`.
     ///
-    /// The group's key servers enforce the same list. If absent, the default proposals are used.
+    /// The group's key servers enforce the same list. If this field is absent, the member offers
+    /// the default proposals.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proposals: Option<Vec<String>>,
     /// NAT traversal mode, which controls when registration switches to UDP port 4500.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nat_traversal: NatTraversal,
-    /// Flows that are never encrypted, regardless of the group's rules. Each flow is written with
-    /// the member as the source.
+    /// Flows that are never encrypted, regardless of the group's rules. In each flow, `source` is
+    /// the member's side.
     #[serde(default)]
     pub bypass: Vec<FlowEntry>,
     /// Per-member override of the group's SA direction, which controls whether plaintext is sent or
     /// accepted.
     #[serde(default)]
     pub direction: MemberDirection,
-    /// Addresses of the other members, for emulating multicast over unicast. The member sends a
-    /// copy of each multicast packet to every address, and accepts such copies from them. If
-    /// absent, native multicast is used.
+    /// Addresses of the other members, for emulating multicast over unicast. This member sends a
+    /// copy of each multicast packet to every listed address. It also accepts such copies from
+    /// these addresses. If absent, native multicast is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast_receivers: Option<Vec<IpAddr>>,
-    /// Addresses of all key servers of the group. The member subscribes to and accepts multicast
-    /// rekeys only from these sources. If empty, any source is accepted.
+    /// Addresses of all key servers of the group. The member uses source-specific multicast and
+    /// accepts multicast rekeys only from these addresses. An empty list allows any source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rekey_sources: Vec<IpAddr>,
 }
@@ -297,8 +299,8 @@ pub enum NatTraversal {
     Disabled,
 }
 
-/// SA direction of a member: whether it encrypts outbound packets, and whether it accepts inbound
-/// plaintext.
+/// A member's encryption direction. It controls whether the member encrypts outbound packets and
+/// whether it accepts inbound plaintext.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum MemberDirection {

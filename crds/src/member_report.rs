@@ -54,27 +54,28 @@ pub struct Report {
 pub struct FirewallReport {
     /// Whether the firewall rules are installed.
     pub installed: bool,
-    /// Whether the firewall is failing closed, that is, dropping all traffic that is not explicitly
-    /// allowed. This lasts until the member has registered with every group.
+    /// Whether the firewall is in fail-closed state and drops all traffic that is not explicitly
+    /// allowed. That state ends once the member has registered with all of its groups.
     pub closed: bool,
-    /// Whether the firewall lets a group's traffic through unencrypted while the first registration
-    /// is pending. This happens in fail-open mode, and for groups added at run time.
+    /// Whether a group's traffic passes unencrypted because the member has not yet registered with
+    /// that group. This happens in fail-open mode, and for groups added at run time.
     #[serde(default)]
     pub exposed: bool,
-    /// Number of packets let through unencrypted before the first registration with a group, by
-    /// direction.
+    /// Number of packets that passed unencrypted because the member had not yet registered. Keyed
+    /// by direction.
     #[serde(default)]
     pub exposures: BTreeMap<String, u64>,
-    /// Packets dropped, by rule.
+    /// Number of dropped packets per firewall rule.
     pub drops: BTreeMap<String, u64>,
     /// Number of packets that the ACL exempted from encryption, by direction.
     #[serde(default)]
     pub bypassed: BTreeMap<String, u64>,
-    /// Number of packets left unencrypted because of their source address, by direction. The
-    /// destination matched a permit rule, but the source matched none.
+    /// Number of packets that stayed unencrypted because only their destination matched a permit
+    /// rule, not their source. Keyed by direction.
     #[serde(default)]
     pub unmatched: BTreeMap<String, u64>,
-    /// Sample source and destination addresses of the packets counted in `unmatched`.
+    /// Example address pairs of packets that matched a permit rule's destination but not its
+    /// source.
     #[serde(default)]
     pub unmatched_examples: Vec<String>,
 }

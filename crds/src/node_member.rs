@@ -1,12 +1,12 @@
-//! Shared definitions for node mode (`placement: Node`), in which the node agent runs a pod's
-//! member process. Used by the webhook, CNI plugin, node agent and operator.
+//! Definitions for node mode (`placement: Node`), shared by the webhook, CNI plugin, node agent and
+//! operator. In this mode, the node agent runs each pod's member process.
 //!
-//! The webhook annotates each new pod, and the container runtime passes the annotation to the CNI
+//! The webhook annotates each new pod. The container runtime passes the annotation to the CNI
 //! plugin. The plugin blocks container startup until the node agent has started a member in the
-//! pod's network namespace. The member enrols using the node agent's token.
+//! pod's network namespace. The member enrols with the node agent's token.
 //!
-//! If a pod is already running, the operator adds the annotation. The node agent discovers such
-//! pods by polling [`CHANGES`].
+//! The operator annotates pods that are already running. The node agent discovers these pods by
+//! polling the [`CHANGES`] path.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -21,8 +21,8 @@ use crate::member_config::FailureMode;
 /// pods.
 pub const ANNOTATION: &str = "getvpn.dev/node-member";
 
-/// Node label that is set to [`READY`] where the node agent runs. Pods with `placement: Node` are
-/// scheduled only on labelled nodes.
+/// Label on the nodes that run a node agent. Its value is [`READY`]. Pods with `placement: Node`
+/// are scheduled only on these nodes.
 pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 
 /// Value of [`NODE_LABEL`].
@@ -32,8 +32,8 @@ pub const READY: &str = "ready";
 /// in case the container runtime skips the CNI plugin.
 pub const WAIT_CONTAINER: &str = "getvpn-wait";
 
-/// Environment variable of the [`WAIT_CONTAINER`] init container. Holds the value of the pod's
-/// [`ANNOTATION`], or is empty if the pod has left its groups.
+/// Environment variable that passes the pod's [`ANNOTATION`] to the init container
+/// ([`WAIT_CONTAINER`]). Empty if the pod has left its groups.
 pub const WAIT_VARIABLE: &str = "GETVPN_NODE_MEMBER";
 
 /// Readiness gate of pods with `placement: Node`. The operator sets this condition to true while
@@ -46,27 +46,28 @@ pub const ROLE: &str = "node-agent";
 /// Service account of the node agents, in the operator's namespace.
 pub const SERVICE_ACCOUNT: &str = "getvpn-node-agent";
 
-/// Request header that names the pod that a node agent is acting for. The value is a [`PodName`].
+/// Header that a node agent adds to requests on behalf of a pod. The value is a [`PodName`].
 pub const FOR_POD: &str = "getvpn-for-pod";
 
-/// Request header that lists a pod's IP addresses, separated by commas. Accompanies [`FOR_POD`],
-/// because the API server does not know the addresses until the pod's containers start.
+/// Request header that lists a pod's IP addresses, separated by commas. The node agent sends it
+/// together with the [`FOR_POD`] header. The API server cannot supply the addresses until the pod's
+/// containers start.
 pub const POD_ADDRESSES: &str = "getvpn-pod-addresses";
 
-/// Subcommand that runs a sidecar command for one pod from the node agent's container. Takes the
-/// pod's `metadata.uid`, followed by the command to run.
+/// Node agent subcommand that runs a `gm-sidecar` command for a given pod. Its arguments are the
+/// pod's `metadata.uid` and the command.
 pub const INSIDE_SUBCOMMAND: &str = "inside";
 
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `INSIDE_SUBCOMMAND`")]
 pub const INSIDE: &str = INSIDE_SUBCOMMAND;
 
-/// URL path on the enrolment endpoint that node agents long-poll. The agent POSTs [`RunningPods`].
-/// The operator responds with [`Changes`] as soon as a member must start or stop, or with status
-/// 204 after [`CHANGES_WAIT_SECONDS`].
+/// URL path that node agents long-poll on the operator's enrolment endpoint. The agent POSTs
+/// [`RunningPods`]. The operator responds with [`Changes`] as soon as a member must start or stop.
+/// Otherwise, it responds with status 204 after [`CHANGES_WAIT_SECONDS`].
 pub const CHANGES: &str = "/v1/node";
 
-/// Timeout of a node agent's long-poll request to the [`CHANGES`] path, in seconds.
+/// Long-poll timeout of the [`CHANGES`] endpoint, in seconds.
 pub const CHANGES_WAIT_SECONDS: u64 = 30;
 
 /// The pods that a node agent currently manages.
@@ -80,8 +81,8 @@ pub struct RunningPods {
 #[deprecated(since = "0.2.0", note = "renamed to `RunningPods`")]
 pub type Running = RunningPods;
 
-/// The member processes that a node agent must start or stop. Unlisted pods are left alone, so
-/// omitting a pod never disables its encryption.
+/// The member processes that a node agent must start or stop. The agent does not touch unlisted
+/// pods, so an incomplete list cannot disable encryption.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Changes {
@@ -92,7 +93,7 @@ pub struct Changes {
     pub leave: Vec<PodName>,
 }
 
-/// A running pod for which the agent must start a member.
+/// A running pod that is joining a group. The node agent must start its member process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoiningPod {
     /// The pod's namespace, name and UID.
@@ -107,7 +108,8 @@ pub struct JoiningPod {
 #[deprecated(since = "0.2.0", note = "renamed to `JoiningPod`")]
 pub type Joining = JoiningPod;
 
-/// Bootstrap settings for a member that the node agent runs. They apply before enrolment.
+/// Initial settings that the node agent gives a member process. They apply until the member enrols
+/// with the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeMember {

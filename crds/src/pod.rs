@@ -9,8 +9,8 @@ pub const CONTAINER: &str = "getvpn";
 /// Path of the binary in the sidecar image.
 pub const PROGRAM: &str = "/gm-sidecar";
 
-/// Arguments of the sidecar. The `pod` subcommand takes its configuration from the environment and
-/// from enrolment.
+/// Command-line arguments of the sidecar. The `pod` subcommand gets its configuration from
+/// environment variables and from the operator.
 pub const ARGUMENTS: [&str; 1] = ["pod"];
 
 /// Subcommand that kubelet probes run. Takes one argument: `startup`, `ready` or `live`.
@@ -33,7 +33,8 @@ pub const NO_TUN_DEVICE: &str = "there is no /dev/net/tun";
 /// and [`SERVER_NAME_FILE`].
 pub const ENROLMENT_DIRECTORY: &str = "/run/getvpn/enrolment";
 
-/// The pod's service-account token for [`TOKEN_AUDIENCE`]; the kubelet renews it.
+/// File with the pod's service account token, whose audience is [`TOKEN_AUDIENCE`]. The kubelet
+/// renews the token.
 pub const TOKEN_FILE: &str = "token";
 
 /// File with the PEM CA bundle for verifying the enrolment endpoint.
@@ -56,8 +57,8 @@ pub const STATE_DIRECTORY: &str = "/run/getvpn/state";
 /// Mount directory for pre-shared key Secrets. Each group's key is at `<group>/key`.
 pub const PRE_SHARED_KEY_DIRECTORY: &str = "/run/getvpn/pre-shared-keys";
 
-/// Name of the Secret entry that holds a group's hex-encoded pre-shared key. Only this entry is
-/// mounted, as a file of the same name.
+/// Name of the Secret entry that holds a group's hex-encoded pre-shared key. Pods mount only this
+/// entry. The mounted file has the same name.
 pub const PRE_SHARED_KEY_ENTRY: &str = "key";
 
 /// Name of the PEM file that holds the member's certificate chain. Stored in a per-group
@@ -73,15 +74,15 @@ pub const KEY_FILE: &str = "member.key";
 /// File name of the member's control socket in [`STATE_DIRECTORY`].
 pub const CONTROL_SOCKET_FILE: &str = "control.sock";
 
-/// Member name used in every pod. Kernel objects are named after it. A fixed name is enough because
-/// each pod has only one member.
+/// Name of the member in every pod. It also appears in the names of the member's kernel objects.
+/// The name can be fixed because each pod has only one member.
 pub const MEMBER_NAME: &str = "pod";
 
 /// Unprivileged local UDP port that the member uses for registration and rekeys.
 pub const IKE_PORT: u16 = 10_848;
 
-/// Standard UDP port for registration (RFC 6407 §2.2). Some third-party key servers might not send
-/// rekeys to any other port.
+/// Standard UDP port for registration (RFC 6407 §2.2). Some third-party key servers might send
+/// rekeys only to this port.
 pub const STANDARD_IKE_PORT: u16 = 848;
 
 /// Name of the TUN device.
@@ -115,8 +116,8 @@ pub const FAILURE_MODE: &str = "GETVPN_FAILURE_MODE";
 /// Environment variable that pins the enrolment endpoint's CAs. The value is a comma-separated list
 /// of SHA-256 fingerprints in hex.
 ///
-/// Without it, the member trusts all CAs in [`TRUST_FILE`]. Anyone who can write ConfigMaps can
-/// change those CAs.
+/// If the variable is unset, the member trusts all CAs in [`TRUST_FILE`]. That file comes from a
+/// ConfigMap, so anyone who can write ConfigMaps can change it.
 pub const OPERATOR_CA_FINGERPRINTS: &str = "GETVPN_OPERATOR_AUTHORITIES";
 
 #[doc(hidden)]

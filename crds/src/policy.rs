@@ -23,8 +23,8 @@ pub const MAX_RULES: usize = 64;
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `MAX_RULES`")]
 pub const MOST_RULES: usize = MAX_RULES;
-/// Maximum number of ACL entries per group. On the wire, a rule expands to one entry for each
-/// combination of source and destination port range.
+/// Maximum number of ACL entries per group. On the wire, a rule has one entry per (source port
+/// range, destination port range) pair.
 pub const MAX_ENTRIES: usize = 512;
 
 #[doc(hidden)]
@@ -32,10 +32,10 @@ pub const MAX_ENTRIES: usize = 512;
 pub const MOST_ENTRIES: usize = MAX_ENTRIES;
 
 /// Placeholder networks (IPv4 and IPv6) that mean "any pod in the group". A member-to-member rule
-/// uses one as both source and destination.
+/// uses a placeholder as both source and destination.
 ///
-/// If a member has no list of the group's pods, such a rule matches nothing, because no packet is
-/// sent to the unspecified address.
+/// A member that has no list of the group's pods takes the placeholder literally. The rule then
+/// matches nothing, because no packet is sent to the unspecified address.
 pub const MEMBERS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 32),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 128),
@@ -43,8 +43,9 @@ pub const MEMBERS: [IpNet; 2] = [
 
 /// Placeholder address that tells members to accept unencrypted packets during a migration.
 ///
-/// Key servers distribute it as the source and destination of an ordinary `Deny` rule. No real
-/// packet has this address. Members that do not recognize it keep dropping unencrypted packets.
+/// Key servers distribute an ordinary `Deny` rule with this address as source and destination. No
+/// real packet matches that rule. Members that do not recognize the placeholder keep dropping
+/// unencrypted packets.
 pub const ACCEPT_UNENCRYPTED: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(0, 0, 0, 1)), 32);
 
 /// The policy of a group: the traffic to protect, and the settings for key generation and
@@ -57,7 +58,7 @@ pub struct GroupPolicy {
     /// Group ID, from 0 to 2147483647. Sent in the group identification payload (IDg) as a 4-byte
     /// ID_KEY_ID.
     pub group_id: u32,
-    /// Whether members encrypt or only receive.
+    /// Whether members both encrypt and decrypt, or only decrypt.
     #[serde(default)]
     pub direction: Direction,
     /// Number of high-order IV bits that hold the Sender-ID (RFC 6054): 8, 12, 16, 24 or 32.
@@ -88,7 +89,7 @@ pub struct GroupPolicy {
     pub security_associations: Vec<SecurityAssociationPolicy>,
 }
 
-/// Whether members of a group send protected traffic.
+/// Whether a group's members encrypt outbound traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Direction {
     /// Members send and receive encrypted traffic.
@@ -116,8 +117,9 @@ pub struct RekeyPolicy {
     pub transport: RekeyTransport,
     /// Lifetime of the KEK (Rekey SA), in seconds.
     pub kek_lifetime_seconds: u32,
-    /// Rekey margin: a replacement key is sent this many seconds before the old key expires.
-    /// Applies to the KEK. Also applies to a TEK if members do not already hold the next one.
+    /// Rekey margin: a replacement key is sent this many seconds before the old key expires. The
+    /// margin always applies to the KEK. It applies to a TEK only if members do not yet hold the
+    /// next TEK.
     pub lead_time_seconds: u32,
     /// Number of retransmissions of a rekey: 0 to 10.
     pub retransmit_attempts: u8,
@@ -128,8 +130,8 @@ pub struct RekeyPolicy {
     /// Time to wait for a member's acknowledgement before retransmitting the rekey, in
     /// milliseconds.
     pub acknowledgement_timeout_ms: u32,
-    /// Number of consecutive unacknowledged rekeys after which a member's registration is removed:
-    /// 1 to 10.
+    /// Limit on consecutive unacknowledged rekeys: 1 to 10. A member that reaches the limit loses
+    /// its registration.
     pub eviction_threshold: u8,
     /// Algorithm that signs rekeys.
     pub signature: SignatureAlgorithm,
@@ -221,7 +223,7 @@ pub enum EspEncryption {
     Aes128Gcm,
     /// ChaCha20-Poly1305 (RFC 7634).
     ChaCha20Poly1305,
-    /// AES-256-CBC with HMAC-SHA-256. All CBC variants require a GDOI-only group.
+    /// AES-256-CBC with HMAC-SHA-256. CBC ciphers are allowed only if all members must use GDOI.
     Aes256CbcSha256,
     /// AES-128-CBC with HMAC-SHA-256.
     Aes128CbcSha256,
@@ -240,8 +242,8 @@ pub enum AntiReplay {
     /// Time-based anti-replay. Each packet carries a timestamp from the group clock (pseudotime). A
     /// per-sender sliding bitmap detects duplicates within the time window.
     TimeBased {
-        /// Maximum difference between a packet's timestamp and the receiver's group clock, in
-        /// milliseconds.
+        /// Size of the anti-replay window, in milliseconds. A packet's timestamp can differ from
+        /// the receiver's pseudotime by at most this much.
         window_ms: u32,
     },
     /// A sliding sequence number window per sender.
@@ -324,8 +326,8 @@ impl Rule {
 impl EspEncryption {
     /// Returns the length of one SA's keying material in bytes.
     ///
-    /// AEAD ciphers use the key plus a 4-byte salt (RFC 9838 §3.4). CBC uses the encryption key
-    /// followed by the HMAC key.
+    /// For AEAD ciphers, the material is the key plus a 4-byte salt (RFC 9838 §3.4). For CBC, it is
+    /// the encryption key followed by the HMAC key.
     pub const fn keying_material_bytes(self) -> usize {
         match self {
             Self::Aes256Gcm | Self::ChaCha20Poly1305 => 36,

@@ -1,21 +1,22 @@
-//! The `services` field of a member's configuration: Services that the member DNATs itself.
+//! The `services` field of a member's configuration, which lists the Services that the member
+//! DNATs.
 //!
-//! Normally the node DNATs a Service address after the packet leaves the pod. This cannot work for
-//! encrypted packets, and skipping encryption would send plaintext to the backend. The member
-//! therefore applies DNAT before encryption. It does so for a Service in its own namespace if the
-//! Service might have member endpoints or matches a rule.
+//! Normally the node DNATs a Service address after the packet leaves the pod. The node cannot DNAT
+//! an encrypted packet, and skipping encryption would send plaintext to the backend. The member
+//! therefore applies DNAT before encryption. The list covers Services in the pod's namespace that
+//! match a traffic rule or might have member endpoints.
 //!
-//! The operator has already applied `internalTrafficPolicy`, `trafficDistribution` and readiness
-//! for this pod. When a packet matches one of [`Service::addresses`] and a listed port, the member
-//! selects an endpoint of the same address family:
+//! The operator has already filtered the endpoints by `internalTrafficPolicy`,
+//! `trafficDistribution` and readiness. When a packet matches one of [`Service::addresses`] and a
+//! listed port, the member selects an endpoint of the same address family:
 //!
 //! 1. It picks a [`EndpointState::Ready`] endpoint uniformly at random.
-//! 2. If there is none, it picks a [`EndpointState::Terminating`] endpoint.
-//! 3. If there is none, it rejects the connection. It never falls back to the node, which might
-//!    already know a new endpoint.
+//! 2. Failing that, it picks a [`EndpointState::Terminating`] endpoint.
+//! 3. Failing that, it rejects the connection. It never leaves DNAT to the node, because the node
+//!    might forward the plaintext to a new endpoint.
 //!
-//! An established connection keeps its endpoint while that endpoint is listed in any state.
-//! Datagram flows to a removed endpoint must be reassigned.
+//! An established connection keeps its endpoint as long as the endpoint is listed. When an endpoint
+//! is removed, its datagram flows must be reassigned.
 
 use std::net::IpAddr;
 
@@ -26,8 +27,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Services {
-    /// IP addresses of the pod's node. The member also DNATs NodePort traffic to these addresses
-    /// (see [`ServicePort::node_port`]).
+    /// IP addresses of the pod's node. The member also DNATs packets whose destination is a
+    /// NodePort on one of these addresses (see [`ServicePort::node_port`]).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_addresses: Vec<IpAddr>,
     /// The Services, sorted by name.

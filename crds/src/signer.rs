@@ -21,10 +21,10 @@ pub const SIGNER: &str = "getvpn.dev/group-member";
 /// The allowed `spec.usages` of a member's CertificateSigningRequest.
 pub const USAGES: [&str; 3] = ["digital signature", "client auth", "server auth"];
 
-/// RBAC resource name of GroupMembers. Requesting a member certificate requires permission on its
-/// [`SUBRESOURCE`].
+/// RBAC resource name of GroupMembers. To request a member certificate, a user needs permission on
+/// `groupmembers/certificate` (see [`SUBRESOURCE`]).
 pub const RESOURCE: &str = "groupmembers";
 
-/// Virtual GroupMember subresource that authorizes certificate requests. It exists only in RBAC
-/// rules, under [`RESOURCE`].
+/// Name of the virtual subresource of [`RESOURCE`] that controls who can request member
+/// certificates. It exists only in RBAC rules.
 pub const SUBRESOURCE: &str = "certificate";

@@ -1,8 +1,8 @@
 //! Version `v1alpha1` of the custom resources.
 //!
-//! Constraints on a single object are CEL rules in its schema. The `cel_rules` tests have an
-//! accepted and a rejected object for each rule. Constraints that span several objects are checked
-//! by `operator-core`.
+//! CEL rules in the schema enforce the constraints on a single object. The `cel_rules` tests check
+//! each rule with a valid and an invalid object. `operator-core` enforces the constraints that span
+//! several objects.
 
 mod condition;
 mod exposure;

@@ -8,9 +8,9 @@ use crate::wire::{Direction, GroupPolicy, KeyDownload, TekPolicy};
 /// Kind of key download, which determines the keys that must be present.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DownloadKind {
-    /// Keys from a registration. All keys must be present.
+    /// A key download during registration. It must contain a key for every SA in the policy.
     Full,
-    /// Keys from a rekey (GROUPKEY-PUSH). Unchanged keys can be omitted.
+    /// A key download in a rekey (GROUPKEY-PUSH). It can omit unchanged keys.
     Incremental,
 }
 
@@ -36,9 +36,11 @@ pub(crate) fn validate_key_download(
             }
         }
         (Some(_), None) if kind == DownloadKind::Full => {
-            return Err("the KEK policy has no matching key packet");
+            return Err("the Key Download payload has no key for the policy's KEK");
         }
-        (None, Some(_)) => return Err("the KEK key packet has no matching policy"),
+        (None, Some(_)) => {
+            return Err("the Key Download payload has a KEK that is not in the policy");
+        }
         _ => {}
     }
     let mut seen = BTreeSet::new();
@@ -46,7 +48,7 @@ pub(crate) fn validate_key_download(
         let mut policies = policy.teks.iter().filter(|tek| tek.spi == key.spi);
         let first = policies
             .next()
-            .ok_or("a TEK key packet has no matching policy")?;
+            .ok_or("the Key Download payload has a TEK that is not in the policy")?;
         let integrity = key.integrity.as_ref().map_or(0, gikev2::Secret::len);
         let lengths = (key.encryption.len(), integrity);
         if lengths != first.transform.key_lengths()
@@ -66,14 +68,14 @@ pub(crate) fn validate_key_download(
     }
     if kind == DownloadKind::Incremental {
         return match keys.sender_ids {
-            Some(_) => {
-                Err("unexpected Sender-IDs in a rekey: all members would share the same IDs")
-            }
+            Some(_) => Err(
+                "the rekey contains Sender-IDs, but each member must get its own during registration",
+            ),
             None => Ok(()),
         };
     }
     if policy.teks.iter().any(|tek| !seen.contains(&tek.spi)) {
-        return Err("a TEK policy has no matching key packet");
+        return Err("the Key Download payload has no key for a TEK in the policy");
     }
     let needs_sender_id =
         |tek: &TekPolicy| tek.transform.is_counter_mode() && tek.direction != Direction::Receive;

@@ -44,8 +44,9 @@ pub struct Initiator {
     /// diagnostics.
     unauthenticated_error: Option<NotifyType>,
     nat: nat::NatDetection,
-    /// The last error from authenticating the key server (main mode message 6). The initiator keeps
-    /// waiting after such an error, because the failed message might be forged.
+    /// The last error from verifying the key server's certificate or signature (main mode
+    /// message 6). An invalid message might be forged, so the initiator keeps waiting for a valid
+    /// one.
     auth_error: Option<CertificateAuthError>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
@@ -74,14 +75,14 @@ struct EstablishedSa {
 /// A request that awaits its response. It is retransmitted unchanged, with backoff.
 struct PendingRequest {
     exchange: ExchangeType,
-    /// Message number within the exchange, starting at 1.
+    /// Position of this request in its exchange, for example 3 for main mode message 3.
     number: u8,
     outstanding: OutstandingRequest,
 }
 
 impl Initiator {
-    /// Starts a registration with the key server at `remote`. Call [`Self::poll_transmit`] to get
-    /// the first datagram.
+    /// Starts a registration. `remote` is the key server's address. Call [`Self::poll_transmit`] to
+    /// get the first datagram.
     pub fn new(
         config: Config,
         local: SocketAddr,
@@ -183,7 +184,8 @@ impl Initiator {
         self.events.pop_front()
     }
 
-    /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
+    /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that
+    /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         match (&self.outstanding, &self.state) {
             (Some(pending), _) => Some((pending.outstanding.deadline(), "retransmission")),
@@ -217,8 +219,8 @@ impl Initiator {
         (self.local, self.remote)
     }
 
-    /// Deletes the phase 1 SA and sends a single Delete to the key server. Completed registrations
-    /// remain valid.
+    /// Deletes the phase 1 SA and sends a Delete message to the key server, without retransmission.
+    /// Completed registrations remain valid.
     pub fn close(&mut self, entropy: &mut dyn Entropy) {
         if let State::Established(sa) = &mut self.state
             && let Ok(message) = sa.phase1.build_delete(entropy)

@@ -1,8 +1,8 @@
-//! GROUPKEY-PUSH (RFC 6407 §4) and its acknowledgements (RFC 8263). A PUSH delivers new keys and
-//! deletions to a whole group in one datagram.
+//! GROUPKEY-PUSH rekeys (RFC 6407 §4) and their acknowledgements (RFC 8263). One datagram delivers
+//! new keys and SA deletions to a whole group.
 //!
-//! All messages under a KEK use the same IV and carry no MAC, so their content is untrusted until
-//! the signature is verified. Every member holds the KEK and can decrypt all messages.
+//! Rekeys carry no MAC, and each KEK has a fixed IV. A rekey's content is therefore untrusted until
+//! its signature is verified. Every member holds the KEK and can decrypt all rekeys.
 
 pub mod acknowledgement;
 mod error;

@@ -17,7 +17,7 @@ pub struct Registration {
     /// The keys for all SAs in `policy`, and this member's Sender-IDs. Key lengths are already
     /// validated.
     pub keys: KeyDownload,
-    /// Sequence number of the group's latest rekey, or 0 if there has been none. `None` if the
+    /// Sequence number of the group's latest rekey, or 0 before the first rekey. Absent if the
     /// group has no KEK.
     pub sequence: Option<u32>,
     /// Authenticated identity of the key server.

@@ -200,7 +200,7 @@ impl Responder {
         }
     }
 
-    /// Removes an SA and sends a single Delete to the member.
+    /// Removes a phase 1 SA and sends a Delete message to the member, without retransmission.
     pub fn close(&mut self, association: AssociationHandle, entropy: &mut dyn Entropy) {
         self.delete_sa(association.0, entropy);
     }
@@ -227,7 +227,8 @@ impl Responder {
         self.events.pop_front()
     }
 
-    /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
+    /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that
+    /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let (due, _) = self.timers.first()?;
         Some((*due, "phase 1"))

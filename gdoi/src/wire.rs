@@ -1,8 +1,8 @@
 //! Wire formats of ISAKMP (RFC 2408 §3) and GDOI (RFC 6407 §5).
 //!
 //! The parser is strict about structure. Its memory use is at most a small multiple of the datagram
-//! size. It rejects unsupported values and reports them in the error. Any policy that parses can
-//! therefore be applied.
+//! size. An unsupported value causes a parse error that names the value. A member can therefore
+//! apply any successfully parsed policy.
 
 pub(crate) mod attribute;
 mod delete;

@@ -69,10 +69,10 @@ pub struct Initiator {
 }
 
 impl Initiator {
-    /// Starts a registration with `remote`. The first datagram is available from
-    /// [`Self::poll_transmit`].
+    /// Starts a registration with the key server at `remote`. Call [`Self::poll_transmit`] to get
+    /// the first datagram.
     ///
-    /// If the remote port is 4500, local port 4500 is used too, unless [`Config::nat_traversal`] is
+    /// Uses local port 4500 if the remote port is 4500 and [`Config::nat_traversal`] is not
     /// disabled.
     pub fn new(
         config: Config,
@@ -114,8 +114,8 @@ impl Initiator {
     /// Takes the policy that caused the last [`Event::RegistrationUnusable`] or
     /// [`Event::RekeyUnusable`], if any.
     ///
-    /// The policy has no usable keys, but it came from an authenticated key server. The caller must
-    /// therefore not send matching traffic unencrypted.
+    /// The policy has no usable keys, but it is authentic. Traffic that the policy covers must
+    /// therefore not be sent unencrypted.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
@@ -179,9 +179,9 @@ impl Initiator {
         {
             RetransmitAction::Wait => {}
             RetransmitAction::Resend => {
-                // Fail instead of retransmitting if IKE_SA_INIT received an error, so that the
-                // member fails over quickly. The error is unauthenticated, but an attacker could
-                // just as well forge a success response.
+                // If the IKE_SA_INIT response was an error, stop retransmitting so that the member
+                // can quickly try another key server. The error is unauthenticated. Trusting it
+                // adds no risk, because an attacker could also forge a success response.
                 let unauthenticated_error = match &mut self.state {
                     State::SaInit(sa_init) => sa_init.unauthenticated_error.take(),
                     _ => None,
@@ -209,8 +209,8 @@ impl Initiator {
         self.events.pop_front()
     }
 
-    /// Returns when to call [`Self::handle_timeout`] next, and the name of the timer that expires
-    /// then.
+    /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that
+    /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let retransmission = self
             .outstanding
@@ -229,8 +229,8 @@ impl Initiator {
         matches!(self.state, State::Closed)
     }
 
-    /// Returns the current local and remote addresses. They may switch to port 4500, depending on
-    /// [`Config::nat_traversal`].
+    /// Returns the current local and remote socket addresses. The ports may change to 4500,
+    /// depending on [`Config::nat_traversal`].
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
     }
@@ -316,9 +316,9 @@ impl Initiator {
         let datagrams = schedule
             .seal(&header, &chain, fragment_size)
             .map_err(encode_error)?;
-        // Prepare a fallback in small fragments even for a short request, so that the peer also
-        // uses small fragments for a large response. Skip INFORMATIONAL exchanges, whose requests
-        // and responses are both short.
+        // Also encode the request in small fragments, as a fallback for a low path MTU. Do this
+        // even for a short request, because the peer copies the fragment size for its response.
+        // Skip INFORMATIONAL exchanges, which are short in both directions.
         let small_fragments = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
             schedule.seal_small_fragments(&header, &chain, &datagrams)
         } else {

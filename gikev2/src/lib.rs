@@ -39,11 +39,11 @@ use std::net::SocketAddr;
 
 pub use crypto::secret::Secret;
 
-/// Defines metric label values for an enum. Generates a method that returns a variant's label, and
-/// a `LABELS` constant that lists all labels.
+/// Defines metric label values for an enum. Generates a method that returns a variant's label. Also
+/// generates a `LABELS` constant that lists all labels.
 ///
-/// Use `LABELS` to initialize each counter to zero at startup. Otherwise, monitoring misses the
-/// counter's first increment.
+/// Use `LABELS` to export a zero-valued counter for each label at startup. Otherwise, Prometheus
+/// misses each counter's first increment.
 #[macro_export]
 macro_rules! labels {
     ($(#[$about:meta])* $name:ident { $($variant:pat => $label:literal,)* }) => {

@@ -23,18 +23,19 @@ pub mod time;
 pub use error::RekeyError;
 pub use mac_message::MacMessageError;
 
-/// The Message ID (and GDOI sequence number) reserved for the reset rekey. The key servers send
-/// this rekey after a cold start. It deletes the Rekey SA and tells members to register again.
+/// The Message ID (and GDOI sequence number) of the rekey that resets a group after a key server
+/// cold start. This rekey deletes the Rekey SA and tells members to register again.
 ///
-/// An ordinary Message ID could be a duplicate, because the restored counter may come from an old
-/// snapshot.
+/// The value is reserved because the Message ID counter may be restored from an old snapshot. An ID
+/// from that counter may already have been used.
 pub const RESET_MESSAGE_ID: u32 = u32::MAX;
 
-/// How often, at a minimum, a member asks a key server whether its registration is still valid.
+/// Maximum interval between registration checks. In each check, a member asks a key server to
+/// confirm that the member is still registered.
 pub const REGISTRATION_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Delay before senders switch to new traffic keys after the key servers cold-start.
+/// Activation delay for new traffic keys after a key server cold start.
 ///
-/// A member may miss the rekey that announces the restart. The delay gives that member time to poll
-/// a key server and register again.
+/// A member may miss the rekey that announces the restart. The delay lets such a member poll a key
+/// server and re-register before senders use the new keys.
 pub const COLD_START_ACTIVATION_DELAY: std::time::Duration = std::time::Duration::from_secs(20);

@@ -64,8 +64,8 @@ pub struct Responder {
     timers: BTreeSet<(Instant, u64)>,
     next_serial: u64,
     cookies: CookieGenerator,
-    /// The key used to verify AUTH for unknown members, so that timing does not reveal which
-    /// identities exist.
+    /// A dummy pre-shared key for verifying the AUTH payload of unknown identities. Verification
+    /// then takes equally long whether or not an identity exists.
     dummy_psk: Secret,
     error_rate_limiter: ErrorRateLimiter,
     transmits: VecDeque<Transmit>,
@@ -199,8 +199,9 @@ impl Responder {
         }
     }
 
-    /// Keeps an authenticated IKE SA open until at least `until`, even if it is idle. A member
-    /// without a Rekey SA can only be rekeyed over its IKE SA (RFC 9838 §2.4.2).
+    /// Prevents an authenticated IKE SA from timing out as idle before the given time. Use this for
+    /// a member without a Rekey SA, which can only receive rekeys over its IKE SA
+    /// (RFC 9838 §2.4.2).
     pub fn keep_ike_sa_open_until(&mut self, ike_sa: IkeSaHandle, until: Instant) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
             if matches!(sa.state, State::Established) {
@@ -220,8 +221,8 @@ impl Responder {
         self.events.pop_front()
     }
 
-    /// Returns when to call [`Self::handle_timeout`] next, and the name of the timer that expires
-    /// then.
+    /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that
+    /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.timers.first().map(|(due, _)| (*due, "IKE SA"))
     }

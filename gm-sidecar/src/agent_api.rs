@@ -19,7 +19,8 @@ use crds::node_member::{NodeMember, PodName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A pod's network namespace and the configuration of its member. The agent also stores it on disk.
+/// A pod's network namespace, with the configuration for the pod's member process. The node agent
+/// saves this record to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sandbox {
     /// Name of the pod's network namespace. The name changes when the node reboots.
@@ -30,7 +31,7 @@ pub(crate) struct Sandbox {
     pub(crate) netns: PathBuf,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) member: NodeMember,
-    /// Whether the pod was already running when it became a member.
+    /// Whether the pod was already running when it was added to a VPN group.
     #[serde(default)]
     pub(crate) was_running: bool,
 }
@@ -40,15 +41,18 @@ pub(crate) struct Sandbox {
 pub(crate) enum Request {
     /// Starts a member and responds once it has keys.
     Add(Sandbox),
-    /// Checks that the member of a sandbox has keys.
+    /// Checks whether a pod's member process has received its keys. `id` identifies the pod
+    /// sandbox.
     Check { id: String },
     /// Stops the member process of a pod sandbox and deletes the stored state.
     Remove { id: String },
     /// Tells the old node agent to stop starting member processes. The new agent sends this request
     /// before it replaces those processes.
     HandOver,
-    /// Moves the NAT entries for a pod's Service connections from the node into the pod. `pod` is
-    /// the pod's UID. The response is the result of [`crate::open_connections::take_over_node_nat`].
+    /// Moves the NAT entries of a pod's open Service connections. They move from the node to the
+    /// pod's network namespace.
+    ///
+    /// `pod` is the pod's UID. The response is the result of [`crate::open_connections::adopt`].
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,
@@ -93,7 +97,7 @@ pub(crate) fn socket_path() -> PathBuf {
     Path::new(crate::NODE_DIRECTORY).join("agent.sock")
 }
 
-/// Sends a request to the agent of this node and waits up to `timeout` for the response.
+/// Sends a request to the local node agent and waits up to `timeout` for the response.
 pub(crate) fn call<T: DeserializeOwned>(
     request: &Request,
     timeout: Duration,

@@ -15,7 +15,8 @@ pub(crate) async fn remove_kernel_state(
     routing: &NetworkConfig,
     device: &str,
 ) -> Result<(), RunError> {
-    // Pass no interfaces, so that a deleted interface cannot make the cleanup fail.
+    // Use an empty interface list. A configured interface might no longer exist, which would make
+    // the cleanup fail.
     let mut network = Network::open(routing, &[], device).await?;
     network.remove_routing().await?;
     network.remove_device().await?;

@@ -22,7 +22,7 @@ pub struct Cli {
     /// Subcommand; defaults to `run`
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// Configuration for `run`
+    /// Options for the default subcommand, `run`
     #[command(flatten)]
     pub run: RunArguments,
     /// Logging
@@ -52,22 +52,22 @@ pub enum Command {
     /// Run as the Kubernetes node agent, which starts a member process for each pod with
     /// `placement: Node`
     NodeAgent(NodeAgentArguments),
-    /// Run as an init container that waits until this pod's member process on the node is ready
+    /// Run as an init container; wait until the node agent's member process for this pod is ready
     Wait,
-    /// Run a subcommand for one pod, as if inside its sidecar; use this from the node agent on the
-    /// pod's node
+    /// Run a subcommand as if inside a pod's sidecar; run this in the node agent's container on the
+    /// same node
     Inside(InsideArguments),
     /// Test whether a host is reachable, using the same data path as application traffic
     Reach(ReachArguments),
 }
 
-/// Arguments of the `reach` subcommand.
+/// Arguments of the `reach` subcommand, which tests connectivity to a host.
 #[derive(Args, Clone, Debug)]
 pub struct ReachArguments {
     /// Address of the host
     pub address: IpAddr,
-    /// Protocol to test. With TCP, a refused connection counts as a response. With UDP, the target
-    /// host must run this test at the same time
+    /// Protocol to test. With TCP, a refused connection counts as reachable. With UDP, the target
+    /// host must run this command at the same time
     #[arg(long, value_enum, default_value_t = ProbeKind::Tcp)]
     pub protocol: ProbeKind,
     /// Port of the host
@@ -76,15 +76,15 @@ pub struct ReachArguments {
     /// Source port; 0 for any
     #[arg(long, default_value_t = 0)]
     pub source_port: u16,
-    /// Count only responses that arrive on this device; specify the TUN device to count only
-    /// encrypted responses
+    /// Accept responses only from this network device; use the TUN device to require encrypted
+    /// responses
     #[arg(long, value_name = "DEVICE")]
     pub through: Option<String>,
-    /// Also count test packets that bypass the `--through` device as plaintext, and print the
-    /// result as JSON
+    /// Print the result as JSON, including the number of unencrypted test packets that bypassed the
+    /// `--through` device
     #[arg(long, requires = "through")]
     pub watch: bool,
-    /// Seconds to wait
+    /// Time to wait for a response, in seconds
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=60))]
     pub wait: u64,
 }
@@ -98,12 +98,12 @@ pub struct NodeAgentArguments {
     /// CNI plugin binary directory of the node
     #[arg(long, value_name = "DIRECTORY", default_value = "/opt/cni/bin")]
     pub network_plugins: PathBuf,
-    /// Ask the running node agent whether pods can start, then exit
+    /// Check whether the running node agent is ready for new pods, then exit
     #[arg(long)]
     pub check: bool,
 }
 
-/// Arguments of the `inside` subcommand.
+/// Arguments of the `inside` subcommand, which runs a command for one pod's member.
 #[derive(Args, Clone, Debug)]
 pub struct InsideArguments {
     /// `metadata.uid` of the pod
@@ -124,7 +124,7 @@ pub struct ProbeArguments {
     pub socket: PathBuf,
 }
 
-/// Returns the control socket path of a pod's member.
+/// Returns the default path of the control socket inside a pod.
 fn default_socket() -> PathBuf {
     PathBuf::from(pod_layout::STATE_DIRECTORY).join(pod_layout::CONTROL_SOCKET_FILE)
 }

@@ -33,7 +33,7 @@ impl CloneEvent {
         match self {
             Self::Cloned => {
                 tracing::warn!(
-                    "this machine was restored from a snapshot or cloned; its old keys are not used for sending"
+                    "this machine was restored from a snapshot or cloned; discarding the old keys and registering again"
                 );
                 member.handle_clone(clock::now());
             }

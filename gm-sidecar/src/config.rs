@@ -123,7 +123,8 @@ impl Config {
     }
 
     pub fn queues(&self) -> QueueCount {
-        // The `unwrap_or` default is unreachable, because `packet_queues` was validated on load.
+        // Fall back to one queue instead of panicking. This never happens, because `packet_queues`
+        // is validated on load.
         QueueCount::new(self.packet_queues).unwrap_or(QueueCount::ONE)
     }
 
@@ -149,9 +150,10 @@ impl Config {
         MulticastReplication(copies.collect())
     }
 
-    /// Returns the flows that are allowed as plaintext before registration. If `localBypass` is
-    /// `Include`, the list starts with every group's bypass flows. The flows from the `allowClear`
-    /// setting follow.
+    /// Returns the flows that may pass as plaintext before registration.
+    ///
+    /// They come from the `allowClear` setting. With `localBypass: Include`, the bypass flows of
+    /// all groups are added in front.
     pub fn plaintext_before_registration(&self) -> Vec<Selector> {
         let bypass = match self.local_bypass {
             LocalBypass::Include => self.groups.as_slice(),

@@ -70,7 +70,7 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
     if let Ok(metadata) = std::fs::symlink_metadata(path) {
         if !metadata.file_type().is_socket() {
             return Err(with_path(io::Error::other(
-                "the path exists but is not a socket",
+                "the path exists but is not a socket; remove the file or choose another path",
             )));
         }
         if std::os::unix::net::UnixStream::connect(path).is_ok() {

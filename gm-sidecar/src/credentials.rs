@@ -33,10 +33,10 @@ pub fn load_group_settings(config: &Config) -> Result<Vec<GroupSettings>, Config
         .collect()
 }
 
-/// Validates the member's certificates against the member's trust anchors. Returns
-/// `(group ID, error)` pairs. `unix_time` is in seconds.
+/// Verifies the member's own certificates against its trust anchors. Returns a `(group ID, error)`
+/// pair for each failure. `unix_time` is in seconds.
 ///
-/// The errors are only warnings, because a key server might trust additional CAs.
+/// Callers should only warn about a failure, because the key server might trust additional CAs.
 pub fn certificate_warnings(
     groups: &[GroupSettings],
     unix_time: u64,
@@ -79,8 +79,8 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
         }
         (Some(file), None) => load_pre_shared_key(&config.resolve(file))?,
         (None, None) => {
-            // This branch is unreachable, because validation rejects a configuration without
-            // credentials.
+            // Return an error instead of panicking. Validation should already have rejected a
+            // configuration without credentials.
             let problem = "no pre-shared key or certificate is configured";
             return Err(ConfigError::new(&config.base, problem));
         }

@@ -43,8 +43,8 @@ const BYPASS_COUNTER_PREFIX: &str = "bypass_";
 /// has a policy.
 const FAIL_OPEN_COUNTER_PREFIX: &str = "exposed_";
 
-/// Name prefix of the nftables sets and counters for unmatched packets. An unmatched packet has a
-/// protected destination, but no permit rule covers its source address.
+/// Name prefix of the nftables sets and counters that track gaps in the policy. They record packets
+/// whose destination matches a permit rule but whose source does not.
 const UNMATCHED_SOURCE_PREFIX: &str = "unmatched_";
 
 /// A member's firewall settings. The nftables rules are generated from these settings and the
@@ -67,10 +67,11 @@ pub struct Firewall {
     /// Address of the Kubernetes operator, which supplies certificates and configuration. The
     /// firewall accepts replies from this address.
     pub operator: Option<SocketAddr>,
-    /// Key server ports that marked packets are allowed to reach. Set this if another process has
-    /// `NET_RAW` and could forge our socket mark.
+    /// Key server ports, used to limit the firewall exemption for the member's own packets.
     ///
-    /// If set, the mark exempts only ESP, traffic to these ports, and traffic to the operator.
+    /// Normally, every packet with the member's `SO_MARK` value is exempt. Set this field if
+    /// another process has `NET_RAW` and could forge that value. The exemption then covers only
+    /// ESP, these destination ports and traffic to the operator.
     pub restrict_mark_to_ports: Option<BTreeSet<u16>>,
     /// Whether the host has third-party NAT rules. Packets are then checked both before and after
     /// NAT.
@@ -92,20 +93,21 @@ pub enum FirewallError {
 }
 
 impl Firewall {
-    /// Atomically replaces the installed nftables rules with rules that enforce `plan`. This
-    /// includes rules left by an earlier process. On a [`FirewallError`], the old rules stay
+    /// Installs the nftables rules for a traffic policy. Atomically replaces the existing rules,
+    /// even if an earlier process installed them. On a [`FirewallError`], the old rules stay
     /// active.
     pub fn install(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
         apply_nft_script(&self.ruleset(plan))
     }
 
-    /// Returns how many verdict statements the nftables rules for `plan` contain. This count is
-    /// used to verify the installed rules when no earlier `nft list` output is available.
+    /// Returns the expected number of nftables verdicts (such as `accept` or `drop`) for a traffic
+    /// policy. Callers use it to check the installed rules if they have no saved listing to compare
+    /// with.
     pub fn verdict_count(&self, plan: &TrafficPlan) -> usize {
         count_verdicts(&self.ruleset(plan))
     }
 
-    /// Validates the nftables rules for `plan` with a dry run (`nft -c`).
+    /// Validates the nftables rules for a traffic policy with a dry run (`nft -c`).
     pub fn check(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
         run_nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
     }
@@ -145,14 +147,15 @@ impl Firewall {
 pub struct TableSnapshot {
     /// The `nft list` output with counter values removed. Comparing this text detects rule changes.
     pub rules: String,
-    /// Number of verdict statements in the installed rules. [`Firewall::verdict_count`] returns the
-    /// expected number.
+    /// Number of nftables verdicts (such as `accept` or `drop`) in the installed rules.
+    /// [`Firewall::verdict_count`] returns the expected number.
     pub verdict_count: usize,
     /// Packet count per counter since the rules were last replaced. [`is_drop_counter`] identifies
     /// the drop counters.
     pub counters: BTreeMap<String, u64>,
-    /// Sampled `(source, destination)` pairs. The destination is protected, but no permit rule
-    /// covers the source. See [`is_unmatched_source_counter`].
+    /// Sample `(source, destination)` addresses of packets that were not encrypted. Their
+    /// destination matches a permit rule, but their source does not. See
+    /// [`is_unmatched_source_counter`].
     pub unmatched: Vec<(IpAddr, IpAddr)>,
     /// Hosts that recently sent protected traffic in plaintext.
     pub plaintext_sources: Vec<PlaintextSource>,
@@ -218,8 +221,8 @@ fn parse_address_pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '
     })
 }
 
-/// Counts the verdict statements in an `nft` script or in `nft list` output. Each generated rule
-/// has one verdict, unless it only counts or records packets.
+/// Counts the `accept`, `drop`, `return` and `jump` statements in an `nft` script or listing. Every
+/// generated rule has exactly one, except for rules that only collect statistics.
 fn count_verdicts(rules: &str) -> usize {
     rules
         .split_whitespace()
@@ -239,8 +242,8 @@ pub fn is_bypass_counter(counter: &str) -> bool {
     counter.starts_with(BYPASS_COUNTER_PREFIX)
 }
 
-/// Returns whether `counter` tracks unmatched plaintext packets. Such a packet has a protected
-/// destination, but no permit rule covers its source address. A common cause is source NAT upstream
+/// Returns whether `counter` tracks packets with an unmatched source address. Such a packet is not
+/// encrypted, although its destination matches a permit rule. A common cause is source NAT upstream
 /// of this member.
 pub fn is_unmatched_source_counter(counter: &str) -> bool {
     counter.starts_with(UNMATCHED_SOURCE_PREFIX)

@@ -27,7 +27,7 @@ pub use rekey_multicast::RekeyMulticastGroup;
 /// buffers.
 const RECEIVE_QUEUE_LEN: usize = 256;
 
-/// The `action` of an `IkeError` for a failed bind.
+/// Text that follows "cannot" in the error message for a failed bind.
 const BIND_ACTION: &str = "bind the registration port";
 
 /// Upper bound on the length of a UDP payload.
@@ -72,7 +72,8 @@ pub struct IkeSockets {
     /// Source addresses for outgoing messages, at most one per IP version. If there is none, the
     /// kernel selects the address.
     sources: Vec<IpAddr>,
-    /// Sender for the NAT-T (ESP) port. `None` until the data path has started.
+    /// Handle for sending IKE messages from the NAT-T port (UDP 4500). `None` until the data path
+    /// has started.
     nat_traversal: Option<IkeSender>,
     groups: BTreeMap<RekeyMulticastGroup, MulticastSubscription>,
     sender: mpsc::Sender<ReceivedDatagram>,
@@ -157,13 +158,14 @@ impl IkeSockets {
     pub async fn receive(&mut self) -> ReceivedDatagram {
         match self.receiver.recv().await {
             Some(received) => received,
-            // This arm is unreachable. `self` holds a sender, so the channel never closes.
+            // Wait forever if the channel is closed. This cannot happen, because `self` owns one of
+            // the channel's senders.
             None => std::future::pending().await,
         }
     }
 
-    /// Enables IKE on UDP port 4500, which the data path owns. Incoming messages are read from
-    /// `datagrams`. Outgoing messages are sent through `esp_sender`.
+    /// Enables IKE on the NAT-T port (UDP 4500). The data path owns that socket, so it relays IKE
+    /// messages through the given channel and sender.
     pub fn share_esp_port(
         &mut self,
         mut datagrams: mpsc::Receiver<IkeDatagram>,

@@ -43,8 +43,8 @@ use std::path::Path;
 /// Host directory that holds the node agent's sockets and its members' files.
 const NODE_DIRECTORY: &str = "/run/getvpn/node";
 
-/// Builds a single-threaded tokio runtime. The control plane has little load, and one thread keeps
-/// the order of events simple.
+/// Builds a single-threaded tokio runtime. One thread is enough for the control plane and makes the
+/// order of events easier to reason about.
 fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -232,7 +232,7 @@ runtime::messages! {
     ROUTES_FAILED {
         code: "routes_failed",
         severity: Error,
-        text: "routes could not be changed; protected traffic may drop",
+        text: "routes could not be changed; protected traffic may be dropped",
         advice: "`error` is the kernel's error. The member is not ready until the update succeeds.",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
@@ -312,7 +312,7 @@ runtime::messages! {
     NODE_SYNC_FAILED {
         code: "node_sync_failed",
         severity: Warning,
-        text: "running pods cannot join or leave; retrying",
+        text: "cannot update the group membership of running pods; retrying",
         advice: "`error` names the pod, or shows why the request to the operator failed.",
         cisco: "",
         kubernetes: "",

@@ -22,7 +22,7 @@ use runtime::message::EventCountCollector;
 use crate::control::report::{GroupReport, PacketTotals, Report};
 use crate::messages;
 
-/// The most recent status report, shared between the member's event loop and the metrics endpoint.
+/// The member's latest status report. The event loop writes it, and the metrics endpoint reads it.
 #[derive(Clone, Debug, Default)]
 pub struct LatestReport(Arc<Mutex<Report>>);
 

@@ -1,9 +1,9 @@
-//! Routes protected traffic into the TUN device, and manages the related kernel settings:
-//! reverse-path filtering and multicast memberships.
+//! Routes protected traffic into the TUN device. Also manages reverse-path filtering and multicast
+//! memberships.
 //!
-//! `routing_plan` converts the policy into routing rules, and this module installs and removes
-//! exactly those rules. Routing never decides whether a packet may pass unencrypted.
-//! [`crate::firewall`] enforces that independently.
+//! The `routing_plan` module computes routing rules from the policy. This module installs and
+//! removes those rules. Blocking plaintext is the job of [`crate::firewall`] and does not depend on
+//! routing.
 
 mod destination_tables;
 mod egress_map;
@@ -56,9 +56,9 @@ const NO_DEVICE: u32 = 0;
 /// A packet of this size still fits in one UDP GSO batch (65,507 bytes) after segmentation and
 /// encryption. This holds for link MTUs of 800 and above.
 const GSO_MAX_SIZE: u32 = 61_000;
-/// Maximum GSO size of the TUN device when the policy has a member-to-member rule, in bytes.
+/// Maximum GSO size of the TUN device, in bytes. Applies if the policy has a member-to-member rule.
 ///
-/// With such a rule, sockets use the GSO limit of the protected interface. A lower limit on the TUN
+/// In that case, sockets use the GSO limit of the protected interface. A lower limit on the TUN
 /// device would force software segmentation.
 const MEMBER_TO_MEMBER_GSO_MAX_SIZE: u32 = 65_536;
 
@@ -93,7 +93,7 @@ pub struct Network {
     /// Inputs of the last successful update. `None` if no update has completed or the last one
     /// failed.
     applied_inputs: Option<RoutingInputs>,
-    /// The rules and routes in effect, before they were compacted into routing tables.
+    /// The current rules and routes, as passed to `merge_rules_into_tables`.
     plan: RoutingPlan,
     table_parity: TableParity,
     /// Installed routing rules, in order, with preferences starting at `first_preference`.
@@ -104,15 +104,15 @@ pub struct Network {
     update_incomplete: bool,
     /// Number of our rules and routes that the kernel reported after the last update.
     installed_count: Option<usize>,
-    /// Whether the kernel's count of our rules and routes has ever matched the expected count.
+    /// Whether the kernel has ever reported the expected number of rules and routes.
     count_verified: bool,
     /// Whether all rules and routes must be reinstalled, for example because another process
     /// changed them.
     needs_reinstall: bool,
-    /// Whether rules and routes from a previous process of this member may still exist.
+    /// Whether a previous member process may have left rules or routes behind.
     may_have_stale_routing: bool,
-    /// Whether this process is taking over from a previous member process. If so, the old routes
-    /// stay until the new routes are installed.
+    /// Whether this process is replacing another member process. If so, the old routes stay until
+    /// the new routes are installed.
     taking_over: bool,
     /// Interface index and original value of each `rp_filter` setting that was relaxed.
     saved_rp_filters: Vec<(u32, i32)>,
@@ -121,8 +121,8 @@ pub struct Network {
 impl Network {
     /// Opens the rtnetlink socket. Requires a tokio runtime.
     ///
-    /// Routes left by a previous process block plaintext traffic, so they are kept until the first
-    /// routing update.
+    /// Keeps any routes of a previous process until the first routing update. Those routes prevent
+    /// plaintext leaks.
     ///
     /// # Errors
     ///
@@ -184,7 +184,7 @@ impl Network {
         {
             // Reinstall the rules and routes, because another process removed some. For example,
             // systemd-networkd removes third-party rules at startup.
-            tracing::warn!("routing rules or routes of this member were removed; restoring them");
+            tracing::warn!("this member's routing rules or routes were removed; restoring them");
             self.needs_reinstall = true;
             self.installed_count = None;
         }
@@ -236,8 +236,9 @@ impl Network {
         };
         let mut desired = compact(plan.clone());
         if desired.rules.len() > MAX_ROUTING_RULES as usize {
-            // Omit the source-specific rules to get under the rule limit. Packets from sources
-            // outside the policy are then dropped, which is better than installing no routes.
+            // Omit the source-specific rules to stay within `MAX_ROUTING_RULES`. Packets are then
+            // dropped if the policy does not cover their source address. That is better than
+            // installing no routes.
             desired = compact(RoutingPlan {
                 by_source: Vec::new(),
                 ..plan.clone()
@@ -278,12 +279,11 @@ impl Network {
         } else {
             (Vec::new(), 0)
         };
-        // Record the new routes as active now, because removing the old rules and routes may fail.
+        // Store the new routes first, so that they are recorded even if the cleanup below fails.
         let old_routes = std::mem::replace(&mut self.routes, desired.routes);
         (self.plan, self.table_parity) = (plan, parity);
-        // Delete the old rules last to first, because the kernel may evaluate them before the new
-        // rules. A packet then either matches the same old rule as before or falls through to the
-        // complete new list.
+        // Delete the old rules in reverse order, because they may take precedence over the new
+        // rules. Each packet then matches its usual old rule or falls through to the new rules.
         for index in known_sources::install_order(&old_rules).into_iter().rev() {
             if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
                 let preference = old_first.saturating_add(offset);
@@ -307,19 +307,19 @@ impl Network {
                 .expected_rule_and_route_counts()
                 .contains(&installed_count);
             self.count_verified |= complete;
-            // Schedule a reinstall if another process removed rules or routes during this update.
-            // The removal raises a netlink event, which triggers the reinstall.
+            // Request a reinstall if rules or routes are missing, which means that another process
+            // just removed them. The netlink event for that removal starts the next update.
             self.needs_reinstall = self.count_verified && !complete;
             self.installed_count = (!self.needs_reinstall).then_some(installed_count);
         }
         Ok(())
     }
 
-    /// Limits the TUN device's GSO size, so that each packet fits in one GSO batch after
+    /// Limits the TUN device's GSO size, so that each packet needs only one UDP GSO send after
     /// encryption.
     ///
-    /// A larger packet would need a second batch, and a short batch costs as much as a full one. If
-    /// the limit cannot be set, only throughput suffers.
+    /// A larger packet would need a second send, which costs as much as the first. A failure to set
+    /// the limit only reduces throughput.
     pub async fn limit_gso_size(&self, tun_index: u32) {
         self.set_gso_max_size(tun_index, GSO_MAX_SIZE).await;
     }
@@ -336,8 +336,8 @@ impl Network {
         self.kernel.remove_member_routing(self.params.table).await
     }
 
-    /// Restores the `rp_filter` settings. The routing rules stay installed and reject protected
-    /// traffic once the TUN device is gone.
+    /// Restores the original `rp_filter` settings but keeps the routing rules. After the TUN device
+    /// is removed, those rules reject protected traffic.
     pub async fn restore_rp_filters(&mut self) {
         for (device, previous) in self.saved_rp_filters.drain(..) {
             // Only log a failure, because the device may have been deleted.
@@ -369,8 +369,7 @@ impl Network {
         Ok((host, rules + routes))
     }
 
-    /// Returns how many of our rules and routes the kernel should report, as
-    /// `[with IPv6, without IPv6]`.
+    /// Returns the expected number of installed rules and routes, as `[IPv4 and IPv6, IPv4 only]`.
     fn expected_rule_and_route_counts(&self) -> [usize; 2] {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
@@ -390,12 +389,11 @@ impl Network {
             .await
     }
 
-    /// Installs the new rules in the unused `ip rule` preference range. Returns the old rules and
-    /// the preference at which they start.
+    /// Installs new routing rules alongside the old ones, in a separate `ip rule` preference range.
+    /// Returns the old rules and their first preference.
     ///
-    /// Adds the new rules first to last, because the kernel may evaluate them before the old rules.
-    /// During the update, a packet either matches the correct new rule or falls through to the
-    /// complete old list.
+    /// The new rules may take precedence immediately, so they are added in order. Each packet then
+    /// matches the correct new rule or falls through to the old rules.
     async fn add_rules(&mut self, desired: Vec<Rule>) -> Result<(Vec<Rule>, u32), NetworkError> {
         let first = if self.first_preference == self.preference {
             self.preference.saturating_add(MAX_ROUTING_RULES)

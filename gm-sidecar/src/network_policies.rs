@@ -29,12 +29,12 @@ pub(crate) fn install(
     }
 }
 
-/// Removes the NetworkPolicy rules of `member`, if there are any.
+/// Removes the member's nftables table of NetworkPolicy rules, if it exists.
 pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Inet, &table_name(member))
 }
 
-/// Returns whether the NetworkPolicy table of `member` exists.
+/// Returns whether the member's NetworkPolicy rules are installed in nftables.
 pub(crate) fn is_installed(member: &str) -> bool {
     has_table(TableFamily::Inet, &table_name(member))
 }
@@ -67,7 +67,7 @@ fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) ->
              \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
         );
         if let Some(allowed) = allowed {
-            // Always accept the members' own control packets (hellos and probes). These packets
+            // Always accept the control packets that members send each other on `HELLO_PORT`. They
             // never reach an application.
             let _ = writeln!(
                 text,

@@ -1,9 +1,9 @@
 //! Keeps a running pod's TCP connections open while the pod joins or leaves a group (ADR 19).
 //!
-//! The node applies DNAT to existing Service connections, but cannot do so once the packets are
-//! encrypted. [`start_tracking`] stops the member from choosing new endpoints for those
-//! connections. [`take_over_node_nat`] moves the NAT entries into the pod. [`stop_tracking`] leaves
-//! the entries in the pod.
+//! Service connections normally rely on DNAT in the node, which cannot translate encrypted packets.
+//! On joining, [`start_connection_tracking`] pins open connections to their current endpoints.
+//! [`take_over_node_nat`] then moves the NAT entries into the pod. On leaving,
+//! [`stop_connection_tracking`] keeps those entries in place.
 
 mod sockets;
 #[cfg(test)]
@@ -66,12 +66,12 @@ pub(crate) fn start_tracking(member: &str) -> io::Result<()> {
         io::Result::Ok(())
     };
     add_missing()?;
-    // Add a no-op NAT chain, which makes the kernel keep conntrack and NAT enabled.
+    // Add a no-op NAT chain, so that conntrack and NAT stay enabled in the pod.
     let chain = "chain keep { type nat hook output priority -99; ct state new accept; }";
     apply_nft_script(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
     add_missing()?;
-    // Remove the entries that we added for sockets that have since closed. Conntrack may not have
-    // seen those connections end.
+    // Remove the conntrack entries just added if their sockets have closed meanwhile. Conntrack may
+    // have missed the close.
     for closed in added.difference(&TcpSockets::list()?.open) {
         if conntrack.get(*closed)?.is_some_and(|it| it.is_open()) {
             conntrack.remove(*closed)?;
@@ -80,7 +80,8 @@ pub(crate) fn start_tracking(member: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Undoes [`start_tracking`], unless an open connection still depends on NAT in the pod.
+/// Undoes [`start_connection_tracking`]. Keeps conntrack enabled if an open connection still needs
+/// the pod's NAT entries.
 pub(crate) fn stop_tracking(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
         // Delete the conntrack entries of DNATed UDP flows. Without a member, these flows would
@@ -111,13 +112,12 @@ pub(crate) fn connections_without_nat(
     Ok(found)
 }
 
-/// Moves the NAT entries of Service connections from the node's conntrack table to the pod's table.
-/// Must run in the pod's network namespace. Returns the Service connections for which the node has
-/// no NAT entry.
+/// Moves the NAT entries of Service connections from the node into the pod. Must run in the pod's
+/// network namespace. Returns any Service connections whose NAT entry was not found.
 ///
-/// Also disables the node's TCP window checks for all of the pod's connections. The node cannot
-/// track sequence numbers while a connection is encrypted. It would treat later plaintext packets
-/// as invalid.
+/// Also disables conntrack's TCP window checks on the node, for all of the pod's connections.
+/// Encryption hides the sequence numbers from the node. If a connection returned to plaintext, its
+/// packets would otherwise look invalid.
 pub(crate) fn take_over_node_nat(
     node: &ConntrackTable,
     addresses: &[IpAddr],
@@ -125,8 +125,8 @@ pub(crate) fn take_over_node_nat(
 ) -> io::Result<Vec<TcpTuple>> {
     let pod = ConntrackTable::open()?;
     let (mut movable, mut unknown) = (Vec::new(), Vec::new());
-    // Consider only the pod's own addresses, because a privileged pod can bind sockets to other
-    // hosts' addresses.
+    // Skip sockets that are not bound to one of the pod's addresses. A privileged pod can bind to
+    // another host's address.
     for outgoing in TcpSockets::list()?
         .open
         .into_iter()
@@ -137,17 +137,17 @@ pub(crate) fn take_over_node_nat(
         let is_service = services.contains(&after_pod_nat.destination);
         let on_node = node.get(after_pod_nat)?;
         match on_node {
-            // Remove the node's half-open conntrack entry. The node missed the end of the TCP
-            // handshake, which was encrypted.
+            // Remove the node's conntrack entry, which is stuck half-open. Encryption began during
+            // the TCP handshake, so the node never saw the handshake complete.
             Some(entry) if !entry.is_open() && !entry.has_nat() => node.remove(after_pod_nat)?,
             _ => node.disable_window_check(after_pod_nat)?,
         }
         match on_node.filter(|it| it.original == after_pod_nat && it.has_nat()) {
-            // Leave masqueraded connections on the node. The server sees a different source
-            // address, so it treats the client as a non-member.
+            // Do not move the NAT entry of a masqueraded connection. The server does not see the
+            // pod's address, so it treats the client as a non-member.
             Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {}
-            // Also move direct pod-to-pod connections, whose source port the node may have
-            // rewritten to avoid a collision.
+            // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
+            // connection has one if the node changed its source port to avoid a collision.
             Some(entry)
                 if is_service || entry.translated.destination == after_pod_nat.destination =>
             {
@@ -174,7 +174,7 @@ pub(crate) fn take_over_node_nat(
 /// Moves NAT entries from the node's conntrack table to the pod's table. Pauses each connection
 /// during the move.
 ///
-/// `connections` gives each connection's addresses before and after NAT in the pod.
+/// Each item of `connections` is `(original tuple, tuple after the pod's own NAT)`.
 fn move_nat_entries(
     node: &ConntrackTable,
     pod: &ConntrackTable,
@@ -211,8 +211,8 @@ fn move_nat_entries(
                 pod.remove(outgoing)?;
                 pod.insert(outgoing, translated)?;
                 node.remove(after_pod_nat)?;
-                // Recreate the node's entry without NAT. If a packet from the server has already
-                // created that entry, disable its TCP window check instead.
+                // Recreate the node's conntrack entry without NAT. The insert fails if an incoming
+                // packet already recreated the entry. In that case, only disable TCP window checks.
                 node.insert(translated, translated)
                     .or_else(|_| node.disable_window_check(translated))?;
             }

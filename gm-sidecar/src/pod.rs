@@ -40,12 +40,12 @@ pub use trust::OperatorTrust;
 /// Environment variable through which the node agent sets [`PodEnvironment::was_running`].
 pub(crate) const WAS_RUNNING_ENV: &str = "GETVPN_POD_WAS_RUNNING";
 
-/// Maximum time that an already running pod may use plaintext while it obtains keys, so that
-/// joining a group drops no requests.
+/// How long a running pod may keep using plaintext after joining a group. This gives the member
+/// time to obtain keys without dropping requests.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum time that a joining pod may use plaintext without keys during the first migration step.
-/// It is longer than `JOIN_TIMEOUT`, because in that step the pod sends plaintext anyway.
+/// Longer form of `PLAINTEXT_GRACE_PERIOD` for a pod in the first step of migrating to encryption.
+/// In that step, the pod sends plaintext even if it has keys.
 const MIGRATION_JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Settings that a pod's member reads from its environment.
@@ -171,9 +171,12 @@ impl PodEnvironment {
     }
 }
 
-/// Installs the pod's firewall rules for the time before a policy is known. Requires a tokio
-/// runtime. Errors: Returns a [`PodError`]. A fail-close pod's traffic is still blocked in that
-/// case.
+/// Installs the pod's initial firewall rules, which apply until the member receives a policy.
+/// Requires a tokio runtime.
+///
+/// # Errors
+///
+/// Returns a [`PodError`]. Even then, a fail-close pod's traffic stays blocked.
 pub async fn install_initial_firewall(
     pod_env: &PodEnvironment,
 ) -> Result<(Firewall, TrafficPlan), PodError> {
@@ -189,8 +192,8 @@ pub async fn install_initial_firewall(
         restrict_mark_to_ports: pod_env.on_node.as_ref().map(|_| BTreeSet::new()),
         host_has_nat: false,
     };
-    // Allow plaintext only the first time that a running pod's member starts. Existing firewall
-    // rules indicate a restart, so keep blocking plaintext in that case.
+    // Temporarily allow plaintext if a running pod is joining a group. If firewall rules already
+    // exist, the member is only restarting, so do not allow plaintext.
     let is_joining = pod_env.was_running && matches!(firewall.is_active(), Ok(false));
     let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::before_registration(closed, Vec::new());
@@ -198,8 +201,8 @@ pub async fn install_initial_firewall(
     // handling packets.
     if !pod_env.has_predecessor() {
         runner::check_interfaces_and_install_firewall(&firewall, &plan).await?;
-        // Remove stale routes, which would make reverse-path filtering drop the operator's
-        // responses.
+        // Remove routes left by a previous process. With those routes, reverse-path filtering would
+        // drop the operator's responses.
         let removed = remove_stale_routing(&NetworkConfig::default()).await;
         removed.map_err(RunError::from)?;
     }
@@ -210,9 +213,12 @@ pub async fn install_initial_firewall(
     Ok((firewall, plan))
 }
 
-/// Enrols and runs the member until shutdown. `firewall` must have the rules for `plan` installed.
-/// Returns the pending handover if a successor process connected. Errors: On a [`PodError`], the
-/// firewall rules stay active.
+/// Enrols with the operator, then runs the member until shutdown. The initial firewall rules must
+/// already be installed. Returns a `Handover` if a replacement process is waiting to take over.
+///
+/// # Errors
+///
+/// On a [`PodError`], the firewall rules stay active.
 pub async fn run(
     pod_env: PodEnvironment,
     (mut firewall, mut plan): (Firewall, TrafficPlan),

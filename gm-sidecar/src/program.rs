@@ -45,8 +45,8 @@ impl Failure {
 
 /// Runs `gm-sidecar` with the process's arguments.
 ///
-/// This function is in the library rather than the binary so that the code it calls is compiled
-/// only once.
+/// This entry point lives in the library crate, which avoids compiling code again for the binary
+/// crate.
 pub fn main() -> ExitCode {
     if plugin::is_invoked_as_cni_plugin() {
         return plugin::main();
@@ -92,8 +92,8 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
         Failure::usage("no configuration; give --config FILE, or see `gm-sidecar --help`")
     })?;
     if std::io::stdin().is_terminal() {
-        // On a terminal, validate before installing any rules: the user may be connected through an
-        // interface that fail-close would block.
+        // When run from a terminal, validate the configuration before installing firewall rules.
+        // Otherwise a mistake could lock out a remote user, because the member fails closed.
         let config = Config::load(&path).map_err(preflight_failure)?;
         check::validate_credentials(&config).map_err(preflight_failure)?;
         let interfaces = runtime()?.block_on(check::validate_interfaces(&config));
@@ -207,8 +207,8 @@ fn run_pod() -> Result<(), Failure> {
                 other => Failure::runtime(other),
             })
     })?;
-    // Finish the handover only now that the tokio runtime is dropped. Our sockets are closed, so
-    // the next process can bind the same ports.
+    // Finish the handover after dropping the tokio runtime. The drop closes our sockets, so the
+    // replacement process can bind the same ports.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over
         .map_err(|error| Failure::runtime(format!("cannot hand over to the next process: {error}")))

@@ -1,9 +1,9 @@
 //! Tests whether a host is reachable from the member's network namespace.
 //!
-//! A member in a pod lacks permission to capture packets. The test therefore uses its own socket,
-//! which also excludes unrelated traffic. A socket filter accepts packets from only one device. A
-//! response that arrives on the TUN device must have been encrypted. Temporary nftables counters
-//! detect plaintext probe packets.
+//! The test uses an ordinary socket, because a pod's member lacks permission to capture packets. A
+//! socket also sees no unrelated traffic. To verify encryption, a socket filter accepts only
+//! responses that arrive on the TUN device. Temporary nftables counters detect any plaintext probe
+//! packets.
 
 mod plaintext_counter;
 
@@ -53,7 +53,7 @@ pub struct ReachProbe {
     pub timeout: Duration,
 }
 
-/// Result of a probe that also counted plaintext packets.
+/// Result of a reachability probe, including the number of plaintext packets seen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ProbeOutcome {
     /// Reason for the failure, or `None` if the host responded.
@@ -116,7 +116,7 @@ fn open_socket(probe: &ReachProbe) -> io::Result<Socket> {
     let domain = Domain::for_address(probe.target);
     let socket = Socket::new(domain, kind, Some(protocol)).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => io::Error::other(
-            "cannot send ICMP echo requests: this process's group is outside `net.ipv4.ping_group_range`",
+            "cannot send ICMP echo requests: the process's GID is outside `net.ipv4.ping_group_range`",
         ),
         _ => error,
     })?;
@@ -137,7 +137,7 @@ fn open_socket(probe: &ReachProbe) -> io::Result<Socket> {
 
 /// Attaches a filter that accepts only packets from the interface with index `device`.
 fn filter_by_interface(socket: &Socket, device: u32) -> io::Result<()> {
-    // BPF ancillary data offset of the packet's interface index.
+    // Compute the special offset from which a BPF program loads a packet's interface index.
     let ifindex_offset = libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX;
     // Build a classic BPF instruction. Opcodes have at most nine bits, so the cast to `u16` is
     // lossless.

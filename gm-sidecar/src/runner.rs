@@ -43,12 +43,13 @@ pub use handover::{Handover, HandoverState};
 pub(crate) use start::check_interfaces_and_install_firewall;
 pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
 
-/// Time to drain the TUN queue after flows switch to plaintext, in timer ticks. Queued packets are
-/// still encrypted during this time. Two ticks guarantee one full tick interval.
+/// Number of timer ticks to keep encrypting after flows switch to plaintext. This drains the
+/// packets still queued in the TUN device. Two ticks guarantee at least one full interval.
 const DRAIN_TICKS: u8 = 2;
 
-/// Delay for batching firewall and route updates while the firewall blocks all traffic. Each update
-/// rewrites the rules of all groups, so batching helps a member with many groups at startup.
+/// Debounce delay for firewall and route updates, used while the firewall blocks all traffic.
+///
+/// It speeds up startup with many groups, because every update rewrites the rules of all groups.
 const KERNEL_UPDATE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeout for leaving the groups at shutdown.
@@ -62,8 +63,8 @@ pub struct RunOptions {
     pub open_until: Option<Instant>,
     /// State received from the previous process, which is still handling packets.
     pub inherited: Option<HandoverState>,
-    /// Channel that delivers the connection from a replacement process when that process requests a
-    /// handover.
+    /// Receiver for the handover connection. It resolves when a replacement member process
+    /// connects.
     pub successor: Option<oneshot::Receiver<UnixStream>>,
 }
 
@@ -76,7 +77,7 @@ pub struct ConfigUpdate {
     pub recreated_groups: Vec<u32>,
 }
 
-/// Channels and shared state that connect a running member to its configuration source.
+/// Channels and shared state for the member's event loop.
 pub struct RunnerInputs {
     /// Receiver for configuration updates.
     pub updates: mpsc::Receiver<ConfigUpdate>,
@@ -85,8 +86,7 @@ pub struct RunnerInputs {
     /// The operator's current address, which the firewall must allow. `None` if the member does not
     /// run for a pod.
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
-    /// The nftables tables for member addresses and Services. The operator streams updates for
-    /// them.
+    /// The nftables tables of member addresses and Services, filled from the operator's updates.
     pub tables: Tables,
 }
 
@@ -106,11 +106,11 @@ struct Runner {
     event_log: EventLog,
     /// Protected interfaces that do not support multicast.
     without_multicast: Vec<String>,
-    /// Timer ticks left to drain the TUN queue after flows switched to plaintext. Queued packets
-    /// are encrypted until this reaches zero.
+    /// Timer ticks until the data path stops encrypting flows that switched to plaintext. The delay
+    /// drains the TUN queue.
     drain_ticks: u8,
-    /// Time at which pending state machine changes are applied to the kernel. `None` if nothing is
-    /// pending.
+    /// Deadline for applying pending policy changes to the firewall and routes. `None` if nothing
+    /// is pending.
     enforce_at: Option<Instant>,
     health: Health,
     latest: LatestReport,
@@ -271,8 +271,8 @@ impl Runner {
         }
     }
 
-    /// Schedules a kernel update for a state change. New keys are installed without delay, because
-    /// other members may already use them.
+    /// Schedules a firewall and route update after the policy or keys change. New keys are
+    /// installed without delay, because other members may already use them.
     fn schedule_enforcement(&mut self) {
         let now = clock::now();
         if self
@@ -294,14 +294,13 @@ impl Runner {
         let mut control_ports = self.ike.ports();
         control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
         if !self.tables.install_rosters(&plan, control_ports) {
-            // Fail closed and retry later. Without the set of member addresses, a member-to-member
-            // rule would match no traffic.
+            // Fail closed and retry later, because the member addresses could not be installed in
+            // nftables. Without them, member-to-member traffic cannot be recognized.
             plan.closed = true;
             self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
         }
-        // Order the updates so that no packet is dropped in between. To start encrypting a flow,
-        // update the data path, then the routes, then the firewall. To switch a flow to plaintext,
-        // use the reverse order.
+        // Choose an update order that drops no packets. To start encrypting a flow, update the data
+        // path, then the routes, then the firewall. To stop encrypting it, use the reverse order.
         let loosens = self.enforcement.switches_flows_to_plaintext(&plan);
         let firewall_first = plan.closed || loosens;
         if firewall_first {
@@ -311,7 +310,8 @@ impl Runner {
         if loosens {
             self.enforcement.set_routes(&plan, &mut self.network).await;
         }
-        // Briefly keep encrypting packets that entered the TUN device before the routes changed.
+        // If flows switched to plaintext, keep encrypting for a few ticks. Some of their packets
+        // may still be queued in the TUN device.
         self.drain_ticks = if loosens && !plan.closed {
             DRAIN_TICKS
         } else {
@@ -334,13 +334,13 @@ impl Runner {
             waiting,
             Membership::is_awaiting_key_activation,
         );
-        // Report not ready if the member was excluded from a group. Its keys remain valid until
-        // they expire, but other members no longer encrypt with them.
+        // Report not ready if the member was excluded from a group. The member may still hold
+        // unexpired keys, but its peers no longer use them.
         self.block_readiness_if("membership", "excluded from group", Membership::is_excluded);
     }
 
-    /// Reports the member as not ready if any group matches the predicate. Otherwise, clears the
-    /// readiness failure named by `blocker`.
+    /// Fails a readiness check if any group satisfies the predicate, and passes it otherwise.
+    /// `blocker` is the name of the check.
     fn block_readiness_if(
         &self,
         blocker: &'static str,

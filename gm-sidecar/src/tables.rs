@@ -1,6 +1,7 @@
-//! Maintains two nftables tables: the roster (the addresses of the group's members) and the Service
-//! DNAT rules. The contents come from the operator's update stream, or from the Services in the
-//! configuration.
+//! Maintains two nftables tables. One lists the addresses of the group's members, and the other
+//! applies Service DNAT.
+//!
+//! The contents come from the operator's update stream, or from the Services in the configuration.
 
 mod connections;
 mod flows;
@@ -49,14 +50,15 @@ pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
 #[derive(Clone, Default)]
 pub struct Tables {
     state: Arc<Mutex<State>>,
-    /// Signals every change that [`Self::wait`] or [`Self::run_timers`] may be waiting for.
+    /// Notification that the state changed. It wakes [`Self::wait_until`] and [`Self::run_timers`].
     changed: Arc<Notify>,
 }
 
 /// Identity and join state of a member's pod.
 #[derive(Default)]
 pub(crate) struct PodInfo {
-    /// `NAMESPACE/NAME`. Session affinity hashes it to spread the clients over the endpoints.
+    /// The pod's `namespace/name`. Service session affinity hashes it, so that pods spread across
+    /// the endpoints.
     pub(crate) name: String,
     /// The pod's UID, if the node agent runs the member.
     pub(crate) uid_on_node: Option<String>,
@@ -73,16 +75,16 @@ struct State {
     replicas: BTreeMap<u32, GroupReplica>,
     /// Services listed in the configuration.
     configured_services: FeedState,
-    /// IDs of the groups that have a member-to-member rule. Such a rule needs the addresses of all
-    /// members (the roster).
+    /// IDs of the groups whose member addresses must be in nftables. These are the groups with a
+    /// member-to-member rule.
     roster_groups: BTreeSet<u32>,
-    /// Whether control datagrams (hellos and probes) would be encrypted. They are sent only if this
-    /// is set.
+    /// Whether address announcements and path probes may be sent to other members. False while they
+    /// would not be encrypted.
     can_send: bool,
-    /// Size of a probe packet in bytes, including the IP header.
+    /// MTU of the TUN device. Path probes have this size, including the IP header.
     mtu: usize,
-    /// State of the installed tables. `None` until the member starts, because another process may
-    /// still own them.
+    /// State of the tables installed in nftables. `None` until the member starts, because the
+    /// previous member process may still own the tables.
     kernel: Option<KernelTables>,
 }
 
@@ -94,7 +96,7 @@ struct KernelTables {
     writer: SetElementClient,
     services: ServiceTable,
     roster: RosterTable,
-    /// Whether [`open_connections::start_tracking`] has run.
+    /// Whether [`open_connections::start_connection_tracking`] has run.
     is_tracking: bool,
 }
 
@@ -109,7 +111,7 @@ impl Tables {
         lock(&self.state)
     }
 
-    /// Applies `change` to the state and writes the resulting `Changes` to the kernel.
+    /// Runs `change` on the state and writes the returned `ReplicaChanges` to nftables.
     fn modify(
         &self,
         change: impl FnOnce(&mut State) -> ReplicaChanges,
@@ -135,7 +137,7 @@ impl Tables {
         if self.state().settings == settings {
             return;
         }
-        // Ignore the error, because `restore_if_needed` retries the update.
+        // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
         let _ = self.modify(|state| {
             if let Some(settings) = &settings {
                 let step = match std::mem::take(&mut state.pod.is_joining) {
@@ -205,8 +207,8 @@ impl Tables {
     pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), FirewallError> {
         let (roster, mark) = (RosterTable::new(&config.name), config.network.mark);
         self.modify(|state| {
-            // If the table of member addresses already exists, keep updating it. The previous
-            // process's firewall rules use the table until we replace them.
+            // If a previous process left a table of member addresses, keep it up to date. The old
+            // firewall rules depend on it until we replace them.
             if roster.exists() {
                 state.roster_groups = state.replicas.keys().copied().collect();
             }
@@ -232,7 +234,7 @@ impl Tables {
     /// Services instead.
     pub(crate) fn load_configured_services(&self, config: &Config) {
         if self.state().settings.is_none() {
-            // Ignore the error, because `restore_if_needed` retries the update.
+            // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
             let _ = self.modify(|state| {
                 state.configured_services = FeedState::from(&config.services);
                 ReplicaChanges::new_full_resync()
@@ -250,8 +252,8 @@ impl Tables {
         let _ = self.modify(|state| {
             let is_new = !groups.is_subset(&state.roster_groups);
             state.roster_groups.extend(&groups);
-            // If a group was added, pause control datagrams (hellos and probes) until its routes
-            // are installed.
+            // If a group was added, pause control datagrams to other members. They resume once the
+            // new group's routes are installed.
             state.can_send &= !is_new;
             if let Some(kernel) = &mut state.kernel {
                 let rules = Some(RuleInputs {
@@ -280,11 +282,11 @@ impl Tables {
             && state.kernel.as_ref().is_some_and(|it| it.roster.is_current)
     }
 
-    /// Removes the member addresses that the new policy no longer needs. Call this after the policy
-    /// has taken effect. `mtu` is the TUN device's MTU.
+    /// Completes a policy update by removing unneeded member addresses from nftables. Call this
+    /// once the new policy is active. `mtu` is the TUN device's MTU.
     pub(crate) fn finish_policy_update(&self, plan: &TrafficPlan, mtu: usize) {
         let groups: BTreeSet<u32> = plan.member_to_member_group_ids().collect();
-        // Ignore the error, because `restore_if_needed` retries the update.
+        // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
         let _ = self.modify(|state| {
             (state.can_send, state.mtu) = (!plan.closed, mtu);
             if state.roster_groups == groups {
@@ -296,7 +298,7 @@ impl Tables {
         });
     }
 
-    /// Restores the tables if another program has removed them, or if a change has failed.
+    /// Reinstalls the nftables tables if they are missing or their last update failed.
     pub(crate) fn restore_if_needed(&self) {
         let _ = self.modify(|state| {
             if let Some(kernel) = &mut state.kernel {
@@ -329,8 +331,8 @@ impl State {
         groups.any(|it| it.group_id == group_id)
     }
 
-    /// Discards the state of groups that the pod has left. Keeps a group while a policy rule still
-    /// needs its member addresses.
+    /// Discards the state of groups that the pod has left. A group is kept while the active policy
+    /// still has a member-to-member rule for it.
     fn remove_unused_groups(&mut self) {
         let mut replicas = std::mem::take(&mut self.replicas);
         replicas.retain(|id, _| self.is_subscribed(*id) || self.roster_groups.contains(id));
@@ -395,7 +397,7 @@ impl State {
         match waiting {
             Some(id) => kernel.health.block_readiness(
                 ROSTER_READINESS_CHECK,
-                format!("waiting for the operator's feed of group {id}"),
+                format!("waiting for the operator's updates for group {id}"),
             ),
             None => kernel.health.unblock_readiness(ROSTER_READINESS_CHECK),
         }
@@ -418,7 +420,7 @@ impl State {
         match &result {
             Ok(_) => kernel.health.unblock_readiness(NFTABLES_READINESS_CHECK),
             Err(error) => {
-                tracing::error!(%error, "cannot update the roster or the Service NAT rules; retrying");
+                tracing::error!(%error, "cannot update the member addresses or Service NAT rules in nftables; retrying");
                 kernel
                     .health
                     .block_readiness(NFTABLES_READINESS_CHECK, error.to_string());

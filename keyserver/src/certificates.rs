@@ -32,11 +32,11 @@ pub fn read_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
     })
 }
 
-/// Returns the expiry time of the peer's leaf certificate (the first in `chain`).
+/// Returns the expiry time of the peer's leaf certificate. Ignores the rest of the chain, which may
+/// contain unneeded certificates.
 ///
-/// A missing certificate is treated as expired. An unparsable certificate is treated as valid for
-/// `MAX_REMAINING_VALIDITY`. The rest of the chain is ignored, because a peer may send unneeded
-/// certificates.
+/// A missing certificate counts as expired. An unparsable certificate expires after
+/// `MAX_CERTIFICATE_VALIDITY`.
 pub fn peer_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     let now = runtime::clock::now();
     let Some(leaf) = chain.and_then(<[_]>::first) else {
@@ -57,8 +57,8 @@ pub fn peer_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant {
 /// Returns whether the peer's leaf certificate allows the `serverAuth` extended key usage
 /// (RFC 5280 §4.2.1.12).
 ///
-/// This distinguishes key servers from administrators, whose client-only certificates come from the
-/// same CA.
+/// Key servers and administrators get their certificates from the same CA. Only key server
+/// certificates allow this usage.
 pub fn allows_server_auth(chain: Option<&[CertificateDer<'_>]>) -> bool {
     let leaf = chain.and_then(<[_]>::first);
     let Some(Ok((_, certificate))) = leaf.map(|leaf| X509Certificate::from_der(leaf)) else {
@@ -79,7 +79,7 @@ pub(crate) fn host_name(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Upper limit applied to a peer certificate's remaining validity: ten years.
+/// Longest time for which a peer certificate is treated as valid: ten years from now.
 const MAX_REMAINING_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 #[cfg(test)]

@@ -26,7 +26,8 @@ use crate::raft_types::KeyServerNode;
 pub use access::AccessRules;
 use file::resolve_settings;
 
-/// A validated configuration. Relative paths are relative to the working directory.
+/// The key server's validated configuration. File paths are either absolute or relative to the
+/// working directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Name of this key server, unique in the Raft cluster.
@@ -66,7 +67,7 @@ pub struct IkeSettings {
 /// Values in the file take precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
-    /// `GETVPN_NAME`: name of this key server.
+    /// Name of this key server, from `GETVPN_NAME`.
     pub name: Option<String>,
     /// `GETVPN_ADDRESSES`: comma-separated IP addresses on which this key server serves members.
     pub addresses: Option<String>,
@@ -92,7 +93,7 @@ pub struct RaftSettings {
     pub tls: TlsFiles,
     /// `host:port` at which peers reach this key server.
     pub advertised_address: String,
-    /// Key servers that bootstrap the Raft cluster, in configuration order.
+    /// The initial nodes of the Raft cluster, in the order of the configuration file.
     pub initial_members: Vec<InitialMember>,
 }
 
@@ -119,7 +120,7 @@ pub enum ConfigError {
     #[error("{}{position}: {message}", path.display())]
     Syntax {
         path: PathBuf,
-        /// `:line:column`, or empty if the position is unknown.
+        /// Position of the error, formatted as `:line:column`. Empty if unknown.
         position: String,
         message: String,
     },
@@ -228,8 +229,8 @@ impl Config {
         same == *other
     }
 
-    /// Returns [`MetricsConfig::certificate_renew_before_seconds`], or its default if metrics are
-    /// disabled.
+    /// Returns how many seconds before expiry a certificate is due for renewal. Uses the default of
+    /// [`MetricsConfig::certificate_renew_before_seconds`] if metrics are disabled.
     pub fn certificate_renew_before_seconds(&self) -> u64 {
         self.metrics
             .map_or_else(default_certificate_renew_before, |metrics| {
@@ -261,8 +262,8 @@ impl Config {
     }
 }
 
-/// Returns the default advertised address of the admin API, which is its listen address. If the
-/// listen address is a wildcard, uses the host of the advertised Raft address instead.
+/// Returns the address that the admin API advertises by default. This is the listen address. A
+/// wildcard IP is replaced with the host from the Raft address.
 fn default_admin_address(listen: SocketAddr, raft_address: &str) -> String {
     match raft_address.rsplit_once(':') {
         Some((host, _)) if listen.ip().is_unspecified() => format!("{host}:{}", listen.port()),

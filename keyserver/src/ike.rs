@@ -82,7 +82,7 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
     {
         return Err(certificate_error("chainFile", &files.chain_file, error));
     }
-    // GDOI supports only RSA keys, so ignore a certificate with any other key type.
+    // Use the certificate for GDOI only if it has an RSA key. GDOI supports no other key type.
     let gdoi_certificate = certificate.as_ref().zip(key).and_then(|(own, key)| {
         gdoi::phase1::Credentials::new(identity.clone(), own, key.as_bytes()).ok()
     });
@@ -100,11 +100,10 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
 }
 
 /// Checks whether members would accept this key server's certificate at `unix_time` (seconds).
+/// Returns a warning for each problem that is uncertain or affects only some members.
 ///
-/// Returns warnings for possible problems and for problems that affect only some members.
-///
-/// Fails with [`IkeError`] if the certificate has expired or is not valid yet. Without pre-shared
-/// keys, also fails if the certificate cannot authenticate the configured identity.
+/// Fails with [`IkeError`] if the certificate has expired or is not valid yet. A certificate that
+/// does not match the configured identity is also an error, unless pre-shared keys are configured.
 pub fn check_certificate(
     config: &Config,
     credentials: &responder::Credentials,
@@ -187,9 +186,9 @@ fn convert_to_ike_identity(identity: &IdentityPattern) -> Result<Identification,
         IdentityKind::DistinguishedName => Err(
             "a DistinguishedName identity requires a certificate and cannot use a pre-shared key",
         ),
-        IdentityKind::FqdnByPreSharedKey => {
-            Err("this identity type is only valid in group policies; use FQDN")
-        }
+        IdentityKind::FqdnByPreSharedKey => Err(
+            "this identity type is only valid in group policies; use FQDN in the key server configuration",
+        ),
     }
 }
 

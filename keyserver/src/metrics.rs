@@ -145,8 +145,8 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         self.rekeys.get_or_create(&ResultLabel { result }).inc();
     }
 
-    /// Records how many Raft voters the primary can and cannot reach. Passing `None` (unknown)
-    /// clears the metric.
+    /// Records the numbers of reachable and unreachable Raft voters, as seen by the leader. `None`
+    /// means that the numbers are unknown and clears the metric.
     pub fn update_voter_metrics(&self, voters: Option<(usize, usize)>) {
         self.voters.clear();
         let Some((reachable, unreachable)) = voters else {
@@ -158,8 +158,8 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         }
     }
 
-    /// Updates the per-peer message and byte counters in place. Clearing and refilling them would
-    /// look like a counter reset to a concurrent scrape.
+    /// Updates the per-peer message and byte counters. The counters are never cleared, because a
+    /// concurrent Prometheus scrape would see a counter reset.
     pub fn update_peer_metrics(&self, peers: &[(String, TrafficStats)]) {
         for (peer, stats) in peers {
             for (family, direction, count) in [

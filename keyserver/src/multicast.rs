@@ -54,8 +54,8 @@ pub(crate) fn configure_socket(
     }
 }
 
-/// Calls `choose` on each of this host's interface addresses, and returns the first `Some` result.
-/// `name_or_address` is used only in the error message.
+/// Searches this host's interface addresses with the given closure, like `Iterator::find_map`. If
+/// nothing matches, the error message mentions `name_or_address`.
 fn find_interface<T>(
     name_or_address: &str,
     choose: impl FnMut(InterfaceAddress) -> Option<T>,

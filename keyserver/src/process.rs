@@ -41,7 +41,7 @@ pub enum ProcessError {
     Storage(#[from] StorageError),
     #[error("{field}: {source}")]
     Tls {
-        /// Name of the configuration field.
+        /// Name of the configuration field that holds the invalid TLS settings.
         field: &'static str,
         source: TlsError,
     },
@@ -62,7 +62,7 @@ pub enum ProcessError {
     /// Raft stopped unexpectedly.
     #[error("Raft stopped: {0}")]
     Stopped(String),
-    /// The event loop task, which owns the key server state, exited.
+    /// The key server's event loop task exited. That task owns the key server state.
     #[error("the key server's main task exited: {0}")]
     Runner(String),
 }
@@ -93,7 +93,8 @@ impl ProcessError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
     Signal,
-    /// The Raft log diverged from the leader's and was discarded. The process must restart.
+    /// The local Raft log conflicted with the leader's log and was discarded. The process must
+    /// restart.
     Diverged,
     /// The virtual machine was restored from a memory snapshot. The process must restart.
     MachineRestored,
@@ -174,7 +175,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         connections_renewed: metrics.connections_renewed.clone(),
     };
     let consensus = Consensus::start(settings, store, application).await?;
-    // Ignore the result. Sending cannot fail, because the event loop outlives Raft.
+    // Pass the Raft handle to the event loop. Ignore the result, because the event loop outlives
+    // Raft.
     let _ = raft_handle_tx.send(consensus.handle.clone());
     tasks.spawn(runtime::https::serve(
         admin::CONNECTION_LIMITS,
@@ -194,8 +196,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         role,
         waiting,
     ));
-    // Keep the two file watchers in a separate task set. They never finish, so shutdown must not
-    // wait for them.
+    // Run the configuration and credential watchers in a separate task set. They never finish, so
+    // shutdown must not wait for them.
     let mut watchers = JoinSet::new();
     watchers.spawn(reload::watch_config(
         path.to_owned(),
@@ -211,8 +213,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         credential_senders,
         certificate_metrics,
     ));
-    // Notify the service manager without waiting for a primary, because the other key servers may
-    // only be started after this one.
+    // Notify the service manager now, without waiting for a Raft leader. The other key servers
+    // might not start until this one has started.
     runtime::notify::report_started(&health);
 
     let store = consensus.handle.store.clone();
@@ -265,8 +267,8 @@ async fn wait_for_shutdown(
     loop {
         let running = metrics.borrow_and_update().running_state.clone();
         if let Err(fatal) = running {
-            // A storage failure surfaces as a Raft error first. Prefer the store's error, which is
-            // more specific.
+            // Return the storage error if there is one. A storage failure also causes a Raft error,
+            // but that error is less specific.
             if let Some(error) = failure.borrow().clone() {
                 return Err(error.into());
             }

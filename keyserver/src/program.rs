@@ -12,14 +12,13 @@ use crate::process::{self, ProcessError, StopReason};
 /// Log target of the admin API's audit trail.
 const AUDIT_LOG_TARGET: &str = "keyserver::admin::trail";
 
-/// Runs the key server with the arguments of this process.
+/// Runs the key server with this process's command-line arguments.
 ///
-/// This function is in the library rather than the binary so that the code it calls is compiled
-/// only once.
+/// Keeping this function in the library crate avoids compiling the same code again for the binary.
 pub fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
-    // Log only errors from openraft, unless the log filter mentions openraft. The library logs
-    // every failed heartbeat, and this crate already reports each outage once.
+    // Limit openraft's logging to errors, unless the user's log filter configures openraft. It
+    // would otherwise log every failed heartbeat. This crate already logs each outage once.
     if !arguments.log.log.contains("openraft") {
         arguments.log.log.push_str(",openraft=error");
     }
@@ -72,14 +71,16 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
         .enable_all()
         .build()
         .map_err(|error| {
-            ProcessError::Environment(format!("cannot start worker threads: {error}"))
+            ProcessError::Environment(format!("cannot start the Tokio runtime: {error}"))
         })?;
     match executor.block_on(process::run(path))? {
         StopReason::Signal => Ok(()),
         StopReason::Diverged | StopReason::MachineRestored => {
             drop(executor);
             let error = reexec_process();
-            Err(ProcessError::Stopped(format!("cannot restart: {error}")))
+            Err(ProcessError::Stopped(format!(
+                "cannot restart the key server process: {error}"
+            )))
         }
     }
 }

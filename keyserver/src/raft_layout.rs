@@ -83,7 +83,8 @@ pub(crate) enum SerializedAppendResponse {
     HigherVote(SerializedVote),
 }
 
-/// A serialized leadership transfer error. Each variant holds the expected and the actual value.
+/// The serialized form of a failed Raft leadership transfer. Each variant holds
+/// `(expected, actual)`.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SerializedTransferError {
     VoteChanged(SerializedVote, SerializedVote),

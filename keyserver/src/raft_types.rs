@@ -46,8 +46,8 @@ pub type Snapshot = SnapshotOf<Types, SnapshotBytes>;
 /// openraft's report of a node's current state.
 pub type Metrics = openraft::RaftMetrics<Types>;
 
-/// Returns whether the given node acknowledged a heartbeat at most `window` ago. Always false
-/// unless called on the leader.
+/// Returns whether a node has acknowledged a Raft heartbeat within the given duration. Returns
+/// `false` if this node is not the leader.
 pub(crate) fn responded_within(metrics: &Metrics, id: NodeId, window: Duration) -> bool {
     let last_ack = metrics
         .heartbeat
@@ -79,8 +79,8 @@ pub struct KeyServerNode {
     pub admin_address: String,
     /// Priority from 1 to 100. The key server with the highest priority is preferred as primary.
     pub priority: u8,
-    /// Nodes that an administrator removed from the cluster. The leader stores this list in its own
-    /// node metadata.
+    /// Nodes that an administrator removed from the Raft cluster. The list is kept in the leader's
+    /// `KeyServerNode`.
     #[serde(default)]
     pub retired: Vec<RemovedNode>,
 }

@@ -75,10 +75,10 @@ pub struct Runner {
     generated_keys: ResultChannel<GeneratedSigningKey>,
     signing_keys: watch::Sender<SigningKeyFingerprints>,
     application_status: watch::Sender<ApplicationStatus>,
-    /// The term in which this key server last became the primary.
+    /// The Raft term in which this key server last became the primary (Raft leader).
     primary_term: u64,
-    /// Whether the store holds member evictions that must still be reapplied. They were saved when
-    /// this key server discarded its Raft log.
+    /// Whether member evictions are saved on disk and still have to be reapplied. A key server
+    /// saves its evictions when it discards its Raft log.
     has_saved_evictions: bool,
 }
 
@@ -155,8 +155,7 @@ impl Runner {
         mut reloaded_credentials: mpsc::Receiver<ike::Credentials>,
         mut handle: oneshot::Receiver<RaftHandle>,
     ) {
-        // Raft replays the stored state during startup. Do not serve members or admin requests
-        // until it has finished.
+        // Wait for Raft to replay the stored log before serving members or admin requests.
         let mut handle = loop {
             tokio::select! {
                 biased;
@@ -170,8 +169,8 @@ impl Runner {
                 },
             }
         };
-        // Discard audit events from the replayed log, because an earlier process already logged and
-        // counted them.
+        // Discard the audit events from replaying the Raft log. They were already logged and
+        // counted before the restart.
         while self.core.poll_audit().is_some() {}
         let saved = handle.store.saved_evictions();
         self.has_saved_evictions = !saved.is_empty();
@@ -202,8 +201,8 @@ impl Runner {
                     self.core.handle_proposal_failed(runtime::clock::now(), &key);
                 }
                 Some(key) = self.generated_keys.receiver.recv() => self.install_generated_key(key),
-                // Keep the loop running if the admin channel closes, because the admin API shuts
-                // down shortly before Raft.
+                // Run the next admin request. Ignore a closed channel, because the admin API shuts
+                // down shortly before Raft does.
                 Some(call) = admin_calls.recv() => call(&mut self, &handle),
                 Some(credentials) = reloaded_credentials.recv() => {
                     self.core.handle_credentials(credentials.gikev2);
@@ -283,7 +282,8 @@ impl Runner {
     /// Drains the output queues of the `KeyServer` state machine: Raft proposals, datagrams, audit
     /// events and admin responses.
     fn drain_output_queues(&mut self, handle: &RaftHandle) {
-        // Detect a VM snapshot restore first, so that no rekey is sent from the restored state.
+        // Check first whether this host was suspended or restored from a VM snapshot. No rekey may
+        // be sent from stale state.
         self.detect_suspension();
         let now = runtime::clock::now();
         let application_status = ApplicationStatus {
@@ -294,8 +294,8 @@ impl Runner {
         if self.has_saved_evictions && !self.core.is_restoring_evictions() {
             self.has_saved_evictions = false;
             let store = handle.store.clone();
-            // Clear the saved evictions in the background and ignore the result. The store reports
-            // a failed write separately, which stops the process.
+            // Delete the saved member evictions in the background. Ignore the result, because the
+            // store reports write errors separately and the process then exits.
             tokio::spawn(async move { store.clear_saved_evictions().await });
         }
         while let Some(proposal) = self.core.poll_proposal() {
@@ -392,9 +392,9 @@ impl Runner {
     }
 }
 
-/// Returns a batch of at most [`MAX_DATAGRAM_BURST`] items. The batch starts with the given item,
-/// and the closure supplies the rest. The closure is not called once the batch is full, so no item
-/// is lost.
+/// Returns a batch of at most [`MAX_DATAGRAM_BATCH_SIZE`] datagrams: the given one, followed by
+/// those from the closure. Stops calling the closure when the batch is full, so no datagram is
+/// lost.
 fn take_datagram_batch<T>(first: T, next: impl FnMut() -> Option<T>) -> impl Iterator<Item = T> {
     std::iter::once(first)
         .chain(std::iter::from_fn(next))

@@ -78,7 +78,7 @@ pub enum SigningKeyError {
     #[error("encryptedPem: the key is not valid: {0}")]
     Invalid(String),
     /// Key generation failed in the cryptographic library.
-    #[error("the key cannot be generated: {0}")]
+    #[error("the signing key cannot be generated: {0}")]
     Generate(String),
 }
 
@@ -98,7 +98,7 @@ pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, Sig
     }
 }
 
-/// Encrypts `private_key` (PKCS#8 DER) under `passphrase`, as PEM.
+/// Encrypts a PKCS#8 DER private key with the passphrase. Returns the result in PEM format.
 pub fn export(private_key: &[u8], passphrase: &str) -> Result<String, SigningKeyError> {
     let length = passphrase.chars().count();
     if length < MIN_PASSPHRASE_CHARS {

@@ -1,8 +1,8 @@
-//! Persistent storage of a key server: one crash-safe file in which every record is encrypted.
+//! Persistent storage of a key server. All records are encrypted and kept in one crash-safe file.
 //!
-//! The process exits on a disk error, a record authentication failure, an unrecognized file or a
-//! wrong encryption key. The message and the exit code indicate the cause. The key server never
-//! falls back to an empty state.
+//! The process exits if the disk fails, a record fails authentication, the file is unrecognized or
+//! the encryption key is wrong. The error message and exit code indicate the cause. The key server
+//! never falls back to an empty state.
 
 mod database;
 mod db_error;

@@ -106,8 +106,8 @@ impl Sockets {
         })
     }
 
-    /// Returns the usable source addresses, with wildcard addresses first. If the source is a
-    /// wildcard, [`Self::send`] selects the real address by a route lookup.
+    /// Returns the addresses that datagrams can be sent from. Wildcard addresses come first.
+    /// [`Self::send`] replaces a wildcard with a real address by a route lookup.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.wildcards.clone();
         addresses.extend(self.sockets.iter().map(|(own, _)| own.ip()));
@@ -119,8 +119,8 @@ impl Sockets {
     pub async fn receive(&mut self) -> Datagram {
         match self.received.recv().await {
             Some(datagram) => datagram,
-            // Wait forever if the channel closes. This should not happen, because the socket reader
-            // tasks run until the process exits.
+            // Wait forever if the receive queue is closed. This should not happen, because the
+            // tasks that fill the queue run until the process exits.
             None => std::future::pending().await,
         }
     }
@@ -130,11 +130,11 @@ impl Sockets {
         self.received.try_recv().ok()
     }
 
-    /// Sends a datagram from its local address. `multicast` sets the interface and TTL for a
-    /// multicast destination.
+    /// Sends a datagram from the address `transmit.local`. `multicast` sets the interface and TTL
+    /// for a multicast destination.
     ///
     /// This never blocks. If the socket buffer is full, the datagram is dropped and the protocol
-    /// retransmits it. Every failure is counted, and at most one per second is logged.
+    /// retransmits it. Every failure is counted. At most one failure per second is logged.
     pub fn send(&self, transmit: &Transmit, multicast: Option<MulticastOptions<'_>>) {
         let Err(error) = self.try_send(transmit, multicast) else {
             return;
@@ -172,8 +172,8 @@ impl Sockets {
         Ok(())
     }
 
-    /// Returns the source address that the routing table selects for `remote`. For a multicast
-    /// destination without a route, falls back to the first non-loopback address.
+    /// Looks up the source address for `remote` in the routing table. If `remote` is a multicast
+    /// address and has no route, returns the first non-loopback local address.
     fn select_source_address(&self, remote: SocketAddr) -> io::Result<IpAddr> {
         let probe = Socket::new(Domain::for_address(remote), Type::DGRAM, None)?;
         let routed = probe.connect(&remote.into());
@@ -247,8 +247,8 @@ async fn receive_loop(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc:
                     Err(mpsc::error::TrySendError::Closed(_)) => return,
                 }
             }
-            // Log the error and keep receiving. It is an ICMP error for an earlier datagram, so the
-            // socket is still usable.
+            // Log the error and keep receiving. The socket is still usable, because a receive error
+            // only reports an ICMP error for an earlier datagram.
             Err(error) => tracing::debug!(%local, %error, "UDP receive failed"),
         }
     }

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
-/// Divisor for the low disk space threshold: 10 means one tenth of the volume size.
+/// The volume size is divided by this value to get the low disk space threshold.
 const LOW_SPACE_DIVISOR: u64 = 10;
-/// Upper bound of the low disk space threshold, in bytes. Even the largest group needs far less
-/// storage.
+/// Free disk space, in bytes, that always counts as sufficient. Even the largest group needs far
+/// less.
 const SUFFICIENT_FREE_BYTES: u64 = 1 << 30;
 
 /// Free and total space of a volume, in bytes.
@@ -21,8 +21,8 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Measures the volume that contains `directory`, or its nearest existing ancestor if the
-    /// directory does not exist yet.
+    /// Measures the disk space of the volume that contains `directory`. If the directory does not
+    /// exist yet, its nearest existing ancestor is used.
     pub fn for_directory(directory: &Path) -> io::Result<Self> {
         let existing = directory.ancestors().find(|path| path.exists());
         let volume = statvfs(existing.unwrap_or(Path::new(".")))?;

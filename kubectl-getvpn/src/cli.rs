@@ -119,8 +119,8 @@ pub enum ImportCommand {
         /// Router configuration files
         #[arg(required = true)]
         files: Vec<PathBuf>,
-        /// Keep the routers as members by creating GDOI groups. Their new keys and configuration
-        /// commands are written to this new directory
+        /// Create GDOI groups so that the Cisco routers can remain members. Creates this directory
+        /// and writes the routers' new keys and configuration commands to it
         #[arg(long, value_name = "DIRECTORY", requires = "key_servers")]
         keep_routers: Option<PathBuf>,
         /// IPv4 address of a new key server; may be repeated or comma-separated
@@ -131,8 +131,8 @@ pub enum ImportCommand {
             requires = "keep_routers"
         )]
         key_servers: Vec<std::net::Ipv4Addr>,
-        /// IPv4 address that an additional router registers from. Use it for routers that are not
-        /// in the input files; may be repeated or comma-separated
+        /// Source IPv4 address of a member router that is not in the input files; may be repeated
+        /// or comma-separated
         #[arg(
             long = "router",
             value_name = "ADDRESS",
@@ -163,7 +163,8 @@ pub enum LabCommand {
         /// for standard input
         #[arg(short, long, required = true)]
         file: Vec<PathBuf>,
-        /// Number of members per GroupMember; overrides the GroupMember's annotation
+        /// Number of members to start for each GroupMember; overrides the count in the
+        /// GroupMember's annotation
         #[arg(long)]
         members: Option<u16>,
         /// Name of the lab; by default the first group's name
@@ -184,7 +185,8 @@ pub enum LabCommand {
         /// File or directory that contains all of the lab's resources; `-` for standard input
         #[arg(short, long, required = true)]
         file: Vec<PathBuf>,
-        /// Number of members per GroupMember; overrides the GroupMember's annotation
+        /// Number of members to run for each GroupMember; overrides the count in the GroupMember's
+        /// annotation
         #[arg(long)]
         members: Option<u16>,
     },
@@ -320,7 +322,7 @@ pub enum LabCommand {
         #[arg(long, conflicts_with = "name")]
         all: bool,
     },
-    /// Run the multicast router of the lab's core network
+    /// Route multicast packets in the lab's core network
     #[command(hide = true)]
     MulticastRouter {
         /// File to create when the router is ready

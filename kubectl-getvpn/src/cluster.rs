@@ -1,9 +1,9 @@
-//! Inspection and management of groups on a Kubernetes cluster.
+//! Commands that inspect and manage groups on a Kubernetes cluster.
 //!
 //! Resources and their status come from the API server. Key servers are queried through a port
-//! forward, using the client certificate in the Secret `GROUP-admin` (or `GROUP-reader` for
-//! read-only access). Members are queried by `exec` in their sidecar. Users need RBAC permissions
-//! only for these operations.
+//! forward. The client certificate comes from the Secret `GROUP-admin`, or from `GROUP-reader` for
+//! read-only access. Members are queried by running a command in their sidecar (`exec`). Users need
+//! no RBAC permissions beyond these operations.
 
 pub mod addresses;
 pub mod arguments;

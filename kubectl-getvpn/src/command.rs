@@ -32,7 +32,7 @@ fn exit_code_for_checks(passed: bool) -> ExitCode {
 /// An error from any subcommand. Determines the process exit code.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommandError {
-    /// A lab error, or a failure to write to standard output.
+    /// An error from the local test lab, or a failure to write to standard output.
     #[error(transparent)]
     Lab(#[from] LabError),
     #[error(transparent)]

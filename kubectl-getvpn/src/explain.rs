@@ -1,5 +1,7 @@
-//! Explains how a packet is handled, based on resources in files. Checks the member's bypass lists
-//! first, then its groups' rules, then the encryption direction.
+//! Explains whether a packet would be encrypted, based on local manifest files.
+//!
+//! The member's bypass lists are checked first, then the group rules, and finally the `direction`
+//! setting.
 
 mod pods;
 mod query;
@@ -24,13 +26,13 @@ use testbed::resources::ValidatedManifests;
 /// UDP ports used for registrations and rekeys.
 const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
 
-/// A description of how a packet is handled when a group member sends it.
+/// An explanation of how a group member handles an outbound packet.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Explanation {
     groups: Vec<String>,
-    /// Name of the GroupMember that sends the packet. Set only if GroupMembers handle the packet
-    /// differently.
+    /// Name of the GroupMember that sends the packet. `None` if the explanation is not specific to
+    /// one GroupMember.
     group_member: Option<String>,
     result: String,
 }
@@ -69,8 +71,10 @@ pub(crate) fn explain(
     Ok(lines)
 }
 
-/// Returns the distinct group lists of members that join several groups. Each list keeps the
-/// member's own order. If there is no such member, returns one list of all groups.
+/// Returns each combination of two or more groups that some member belongs to. The groups are in
+/// that member's configured order.
+///
+/// If no member belongs to several groups, returns a single combination of all groups.
 fn group_combinations<'a>(
     resources: &ValidatedManifests,
     policies: &'a [GroupPolicy],
@@ -97,8 +101,8 @@ fn group_combinations<'a>(
     found
 }
 
-/// Explains how members of the given groups handle an outbound packet. If GroupMembers handle it
-/// differently, each gets its own explanation.
+/// Explains how members of the given groups handle an outbound packet. Returns one explanation per
+/// GroupMember if the results differ.
 fn explain_for_members(
     resources: &ValidatedManifests,
     policies: &[&GroupPolicy],
@@ -135,9 +139,11 @@ fn explain_for_members(
     }
 }
 
-/// Describes the first entry that matches the packet, searching the members' bypass lists and then
-/// each group's rules. A conditional match is reported with its condition, and the search
-/// continues.
+/// Describes which bypass entry or group rule applies to a packet. Bypass entries are searched
+/// first.
+///
+/// A match can depend on unknown details, such as the packet's ports. The description then states
+/// the condition and continues with the next match.
 fn describe_verdict(
     policies: &[&GroupPolicy],
     members: &[&GroupMember],
@@ -145,8 +151,8 @@ fn describe_verdict(
 ) -> String {
     let mut output = String::new();
     let rule_match = |flow: &Flow| {
-        // Match only the outbound rules of a bypass flow. Skip the mirrored inbound rules, because
-        // the packet is outbound.
+        // Check only the outbound rules, because the packet is outbound. A bypass entry expands to
+        // rules for both directions.
         let rules = bypass_flow_to_deny_rules(flow)
             .into_iter()
             .filter(|rule| rule.name == flow.name);
@@ -233,7 +239,8 @@ fn describe_encryption_exception(
     }
 }
 
-/// Describes a packet that matches no rule, noting if a permit rule matches the reverse direction.
+/// Explains that no rule matches a packet. Mentions a permit rule for the reverse direction, if
+/// there is one.
 fn describe_no_match(policies: &[&GroupPolicy], query: &PacketQuery) -> String {
     let reverse = query.reverse();
     let mut all = policies.iter().flat_map(|policy| rules_in_order(policy));

@@ -9,10 +9,9 @@ use crate::cli::Arguments;
 use crate::command;
 use testbed::error::LabError;
 
-/// Parses the process arguments, runs the command and returns its exit code.
+/// Parses the command line, runs the command and returns its exit code.
 ///
-/// This function is in the library rather than the binary so that the code it calls is compiled
-/// only once.
+/// This entry point is in the library crate so that the command code is compiled only once.
 pub fn main() -> ExitCode {
     match command::run(Arguments::parse()) {
         Ok(code) => code,

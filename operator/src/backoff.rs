@@ -37,8 +37,8 @@ pub(crate) fn with_jitter(period: Duration) -> Duration {
     period * 9 / 10 + period * random / 1275
 }
 
-/// Returns the exponential backoff delay for the given number of consecutive failures. The `random`
-/// byte adds jitter by scaling the delay to 50–100%.
+/// Returns the exponential backoff delay after a number of consecutive failures. For jitter,
+/// `random` scales the delay to between 50% and 100%.
 fn retry_delay(failures: u32, random: u8) -> Duration {
     let doublings = failures.saturating_sub(1).min(16);
     let full = INITIAL_DELAY

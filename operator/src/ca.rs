@@ -35,12 +35,12 @@ const MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS: u64 = 7 * 24 * 3600;
 /// An error from loading a group's CAs or issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// The leader has not created the group's CAs yet.
+    /// The operator has not created the group's CAs yet.
     #[error(
         "the CAs of group `{0}` do not exist yet; wait for the operator to reconcile the group"
     )]
     NotCreated(String),
-    /// The group is not configured to use operator-issued member certificates.
+    /// The group's authentication settings do not let the operator issue member certificates.
     #[error(
         "cannot issue a member certificate: group `{0}` does not use operator-issued certificates"
     )]
@@ -96,8 +96,9 @@ type CaCache = HashMap<(String, String), CachedCas>;
 
 /// A store that loads, creates and caches each group's CAs.
 ///
-/// Every lookup fetches the CA Secret, because another operator replica may have replaced it for a
-/// recreated group. The Secret is parsed again only if it has changed.
+/// Every lookup fetches the CA Secret, because another operator replica may have replaced the
+/// Secret. That happens when a group is recreated. The cache only avoids parsing an unchanged
+/// Secret again.
 #[derive(Clone)]
 pub struct CaStore {
     client: Client,
@@ -212,13 +213,13 @@ impl CaStore {
 
     /// Issues a member certificate from a CSR. `identity` must be the only name in the CSR.
     ///
-    /// The subject is built by [`names::member_subject`], so the group can authorize members by
-    /// distinguished name. Pods get operator-issued certificates even if the user provides the key
-    /// server certificate.
+    /// [`names::member_subject`] defines the certificate subject, which the group's authorization
+    /// rules can match. The operator issues pod certificates even if the key servers use a
+    /// user-provided certificate.
     ///
     /// # Errors
-    /// Returns [`CaError::Issue`] if the CSR is invalid. Depending on the group's authentication
-    /// settings, can also return [`CaError::IssuanceDisabled`] or [`CaError::InvalidUserSecret`].
+    /// Returns [`CaError::Issue`] if the CSR is invalid. Returns [`CaError::IssuanceDisabled`] or
+    /// [`CaError::InvalidUserSecret`] if the group's authentication settings prevent issuance.
     pub async fn issue_member_certificate(
         &self,
         group: &GetVpnGroup,
@@ -249,8 +250,8 @@ impl CaStore {
         )?;
         let ca_bundle = match (user_secret, &group.spec.key_servers_from) {
             (Some(secret), _) => self.read_user_ca_bundle(&namespace, secret).await?,
-            // Trust the CA of the group that owns the shared key servers, because that CA issued
-            // the key server certificate.
+            // Use the CA of the group named in `keyServersFrom`. That CA issued the key server
+            // certificate.
             (None, Some(from)) => {
                 let host = self.get(&namespace, &from.group_ref.name).await?;
                 host.ike.certificate().to_owned()

@@ -44,10 +44,10 @@ pub struct Arguments {
         value_name = "REPOSITORY"
     )]
     pub admitted_images: Vec<String>,
-    /// Whether to reject groups with unsafe key server settings. These are: an image not allowed by
-    /// `--admitted-image`, a certificate Secret not issued for the key servers, or a custom CA
-    /// without `subjects`. If disabled, the problem is only reported in a status condition. `auto`
-    /// rejects them unless the installation predates this flag
+    /// Whether to reject groups with unsafe key server settings. Three settings are unsafe: an
+    /// image outside `--admitted-image`, a certificate not issued for the key servers, and a custom
+    /// CA without `subjects`. `disabled` only reports the problem in a status condition. `auto`
+    /// means `enabled`, except in installations that predate this flag
     #[arg(long, env = "GETVPN_RESTRICT_GROUPS", value_enum, default_value_t = RestrictGroupsMode::Auto)]
     pub restrict_groups: RestrictGroupsMode,
     /// Pull Secret for the key server image; must exist in the namespace of each group. Can be
@@ -103,9 +103,8 @@ pub struct Arguments {
         value_name = "ADDRESS:PORT"
     )]
     pub webhook_listen: SocketAddr,
-    /// PEM file with the CA bundle for the API server's client certificate; if set, the webhook
-    /// rejects all other clients. The API server presents a certificate only if its
-    /// `AdmissionConfiguration` specifies one
+    /// PEM CA bundle for verifying the API server's client certificate. If set, the webhook rejects
+    /// all other clients. The API server needs a client certificate in its `AdmissionConfiguration`
     #[arg(long, env = "GETVPN_WEBHOOK_CLIENT_AUTHORITY", value_name = "FILE")]
     pub webhook_client_authority: Option<PathBuf>,
     /// Whether to serve the member enrolment endpoint
@@ -150,8 +149,9 @@ impl Arguments {
         })
     }
 
-    /// Returns the restrictions on groups' key server settings. `is_new_installation` is false if
-    /// the installation predates `--restrict-groups`.
+    /// Builds the security restrictions for key server settings from the flags.
+    /// `is_new_installation` is false if getvpn was first installed before `--restrict-groups`
+    /// existed.
     pub fn key_server_restrictions(&self, is_new_installation: bool) -> KeyServerRestrictions {
         KeyServerRestrictions {
             images: self.admitted_images.clone(),
@@ -184,11 +184,11 @@ pub enum FeatureToggle {
 /// rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RestrictGroupsMode {
-    /// Restrict groups in new installations only.
+    /// Reject groups with unsafe key server settings in new installations only.
     Auto,
-    /// Always restrict groups.
+    /// Always reject groups with unsafe key server settings.
     Enabled,
-    /// Never restrict groups.
+    /// Only warn about groups with unsafe key server settings.
     Disabled,
 }
 

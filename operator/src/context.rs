@@ -28,15 +28,15 @@ pub struct Context {
     pub cache: ClusterCache,
     /// Cached validation results for each namespace.
     pub validations: ValidationCache,
-    /// Pods that belong to no group and are therefore not watched.
+    /// A short-lived cache of non-member pods, which the watch caches do not hold.
     pub unwatched_pods: UnwatchedPods,
     /// Status reports received from members.
     pub reports: MemberReports,
-    /// The topics that stream membership updates to members, keyed by the group's `NAMESPACE/NAME`.
-    /// Only the leader replica serves them.
+    /// The publish/subscribe topics for membership updates, keyed by the group's `NAMESPACE/NAME`.
+    /// Only the operator's leader replica publishes updates.
     pub topics: Arc<Mutex<BTreeMap<String, Topic>>>,
-    /// UIDs of the GroupMembers that just received a gateway certificate from this replica. An
-    /// entry is needed until the GroupMember's status records the issuance.
+    /// UIDs of the GroupMembers for which this operator replica issued a gateway certificate. The
+    /// set bridges the delay until the GroupMember's status gets the `Gateway` condition.
     pub certified_gateways: Arc<Mutex<HashSet<String>>>,
     pub ca_store: CaStore,
     /// Publishes Kubernetes Events on user resources.

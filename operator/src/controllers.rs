@@ -33,7 +33,7 @@ use crate::pki::serving::ServingTls;
 use queue::WorkQueues;
 use shared_state::ControllerState;
 
-/// Window in which a burst of events for one object, such as pod updates, is merged into a single
+/// Debounce period for reconciles. Triggers for the same object within this period cause a single
 /// reconcile.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -49,11 +49,10 @@ impl LeaderTasks {
         self.triggers.spawn(task);
     }
 
-    /// Waits up to `grace_period` for running reconciles, then aborts all tasks. First trigger the
-    /// `Shutdown` signal that was passed to [`start_controllers`].
+    /// Waits up to `grace_period` for running reconciles, then aborts all tasks. The caller must
+    /// first trigger the `Shutdown` signal given to [`start_controllers`].
     ///
-    /// Without the timeout, a controller that lacks the `list` permission in its namespace would
-    /// block shutdown forever.
+    /// The timeout is needed because a controller without the RBAC `list` permission never exits.
     pub async fn shut_down_gracefully(mut self, grace_period: Duration) {
         let drained = async { while self.controllers.join_next().await.is_some() {} };
         if timeout(grace_period, drained).await.is_err() {
@@ -178,8 +177,9 @@ async fn run_controller<K: StaticResource, F>(
             let started = runtime::clock::now();
             let meta = object.meta();
             let namespace = meta.namespace.clone().unwrap_or_default();
-            // Skip the reconcile if the namespace's cache has not synced, because uncached objects
-            // would appear to be deleted. Still run finalizers for an object that is being deleted.
+            // Skip the reconcile until the namespace's watch cache has synced, because missing
+            // objects would look deleted. Do not skip a terminating object, whose finalizer must
+            // run.
             let known = state.context.cache.is_namespace_synced(&namespace);
             let result = if known || meta.deletion_timestamp.is_some() {
                 reconcile(object.clone(), state.clone()).await
@@ -239,8 +239,8 @@ async fn run_controller<K: StaticResource, F>(
 
 /// Returns the requeue delay after a failed reconcile.
 ///
-/// For a `Stalled` group, the delay is capped at the normal polling interval. The group's key
-/// servers and members are still running, so the status must stay current.
+/// Caps the backoff at the normal polling interval if the group is `Stalled`. Such a group still
+/// has running key servers and members, so its status needs regular updates.
 fn requeue_delay(error: &Error, backoff: Duration) -> Duration {
     match error {
         Error::Stalled(_) => backoff.min(with_jitter(group::POLL_INTERVAL)),

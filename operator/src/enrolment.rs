@@ -55,8 +55,8 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Long-poll timeout, in seconds, for a member that has no keys yet.
 ///
-/// Each poll reports why the pod is not starting. A poll can reach any operator replica, but only
-/// the leader acts on reports. Frequent polls reach the leader sooner.
+/// Each poll reports why the member's pod is not starting. Only the operator leader acts on these
+/// reports, but a poll can reach any replica. A short timeout gets a report to the leader sooner.
 const MAX_WAIT_SECONDS_WITHOUT_KEYS: u32 = 10;
 
 /// State shared by the enrolment request handlers.
@@ -70,7 +70,7 @@ pub struct EnrolmentState {
     pub feeds: FeedHandle,
     /// Watches for the pods listed in `bypassPods`. Traffic with these pods is not encrypted.
     pub bypass_pods: BypassPodWatches,
-    /// Publishes and deduplicates Events for pods that are waiting for keys.
+    /// Publisher of deduplicated Kubernetes Events for pods that have no keys yet.
     pub pod_events: PodEventPublisher,
     /// Limits the number of concurrent TokenReviews.
     pub review_limiter: ReviewLimiter,
@@ -201,8 +201,8 @@ async fn issue_certificates(
     })
 }
 
-/// Checks that a pod may receive certificates for its own name. The pod must not be terminated or
-/// terminating, and no gateway may use the same name.
+/// Checks that certificates may be issued to a pod. Fails if the pod is terminated or terminating,
+/// or if a gateway has the same name.
 fn check_certificate_eligibility(
     pod: &Pod,
     lookup_member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
@@ -266,10 +266,10 @@ async fn watch_config(
     }
 }
 
-/// Long-poll timeout on an operator replica that is not the leader.
+/// Long-poll timeout on a non-leader operator replica.
 ///
-/// Only the leader writes member reports to the status. The timeout makes members poll again, so
-/// that they can reach the leader.
+/// Each poll carries a member's status report, which only the leader publishes. After the timeout,
+/// the member polls again and may reach the leader.
 const MAX_FOLLOWER_WAIT: Duration = Duration::from_secs(60);
 
 /// Returns the timeout for a member's configuration long poll. After the timeout, the member polls
@@ -311,7 +311,8 @@ fn log_and_count_request(
             );
         }
         Some(rejection) => {
-            // Any client can send unauthenticated requests, so log at most one per second.
+            // Log at most one unauthenticated request per second, because anyone can send such
+            // requests.
             let left_out = match caller {
                 Some(_) => Some(0),
                 None => enrolment

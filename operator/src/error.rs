@@ -34,7 +34,8 @@ pub enum Error {
     /// The operator cannot create some objects, because unrelated objects already have their names.
     #[error("{}", ownership::conflict_message(.0))]
     NameConflict(Vec<ConflictingObject>),
-    /// Data that must never be regenerated, such as the sealing key, is missing.
+    /// Required data is missing and must not be regenerated. An example is the key servers' volume
+    /// encryption key.
     #[error("{0}")]
     Irreplaceable(String),
     /// A transient failure that is reported in the status and retried.
@@ -46,7 +47,7 @@ pub enum Error {
     Stalled(String),
     /// The operator lacks permission to list objects in this namespace.
     #[error(
-        "cannot reconcile namespace `{0}`: no permission to list its objects; to keep watching this namespace, upgrade the chart to create the missing roles"
+        "cannot reconcile namespace `{0}`: no permission to list its objects; upgrade the Helm chart to create the missing RBAC roles"
     )]
     Forbidden(String),
     #[error("{0}")]
@@ -136,7 +137,7 @@ impl Error {
                 operation,
             } => match status.code {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
-                // Treat a rejected PVC expansion as permanent: the StorageClass does not allow the
+                // Do not retry a rejected PVC expansion. The StorageClass does not allow the
                 // requested size.
                 403 | 422 if operation.starts_with(EXPAND_CLAIM_PREFIX) => Some("StorageRejected"),
                 // Treat a validation error as permanent. The invalid value comes from the group's

@@ -16,7 +16,8 @@ use operator_core::versions::{self, ReportedVersion};
 use crate::cache::sharing::group_namespaces;
 use crate::context::Context;
 
-/// Returns the pods that a GroupMember of `group` selects or once selected.
+/// Returns the group's pods. Includes pods that joined earlier but no longer match their
+/// GroupMember's selector.
 pub(crate) fn list_group_pods(context: &Context, group: &GetVpnGroup) -> Vec<Arc<Pod>> {
     let cache = &context.cache;
     let belongs_to_group =
@@ -35,8 +36,8 @@ pub(crate) fn list_group_pods(context: &Context, group: &GetVpnGroup) -> Vec<Arc
     found
 }
 
-/// Checks that all of the group's pods support `between: Members` rules. If any run an older
-/// version, returns an error message that names them.
+/// Returns an error message if any pod's getvpn version is too old for `between: Members` rules.
+/// The message lists the outdated pods.
 pub(crate) fn describe_outdated_pods(context: &Context, group: &GetVpnGroup) -> Option<String> {
     let version = |pod: &Arc<Pod>| {
         let (namespace, name, uid) = (pod.namespace()?, pod.name_any(), pod.uid()?);

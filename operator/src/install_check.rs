@@ -133,7 +133,7 @@ impl Installation<'_> {
                 let bundle = webhook.client_config.ca_bundle;
                 if bundle.is_none_or(|bundle| bundle.0 != ca_bundle) {
                     bail!(
-                        "`caBundle` of {} in {name} does not match the operator's CA; is the operator running?",
+                        "`caBundle` of webhook {} in MutatingWebhookConfiguration {name} does not match the operator's CA; is the operator running?",
                         webhook.name
                     );
                 }

@@ -33,7 +33,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a write request, which must be committed by a Raft majority.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Creates admin API clients and caches their TLS credentials. Clones share the cache.
+/// A factory for key server admin API clients, with a cache of TLS credentials. Clones share the
+/// cache.
 #[derive(Clone)]
 pub struct KeyServerConnector {
     ca_store: CaStore,
@@ -54,7 +55,7 @@ pub struct KeyServerClient {
 }
 
 impl KeyServerConnector {
-    /// Creates a connector that issues its client certificates from the CAs in `ca_store`.
+    /// Creates a connector. The CAs in `ca_store` issue the TLS client certificates.
     pub fn new(ca_store: CaStore) -> Self {
         Self {
             ca_store,
@@ -119,7 +120,8 @@ impl KeyServerClient {
             Some(async move {
                 match client.status().await {
                     Ok(status) if status.name == pod.name => Some((*ordinal, status)),
-                    // Ignore the response, because the IP address now belongs to another pod.
+                    // Ignore a response with the wrong pod name. The IP address was reassigned to
+                    // another pod.
                     Ok(_) => None,
                     Err(error) => {
                         tracing::debug!(
@@ -135,7 +137,8 @@ impl KeyServerClient {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Returns the ordinal of the primary and a client for it, if a primary responded.
+    /// Returns the StatefulSet ordinal and a client for the primary key server (Raft leader).
+    /// Returns `None` if no primary responded.
     pub fn primary_client(&self, observed: &ObservedKeyServers) -> Option<(usize, Client)> {
         let (ordinal, _) = observed.primary()?;
         Some((

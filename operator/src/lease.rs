@@ -19,7 +19,7 @@ use crate::status;
 
 /// Maximum interval between attempts to acquire or renew the Lease.
 const MAX_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// Upper limit on the timeout of one acquire, renew or release attempt.
+/// Maximum timeout for one attempt to acquire, renew or release the Lease.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A leader election lock, backed by a Lease in the operator's namespace.
@@ -32,7 +32,8 @@ pub struct KubernetesLease {
     request_timeout: Duration,
     /// Timer for attempts to acquire or renew the Lease.
     ticker: Interval,
-    /// The last observed resource version of the Lease, and when it was first observed.
+    /// The Lease's latest known `resourceVersion`, and the time at which this replica first saw
+    /// that version.
     observed: Option<(Option<String>, Instant)>,
     /// Start time of the last successful renewal; `None` while this replica is not the leader.
     renewed_at: Option<Instant>,
@@ -45,7 +46,8 @@ impl KubernetesLease {
     /// dedicated `client`, so that other requests cannot delay renewals.
     pub fn new(client: Client, namespace: &str, identity: &str, seconds: u32) -> Self {
         let duration = Duration::from_secs(seconds.into());
-        // Try at least five times per lease duration, so that one failure does not lose the Lease.
+        // Renew at least five times per lease duration, so that the Lease survives a failed
+        // renewal.
         let mut ticker = interval(MAX_RENEW_INTERVAL.min(duration / 5));
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
@@ -66,8 +68,8 @@ impl KubernetesLease {
             let before = self.renewed_at;
             self.renewed_at = match before {
                 None => self.acquire_or_renew().await,
-                // Step down when the Lease expires, even if a request is pending, because another
-                // replica may take over then.
+                // Give up leadership as soon as the Lease expires, even during a renewal request.
+                // Another replica can acquire an expired Lease.
                 Some(renewed) => {
                     timeout_at((renewed + self.duration).into(), self.acquire_or_renew())
                         .await
@@ -101,10 +103,10 @@ impl KubernetesLease {
         }
     }
 
-    /// Tries to acquire or renew the Lease, retrying after errors and timeouts.
+    /// Acquires or renews the Lease. Retries after errors and timeouts.
     ///
-    /// Returns the start time of the successful attempt, or `None` if another replica holds the
-    /// Lease.
+    /// Returns the time at which the successful attempt started. Returns `None` if another replica
+    /// holds the Lease.
     async fn acquire_or_renew(&mut self) -> Option<Instant> {
         loop {
             self.ticker.tick().await;
@@ -120,7 +122,9 @@ impl KubernetesLease {
                 }
                 Ok(Err(error)) => tracing::warn!(%error, "cannot acquire the lease"),
                 Err(_) => {
-                    tracing::warn!("cannot acquire the lease: the API request timed out");
+                    tracing::warn!(
+                        "cannot acquire the lease: the leader election request to the API server timed out"
+                    );
                 }
             }
         }
@@ -188,8 +192,8 @@ async fn release_if_holder(
     version: Option<String>,
 ) -> Result<(), kube::Error> {
     match clear_holder(leases, version).await {
-        // On a conflict, reread the Lease and check its holder. This replica's own in-flight
-        // renewal may have changed the version.
+        // On a conflict, reread the Lease and check its holder. The conflict may come from this
+        // replica's own last renewal.
         Err(kube::Error::Api(status)) if status.code == 409 => {}
         result => return result,
     }

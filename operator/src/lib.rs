@@ -5,7 +5,7 @@
 //! calls the key servers, and serves the endpoints that pods use. Every replica runs the watches,
 //! so any replica can serve admission and enrolment requests. Only the leader modifies the cluster.
 
-// `println!` panics on a broken pipe. Use `runtime::standard_output` instead.
+// Forbid `println!`, which panics on a broken pipe. Use `runtime::standard_output` instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod backoff;

@@ -63,7 +63,7 @@ struct FlowLabel {
     reason: String,
 }
 
-/// Idle timeout, in seconds, for counting an unencrypted flow in the metrics.
+/// Number of seconds that an idle unencrypted flow remains in the metrics.
 const FLOW_WINDOW_SECONDS: i64 = 300;
 
 /// All metrics of the operator. Clones update the same values.
@@ -208,8 +208,8 @@ impl Metrics {
         }
     }
 
-    /// Initializes the known series to zero. Prometheus would miss the first increment of a series
-    /// that starts at 1.
+    /// Initializes all known time series to zero. Otherwise Prometheus would miss each counter's
+    /// first increment.
     fn initialize_series(&self) {
         self.update_unencrypted_flow_gauge(&[]);
         for kind in RECONCILED_KINDS {

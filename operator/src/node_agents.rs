@@ -1,8 +1,7 @@
 //! Labels the nodes that run a node agent. Pods with `placement: Node` are scheduled only on
 //! labelled nodes.
 //!
-//! The label is removed as soon as it is not needed. Otherwise it would remain after getvpn is
-//! uninstalled.
+//! Unused labels are removed immediately, so that uninstalling getvpn leaves no labels behind.
 
 mod readiness_gate;
 pub(crate) mod running_pods;
@@ -29,8 +28,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed reconcile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reconciles node labels, pod readiness gates, and the labels of pods that leave their groups.
-/// Never returns.
+/// Runs the node agent controller forever. The controller labels nodes, updates pod readiness
+/// gates, and removes opted-out pods from their groups.
 pub(crate) async fn run_controller(context: Context) {
     let mut members = context.cache.members.subscribe();
     loop {
@@ -64,8 +63,8 @@ pub(crate) async fn run_controller(context: Context) {
                             .await
                             .is_err()
                     }
-                    // Reconcile again if the deletion may have made a node's agent label
-                    // unnecessary.
+                    // Reconcile if a deleted pod was a node agent, or possibly an agent's last
+                    // user. The node's getvpn label may need removing.
                     WatchEvent::Deleted(pod) => {
                         is_agent(pod) || (!agents_needed && uses_node_agent(pod))
                     }
@@ -75,8 +74,8 @@ pub(crate) async fn run_controller(context: Context) {
                 }
             }
         };
-        // Scan all GroupMembers only if this event could change `agents_needed`. A group update
-        // changes many GroupMembers at once, so scanning on every event would be slow.
+        // Wait until the need for node agents changes. Check the event before scanning all
+        // GroupMembers. One group update causes many events, and a scan per event would be slow.
         let member_changed = wait_for_change(&mut members, |event| {
             let uses_agent =
                 matches!(event, WatchEvent::Applied(it) if running_pods::has_node_placement(it));
@@ -121,8 +120,8 @@ fn nodes_with_ready_agent(context: &Context) -> BTreeSet<String> {
     node_names(agent_pods(context).filter(|pod| is_ready(pod) && not_terminating(pod)))
 }
 
-/// Returns the nodes with a running agent. This includes agents that are not ready or are being
-/// replaced, because they still encrypt their pods' traffic.
+/// Returns the nodes with a running node agent. Unready and terminating agents count too, because
+/// they still encrypt traffic.
 pub(crate) fn nodes_with_running_agent(context: &Context) -> BTreeSet<String> {
     let is_running = |pod: &Arc<Pod>| {
         let mut containers = pod
@@ -150,8 +149,8 @@ async fn update_node_labels(context: &Context, agents_needed: bool) -> Result<()
         let has_label = node.labels().get(NODE_LABEL).map(String::as_str) == Some(READY);
         let value = match has_label {
             false if agents_needed && ready.contains(&name) => json!(READY),
-            // Remove the node's agent label only when no pod needs it. After a restart, the kubelet
-            // would reject running pods that have this label in their node selector.
+            // Remove the label only if no pod on the node needs the agent. Such pods have the label
+            // in their `nodeSelector`. Without the label, a restarted kubelet would reject them.
             true if !needed.contains(&name) => json!(null),
             _ => continue,
         };

@@ -42,8 +42,8 @@ pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
         "metadata": { "name": name, "uid": object.meta().uid },
         "status": status,
     });
-    // During a migration, make the write conditional on `resourceVersion`. A status computed from a
-    // stale object could move the migration back one step.
+    // While traffic is migrating to or from encryption, add a `resourceVersion` precondition.
+    // Otherwise a stale status could undo a migration step.
     let migration = &patch["status"]["migration"];
     if *migration != json!(current)["migration"] || !migration["from"].is_null() {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
@@ -66,10 +66,9 @@ pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
     }
 }
 
-/// Returns a short requeue delay while a migration is in progress.
+/// Returns a short requeue delay if a migration is in progress or its status has just changed.
 ///
-/// Also returns a delay right after the migration status changes, because that [`write()`] may have
-/// hit a conflict.
+/// A changed status needs a requeue because [`write_if_changed`] skips the write on a conflict.
 pub(crate) fn migration_requeue_delay(
     before: Option<&MigrationStatus>,
     after: Option<&MigrationStatus>,

@@ -29,9 +29,9 @@ use crate::{enrolment, webhook};
 
 /// Connection limits of the webhook.
 ///
-/// The API server reuses connections and closes them after 90 s of idle time (client-go,
-/// `SetTransportDefaults`). It does not retry a review that hits a closing connection, so the idle
-/// timeout here must be longer.
+/// The API server closes idle connections after 90 s (client-go, `SetTransportDefaults`). The
+/// webhook's idle timeout must be longer. If the webhook closed first, an admission request could
+/// fail, and the API server would not retry it.
 const WEBHOOK_CONNECTION_LIMITS: Endpoint = Endpoint {
     name: "webhook",
     max_connections: 256,
@@ -48,8 +48,8 @@ const ENROLMENT_CONNECTION_LIMITS: Endpoint = Endpoint {
 
 /// How long shutdown waits for in-flight reconciles to finish.
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(4);
-/// Timeout for stepping down at shutdown: the reconcile grace period, plus up to 5 s to release the
-/// Lease.
+/// Timeout for giving up leadership at shutdown. It covers `RECONCILE_GRACE_PERIOD` plus up to 5 s
+/// to release the Lease.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the operator until it receives a shutdown signal. Fails if startup fails or a background
@@ -147,9 +147,9 @@ fn unexpected_exit_error(task: &str, result: Result<(), JoinError>) -> anyhow::E
     })
 }
 
-/// Spawns a task that awaits `done` and then marks the named readiness check as passed.
+/// Spawns a task that marks a readiness check as passed once the `done` future completes.
 ///
-/// The task never returns, because the process exits if any task does.
+/// The task then waits forever, because a finished background task makes the operator exit.
 fn unblock_readiness_after(
     tasks: &mut JoinSet<()>,
     health: &Health,
@@ -183,7 +183,7 @@ async fn update_flow_metrics(context: Context) {
 
 /// Starts the webhook and the enrolment endpoint. Both run on every replica.
 ///
-/// Returns the handles for streaming cluster updates to members, which only the leader does.
+/// Returns the handles that the leader replica needs to stream updates to members.
 async fn start_endpoints(
     context: &Context,
     serving: &ServingTls,
@@ -244,7 +244,8 @@ async fn run_leader_election(
     let mut lease = match arguments.leader_election {
         FeatureToggle::Disabled => None,
         FeatureToggle::Enabled => Some(KubernetesLease::new(
-            // Use a dedicated client, because shared connections may be busy or silently dead.
+            // Create a separate Kubernetes client for the Lease. The shared client's connections
+            // may be busy or half-open.
             create_client(arguments).await?,
             &arguments.namespace,
             &arguments.pod_name,
@@ -279,7 +280,7 @@ async fn run_leader_election(
                 }
             }
             (false, Some(running)) => {
-                tracing::warn!("this replica is not the leader any more");
+                tracing::warn!("this operator replica lost leadership");
                 running.abort().await;
             }
             (_, unchanged) => leader_tasks = unchanged,

@@ -85,8 +85,8 @@ pub(crate) fn build_injection_template(
         resources: default_sidecar_resources(),
         traces: arguments.trace_collector(),
         node_agents: arguments.node_agents == FeatureToggle::Enabled,
-        // Inject the operator's TLS identity only if the enrolment endpoint is enabled. Otherwise
-        // members enrol elsewhere or not at all.
+        // Inject the operator's TLS identity only if the enrolment endpoint is enabled. Members
+        // need the identity only to verify that endpoint.
         operator: (arguments.enrolment == FeatureToggle::Enabled).then_some(identity),
     }
 }
@@ -124,10 +124,10 @@ async fn handle_admission_review(
             context, &review, &decision, &resources, started,
         )));
     }
-    // Confirm the decision with the API server. A new GroupMember may not be cached yet, and a pod
-    // without a sidecar would send plaintext.
+    // Before skipping or rejecting the pod, check the API server for uncached GroupMembers. A
+    // wrongly skipped pod would send plaintext.
     //
-    // To save memory while waiting, keep only the raw request body.
+    // Drop the parsed request during the wait, to save memory.
     let namespace = review_namespace(&review).to_owned();
     let rejected = matches!(decision, Decision::Reject(_));
     drop((review, decision, resources));
@@ -139,8 +139,9 @@ async fn handle_admission_review(
         );
         StatusCode::SERVICE_UNAVAILABLE
     };
-    // Compare the live and cached GroupMember counts first, to avoid listing all resources. Most
-    // pods are not members, and listing for each pod would be slow in large namespaces.
+    // Treat the cache as current if the API server reports the same number of GroupMembers. Most
+    // pods are not members and reach this code. Listing all resources for each pod would be slow in
+    // large namespaces.
     let cached_count = || cache.members.in_namespace(&namespace).len();
     let live_count = webhook.live_namespaces.count_members(&namespace);
     let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());
@@ -300,8 +301,8 @@ fn report_injection_failure(
 ) {
     let name = pod_name(pod);
     if !is_valid_name_prefix(name) {
-        // Do not log or publish an invalid pod name. The API server never creates such a pod, so
-        // the request is forged.
+        // Skip the log line and Event if the pod name is invalid. The API server never creates such
+        // a pod, so the admission request is forged.
         return;
     }
     let reason = notice.reason.as_str();

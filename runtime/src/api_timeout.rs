@@ -14,8 +14,8 @@ use hyper::{Request, Response, Uri};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tower::{BoxError, Layer, Service};
 
-/// Limits the wait for the response headers and for each body frame. Watches, followed logs and
-/// exec sessions may stay idle once their response has started.
+/// A tower layer with a timeout for the response headers and for each body frame. For watches,
+/// followed logs and exec sessions, only the headers have a timeout.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeoutLayer(pub Duration);
 

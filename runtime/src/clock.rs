@@ -1,8 +1,7 @@
-//! The single place where system clocks are read.
+//! Access to the system clocks.
 //!
-//! Timers use the monotonic clock, which cannot be stepped. That clock stops while the machine is
-//! suspended, which the `suspension` module detects. The wall clock is used for certificate
-//! validity and for displaying times.
+//! Timers use the monotonic clock, which never jumps. It stops while the machine is suspended; see
+//! the `suspend_detection` module. Certificate checks and displayed times use the wall clock.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

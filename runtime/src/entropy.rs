@@ -1,7 +1,7 @@
 //! Random bytes, read from the kernel on every call.
 //!
-//! There is no in-process pool, so a copy of the process (after a fork or a VM restore) never
-//! repeats the original's random values.
+//! The process keeps no random number generator state. A fork or VM restore therefore cannot repeat
+//! random values.
 
 /// Fills `out` from the kernel's random number generator.
 ///

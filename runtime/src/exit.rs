@@ -8,11 +8,11 @@ pub const FAILURE: u8 = 1;
 pub const USAGE: u8 = 2;
 /// Checks were run and at least one failed.
 pub const CHECKS_FAILED: u8 = 3;
-/// Stored data is corrupt, or was sealed with a different key.
+/// Stored data is corrupt, or was encrypted with a different key.
 pub const DATA_CORRUPT: u8 = 10;
 /// A disk write failed (disk full or I/O error).
 pub const DISK_WRITE_FAILED: u8 = 11;
-/// The stored data belongs to another key server cluster or application.
+/// The data directory belongs to a different key server cluster or a different application.
 pub const DATA_OWNER_MISMATCH: u8 = 12;
 /// Another process holds the lock on the data directory.
 pub const DATA_DIR_LOCKED: u8 = 13;

@@ -26,20 +26,19 @@ pub struct PemError(String);
 const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "X.509 CERTIFICATE"];
 const CRL_LABEL: &str = "X509 CRL";
 
-/// Reads all certificates from the file at `path`, and fails if there are none. The caller should
-/// prefix a [`PemError`] with the file name.
+/// Reads all certificates from a PEM file. Fails if the file has no certificate. The caller should
+/// add the file name to any [`PemError`].
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
     parse_certificates(&read(path)?, &path.display().to_string())
 }
 
-/// Reads the private key from the file at `path`. The caller should prefix a [`PemError`] with the
-/// file name.
+/// Reads the private key from a PEM file. The caller should add the file name to any [`PemError`].
 pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
     parse_private_key(&read(path)?, &path.display().to_string())
 }
 
-/// Reads the CRLs, if any, from the file at `path`. The caller should prefix a [`PemError`] with
-/// the file name.
+/// Reads zero or more CRLs from a PEM file. The caller should add the file name to any
+/// [`PemError`].
 pub fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
@@ -97,7 +96,7 @@ pub fn parse_revocation_lists(
         .collect()
 }
 
-/// Parses the first private key in `bytes`, in PKCS#8, SEC1 or PKCS#1 format.
+/// Parses the first private key in PEM data. Supports PKCS#8, SEC1 and PKCS#1.
 ///
 /// `file` is the file name, used only in error messages.
 pub fn parse_private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {

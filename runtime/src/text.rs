@@ -6,20 +6,20 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
-/// An error from decoding a text file whose encoding is unsupported or ambiguous.
+/// An error caused by an unsupported or ambiguous text encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// The input is neither UTF-8 nor UTF-16.
     #[error("the file is binary or encoded in UTF-32; save it as UTF-8")]
     Binary,
     /// The input is UTF-16 with an odd length or an unpaired surrogate.
-    #[error("the file has an incomplete UTF-16 character; save it again as UTF-8")]
+    #[error("the file has an incomplete UTF-16 character; save the file as UTF-8")]
     InvalidUtf16,
-    /// The input seems to use a legacy 8-bit encoding such as Latin-1. Such characters are
-    /// ambiguous, so they are accepted only in comments.
+    /// The input has a non-UTF-8 byte outside a comment. It probably uses a legacy 8-bit encoding,
+    /// such as Latin-1, which cannot be identified reliably.
     #[error(
-        "line {line} has an ambiguous character in a legacy encoding such as Latin-1; save the \
-         file as UTF-8, for example with `iconv -f LATIN1 -t UTF-8`"
+        "line {line} is not valid UTF-8 and seems to use a legacy encoding such as Latin-1; save \
+         the file as UTF-8, for example with `iconv -f LATIN1 -t UTF-8`"
     )]
     LegacyEncoding {
         /// The 1-based line number.
@@ -34,12 +34,12 @@ pub fn read(path: &Path) -> io::Result<Zeroizing<String>> {
     decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Decodes a text file strictly, as needed for YAML, and normalizes line endings to `\n`.
+/// Decodes a UTF-8 or UTF-16 file, such as YAML, and normalizes line endings to `\n`.
 ///
-/// Legacy 8-bit characters, such as Latin-1, are allowed only in `#` comments.
+/// Accepts legacy 8-bit encodings such as Latin-1 only in `#` comments.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
     let text = match Utf16::detect(bytes) {
-        // The UTF-32LE BOM starts with the UTF-16LE BOM, so check for it first.
+        // Reject UTF-32LE first. Its BOM begins with the same bytes as the UTF-16LE BOM.
         Some(_) if bytes.starts_with(&[0xff, 0xfe, 0, 0]) => return Err(TextError::Binary),
         Some(utf16) if utf16.is_malformed() => return Err(TextError::InvalidUtf16),
         Some(utf16) => utf16.decode_lossy(),
@@ -66,10 +66,9 @@ pub fn decode_ascii(bytes: &[u8]) -> Zeroizing<String> {
     }
 }
 
-/// Allocates a string with enough capacity for the decoded text. Growing the string later could
-/// leave a copy of a secret in freed memory.
+/// Allocates a string with twice the input size, which fits any decoded UTF-16 or Latin-1 input.
 ///
-/// Converting UTF-16 or Latin-1 to UTF-8 at most doubles the size.
+/// The string must never reallocate, because reallocation could leave a secret in freed memory.
 fn allocate_output_buffer(bytes: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(String::with_capacity(bytes.len() * 2))
 }
@@ -84,8 +83,8 @@ struct Utf16<'a> {
 type CodeUnitDecoder = fn([u8; 2]) -> u16;
 
 impl<'a> Utf16<'a> {
-    /// Detects UTF-16 by its BOM, or by the zero bytes of ASCII characters. Returns `None` for
-    /// other encodings.
+    /// Detects UTF-16 from a BOM or from alternating zero bytes, as in ASCII text. Returns `None`
+    /// for other encodings.
     fn detect(bytes: &'a [u8]) -> Option<Self> {
         let half = bytes.len() / 2;
         let mostly_zero = |offset: usize| {

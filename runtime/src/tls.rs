@@ -36,7 +36,7 @@ pub enum TlsError {
     #[error("{}: {cause}", path.display())]
     File {
         path: PathBuf,
-        /// The reason why the file could not be used.
+        /// The I/O or parse error, as text.
         cause: String,
     },
     /// The certificate and key do not match, or rustls rejected them.
@@ -104,11 +104,10 @@ pub fn build_client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
         .map_err(|error| credentials_error(files, error))
 }
 
-/// Checks that peers would accept this process's certificate for `host`. Assumes that they use the
-/// same CA bundle.
+/// Verifies the local certificate for `host` against the local CA bundle, as a peer would.
 ///
-/// Returns most problems as a warning, because peers may trust additional CAs. Fails with
-/// [`TlsError`] if the certificate is expired or not yet valid, since every peer would reject it.
+/// Fails with [`TlsError`] if the certificate is expired or not yet valid. Returns other
+/// verification failures as a warning, because peers may trust additional CAs.
 pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
     let Ok(name) = ServerName::try_from(host) else {
         return Ok(Some(format!(

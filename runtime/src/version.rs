@@ -8,10 +8,10 @@ const DEV_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-dev");
 static VERSION: OnceLock<&'static str> = OnceLock::new();
 static COMMIT: OnceLock<&'static str> = OnceLock::new();
 
-/// Records the version and commit that `cargo xtask` provides at compile time.
+/// Records the version and commit that `cargo xtask` provides at compile time. Call this at the
+/// start of `main`.
 ///
-/// Call this macro at the start of `main`. A new commit then recompiles only the binary, not the
-/// libraries.
+/// The macro expands in the binary crate, so a new commit does not recompile the libraries.
 #[macro_export]
 macro_rules! set_version {
     () => {

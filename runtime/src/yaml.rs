@@ -49,8 +49,8 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
         })
 }
 
-/// Retries a document that failed to parse, after replacing non-breaking spaces and removing null
-/// fields.
+/// Parses YAML after replacing non-breaking spaces, and ignores null fields. This is the fallback
+/// when strict parsing fails.
 fn parse_lenient<T: DeserializeOwned>(text: &str) -> Option<T> {
     let mut value = serde_saphyr::from_str(&text.replace('\u{a0}', " ")).ok()?;
     remove_null_fields(&mut value);

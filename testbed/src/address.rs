@@ -61,7 +61,8 @@ impl NodeAddresses {
     }
 }
 
-/// Returns the low byte of `value`. The lab's size limits keep all values below 256.
+/// Truncates `value` to one byte of an IPv4 address. The limits on node counts keep every input
+/// below 256.
 fn low_byte(value: u16) -> u8 {
     value.to_be_bytes()[1]
 }

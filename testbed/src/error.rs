@@ -26,7 +26,7 @@ pub enum LabError {
     )]
     AlreadyUp { name: String },
     /// No lab of this name exists.
-    #[error("no lab `{name}` is up: start one with `kubectl getvpn lab up -f FILE`")]
+    #[error("no lab `{name}` is up: start the lab with `kubectl getvpn lab up -f FILE`")]
     NotUp { name: String },
     /// No such node in the lab.
     #[error("lab `{lab}` has no node `{node}`; available nodes: {known}")]
@@ -60,13 +60,13 @@ pub enum LabError {
         node: String,
         waiting_for: String,
         log: PathBuf,
-        /// The last lines of the log.
+        /// The last lines of the exited process's log.
         tail: String,
     },
     /// The command was interrupted by a signal.
     #[error("interrupted")]
     Interrupted,
-    /// A wait timed out.
+    /// The lab did not reach an expected state before the timeout.
     #[error("timed out after {} s waiting for {waiting_for}: {last}", after.as_secs())]
     Deadline {
         waiting_for: String,

@@ -1,9 +1,8 @@
-//! A local test lab: real key servers and members on one machine, each in its own network
-//! namespace.
+//! A local test lab that runs real key servers and members on one machine. Each process has its own
+//! network namespace.
 //!
-//! A lab is defined by the same manifests that users apply to Kubernetes. The lab's directory and
-//! network namespaces are named after the lab, so [`down::tear_down`] can clean up even after a
-//! crash.
+//! A lab uses the same manifests as Kubernetes. Its directory and network namespaces carry the
+//! lab's name, so [`down::tear_down`] can find them even after a crash.
 
 pub mod address;
 pub mod error;

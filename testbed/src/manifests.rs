@@ -14,7 +14,8 @@ use zeroize::Zeroizing;
 
 use super::error::LabError;
 
-/// The getvpn kinds. They are never skipped, even if their `apiVersion` is misspelled.
+/// The kinds of getvpn's custom resources. Manifests of these kinds are always validated, even with
+/// a misspelled `apiVersion`.
 const GETVPN_KINDS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
 /// Maximum size of a manifest file. A typical resource takes a few hundred bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -138,12 +139,13 @@ fn blank_unrelated_documents(text: &str) -> (String, Vec<String>) {
     (kept.join("\n") + "\n", skipped)
 }
 
-/// Returns the kind and name of the object in a YAML document, unless it is a getvpn object.
+/// Returns the kind and name of a non-getvpn object in a YAML document.
 ///
-/// Also returns `None` for invalid YAML, so that the manifest loader reports the error later.
+/// Returns `None` for a getvpn object or invalid YAML. Invalid YAML is reported later, when the
+/// manifests are loaded.
 fn unrelated_object_name(document: &str) -> Option<String> {
-    // Detect getvpn objects with a plain text search first. Parsing thousands of YAML documents is
-    // slow.
+    // Return early if a text search finds getvpn's `apiVersion`. This avoids slowly parsing
+    // thousands of YAML documents.
     let own = format!("apiVersion: {}/", crds::GROUP);
     if document.lines().any(|line| line.starts_with(&own)) {
         return None;
@@ -152,15 +154,15 @@ fn unrelated_object_name(document: &str) -> Option<String> {
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str);
     let (version, kind) = (text("/apiVersion")?, text("/kind")?);
     let own = version.starts_with(crds::GROUP) || GETVPN_KINDS.contains(&kind);
-    // Keep a `List`, because it may contain getvpn objects.
+    // Never skip a `kind: List` document, because it may contain getvpn objects.
     (!own && kind != "List").then(|| match text("/metadata/name") {
         Some(name) => format!("{kind} `{name}`"),
         None => kind.to_owned(),
     })
 }
 
-/// Returns an error message for each object that is defined in two files. The loader detects
-/// duplicates within one file.
+/// Returns an error message for each object that two different files define. `crds::load` already
+/// rejects duplicates within one file.
 fn find_duplicates(manifests: &Manifests) -> Vec<String> {
     let groups = manifests.groups.iter();
     let groups = groups.map(|it| ("GetVpnGroup", &it.metadata));

@@ -1,8 +1,10 @@
-//! Derives a lab's topology from its manifests: the key servers and members of each group, and
-//! their addresses.
+//! Derives a lab's topology from its manifests. The topology lists each group's key servers and
+//! members, with their addresses.
 //!
-//! A GroupMember's `lab.getvpn.dev/members` annotation holds either a member count or a list of
-//! names such as `m-1,m-2`. If two GroupMembers list the same name, that member joins both groups.
+//! A GroupMember's `lab.getvpn.dev/members` annotation selects the member nodes to run. Its value
+//! is a count or a list of names, such as `m-1,m-2`. A node that two GroupMembers name joins both
+//! groups.
+//!
 //! [`BEHIND_ANNOTATION`] defines LANs that use a member as their gateway.
 
 use std::collections::BTreeMap;
@@ -16,7 +18,7 @@ use super::error::LabError;
 use super::resources::ValidatedManifests;
 use super::site::{self, BEHIND_ANNOTATION, GatewaySpec, Site};
 
-/// GroupMember annotation with a member count or a list of member names.
+/// GroupMember annotation that selects the lab's member nodes, by count or by name.
 pub const MEMBERS_ANNOTATION: &str = "lab.getvpn.dev/members";
 
 /// GetVpnGroup annotation with a scale factor for all of the group's timers.
@@ -25,7 +27,7 @@ pub const TIME_SCALE_ANNOTATION: &str = "lab.getvpn.dev/time-scale";
 /// Number of members for a GroupMember without the members annotation.
 const DEFAULT_MEMBER_COUNT: u16 = 2;
 
-/// Default priority of the first key server.
+/// Default leader election priority of a cluster's first key server.
 const FIRST_KEY_SERVER_PRIORITY: u8 = 100;
 /// Decrease in default priority for each subsequent key server.
 const KEY_SERVER_PRIORITY_DECREMENT: u8 = 5;
@@ -33,7 +35,7 @@ const KEY_SERVER_PRIORITY_DECREMENT: u8 = 5;
 /// A planned key server cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterPlan {
-    /// Name of the group that defines the cluster.
+    /// Name of the GetVpnGroup whose `keyServers` field defines this key server cluster.
     pub group: String,
     /// The cluster's key servers, in ordinal order.
     pub key_servers: Vec<KeyServerPlan>,
@@ -43,7 +45,7 @@ pub struct ClusterPlan {
 pub struct KeyServerPlan {
     pub name: String,
     pub addresses: NodeAddresses,
-    /// Priority for becoming primary, 1 to 100.
+    /// Priority for election as primary (Raft leader), from 1 to 100.
     pub priority: u8,
 }
 
@@ -53,7 +55,7 @@ pub struct GroupPlan {
     /// The policy to push to the key servers. Its timers are already scaled by the
     /// `lab.getvpn.dev/time-scale` annotation.
     pub policy: GroupPolicy,
-    /// Index of the key server cluster that serves the group.
+    /// The group's key server cluster, as an index into `LabPlan::clusters`.
     pub cluster: usize,
 }
 
@@ -61,7 +63,8 @@ pub struct GroupPlan {
 pub struct MemberPlan {
     pub name: String,
     pub addresses: NodeAddresses,
-    /// The member's groups, as pairs of group index and GroupMember resource.
+    /// The member's groups. Each pair holds an index into `LabPlan::groups` and the matching
+    /// GroupMember.
     pub memberships: Vec<(usize, GroupMember)>,
 }
 
@@ -77,10 +80,11 @@ pub struct LabPlan {
 }
 
 impl LabPlan {
-    /// Computes a lab's topology from validated manifests. If `members` is set, it overrides each
-    /// GroupMember's member count.
+    /// Computes a lab's topology from validated manifests. `members` optionally overrides the
+    /// number of nodes per GroupMember.
     ///
-    /// Fails on an invalid annotation, a reference to a missing object, or too many nodes.
+    /// Fails if an annotation is invalid, a referenced object is missing, or there are too many
+    /// nodes.
     pub fn new(resources: &ValidatedManifests, members: Option<u16>) -> Result<Self, LabError> {
         let clusters = plan_clusters(&resources.groups)?;
         let groups = resources
@@ -98,8 +102,8 @@ impl LabPlan {
         })
     }
 
-    /// Returns the names of the gateways that connect a node to the core router. The list is empty
-    /// if the node is attached directly.
+    /// Returns the names of a node's gateways. The list is empty if the node connects directly to
+    /// the lab's core router.
     pub fn gateways_for(&self, name: &str) -> Vec<String> {
         let site = self.sites.iter().find(|site| site.name == name);
         let gateways = site.into_iter().flat_map(|site| &site.gateways);
@@ -290,8 +294,7 @@ fn plan_members(
         .collect())
 }
 
-/// Returns the IDs of the lab members to create for a GroupMember. For example, ID 3 is the member
-/// `m-3`.
+/// Assigns node numbers for one GroupMember. For example, number 3 stands for the lab node `m-3`.
 fn member_numbers(
     resource: &GroupMember,
     count: Option<u16>,

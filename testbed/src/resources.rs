@@ -1,4 +1,4 @@
-//! Resources loaded from files and validated as they would be in a cluster.
+//! Loads getvpn manifests from files and applies the same validation as a Kubernetes cluster.
 
 use std::path::PathBuf;
 
@@ -41,12 +41,12 @@ impl ValidatedManifests {
         };
         if resources.groups.is_empty() {
             return Err(LabError::Usage(format!(
-                "{names}: there is no GetVpnGroup in this file"
+                "{names}: there is no GetVpnGroup in the manifests"
             )));
         }
         let validation = resources.validate();
         let mut errors: Vec<_> = validation.rejections().collect();
-        // Report `NoSecurityAssociations` last, because it is a consequence of the other errors.
+        // Sort `NoSecurityAssociations` errors last, so that their root causes are shown first.
         errors.sort_by_key(|rejection| rejection.reason == Reason::NoSecurityAssociations);
         let errors: Vec<String> = errors
             .into_iter()
@@ -67,7 +67,7 @@ impl ValidatedManifests {
         Ok(resources)
     }
 
-    /// Returns the warnings, plus a note that lists any skipped objects.
+    /// Returns the validation warnings. Appends a note if any non-getvpn objects were skipped.
     pub fn warning_messages(&self) -> Vec<String> {
         let mut notes = self.warnings.clone();
         if !self.skipped.is_empty() {
@@ -97,7 +97,7 @@ impl ValidatedManifests {
         }
         let validation = self.validate();
         let validated = validation.group(name).ok_or_else(|| {
-            LabError::Usage(format!("there is no GetVpnGroup `{name}` in this file"))
+            LabError::Usage(format!("there is no GetVpnGroup `{name}` in the manifests"))
         })?;
         policy::build(validated)
             .map_err(|error| LabError::Usage(format!("GetVpnGroup `{name}`: {error}")))

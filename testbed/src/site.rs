@@ -1,11 +1,11 @@
-//! Lab sites. A site is a LAN that reaches the core router through group members, which act as its
-//! gateways.
+//! Lab sites. A site is a LAN whose gateways are group members. The gateways connect it to the
+//! lab's core router.
 //!
-//! A GroupMember lists its sites in the `lab.getvpn.dev/behind` annotation. An entry such as
-//! `paris=10.101.0.0/24` creates a network with one host. An entry such as `ks-0` or `m-4` moves
+//! A GroupMember lists its sites in the `lab.getvpn.dev/behind` annotation. The entry
+//! `paris=10.101.0.0/24` creates a LAN with one host. A node name, such as `ks-0` or `m-4`, puts
 //! that node behind the gateways.
 //!
-//! If several members list the same site, they all become its gateways.
+//! If several members list the same site, all of them become its gateways.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -15,8 +15,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::address::NodeAddresses;
 use super::error::LabError;
 
-/// GroupMember annotation that turns its members into gateways. The value lists the LANs or nodes
-/// behind them.
+/// GroupMember annotation that makes lab members act as gateways. It lists the LANs or nodes behind
+/// the gateways.
 pub const BEHIND_ANNOTATION: &str = "lab.getvpn.dev/behind";
 
 /// Offset of the host's address within its site network, as in `10.101.0.10` and `fd00:2:1::10`.
@@ -24,10 +24,10 @@ const HOST_OFFSET_IPV4: u32 = 10;
 const HOST_OFFSET_IPV6: u128 = 0x10;
 /// IPv4 and IPv6 prefix lengths of a node's subnet.
 const NODE_PREFIX_LENS: (u8, u8) = (24, 64);
-/// Maximum IPv4 and IPv6 prefix lengths that leave enough addresses for a host and its gateways.
+/// Longest IPv4 and IPv6 prefixes for a LAN. The LAN must have room for one host and its gateways.
 const MAX_PREFIX_LENS: (u8, u8) = (27, 120);
-/// Maximum length of a site name. The name is also used for a gateway's interface, which the kernel
-/// limits to 15 characters.
+/// Maximum length of a site (LAN) name. Gateways use it as an interface name, and Linux limits
+/// those to 15 characters.
 const MAX_NAME_LEN: usize = 15;
 /// Names that are not allowed for a site. They are already used for interfaces, network namespaces
 /// or lab commands.
@@ -36,11 +36,11 @@ const RESERVED_NAMES: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "l
 /// A network behind one or more gateway members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Site {
-    /// Name of the host or node in this site.
+    /// Name of the site. The site's single host or lab node has the same name.
     pub name: String,
-    /// Whether the machine on this LAN is a plain host. If `false`, it is a key server or a member.
+    /// Whether this LAN contains a host without getvpn, instead of a key server or member.
     pub has_host: bool,
-    /// IP addresses of the machine on this LAN and of its preferred gateway.
+    /// IP addresses of the LAN's single host or lab node, including the default gateway addresses.
     pub addresses: NodeAddresses,
     pub networks: (Ipv4Net, Ipv6Net),
     /// The site's gateway members, in order of preference.
@@ -57,8 +57,8 @@ pub struct Gateway {
     pub inner: (Ipv4Addr, Ipv6Addr),
 }
 
-/// A gateway member and its unparsed `lab.getvpn.dev/behind` annotation, which lists the LANs that
-/// it serves.
+/// A gateway member with its raw `lab.getvpn.dev/behind` annotation. The annotation lists the LANs
+/// behind the gateway.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct GatewaySpec<'a> {
     pub(super) member: &'a str,
@@ -102,7 +102,7 @@ pub(super) fn parse_sites(
                             Ok(Site::new(name, sites.len()))
                         }
                         (Some(_), Some(_)) => Err(
-                            "assigns a network to an existing node, which already has one; choose another name or omit the network",
+                            "assigns a network to an existing node, whose subnet is fixed; choose another name or omit the network",
                         ),
                         (Some(_), None) => Err(
                             "must begin with a name of 1 to 15 lower-case letters, digits and `-`",
@@ -144,8 +144,8 @@ fn is_valid_host_name(name: &str) -> bool {
 }
 
 impl Site {
-    /// Creates a site with a host. It has a default IPv6 network and no IPv4 network until
-    /// `set_network` is called.
+    /// Creates a site (LAN) with one host and a default IPv6 subnet. Call `set_network` to add the
+    /// IPv4 subnet.
     fn new(name: &str, index: usize) -> Self {
         let number = u16::try_from(index).unwrap_or(u16::MAX).saturating_add(1);
         let ipv6 = Ipv6Addr::new(0xfd00, 2, number, 0, 0, 0, 0, 0);
@@ -183,7 +183,9 @@ impl Site {
             IpNet::V4(network) if (1..=MAX_PREFIX_LENS.0).contains(&network.prefix_len()) => {
                 let known = self.networks.0;
                 if known.prefix_len() != 0 && known != network {
-                    return Err("conflicts with another IPv4 network for the same site");
+                    return Err(
+                        "conflicts with another IPv4 network for the same site; use one IPv4 network per site",
+                    );
                 }
                 self.networks.0 = network;
             }
@@ -297,8 +299,8 @@ pub fn transitive_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a st
     found
 }
 
-/// A static route to a LAN behind a gateway. The route is installed on the core router or on an
-/// intermediate gateway.
+/// A static route to a site (a LAN behind a gateway). It is installed on the lab's core router or
+/// an intermediate gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SiteRoute<'a> {
     /// The member on which the route is installed; `None` for the core router.
@@ -319,7 +321,7 @@ pub fn routes(sites: &[Site]) -> Vec<SiteRoute<'_>> {
     found
 }
 
-/// Adds routes to `site` on every hop between `gateway` and the core router, including the core
+/// Adds a route to `site` on each router upstream of `gateway`, up to and including the core
 /// router.
 fn add_upstream_routes<'a>(
     sites: &'a [Site],

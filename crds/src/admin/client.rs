@@ -32,8 +32,9 @@ use crate::policy::GroupPolicy;
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Default timeout for the TCP connect and for the TLS handshake.
 ///
-/// The timeout is short so that an unreachable key server does not consume the whole request
-/// timeout. Trying the next address is then safe, because no request has been sent yet.
+/// The timeout is short, so an unreachable key server cannot consume the whole request timeout.
+/// After a connect timeout, no request has been sent, so the client can safely try the next
+/// address.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of `NotPrimary` redirects per request.
 const MAX_REDIRECTS: usize = 4;
@@ -88,8 +89,8 @@ impl Client {
         self
     }
 
-    /// Sets the timeout that applies separately to the TCP connect and the TLS handshake. The
-    /// default is 2 s.
+    /// Sets the connect timeout. The TCP connect and the TLS handshake each get the full timeout.
+    /// The default is 2 s.
     #[must_use]
     pub const fn with_connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
@@ -173,8 +174,8 @@ impl Client {
             .await
     }
 
-    /// Evicts a member. The same rekey also withholds the new keys from the members in
-    /// `request.others`.
+    /// Evicts a member and rekeys the group. The members in `request.others` do not receive the new
+    /// keys either.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`], or with
@@ -449,7 +450,7 @@ async fn with_io_timeout<T>(
         .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
 }
 
-/// Returns whether `error` is a rejection that can be retried on another key server.
+/// Returns whether a rejected request can be retried on another key server.
 fn is_retryable(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { status: 409 | 503, body }
         if matches!(body.code, ErrorCode::NotPrimary | ErrorCode::NoQuorum))

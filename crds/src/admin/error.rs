@@ -31,18 +31,19 @@ pub enum ErrorCode {
     /// 422: the policy failed validation; the message gives the field, value, constraint and
     /// remedy.
     InvalidPolicy,
-    /// 409: the request conflicts with a concurrent change. Fetch the current state and retry.
+    /// 409: the request conflicts with a concurrent change. The client should fetch the current
+    /// state and retry.
     Superseded,
     /// 409: a different signing key already has this label; set `overwrite` to replace that key.
     SigningKeyConflict,
-    /// 422: the signing key cannot be used (format, passphrase, size).
+    /// 422: the signing key has an invalid format or size, or the passphrase is invalid.
     InvalidSigningKey,
     /// 400: the request body is invalid for this endpoint.
     BadRequest,
     /// 403: the client certificate grants read-only access.
     Forbidden,
-    /// 504: the outcome is unknown, because the commit timed out or the primary changed. The
-    /// request may still take effect, so check the current state before retrying.
+    /// 504: the outcome is unknown, because the Raft commit timed out or the primary (Raft leader)
+    /// changed. The request may still take effect. Check the current state before retrying.
     Unknown,
     /// 500: internal error in the key server.
     Internal,

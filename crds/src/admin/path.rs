@@ -3,13 +3,13 @@
 /// `GET`: [`ServerStatus`](crate::admin::status::ServerStatus).
 pub const STATUS: &str = "/v1/status";
 
-/// `POST`: the primary transfers leadership to another key server.
+/// Path of the `POST` endpoint that transfers Raft leadership to another key server.
 pub const STEP_DOWN: &str = "/v1/step-down";
 
-/// `DELETE`: removes a key server from the Raft voters and from the cluster.
+/// Returns the path of a Raft peer. `DELETE` removes that key server from the cluster.
 ///
-/// Only the primary handles this endpoint. To remove itself, the primary transfers leadership and
-/// redirects the client to the new primary.
+/// Only the primary (Raft leader) handles this endpoint. To remove itself, the primary transfers
+/// leadership and redirects the client to the new primary.
 pub fn peer(name: &str) -> String {
     format!("/v1/peers/{name}")
 }
@@ -23,7 +23,7 @@ pub fn group(name: &str) -> String {
     format!("/v1/groups/{name}")
 }
 
-/// `GET`: the group's active policy.
+/// Returns the path of a group's active policy (`GET`).
 pub fn policy(name: &str) -> String {
     format!("/v1/groups/{name}/policy")
 }

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RekeyRequest {
-    /// Whether to delete all old traffic keys and also replace the staged (distributed but not yet
-    /// active) keys. If false, the rekey only activates the staged key early.
+    /// Whether to replace all traffic keys. If true, the rekey deletes every old key, including
+    /// staged keys (distributed but not yet active). If false, the rekey only activates the staged
+    /// key early.
     pub replace: bool,
     /// Whether to also generate a new KEK (a new Rekey SA).
     pub key_encryption_key: bool,
@@ -18,7 +19,7 @@ pub struct RekeyRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RekeyAccepted {
-    /// Generation of the group's keys after the change.
+    /// Generation number of the group's keys after the rekey.
     pub generation: u64,
     /// Number of recipients of the rekey.
     pub members: u32,
@@ -32,22 +33,21 @@ pub struct EvictRequest {
     pub member: String,
 }
 
-/// Body of `POST …/evict-together`. Evicts one member and also withholds the new keys from a list
-/// of other members.
+/// Body of `POST …/evict-together`. The request evicts one member and rekeys the group. The members
+/// in `others` do not receive the new keys either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EvictTogetherRequest {
-    /// The member to evict, as in [`EvictRequest`].
+    /// The member to evict: its identity, or its registration ID in hexadecimal.
     pub member: String,
-    /// Other registered members that must not receive the new keys. These members can re-register
-    /// if the group's policy admits them. Holds up to [`Self::MAX_OTHERS`] entries, in the same
-    /// format as `member`.
+    /// Additional members to leave out of the rekey. They can re-register if the group's policy
+    /// admits them. The list holds up to [`Self::MAX_OTHERS`] identities or registration IDs.
     pub others: Vec<String>,
 }
 
 impl EvictTogetherRequest {
-    /// Maximum number of entries in `others`. With this limit the rekey fits in one message, even
-    /// in a full group.
+    /// Maximum length of the `others` list. The limit ensures that the eviction rekey fits in one
+    /// message, even at the maximum group size.
     pub const MAX_OTHERS: usize = 63;
 }
 
@@ -59,13 +59,13 @@ pub struct AdmitRequest {
     pub member: String,
 }
 
-/// Body of `POST …/departed`. Reports members that terminated without deregistering. These members
-/// are still allowed to re-register.
+/// Body of `POST …/departed`. Lists members that exited without deregistering. These members can
+/// register again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct DepartedRequest {
-    /// Registration IDs of the terminated members, as shown in the member list. An unknown ID is
-    /// ignored: it means that the member already left or re-registered.
+    /// Registration IDs of the terminated members, as shown in the member list. Unknown IDs are
+    /// ignored, because those members have already left or re-registered.
     pub registration_ids: Vec<String>,
 }
 
@@ -90,13 +90,13 @@ pub struct SigningKeyExport {
     pub fingerprint: String,
 }
 
-/// Body of `POST …/signing-key/rotate`, which generates a new signing key. A rekey message
-/// announces the new key and is signed with the old one.
+/// Body of `POST …/signing-key/rotate`, which generates a new signing key. Members receive the new
+/// public key in a rekey message. The old key signs that message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SigningKeyRotationRequest {
-    /// Label of the new key, 1 to 64 characters. Must differ from the current label. By default,
-    /// the numeric suffix of the current label is incremented.
+    /// Label of the new key, 1 to 64 characters. Must differ from the current key's label. Defaults
+    /// to the current label with its numeric suffix incremented.
     pub label: Option<String>,
 }
 

@@ -11,8 +11,9 @@ pub enum ServerRole {
     Primary,
     /// A key server that follows a known primary. Handles member registrations.
     Secondary,
-    /// A key server that cannot reach a quorum. It generates no keys. If the group's policy allows,
-    /// it still registers members and gives them the existing committed keys.
+    /// A key server that cannot reach a Raft quorum and therefore generates no keys. It still
+    /// registers members if the group's policy allows that. These members receive the last
+    /// committed keys.
     NoQuorum,
 }
 
@@ -24,8 +25,8 @@ pub struct ServerStatus {
     pub name: String,
     /// Version of the key server binary.
     pub version: String,
-    /// ID of the Raft cluster, or `None` until this key server joins one. The ID changes if the key
-    /// servers lose their state and bootstrap a new cluster.
+    /// ID of the Raft cluster. Absent until this key server joins a cluster. The ID changes if the
+    /// key servers lose their state and bootstrap a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub formation: Option<String>,
     /// Role of this key server.
@@ -41,14 +42,14 @@ pub struct ServerStatus {
     /// All key servers in the cluster, sorted by name. Includes the responding key server.
     pub peers: Vec<PeerStatus>,
     /// Recently rejected Raft peers. A peer is rejected if it holds another cluster's state or is
-    /// missing from the configuration. The list also includes Raft members that were removed from
-    /// the configuration.
+    /// not configured. The list also includes peers that still belong to the Raft cluster but are
+    /// no longer configured.
     #[serde(default)]
     pub refused_peers: Vec<RefusedPeer>,
     /// All groups, sorted by name.
     pub groups: Vec<GroupStatus>,
-    /// Whether the key server supports read-only client certificates. Older versions give these
-    /// certificates full admin access.
+    /// Whether the key server can restrict admin API clients to read-only access. Older versions
+    /// give read-only clients full access.
     #[serde(default)]
     pub knows_readers: bool,
     /// Seconds since this process started.
@@ -82,11 +83,11 @@ pub struct PeerStatus {
     pub priority: u8,
     /// Whether the peer is a Raft voter. A non-voter (learner) only handles member registrations.
     pub voter: bool,
-    /// Whether the peer is the primary.
+    /// Whether the peer is the primary (Raft leader).
     pub primary: bool,
-    /// Whether the peer is reachable. `None` unless the responding key server is the primary.
+    /// Whether the peer is reachable. Reported only by the primary (Raft leader).
     pub reachable: Option<bool>,
-    /// Replication lag of the peer, in log entries. Reported only by the primary.
+    /// Replication lag of the peer, in log entries. Reported only by the primary (Raft leader).
     pub lag: Option<u64>,
     /// Number of messages sent to the peer since the responding key server started.
     #[serde(default)]
@@ -106,10 +107,10 @@ pub struct PeerStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedIdentity {
-    /// The identity as shown in the member list.
+    /// The evicted member's IKE identity, as shown in the member list.
     pub identity: String,
-    /// Lossless encoding of the identity; certificate subjects are encoded as DER. This form can be
-    /// used to evict a member that has never registered.
+    /// Lossless encoding of the identity, with certificate subjects in DER. An eviction request
+    /// accepts this encoding even if the member has never registered.
     pub exact: String,
 }
 
@@ -121,8 +122,8 @@ pub struct RefusedPeer {
     pub name: String,
     /// Raft address of the peer (`host:port`).
     pub address: String,
-    /// Reason for the rejection. If the peer holds another cluster's state, the text lists each
-    /// mismatch between the local signing keys and the peer's.
+    /// Reason why the peer was rejected. If the peer holds another cluster's state, the text lists
+    /// the signing keys that differ between the two key servers.
     pub reason: String,
 }
 
@@ -132,12 +133,12 @@ pub struct RefusedPeer {
 pub struct GroupStatus {
     /// Name of the group.
     pub name: String,
-    /// Group ID, sent as the 4-byte IDg.
+    /// Group ID. Sent as 4 bytes in the Group Identification (IDg) payload.
     pub group_id: u32,
-    /// Counter of forced re-registrations. Incremented when all members must re-register, after
-    /// Sender-ID exhaustion or a restore.
+    /// Number of times that all members were forced to re-register. This happens when the
+    /// Sender-IDs are exhausted or the state is restored.
     pub epoch: u64,
-    /// Key generation, incremented by every committed key change.
+    /// Generation number of the group's keys. Every committed key change increments it.
     pub generation: u64,
     /// Revision number of the active group policy.
     pub policy_revision: u64,
@@ -145,16 +146,17 @@ pub struct GroupStatus {
     /// `AES256GCM-SHA384-X25519MLKEM768`.
     #[serde(default)]
     pub proposals: Vec<String>,
-    /// Metadata of the current and staged TEKs.
+    /// Metadata of the group's TEKs, including keys that are distributed but not yet active.
     pub traffic_keys: Vec<TrafficKeyStatus>,
     /// The Rekey SA, when the group has one.
     pub rekey_sa: Option<RekeySaStatus>,
     /// Time until the next planned rekey, in milliseconds.
     pub next_rekey_ms: Option<u64>,
-    /// Time until the first of the group's SAs has no valid key left, in milliseconds.
+    /// Time until an SA of the group runs out of valid keys, in milliseconds. This is the minimum
+    /// over all SAs.
     #[serde(default)]
     pub keys_left_ms: Option<u64>,
-    /// How long the next scheduled rekey has been overdue, in milliseconds.
+    /// Time since the next scheduled rekey became due, in milliseconds.
     #[serde(default)]
     pub rekey_overdue_ms: u64,
     /// Reason for the next scheduled rekey.
@@ -167,14 +169,15 @@ pub struct GroupStatus {
     pub members: u32,
     /// Number of Sender-IDs allocated so far. Resets when all members must re-register.
     pub sender_ids_used: u64,
-    /// Size of the Sender-ID pool, which resets when all members must re-register. Excludes the IDs
-    /// reserved for use during quorum loss.
+    /// Size of the Sender-ID pool. Excludes the IDs reserved for registrations during a Raft quorum
+    /// loss. The pool is reset when all members must re-register.
     pub sender_ids_capacity: u64,
-    /// Number of Sender-IDs that this key server holds in reserve for use during quorum loss.
+    /// Number of Sender-IDs that this key server has reserved. It allocates them only while it has
+    /// no Raft quorum.
     #[serde(default)]
     pub sender_ids_set_aside: u32,
-    /// Number of members that registered with this key server during quorum loss. A member no
-    /// longer counts once it re-registers.
+    /// Number of members that registered while this key server had no Raft quorum. Excludes members
+    /// that have since re-registered.
     #[serde(default)]
     pub members_without_quorum: u32,
     /// The group's clock for time-based anti-replay (pseudotime), in milliseconds. 0 until the
@@ -182,7 +185,8 @@ pub struct GroupStatus {
     pub pseudotime_ms: u64,
     /// The key that signs rekeys; `None` until it is generated or imported.
     pub signing_key: Option<SigningKeyStatus>,
-    /// The next signing key. It becomes active once all members have received the new public key.
+    /// The next key for signing rekeys. It becomes active once all members have received its public
+    /// key.
     #[serde(default)]
     pub next_signing_key: Option<SigningKeyStatus>,
     /// GDOI status; absent if the group does not admit GDOI members.
@@ -196,7 +200,7 @@ pub struct GroupStatus {
 pub struct GdoiStatus {
     /// Number of registered members that use GDOI.
     pub members: u32,
-    /// Security guarantees that no longer hold because GDOI is enabled. Each entry is one sentence.
+    /// Security guarantees that the group loses by enabling GDOI. Each entry is one sentence.
     pub losses: Vec<String>,
 }
 
@@ -210,9 +214,9 @@ pub struct TrafficKeyStatus {
     pub address_family: u8,
     /// SPI in hexadecimal, 8 digits.
     pub spi: String,
-    /// Sequence number of the key within its security association, starting at 1.
+    /// Ordinal number of the key. The first key of each security association has number 1.
     pub number: u64,
-    /// Lifecycle state of the key: `Current`, `Staged` or `Retiring`.
+    /// Lifecycle state of the key.
     pub state: TrafficKeyState,
     /// Time until senders start using the key, in milliseconds; 0 if the key is already in use.
     pub activates_in_ms: u64,
@@ -253,10 +257,9 @@ pub struct LastRekeyStatus {
     pub message_id: u32,
     /// Commit time of the rekey, as UNIX time in milliseconds.
     pub committed_unix_ms: u64,
-    /// Number of members that acknowledged the rekey. `None` unless the responding key server is
-    /// the primary.
+    /// Number of members that acknowledged the rekey. Reported only by the primary (Raft leader).
     pub acknowledged: Option<u32>,
-    /// Number of recipients of the rekey.
+    /// Number of members to which the rekey is addressed.
     pub addressed: u32,
     /// Whether delivery has finished: all members acknowledged, or the retransmissions are
     /// exhausted.
@@ -267,17 +270,17 @@ pub struct LastRekeyStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RekeyCounts {
-    /// Scheduled TEK rotations.
+    /// Number of scheduled TEK rotations.
     pub traffic_key: u64,
-    /// Scheduled or requested KEK rotations.
+    /// Number of KEK rotations, whether scheduled or requested.
     pub key_encryption_key: u64,
     /// Rekeys caused by a policy change.
     pub policy: u64,
     /// Rekeys requested by an administrator.
     pub triggered: u64,
-    /// Rekeys caused by an eviction. Each eviction sends two messages.
+    /// Number of rekeys caused by evicting a member. Each eviction sends two rekey messages.
     pub eviction: u64,
-    /// Rekeys that forced all members to re-register.
+    /// Number of rekeys that forced all members to re-register.
     pub epoch: u64,
 }
 
@@ -297,7 +300,7 @@ pub struct SigningKeyStatus {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberRow {
-    /// Identity with its kind, for example `FQDN:m-1.member.getvpn`.
+    /// The member's IKE identity with a type prefix, for example `FQDN:m-1.member.getvpn`.
     pub identity: String,
     /// Registration ID in hexadecimal, 16 digits.
     pub registration_id: String,
@@ -326,8 +329,8 @@ pub struct MemberRow {
     pub gdoi: bool,
 }
 
-/// Liveness of a member, inferred from rekey acknowledgements. Liveness is unknown with multicast
-/// rekeys, which are not acknowledged.
+/// Liveness of a member, inferred from rekey acknowledgements. Multicast rekeys are not
+/// acknowledged, so they leave the liveness unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberActivity {
     /// The member acknowledged the last rekey, or no rekey has occurred since it registered.

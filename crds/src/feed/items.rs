@@ -17,21 +17,22 @@ use crate::v1alpha1::MigrationStep;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FeedState {
-    /// IP addresses of all pods in the group (the roster).
+    /// IP addresses of all pods in the group.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<IpAddr>,
-    /// Migration step of each member, by address. Omits members that already encrypt in both
-    /// directions (`Bidirectional`).
+    /// Each member's step in the migration between plaintext and encryption, by member address.
+    /// Omits members that already encrypt in both directions (`Bidirectional`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub steps: BTreeMap<IpAddr, MigrationStep>,
     /// IP addresses of all nodes. Members use them to DNAT NodePort traffic.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<IpAddr>,
-    /// The Service CIDRs. Members drop packets to these ranges, with two exceptions: addresses that
-    /// the member DNATs, and addresses in the `passed` set.
+    /// The Service CIDRs. A member drops packets to these ranges, unless it DNATs the destination
+    /// or the `passed` allowlist contains the destination.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub service_networks: BTreeSet<IpNet>,
-    /// Cluster IPs that members let through. These Services have no endpoints in the group.
+    /// Allowlist of cluster IPs that members neither DNAT nor drop. These IPs belong to Services
+    /// that have no endpoints in the group.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub passed: BTreeSet<IpAddr>,
     /// The Service ports that members DNAT, indexed by an opaque key.
@@ -39,8 +40,8 @@ pub struct FeedState {
     pub ports: BTreeMap<String, PortMapping>,
 }
 
-/// A map of Service ports. The values are `Cow`s so that the operator can compute a diff without
-/// cloning unchanged ports.
+/// A map of Service ports. Values can be borrowed, so that the operator does not have to clone
+/// unchanged ports to compute a diff.
 pub type PortMap<'a> = BTreeMap<&'a str, Cow<'a, PortMapping>>;
 
 /// The frontends and endpoints of one Service port, or of a member pod's `hostPort`.
@@ -72,12 +73,13 @@ pub struct Frontend {
     /// Whether session affinity is enabled (`sessionAffinity: ClientIP`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub affinity: bool,
-    /// Whether a client pod can skip DNAT and leave it to the node. True if none of the Service's
-    /// endpoints is a group member.
+    /// Whether DNAT inside the client pod is optional, because the node can do it instead. True if
+    /// none of the Service's endpoints is a group member.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
-    /// If set, this frontend applies only to clients in the given namespace. This stops a Service
-    /// from hijacking other namespaces' traffic through `externalIPs`, which accepts any address.
+    /// The only namespace whose clients use this frontend; absent for all namespaces. A Service can
+    /// list any address in `externalIPs`. Without this restriction, it could hijack traffic from
+    /// other namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }
@@ -138,8 +140,8 @@ impl PortMapping {
     /// Returns the endpoints that kube-proxy would use on `node`.
     ///
     /// If `local` is true, returns only the endpoints on `node`. Otherwise, filters by topology
-    /// hints. The hints are ignored if a ready endpoint has none, or if no hint matches `node` or
-    /// `zone`.
+    /// hints. The filter is skipped if a ready endpoint lacks hints, or if no hint matches `node`
+    /// or `zone`.
     pub fn endpoints_for(&self, local: bool, node: &str, zone: Option<&str>) -> Vec<&Endpoint> {
         let all = || self.endpoints.iter();
         if local {
@@ -203,8 +205,8 @@ impl Update {
         )
     }
 
-    /// Returns the update that turns `old` into `new`, like [`Self::between`]. Takes the new
-    /// Service ports from `ports` and ignores `new.ports`.
+    /// Returns the update that turns `old` into `new`. Unlike [`Self::diff`], uses the `ports`
+    /// argument in place of `new.ports`.
     pub fn diff_with_ports(old: &FeedState, new: &FeedState, mut ports: PortMap<'_>) -> Self {
         let (mut remove, mut add) = (old.difference(new), new.difference(old));
         for (key, before) in &old.ports {
@@ -262,7 +264,8 @@ impl FeedState {
         }
     }
 
-    /// Returns the entries that are in `self` but not in `other`. Leaves `ports` empty.
+    /// Returns the entries that are in `self` but not in `other`. Service ports are not compared,
+    /// so the result has no ports.
     fn difference(&self, other: &Self) -> Self {
         let mut steps = self.steps.clone();
         steps.retain(|address, step| other.steps.get(address) != Some(step));
@@ -284,7 +287,7 @@ fn apply_set_diff<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, a
     set.extend(add.iter().cloned());
 }
 
-/// Converts the Services from a member's configuration into the format that the operator streams.
+/// Converts the `services` section of a member's configuration into a `FeedState`.
 impl From<&Services> for FeedState {
     fn from(services: &Services) -> Self {
         let mut ports = BTreeMap::new();

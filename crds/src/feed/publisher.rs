@@ -16,14 +16,14 @@ use super::{EncodedMessage, FeedState, Response, Update, encode};
 pub struct Publisher {
     items: Option<FeedState>,
     sequence: u64,
-    /// Cached encoding of `items`, cleared when they change.
+    /// Cached snapshot message. Cleared whenever the published state changes.
     snapshot: Option<EncodedMessage>,
     subscribers: BTreeMap<u64, AckProgress>,
 }
 
 #[derive(Debug)]
 struct AckProgress {
-    /// Sequence number of the next message that the subscriber will acknowledge.
+    /// Sequence number that the subscriber's next acknowledgement refers to.
     next: u64,
     applied: u64,
 }
@@ -96,7 +96,8 @@ impl Publisher {
         }
     }
 
-    /// Returns the sequence number of the last message that a subscriber has acknowledged, or 0.
+    /// Returns the last sequence number that a subscriber acknowledged. Returns 0 if it has
+    /// acknowledged nothing.
     pub fn last_acked_sequence(&self, id: u64) -> u64 {
         self.subscribers.get(&id).map_or(0, |it| it.applied)
     }

@@ -1,4 +1,5 @@
-//! Traffic reports from members, which the operator uses to decide the next migration step.
+//! Traffic reports from members. The operator uses them to advance a migration between plaintext
+//! and encryption.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,26 +7,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1alpha1::{ExposureReason, FlowDirection};
 
-/// A pod's report on its unencrypted traffic and peer problems. Sent by pods whose policy protects
-/// traffic between members. Each report replaces the previous one.
+/// A pod's report of its unencrypted flows and its problems with peers. Pods send reports if the
+/// group policy protects member-to-member traffic. Each report replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
-    /// The pod's UID. A node agent fills it in.
+    /// UID of the reporting pod. Set by the node agent that relays the report.
     pub pod: String,
     /// How long the member has been recording unencrypted flows, in seconds.
     pub observed_seconds: u32,
-    /// Seconds since the kernel's flow set last overflowed. An overflow means that a flow was not
-    /// recorded.
+    /// Seconds since an unencrypted flow last went unrecorded because the kernel's set of flows was
+    /// full.
     pub seconds_since_overflow: Option<u32>,
     /// The unencrypted flows, each with the seconds since its last packet.
     pub flows: Vec<(Flow, u32)>,
     /// The number of flows that did not fit in `flows`.
     pub omitted_flows: u32,
-    /// Number of times that the member has probed its peers in the current migration step. During a
-    /// migration, it probes once per second.
+    /// Number of probe rounds in the current migration step. While it migrates between plaintext
+    /// and encryption, a member probes its peers once per second.
     pub probe_rounds: u32,
-    /// Problems that block the next migration step, as (peer address, problem) pairs.
+    /// Problems that block the migration between plaintext and encryption, each with the peer's
+    /// address.
     pub problems: Vec<(IpAddr, MigrationProblem)>,
     /// Whether the pod's firewall rejects connections from non-members.
     pub denies_outsiders: bool,
@@ -35,8 +37,8 @@ impl Report {
     /// The maximum length of `flows` and of `problems`.
     pub const MAX_LIST_LEN: usize = 64;
 
-    /// Returns whether both reports list the same flows, ignoring flow ages. Also compares whether
-    /// each report was truncated or recorded an overflow.
+    /// Returns whether both reports list the same flows, ignoring flow ages. The reports must also
+    /// agree on whether flows were omitted, and on whether the kernel's flow set overflowed.
     pub fn has_same_flows(&self, other: &Self) -> bool {
         let gaps = |it: &Self| (it.omitted_flows > 0, it.seconds_since_overflow.is_some());
         let [ours, theirs] = [self, other].map(|it| it.flows.iter().map(|(flow, _)| flow));
@@ -56,7 +58,7 @@ pub struct Flow {
     pub peer: IpAddr,
     /// The IP protocol number.
     pub protocol: u8,
-    /// The server-side port, or 0 if there is none.
+    /// The server's port, or 0 if the flow has no ports.
     pub port: u16,
 }
 
@@ -69,8 +71,8 @@ pub enum MigrationProblem {
     Unanswered(u32),
     /// The pod and the peer recently exchanged unencrypted packets, although both should encrypt.
     Unencrypted,
-    /// The member has not yet taken over NAT for an open Service connection; the node still NATs
-    /// it. The peer may be an endpoint of that Service.
+    /// An open Service connection is still DNATed by the node instead of by the member. The peer
+    /// might be an endpoint of that Service.
     NotAdopted {
         /// The client's port.
         port: u16,

@@ -21,7 +21,8 @@ const MAX_NODES: usize = 1_000_000;
 pub(super) struct Document {
     /// 1-based index of the document in the file.
     pub(super) number: usize,
-    /// Path of the item, such as `items[0]`; empty if the document is not a `List`.
+    /// Path of this object within a Kubernetes `List`, such as `items[0]`. Empty if the object is
+    /// not in a `List`.
     item: String,
     /// The parsed content.
     pub(super) value: Value,
@@ -36,7 +37,7 @@ pub(super) struct Document {
 /// If the text is not valid YAML or exceeds the size limits.
 pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> {
     let source: Vec<&str> = text.lines().collect();
-    // Count the documents before parsing, because parsing an oversized file is slow.
+    // Reject a file with too many documents before parsing it, because parsing such a file is slow.
     if let Some(line) = document_start_lines(&source).nth(MAX_DOCUMENTS) {
         let problem = Problem::TooLong {
             most: MAX_DOCUMENTS,
@@ -49,8 +50,8 @@ pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, L
         budget: serde_saphyr::budget! {
             max_documents: MAX_DOCUMENTS,
             max_nodes: MAX_NODES,
-            // Allow more events than nodes, because each list or map produces both a start event
-            // and an end event.
+            // Allow more YAML parser events than nodes. Each list or map produces a start event and
+            // an end event.
             max_events: 4 * MAX_NODES,
         },
     };
@@ -110,8 +111,8 @@ fn classify_parse_error(error: &Error, source: &str) -> Problem {
         } => (MAX_NODES, "values"),
         other => {
             let mut cause = other.render_with_formatter(&UserMessageFormatter);
-            // Add a hint if the line has a non-breaking space. These are common in YAML copied from
-            // web pages.
+            // Add a hint to the error message if the line has a non-breaking space. YAML copied
+            // from a web page often contains one.
             if source.contains('\u{a0}') {
                 cause.push_str("; this line has a non-breaking space, which must be a plain one");
             }
@@ -198,7 +199,8 @@ fn into_value(
     let line = node.referenced.line();
     let value = match node.value {
         YamlNode::Scalar(value) => match value.as_f64().filter(|_| value.is_f64()) {
-            // Treat `3600.0` and `3.6e3` as integers, as kubectl does.
+            // Convert whole-number floats such as `3600.0` and `3.6e3` to integers, as kubectl
+            // does.
             Some(number) if is_float_literal(source, node.defined) => {
                 to_exact_integer(number).map_or(value, Value::from)
             }
@@ -233,8 +235,8 @@ fn into_value(
 
 /// Returns whether the number at `location` is written with a decimal point or an exponent.
 ///
-/// This distinguishes real floats from integers with a leading `0`. The YAML parser returns both as
-/// floats, but kubectl reads a leading `0` as octal.
+/// The parsed value cannot show this, because the YAML parser also returns a float for an integer
+/// with a leading `0`. kubectl reads such an integer as octal.
 fn is_float_literal(source: &[&str], location: Location) -> bool {
     let to_index = |number: u64| usize::try_from(number).ok()?.checked_sub(1);
     let line = to_index(location.line()).and_then(|line| source.get(line));

@@ -35,21 +35,21 @@ pub enum Problem {
     #[error("malformed YAML: {0}")]
     Malformed(String),
     /// The file exceeds a size limit.
-    #[error("has more than {most} {what}; split the file")]
+    #[error("file has more than {most} {what}; split the file")]
     TooLong {
-        /// The limit that was exceeded.
+        /// The maximum number of documents or values per file.
         most: usize,
         /// The unit of the limit: "documents" or "values".
         what: &'static str,
     },
     /// The file contains no document.
     #[error(
-        "contains no document; must contain at least one {}",
+        "file contains no document; must contain at least one {}",
         format_supported_kinds()
     )]
     Empty,
     /// The document is a list or a bare value.
-    #[error("must be an object with `apiVersion`, `kind`, `metadata` and `spec`")]
+    #[error("a manifest must be an object with `apiVersion`, `kind`, `metadata` and `spec`")]
     NotAnObject,
     /// The `apiVersion` is not supported.
     #[error("'{found}' is not supported; must be '{GROUP}/{VERSION}'")]
@@ -67,7 +67,7 @@ pub enum Problem {
         found: String,
     },
     /// An earlier document has the same kind and name.
-    #[error("document {first} has the same kind and name")]
+    #[error("duplicate object: document {first} has the same kind and name")]
     Duplicate {
         /// 1-based index of the first document with this kind and name.
         first: usize,

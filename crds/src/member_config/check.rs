@@ -151,7 +151,8 @@ impl GroupConfig {
         Ok(())
     }
 
-    /// Rejects settings that GDOI does not support, rather than silently ignoring them.
+    /// Returns an error if the group uses a setting that GDOI does not support. The setting would
+    /// otherwise be silently ignored.
     fn check_for_gdoi(&self, field: &str) -> Result<(), InvalidField> {
         let reject = |name: &str, problem: &str| {
             Err(InvalidField::new(

@@ -8,8 +8,8 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A traffic selector for packets that are allowed in plaintext. Written with the member as the
-/// source.
+/// A traffic selector for packets that are allowed in plaintext. The `source` field is the member's
+/// side of the flow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FlowEntry {

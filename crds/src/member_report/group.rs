@@ -1,7 +1,7 @@
-//! Per-group status, served on the member's control socket. Times are relative to when the status
-//! was queried. Key material is never included.
+//! Per-group status that a member serves on its control socket. All times are relative to the time
+//! of the query. Key material is never included.
 //!
-//! The packet counters and the sources of dropped packets come from the data path.
+//! The data path supplies the packet counters and the source addresses of dropped packets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -62,8 +62,8 @@ pub struct GroupReport {
     /// The category of `last_error`, as one CamelCase word.
     #[serde(default)]
     pub last_failure: Option<String>,
-    /// CamelCase reason code, set if the member is unregistered or has no keys. Absent if the
-    /// member is healthy.
+    /// CamelCase reason why the member is unregistered or has no keys. Absent if the member is
+    /// healthy.
     #[serde(default)]
     pub reason: Option<String>,
     /// Number of accepted rekeys.
@@ -72,11 +72,11 @@ pub struct GroupReport {
     pub rekeys_repeated: u64,
     /// Number of rejected rekeys, by cause.
     pub rekeys_refused: BTreeMap<String, u64>,
-    /// The traffic keys (TEKs), in order of use.
+    /// The traffic keys (TEKs), in the order in which senders use them.
     pub traffic_keys: Vec<TrafficKeyReport>,
     /// The group's access list in evaluation order.
     pub rules: Vec<String>,
-    /// Sources of recently dropped packets, most recent first.
+    /// The senders whose packets were recently dropped, most recent first.
     #[serde(default)]
     pub last_offenders: Vec<DropSourceReport>,
 }

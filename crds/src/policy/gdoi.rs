@@ -47,20 +47,20 @@ pub enum GdoiSignatureEncoding {
     /// (RFC 8017 §9.2).
     #[default]
     DigestInfo,
-    /// The raw hash, without the ASN.1 DigestInfo wrapper. Some routers require this encoding.
+    /// The raw hash, without the ASN.1 DigestInfo wrapper. Some routers accept only this encoding.
     BareHash,
 }
 
 impl GroupPolicy {
-    /// Returns whether the group needs Sender-IDs. A group that uses only CBC ciphers needs none,
-    /// because CBC IVs are random.
+    /// Returns whether the group needs Sender-IDs to keep IVs unique. Returns false if all ciphers
+    /// are CBC, which uses random IVs.
     pub fn needs_sender_ids(&self) -> bool {
         let mut associations = self.security_associations.iter();
         associations.len() == 0 || associations.any(|it| !it.encryption.is_cbc())
     }
 
-    /// Lists the security guarantees that no longer hold because GDOI is enabled. Each entry is one
-    /// sentence. Returns an empty list if GDOI is disabled.
+    /// Lists the security guarantees that the group loses by enabling GDOI. Each entry is one
+    /// sentence. The list is empty if GDOI is disabled.
     pub fn gdoi_losses(&self) -> Vec<&'static str> {
         let Some(gdoi) = &self.registration.gdoi else {
             return Vec::new();

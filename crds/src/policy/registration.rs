@@ -12,8 +12,9 @@ const MAX_PROPOSALS: usize = 8;
 
 /// Registration settings: IKE proposals, concurrency limits and behaviour during quorum loss.
 ///
-/// A key server learns a member's group only after authentication. Until then, it applies the
-/// strictest settings of any group that it serves. `without_quorum` always applies per group.
+/// A key server learns a member's group only after authentication. Until then, the server applies
+/// the strictest settings among all of its groups. The exception is `without_quorum`, which always
+/// comes from the member's own group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RegistrationPolicy {
@@ -23,21 +24,21 @@ pub struct RegistrationPolicy {
     ///
     /// Empty in a GDOI-only group.
     pub proposals: Vec<IkeProposal>,
-    /// Maximum number of concurrent registrations per key server. 0 means no limit other than the
-    /// server's capacity.
+    /// Maximum number of concurrent registrations per key server. If 0, only the server's capacity
+    /// limits them.
     pub request_limit: u32,
-    /// IKE SA usage threshold, as a percentage of capacity (1 to 100). A key server that reaches it
-    /// rejects new registrations.
+    /// Admission limit, as a percentage (1 to 100) of a key server's IKE SA capacity. At this
+    /// limit, the key server rejects new registrations.
     pub resource_threshold_percent: u8,
     /// Settings for GDOI members; absent if the group does not admit them.
     #[serde(with = "human_readable_only", skip_serializing_if = "Option::is_none")]
     pub gdoi: Option<GdoiPolicy>,
 }
 
-/// Serde adapter that serializes a field only in human-readable formats.
+/// Serde adapter that omits a field from binary formats.
 ///
-/// The Raft log and snapshots use a positional binary encoding. Omitting the field there lets older
-/// key servers decode the other fields.
+/// The Raft log and snapshots use a positional binary encoding. An extra field would prevent older
+/// key servers from decoding them.
 mod human_readable_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -113,8 +114,8 @@ impl RegistrationPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum WithoutQuorum {
-    /// The key server keeps registering members until the current traffic key expires. It hands out
-    /// only keys that are already committed.
+    /// The key server keeps registering members until the current traffic key expires. Members
+    /// receive only keys that were committed before the quorum was lost.
     #[default]
     Register,
     /// Registrations are rejected.

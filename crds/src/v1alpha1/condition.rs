@@ -2,8 +2,8 @@
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 
-/// Value of `observedGeneration` before the first reconciliation. It makes health checks (kstatus,
-/// Flux, `helm --wait`) treat the object as still in progress.
+/// Value of `observedGeneration` before the first reconciliation. Tools such as kstatus, Flux and
+/// `helm --wait` then report the object as in progress.
 pub const NEVER_OBSERVED: i64 = -1;
 
 /// Maximum length of a condition message in characters. The API server rejects a status that

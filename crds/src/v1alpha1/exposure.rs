@@ -20,18 +20,19 @@ pub enum Outsiders {
     Deny,
 }
 
-/// A report of the unencrypted traffic on running member pods. Covers the last hour.
+/// A report of the last hour's unencrypted traffic. Covers only member pods that are running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExposureStatus {
-    /// Start of the reporting period. Flows have been recorded for all workloads since this time.
+    /// Start of the reporting period. All workloads have been recording their unencrypted flows
+    /// since this time.
     #[schemars(schema_with = "date_time_schema")]
     pub since_time: Time,
     /// Time at which the list of flows was last updated.
     #[schemars(schema_with = "date_time_schema")]
     pub update_time: Time,
-    /// Time at which a pod's flow table last overflowed. If set, the list of flows may be
-    /// incomplete.
+    /// Time at which a pod last failed to record a flow because its flow table was full. If this is
+    /// set, the list of flows may be incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time_schema")]
     pub overflow_time: Option<Time>,
@@ -43,8 +44,8 @@ pub struct ExposureStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub unobserved_pods: i32,
-    /// The unencrypted flows. If the list must be truncated, connections from non-members have
-    /// priority.
+    /// The unencrypted flows. If there are too many to list, connections from non-members are kept
+    /// first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_EXPOSED_FLOWS))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -75,7 +76,7 @@ pub struct ExposedFlow {
     /// `Exception`: the flow is exempted by a preset (such as `ClusterDNS`), a bypass entry or a
     /// `Deny` rule.
     pub reason: ExposureReason,
-    /// Time of the most recent packet from the side that opened the connections.
+    /// Time of the client's most recent packet. The client is the side that opened the connections.
     #[schemars(schema_with = "date_time_schema")]
     pub last_seen_time: Time,
 }
@@ -104,7 +105,7 @@ pub enum ExposureReason {
     Migrating,
     /// The peer is a member, but no rule in the group's policy matches the flow.
     NoRule,
-    /// The flow is exempt from encryption. It matches a predefined exception (such as cluster DNS),
-    /// a bypass entry or a `Deny` rule.
+    /// The configuration exempts the flow from encryption. The exemption is a preset (such as
+    /// cluster DNS), a `bypass` entry or a `Deny` rule.
     Exception,
 }

@@ -22,8 +22,8 @@ pub(crate) fn default_i64<const VALUE: i64>() -> i64 {
     VALUE
 }
 
-/// Implements `Default` by deserializing `{}`, so that each default is declared only once, on its
-/// field.
+/// Implements `Default` by deserializing an empty JSON object. This reuses each field's serde
+/// default, so no default is declared twice.
 macro_rules! default_is_empty_object {
     ($($name:ty),+ $(,)?) => {$(
         impl Default for $name {
@@ -39,7 +39,7 @@ pub(crate) use default_is_empty_object;
 /// CEL rule that makes a field, such as `groupRef` or `groupID`, immutable.
 pub(crate) const IMMUTABLE_RULE: (&str, &str) = ("self == oldSelf", "is immutable");
 
-/// CEL rule that forbids duplicates in a list. Used where order matters, which rules out
+/// CEL rule that forbids duplicates in an ordered list. An ordered list cannot use
 /// `x-kubernetes-list-type: set`.
 pub(crate) const NO_DUPLICATES_RULE: (&str, &str) = (
     "self.all(item, self.exists_one(other, other == item))",
@@ -53,8 +53,8 @@ pub struct GroupRef {
     /// Name of the GetVpnGroup.
     #[schemars(length(min = 1, max = 49))]
     pub name: String,
-    /// Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
-    /// GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
+    /// Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember can
+    /// set this field. The group must allow the GroupMember's namespace in `allowedNamespaces`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(validation = DNS_LABEL_RULE)]
@@ -104,8 +104,8 @@ impl JsonSchema for Cidr {
             "minLength": 1,
             "maxLength": 43,
             "x-kubernetes-validations": [{
-                // Compare with `in` instead of `==`. Kubernetes 1.31 estimates an unbounded CEL
-                // cost for `==` on CIDRs.
+                // Compare with `in` instead of `==`. Kubernetes 1.31 treats the CEL cost of `==` on
+                // CIDRs as unbounded.
                 "rule": "isCIDR(self) && cidr(self) in [cidr(self).masked()]",
                 "message": "must be a CIDR without host bits, for example '10.0.0.0/8'",
             }],
@@ -196,8 +196,8 @@ pub(crate) const DNS_LABEL_RULE: (&str, &str) = (
     "must contain only lower-case letters, digits and '-', and start and end with a letter or digit",
 );
 
-/// Builds a CEL rule: `field` is required when the `discriminator` field equals `value`, and
-/// forbidden otherwise.
+/// Builds a CEL rule that requires `field` if `self.<discriminator> == value`, and forbids it
+/// otherwise.
 pub(crate) fn require_field_iff(field: &str, discriminator: &str, value: &str) -> Rule {
     let message = format!(
         "`{field}` must be set when `{discriminator}` is '{value}' and may not be set otherwise"
@@ -209,7 +209,7 @@ pub(crate) fn require_field_iff(field: &str, discriminator: &str, value: &str) -
     .field_path(format!(".{field}"))
 }
 
-/// Builds a CEL rule: `field` is forbidden unless the `discriminator` field equals `value`.
+/// Builds a CEL rule that allows `field` only if `self.<discriminator> == value`.
 pub(crate) fn allow_field_only_if(field: &str, discriminator: &str, value: &str) -> Rule {
     let message = format!("`{field}` may be set only when `{discriminator}` is '{value}'");
     Rule::new(format!(
@@ -219,8 +219,7 @@ pub(crate) fn allow_field_only_if(field: &str, discriminator: &str, value: &str)
     .field_path(format!(".{field}"))
 }
 
-/// Builds a CEL rule that forbids a port list unless `protocol` is TCP or UDP. `field` is the name
-/// of the list.
+/// Builds a CEL rule that allows `field` only if the protocol is TCP or UDP. Used for port lists.
 pub(crate) fn allow_field_only_for_tcp_or_udp(field: &str) -> Rule {
     let message = format!("`{field}` may be set only when `protocol` is 'TCP' or 'UDP'");
     Rule::new(format!(
@@ -230,8 +229,8 @@ pub(crate) fn allow_field_only_for_tcp_or_udp(field: &str) -> Rule {
     .field_path(format!(".{field}"))
 }
 
-/// CEL rule that restricts the characters in interface names, because the names are interpolated
-/// into firewall rules.
+/// CEL rule that restricts interface names to safe characters. Members insert these names into
+/// firewall rules.
 pub(crate) const INTERFACE_NAMES_RULE: (&str, &str) = (
     "self.all(name, name.matches('^[A-Za-z0-9_.@-]+$'))",
     "names must contain only letters, digits, '_', '.', '@' and '-'",

@@ -51,7 +51,8 @@ pub use status::*;
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
         .message("name must start with a letter and contain only lower-case letters, digits and '-'")
         .field_path(".metadata.name"),
-    // Forbid decreasing the storage size, except to revert a rejected volume expansion.
+    // Forbid decreasing the storage size. Make an exception if a volume expansion was rejected, so
+    // that the user can restore the old size.
     validation = Rule::new("!has(self.spec.keyServers) || !has(oldSelf.spec.keyServers) || \
             !isQuantity(self.spec.keyServers.storage.size) || !isQuantity(oldSelf.spec.keyServers.storage.size) || \
             quantity(self.spec.keyServers.storage.size).compareTo(quantity(oldSelf.spec.keyServers.storage.size)) >= 0 || \
@@ -80,7 +81,7 @@ pub use status::*;
             self.registration.memberLifetimeSeconds <= self.registration.keyServerLifetimeSeconds")
         .message("`memberLifetimeSeconds` must be less than or equal to `keyServerLifetimeSeconds` when more than one key server is configured")
         .field_path(".registration.memberLifetimeSeconds"),
-    // Use a separate rule for each lifetime field, so that the error points at the right one.
+    // Check each lifetime field with its own rule, so that the error names the invalid field.
     validation = Rule::new("!has(self.keyServers) || self.keyServers.replicas != 1 || self.registration.keyServerLifetimeSeconds >= 60")
         .message("must be greater than or equal to 60 when `replicas` is 1")
         .field_path(".registration.keyServerLifetimeSeconds"),
@@ -104,8 +105,8 @@ pub use status::*;
     validation = Rule::new("!has(self.keyServersFrom) || self.authorization.mode != 'Disabled'")
         .message("`authorization.mode` may not be 'Disabled' when `keyServersFrom` is set")
         .field_path(".authorization.mode"),
-    // Forbid adding or removing `keyServersFrom`. Switching to shared key servers would orphan the
-    // group's own StatefulSet.
+    // Forbid adding or removing `keyServersFrom`. A group that switched to another group's key
+    // servers would orphan its own StatefulSet.
     validation = Rule::new("has(self.keyServersFrom) == has(oldSelf.keyServersFrom)")
         .message("may not be added to or removed from an existing group; recreate the group under a new name")
         .field_path(".keyServersFrom"),
@@ -135,14 +136,14 @@ pub struct GetVpnGroupSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 256))]
     pub description: Option<String>,
-    /// Whether members send encrypted traffic. `Bidirectional`: they send and receive.
-    /// `ReceiveOnly`: they accept encrypted traffic but still send unencrypted, so that you can
-    /// migrate an existing network step by step.
+    /// Whether members send encrypted traffic. `Bidirectional`: members send and receive encrypted
+    /// traffic. `ReceiveOnly`: members accept encrypted traffic but send plaintext. Use
+    /// `ReceiveOnly` to migrate an existing network step by step.
     #[serde(default)]
     pub direction: Direction,
-    /// Settings for turning encryption on or off gradually, without packet loss. If set,
-    /// `direction` (on the group and its GroupMembers) is a target that the operator approaches in
-    /// steps. Existing traffic stays unencrypted until the affected members are ready.
+    /// Settings for turning encryption on or off gradually, without packet loss. If set, the
+    /// operator rolls out changes to `direction` in steps. This applies to both the group and its
+    /// GroupMembers. Existing traffic stays unencrypted until the affected members are ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,
     /// Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the
@@ -155,9 +156,8 @@ pub struct GetVpnGroupSpec {
     /// `externalKeyServers` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<KeyServers>,
-    /// Reference to another group whose key servers this group shares. Members must then be
-    /// authorized separately for each group. An existing group cannot switch between `keyServers`
-    /// and this field.
+    /// Another group that provides the key servers for this group. Each group must then authorize
+    /// its own members. An existing group cannot switch between `keyServers` and `keyServersFrom`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers_from: Option<KeyServersFrom>,
     /// Key servers that the operator does not manage, for example in an existing GET VPN network.
@@ -177,7 +177,7 @@ pub struct GetVpnGroupSpec {
     #[serde(default)]
     pub authorization: Authorization,
     /// Additional namespaces whose pods can join the group. A GroupMember in such a namespace must
-    /// set `groupRef.namespace`. Disallowing a namespace evicts its members.
+    /// set `groupRef.namespace`. If you remove a namespace, its members are evicted from the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_namespaces: Option<AllowedNamespaces>,
     /// Algorithms and limits of the registration exchange.
@@ -264,8 +264,8 @@ pub struct Traffic {
     #[serde(default = "default_i32::<1>")]
     #[schemars(range(min = 0, max = 3))]
     pub prestaged_keys: i32,
-    /// Delay between receiving an immediate rekey and sending with the new key, in seconds. This
-    /// gives all receivers time to install the key.
+    /// Seconds that a sender waits before using the key from an unscheduled rekey. The delay gives
+    /// all receivers time to install the key.
     #[serde(default = "default_i32::<5>")]
     #[schemars(range(min = 1, max = 60))]
     pub activation_delay_seconds: i32,

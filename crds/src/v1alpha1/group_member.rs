@@ -74,10 +74,10 @@ pub struct GroupMemberSpec {
     #[schemars(length(min = 1, max = 8), inner(length(min = 1, max = 15)))]
     #[x_kube(merge_strategy = ListMerge::Set, validation = INTERFACE_NAMES_RULE)]
     pub interfaces: Vec<String>,
-    /// Interface whose address is used as the source address for registration. Required if
-    /// `interfaces` has more than one entry. By default, the routing table selects the address.
-    /// This field does not change the egress interface, so the network must route responses back to
-    /// the address.
+    /// Interface that provides the source address for registration. Required if `interfaces` has
+    /// more than one entry. By default, the routing table selects the source address. This field
+    /// does not change the egress interface. The network must be able to route responses to the
+    /// source address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 15))]
     pub local_interface: Option<String>,
@@ -88,9 +88,9 @@ pub struct GroupMemberSpec {
     #[schemars(length(max = 64))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
     pub bypass: Vec<Flow>,
-    /// Like `bypass`, but for flows to and from non-member pods, such as an ingress controller. The
-    /// pods are selected by label, and the operator resolves their addresses. These flows are
-    /// evaluated after `bypass`. Not supported for gateways and VMs.
+    /// Flows with non-member pods, such as an ingress controller, that stay unencrypted. You select
+    /// the pods by label, and the operator resolves their addresses. These flows are evaluated
+    /// after the `bypass` list. Not supported for gateways and VMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
@@ -111,14 +111,16 @@ pub struct GroupMemberSpec {
     pub key_server_order: Vec<Ordinal>,
     /// Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
     /// send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, but send
-    /// plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. A change is
-    /// applied in steps if the group sets `migration` and has a `between: Members` rule.
+    /// plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. If the
+    /// group sets `migration` and has a `between: Members` rule, the operator rolls out changes to
+    /// this field in steps.
     #[serde(default)]
     pub direction: MemberDirection,
-    /// Whether pods accept inbound connections from non-members. `Allow`: accept them unencrypted.
-    /// `Deny`: reject them, unless they match `failClosed.presets`, `bypass`, `bypassPods` or a
-    /// rule with `action: Deny`. Rejecting requires a `between: Members` rule in the group.
-    /// Outbound connections are not restricted.
+    /// Whether pods accept inbound connections from non-members. `Allow`: pods accept them
+    /// unencrypted. `Deny`: pods reject them. This works only if the group has a `between: Members`
+    /// rule. Pods still accept connections that are exempt from encryption through
+    /// `failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`. Outbound
+    /// connections are not restricted.
     #[serde(default)]
     pub outsiders: Outsiders,
     /// Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: switch if a NAT is
@@ -254,9 +256,9 @@ pub enum FlowAction {
 
 /// Returns the schema of a flow's `action`.
 ///
-/// Unlike [`FlowAction`], the schema includes `Permit`. A CEL rule rejects it with a helpful
-/// message, for users who copy legacy ACLs. `Permit` cannot work here: key servers generate no keys
-/// for a member's local flows, so the traffic would be dropped.
+/// Unlike [`FlowAction`], the schema lists `Permit`, because users copy it from legacy ACLs. A CEL
+/// rule then rejects `Permit` with a helpful message. Key servers generate no keys for flows that a
+/// GroupMember defines, so a `Permit` flow would be dropped.
 fn flow_action_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -279,8 +281,8 @@ pub struct FailClosed {
     pub allow_clear: Vec<Flow>,
     /// Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
     /// the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
-    /// `RegistrationTransit`: registration traffic that a gateway forwards from other members to
-    /// its own key servers.
+    /// `RegistrationTransit`: registrations that a gateway forwards for other members. The
+    /// destination must be one of the gateway's key servers.
     #[serde(default = "default_presets")]
     #[schemars(length(max = 4))]
     #[x_kube(merge_strategy = ListMerge::Set)]
@@ -337,9 +339,9 @@ pub struct Sidecar {
     #[serde(default)]
     #[schemars(range(min = 0, max = 9000))]
     pub mtu_bytes: i32,
-    /// Number of packet queues: 1, 2, 4, 8 or 16, each with one thread per direction. More queues
-    /// help a member with many peers on a machine with more than two CPUs; half the CPU count works
-    /// best. Takes effect when the member starts.
+    /// Number of packet queues: 1, 2, 4, 8 or 16. Each queue has an inbound and an outbound thread.
+    /// More queues help if the member has many peers and more than two CPUs. Half the number of
+    /// CPUs works best. A change takes effect when the member starts.
     #[serde(default = "default_i32::<1>")]
     #[schemars(range(min = 1, max = 16))]
     #[x_kube(validation = ("self in [1, 2, 4, 8, 16]", "must be 1, 2, 4, 8 or 16"))]
@@ -374,8 +376,8 @@ pub struct GroupMemberStatus {
     #[schemars(length(max = 10))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["podName".into()]))]
     pub unhealthy: Vec<UnhealthyPod>,
-    /// Progress of the pods' migration to encryption, for `between: Members` rules. Present only if
-    /// the group sets `spec.migration`.
+    /// Progress of the pods' migration to encryption. Covers pod-to-pod traffic (rules with
+    /// `between: Members`). Present only if the group sets `spec.migration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
     /// Report of the pods' unencrypted traffic. Present only if the group has a `between: Members`
@@ -388,8 +390,8 @@ pub struct GroupMemberStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PodsStatus {
-    /// `spec.podSelector` in kubectl syntax, such as `app=phone`; empty if it matches all pods.
-    /// Absent if pods opt in by annotation.
+    /// The pod selector in kubectl syntax, such as `app=phone`. Empty if `spec.podSelector` matches
+    /// all pods. Absent if pods opt in by annotation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub selector: Option<String>,
@@ -406,7 +408,7 @@ pub struct PodsStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub registered: i32,
-    /// Number of pods with an older sidecar.
+    /// Number of pods that run an outdated sidecar version.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub outdated: i32,
@@ -414,7 +416,7 @@ pub struct PodsStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub fail_closed_active: i32,
-    /// Registered and injected pods, such as `11/12`.
+    /// Number of registered pods out of all pods with a sidecar, such as `11/12`.
     #[serde(default)]
     #[schemars(length(max = 32))]
     pub summary: String,

@@ -12,15 +12,15 @@ use super::field::{default_i32, default_is_empty_object};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Migration {
-    /// Batches of namespaces (waves), in the order in which they start encrypting. Applies to
-    /// `between: Members` rules. Each wave starts when all earlier waves are complete. Unlisted
-    /// namespaces form the last wave.
+    /// Rollout order for pod-to-pod encryption (rules with `between: Members`). Each wave is a
+    /// batch of namespaces. A wave starts when all earlier waves are complete. Unlisted namespaces
+    /// form the last wave.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub waves: Vec<Wave>,
-    /// Soak time, in seconds. The operator watches for failures for this long, and only then tells
-    /// members to drop unencrypted packets.
+    /// Seconds to watch for failures after members start encrypting (the soak time). Only after
+    /// this time does the operator tell members to drop unencrypted packets.
     #[serde(default = "default_i32::<30>")]
     #[schemars(range(min = 1, max = 3600))]
     pub hold_seconds: i32,
@@ -29,9 +29,9 @@ pub struct Migration {
     /// the failure clears.
     #[serde(default)]
     pub on_failure: OnFailure,
-    /// Action to take if a migration step would break an open Service connection. This happens when
-    /// the member cannot take over the connection's NAT from the node. `Wait`: wait until the
-    /// connection closes. `Reset`: proceed and break the connection.
+    /// Action to take if a migration step would break an open Service connection. A migration moves
+    /// Service DNAT from the node to the member. A connection breaks if its DNAT cannot be moved.
+    /// `Wait`: wait until the connection closes. `Reset`: proceed and break the connection.
     #[serde(default)]
     pub open_connections: OpenConnections,
     /// Whether the migration is running or paused. `Automatic`: the operator advances as soon as it
@@ -90,8 +90,8 @@ pub enum MigrationMode {
     Paused,
 }
 
-/// A step in the migration from plaintext to encryption. If two pods are at different steps, their
-/// traffic follows the earlier step.
+/// A step in the migration from plaintext to encryption. If two pods are at different steps, the
+/// earlier step applies to the traffic between them.
 #[derive(
     Clone,
     Copy,
@@ -126,7 +126,7 @@ pub struct MigrationStatus {
     /// members encrypt but still accept unencrypted packets. `Bidirectional`: members drop
     /// unencrypted packets. `Strict`: members also reject connections from non-members.
     pub step: MigrationStep,
-    /// The migration's starting step. A rollback never goes further back than this. Absent once the
+    /// The step at which the migration began. A rollback stops here at the latest. Absent once the
     /// migration is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<MigrationStep>,
@@ -141,8 +141,8 @@ pub struct MigrationStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub failure: Option<String>,
-    /// Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
-    /// back. Changing the annotation restarts the migration.
+    /// Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
+    /// operator retries the migration when the annotation changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub last_handled_retry: Option<String>,

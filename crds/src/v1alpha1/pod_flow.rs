@@ -11,8 +11,8 @@ use super::field::{
 };
 use super::security_association::Protocol;
 
-/// An encryption exemption for traffic between the member and selected non-member pods. The
-/// operator tracks the addresses of the selected pods.
+/// A flow that stays unencrypted between the member and a set of non-member pods. The operator
+/// tracks the addresses of those pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -35,26 +35,26 @@ pub struct PodFlow {
     /// Protocol of the packets.
     #[serde(default)]
     pub protocol: Protocol,
-    /// Ports on the member's side, for connections from the peer pods. Defaults to any port. Only
-    /// for TCP and UDP.
+    /// The member's ports, which the selected pods connect to. Defaults to any port. Only for TCP
+    /// and UDP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub source_ports: Vec<PortRange>,
-    /// Ports on the peer's side, for connections from the member. Defaults to any port. Only for
-    /// TCP and UDP.
+    /// The selected pods' ports, which the member connects to. Defaults to any port. Only for TCP
+    /// and UDP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub destination_ports: Vec<PortRange>,
 }
 
-/// A label selector. It needs at least one requirement, and all requirements must match.
+/// A non-empty label selector. An object must match all of the selector's requirements.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // Reject empty selectors, because they match everything. This also catches a selector that is
-    // empty after unknown fields are pruned.
+    // Reject empty selectors, because they match everything. A selector can also become empty when
+    // the API server prunes unknown fields.
     validation = ("(has(self.matchLabels) && size(self.matchLabels) > 0) || has(self.matchExpressions)", "must name at least one label"),
 )]
 pub struct LabelSelector {

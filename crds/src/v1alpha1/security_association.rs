@@ -82,8 +82,8 @@ pub struct SecurityAssociationSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Transform {
-    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. Groups of routers can also use
-    /// AES-CBC with an HMAC, such as `AES256CBC-SHA256`. CBC requires the group's
+    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
+    /// `AES256CBC-SHA256`, is available for routers. CBC requires the group's
     /// `registration.gdoi.mode` to be 'Only'.
     #[serde(default)]
     #[schemars(schema_with = "encryption_schema")]
@@ -124,12 +124,12 @@ pub enum Encryption {
 
 /// Returns the schema of `transform.encryption`.
 ///
-/// Unlike [`Encryption`], the schema includes CBC ciphers without an HMAC, because users copy these
-/// names from legacy configurations. A CEL rule rejects them and suggests a replacement, which a
-/// plain enum error cannot do.
+/// Unlike [`Encryption`], the schema lists CBC ciphers without an HMAC, because users copy these
+/// names from legacy configurations. A CEL rule rejects these ciphers and suggests a replacement.
+/// The standard error for an unknown enum value has no such hint.
 ///
-/// Plain CBC is unsupported because it provides no integrity. Its random IVs also have no room for
-/// per-sender counters.
+/// CBC without an HMAC provides no integrity. CBC IVs are also random, so they cannot carry a
+/// per-sender counter.
 fn encryption_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -168,14 +168,14 @@ pub enum Encapsulation {
 )]
 pub struct AntiReplay {
     /// Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
-    /// (pseudotime). Receivers drop packets that are older than the window, and detect duplicates
-    /// with a per-sender packet counter. `Counter`: only the packet counter is checked. After a
-    /// restart, a member accepts each replayed packet once, as long as the key is valid.
-    /// `Disabled`: replays are not detected.
+    /// (pseudotime). Receivers drop packets that are older than the time window. A per-sender
+    /// packet counter detects duplicates. `Counter`: only the packet counter is checked. A
+    /// restarted member forgets the counters, so an old packet can be replayed to it once while the
+    /// key is valid. `Disabled`: replays are not detected.
     #[serde(default)]
     pub mode: AntiReplayMode,
-    /// Maximum age of an accepted packet in seconds, for mode 'TimeBased'. The window is 5 seconds
-    /// if neither window field is set.
+    /// Maximum age of an accepted packet in seconds, for mode 'TimeBased'. Defaults to 5, unless
+    /// `windowMilliseconds` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 100))]
     pub window_seconds: Option<i32>,
@@ -203,7 +203,7 @@ pub enum AntiReplayMode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // Skip the family check for malformed CIDRs, which another rule already reports.
+    // Skip the IP family check if a CIDR is malformed. The CIDR's own CEL rule reports that error.
     validation = Rule::new("!has(self.source) || !has(self.destination) || !isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()")
         .message("`source` and `destination` must be of the same IP family").field_path(".destination"),
     validation = allow_field_only_for_tcp_or_udp("sourcePorts"),
@@ -232,7 +232,7 @@ pub struct TrafficRule {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 255))]
     pub protocol_number: Option<i32>,
-    /// Alternative to `source` and `destination` that selects traffic by group membership.
+    /// Selects traffic by group membership instead of by `source` and `destination`. The value
     /// `Members` matches IPv4 and IPv6 unicast between any two pods in the group. Gateways and VMs
     /// ignore rules that use this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -317,11 +317,12 @@ pub struct SecurityAssociationStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
-    /// Number of Permit rules, including those generated for return traffic.
+    /// Number of Permit rules, including the reverse rules that are generated for return traffic.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub permit_rules: i32,
-    /// Number of IPsec SAs (inbound and outbound) that this object creates on each member.
+    /// Number of IPsec SAs that each member installs for these rules. Counts both inbound and
+    /// outbound SAs.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub security_associations: i32,

@@ -122,14 +122,14 @@ fn a_file_may_have_ten_thousand_documents() {
     assert!(documents(10_000).is_some_and(|it| it.contains("document 10000: must be an object")));
     let error = documents(10_001).expect("an error");
     assert!(
-        error.ends_with(": has more than 10000 documents; split the file"),
+        error.ends_with(": file has more than 10000 documents; split the file"),
         "{error}"
     );
     // The document limit is checked before parsing, so the syntax errors are not reported.
     let malformed = format!("kind: [\n{}", "---\nkind: [\n".repeat(10_000));
     let error = load_errors(&malformed).pop().expect("an error");
     assert!(
-        error.starts_with("vpn.yaml:20000: has more than 10000"),
+        error.starts_with("vpn.yaml:20000: file has more than 10000"),
         "{error}"
     );
 }
@@ -287,21 +287,21 @@ fn rejects_duplicate_objects_and_empty_files() {
     assert_eq!(
         load_errors(&format!("{GROUP}---\n{GROUP}")),
         [
-            "vpn.yaml:12: document 2 (GetVpnGroup voice): metadata.name: document 1 has the same kind and name"
+            "vpn.yaml:12: document 2 (GetVpnGroup voice): metadata.name: duplicate object: document 1 has the same kind and name"
         ]
     );
     for empty in ["", "# nothing\n", "---\n---\n"] {
         assert_eq!(
             load_errors(empty),
             [
-                "vpn.yaml: contains no document; must contain at least one 'GetVpnGroup', 'SecurityAssociation', 'GroupMember'"
+                "vpn.yaml: file contains no document; must contain at least one 'GetVpnGroup', 'SecurityAssociation', 'GroupMember'"
             ]
         );
     }
     assert_eq!(
         load_errors("- a\n- b\n"),
         [
-            "vpn.yaml:1: document 1: must be an object with `apiVersion`, `kind`, `metadata` and `spec`"
+            "vpn.yaml:1: document 1: a manifest must be an object with `apiVersion`, `kind`, `metadata` and `spec`"
         ]
     );
 }

@@ -26,7 +26,7 @@ pub enum AesKeyLength {
 }
 
 impl AesKeyLength {
-    /// Supported key lengths, each paired with its size in bits.
+    /// Lookup table from a key size in bits to the matching variant.
     pub const BIT_LENGTH_TABLE: &'static [(u16, Self)] =
         &[(128, Self::Aes128), (256, Self::Aes256)];
 

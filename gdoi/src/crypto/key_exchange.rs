@@ -25,7 +25,7 @@ impl KeyExchangeGroup {
     }
 }
 
-/// The local ephemeral key pair of a Diffie-Hellman exchange.
+/// The local side's ephemeral Diffie-Hellman key pair.
 pub struct KeyExchange {
     private: EphemeralKey,
     public: Vec<u8>,

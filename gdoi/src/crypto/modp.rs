@@ -27,16 +27,16 @@ const GENERATOR: U2048 = U2048::from_u8(2);
 static MONTGOMERY_PARAMS: LazyLock<FixedMontyParams<{ U2048::LIMBS }>> =
     LazyLock::new(|| FixedMontyParams::new_vartime(PRIME));
 
-/// A 256-bit private exponent. RFC 3526 §8 estimates the MODP group's strength at 110 to 160 bits.
-/// An exponent should have twice that many bits.
+/// A 256-bit Diffie-Hellman private exponent. RFC 3526 §8 recommends an exponent size of twice the
+/// group's strength. It estimates that strength at 110 to 160 bits.
 pub(super) struct PrivateExponent(Zeroizing<U256>);
 
 impl PrivateExponent {
     pub(super) fn new(entropy: &mut dyn Entropy) -> Self {
         let mut bytes = Zeroizing::new([0; 32]);
         entropy.fill(bytes.as_mut());
-        // Set the top bit so that the exponent is never small. A small exponent could be read
-        // directly from the public value, 2^x.
+        // Set the top bit so that the exponent x is never small. For a small x, the public value
+        // 2^x would reveal x directly.
         bytes[0] |= 0x80;
         Self(Zeroizing::new(U256::from_be_slice(bytes.as_ref())))
     }
@@ -46,8 +46,8 @@ impl PrivateExponent {
     }
 
     /// Computes the shared secret. Returns `None` if the peer's public value is outside `2..=p-2`,
-    /// which would make the secret predictable. Because p is a safe prime, no value in that range
-    /// has a small order.
+    /// because the secret would be predictable. The modulus p is a safe prime, so this range check
+    /// also rules out small subgroups.
     pub(super) fn compute_shared_secret(&self, peer: &[u8; MODULUS_LEN]) -> Option<Secret> {
         let peer = U2048::from_be_slice(peer);
         let max_value = PRIME.as_ref().wrapping_sub(&GENERATOR);
@@ -66,8 +66,8 @@ fn mod_pow<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
     secret
 }
 
-/// Performs modular exponentiation with a 2048-bit exponent. The captured test vectors use
-/// exponents of this size. `base` defaults to the generator.
+/// Performs modular exponentiation with a 2048-bit exponent, the size that the test vectors use.
+/// `base` defaults to the group's generator.
 #[cfg(test)]
 pub(crate) fn mod_pow_full_width(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
     let base = base.map_or(GENERATOR, U2048::from_be_slice);

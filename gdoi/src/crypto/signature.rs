@@ -82,7 +82,7 @@ pub enum SignatureError {
     #[error("invalid GDOI signing key: expected a DER-encoded RSA key")]
     InvalidKey,
     /// The key is too short.
-    #[error("the RSA key has {bits} bits, at least {MIN_RSA_BITS} are needed")]
+    #[error("the RSA key has {bits} bits, but at least {MIN_RSA_BITS} are needed")]
     WeakKey {
         /// Modulus size in bits.
         bits: usize,

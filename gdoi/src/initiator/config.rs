@@ -11,11 +11,10 @@ pub struct Config {
     /// Pre-shared key, which the key server looks up by the member's address. Ignored if
     /// `certificate` is set.
     pub pre_shared_key: Secret,
-    /// Local IKE identity. Defaults to the local IP address, which is also what routers do. With
-    /// certificate authentication, the identity comes from `certificate` instead.
+    /// Local IKE identity for pre-shared key authentication. Defaults to the local IP address, as
+    /// on routers. Certificate authentication uses the identity in `certificate` instead.
     pub identity: Option<Identification>,
-    /// Additional IKE identities that the key server can present. The key server's IP address is
-    /// always accepted.
+    /// IKE identities to accept from the key server, in addition to its IP address.
     pub key_server_identities: Vec<Identification>,
     /// Group to register with, identified by a number ([`Identification::from_group_id`]) or an address.
     pub group: Identification,
@@ -30,11 +29,11 @@ pub struct Config {
     /// Current Unix time in seconds, used to check the validity period of the key server's
     /// certificate.
     pub unix_time: u64,
-    /// Local port to switch to when a NAT is detected (RFC 3947), normally 4500. `None` disables
-    /// NAT detection.
+    /// Local NAT traversal port (RFC 3947), normally 4500. The initiator switches to it after
+    /// detecting a NAT. `None` disables NAT detection.
     ///
-    /// The caller must listen on this port and keep the NAT mapping alive for unicast rekeys; see
-    /// [`super::Initiator::is_behind_nat`].
+    /// The caller must listen on this port. To receive unicast rekeys, the caller must also keep
+    /// the NAT mapping alive; see [`super::Initiator::is_behind_nat`].
     pub nat_traversal_port: Option<u16>,
 }
 

@@ -31,23 +31,24 @@ pub enum InitiatorError {
     NoResponse {
         /// Exchange that timed out.
         exchange: ExchangeType,
-        /// Number of the unanswered message within the exchange.
+        /// Position of the unanswered request in its exchange, for example 3 for main mode
+        /// message 3.
         message: u8,
-        /// Unauthenticated error notification received while waiting, if any.
+        /// Type of the unauthenticated error notification that arrived before the timeout, if any.
         error_notify: Option<NotifyType>,
     },
     /// Certificate authentication of the key server failed.
     #[error("failed to authenticate the key server: {0}")]
     KeyServerAuth(CertificateAuthError),
-    /// The group policy is unusable. The second field holds the policy's selectors for traffic that
-    /// must be encrypted.
+    /// The group policy is unusable. Holds the parse error and the policy's traffic selectors.
+    /// Matching traffic must not be sent in plaintext.
     #[error("cannot use the group policy: {0}")]
     InvalidPolicy(#[source] WireError, Vec<TekSelector>),
     /// The keys are malformed or do not match the policy.
     #[error("invalid group keys: {0}")]
     InvalidKeys(String),
     /// The initiator could not build a request from its configuration.
-    #[error("the configuration cannot be used: {0}")]
+    #[error("cannot register with the current GDOI configuration: {0}")]
     Configuration(&'static str),
 }
 

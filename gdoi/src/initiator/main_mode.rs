@@ -15,7 +15,7 @@ use crate::wire::{Cookies, ExchangeType, Header, PayloadChain, PayloadType, Phas
 
 /// Main mode state, named after the last message sent.
 pub(super) enum MainModeState {
-    /// Main mode message 1 was sent. `offer` holds the body of the SA payload.
+    /// Main mode message 1 (the proposals) was sent. Holds the body of that message's SA payload.
     Proposal { offer: Vec<u8> },
     /// Message 3 (KE and nonce) was sent.
     KeyExchange(Box<KeyExchangeState>),
@@ -271,9 +271,9 @@ impl Initiator {
         let Some(credentials) = &self.config.certificate else {
             let (identity, last_block) =
                 verify_psk_auth(keys, Role::Responder, transcript, iv, header, message).ok()??;
-            // Accept any IP address identity from a key server behind a NAT, because the member
-            // does not know the server's private address. This is safe: the pre-shared key is tied
-            // to the configured address.
+            // If the key server is behind a NAT, accept any IP address as its identity. The member
+            // does not know the server's private address. This is safe because the pre-shared key
+            // already authenticates the server at the configured address.
             let peer_behind_nat = self.nat.peer_behind_nat && identity.is_address();
             return (is_expected_identity(&identity) || peer_behind_nat)
                 .then_some((identity, last_block));
@@ -282,8 +282,8 @@ impl Initiator {
         let payloads = decrypted.parse_payloads().ok()?;
         let unix_time = self.config.unix_time;
         let verified = credentials.verify(keys, Role::Responder, transcript, &payloads, unix_time);
-        // Also check that the identity belongs to a key server. A valid certificate is not enough,
-        // because the same CA issues member certificates.
+        // Also check that the peer has a configured key server identity. A valid certificate is not
+        // enough, because members get certificates from the same CA.
         let verified = verified.and_then(|(identity, _)| match is_expected_identity(&identity) {
             true => Ok(identity),
             false => Err(CertificateAuthError::UnexpectedIdentity(identity)),

@@ -36,7 +36,7 @@ pub(super) struct PullExchange {
 pub(super) enum PullState {
     /// The member has requested the policy (message 1) and is waiting for the response.
     AwaitingPolicy,
-    /// The policy was reported to the caller, which has not accepted it yet.
+    /// The group policy has arrived. The initiator is waiting for a call to `accept_policy`.
     PolicyReceived,
     /// The member has requested the keys (message 3) and is waiting for the response.
     AwaitingKeys,
@@ -72,8 +72,8 @@ impl PullExchange {
         Ok(message)
     }
 
-    /// Builds the key request (GROUPKEY-PULL message 3). Includes a Sender-ID count only if the
-    /// member needs more than one.
+    /// Builds the key request (GROUPKEY-PULL message 3). If the member needs several Sender-IDs,
+    /// the request includes their number.
     fn build_key_request(
         &mut self,
         protection: &MessageProtection,
@@ -109,8 +109,8 @@ impl PullExchange {
         Ok(())
     }
 
-    /// Parses the key download (GROUPKEY-PULL message 4). Returns the latest rekey sequence number
-    /// and the keys. The sequence number is `None` if the group has no KEK.
+    /// Parses the key response (GROUPKEY-PULL message 4). Returns the sequence number of the
+    /// group's latest rekey, and the keys. A group without a KEK has no sequence number.
     fn read_keys(&self, payloads: &Payloads<'_>) -> Result<(Option<u32>, KeyDownload), WireError> {
         let allowed = [
             PayloadType::HASH,
@@ -218,8 +218,8 @@ impl Initiator {
             sa.pull = Some(pull);
             return;
         };
-        // From here on, abort the registration on invalid content instead of ignoring the message,
-        // because the message is authenticated.
+        // Advance the IV, because the message is now authenticated. From here on, invalid content
+        // aborts the registration instead of being ignored.
         pull.iv = decrypted.next_iv;
         let result = if pull.state == PullState::AwaitingPolicy {
             pull.read_policy(&payloads)

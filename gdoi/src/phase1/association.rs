@@ -1,8 +1,8 @@
-//! The established phase 1 SA, shared by initiator and responder.
+//! The established phase 1 SA. Both the initiator and the responder use this module.
 //!
-//! It provides the message IDs and IVs of later exchanges and handles Informational exchanges
-//! (RFC 2409 §5.7), which consist of a single unacknowledged message. Dead peer detection uses one
-//! Informational exchange for the request and another for the response (RFC 3706).
+//! The SA provides the message IDs and IVs for later exchanges. It also handles Informational
+//! exchanges (RFC 2409 §5.7). An Informational exchange is a single unacknowledged message. Dead
+//! peer detection therefore needs two of them: a request and a response (RFC 3706).
 
 use std::collections::BTreeSet;
 
@@ -16,8 +16,8 @@ use crate::wire::{
     PayloadChain, PayloadType,
 };
 
-/// Maximum number of exchanges on one phase 1 SA. The limit can be low because a new SA is cheap to
-/// establish.
+/// Maximum number of exchanges on one phase 1 SA. Beyond this limit, the peer must establish a new
+/// SA, which is cheap.
 const MAX_EXCHANGES: usize = 256;
 
 /// An established phase 1 (ISAKMP) SA.
@@ -27,8 +27,8 @@ pub(crate) struct Phase1Sa {
     last_block: Iv,
     /// Authenticated identity of the peer.
     pub(crate) peer: Identification,
-    /// Message IDs used so far by either peer. An ID determines the IV of its exchange and must not
-    /// be reused. The set also detects replayed messages.
+    /// Message IDs that have been used on this SA. The set detects replays. It also prevents IV
+    /// reuse, because each exchange derives its IV from its message ID.
     message_ids: BTreeSet<u32>,
 }
 
@@ -75,8 +75,8 @@ impl Phase1Sa {
         self.message_ids.len() > MAX_EXCHANGES
     }
 
-    /// Decrypts and verifies the first message of a peer-initiated exchange. Returns `None` if the
-    /// message ID was already used, the SA is exhausted or authentication fails.
+    /// Decrypts and verifies the first message of a peer-initiated exchange. Returns `None` for a
+    /// reused message ID or a wrong hash, or if the SA has exceeded its exchange limit.
     pub(crate) fn open_first_message(
         &mut self,
         header: &Header,

@@ -15,7 +15,7 @@ use crate::wire::{PayloadChain, PayloadType, Payloads, WireError};
 /// Certificate encoding "X.509 Certificate - Signature" (RFC 2408 §3.9).
 const CERT_ENCODING_X509_SIGNATURE: u8 = 4;
 
-/// Maximum number of CAs to list in certificate requests. The limit keeps messages short, because
+/// Maximum number of CERTREQ payloads per message, one per CA. Messages must stay short because
 /// IKEv1 has no built-in fragmentation.
 const MAX_CERT_REQUESTS: usize = 4;
 
@@ -34,11 +34,11 @@ pub enum CertificateAuthError {
     /// The ID or signature payload is missing or malformed.
     #[error("missing or malformed certificate authentication payload: {0}")]
     Malformed(#[from] WireError),
-    /// The certificate, its chain or its name is not acceptable.
-    #[error("certificate not accepted: {0}")]
+    /// The peer's certificate chain is invalid or does not match the peer's identity.
+    #[error("peer certificate not accepted: {0}")]
     Certificate(#[from] CertificateError),
     /// The certificate is valid, but has no usable RSA key.
-    #[error("the certificate has no RSA key; GDOI requires an RSA certificate")]
+    #[error("the peer's certificate has no RSA key; GDOI requires an RSA certificate")]
     UnsupportedKey,
     /// The signature is invalid: the peer lacks the certificate's private key, or the messages were
     /// modified in transit.
@@ -52,8 +52,8 @@ pub enum CertificateAuthError {
 }
 
 impl Credentials {
-    /// Creates GDOI credentials for `identity`. Reuses the G-IKEv2 certificate chain and trust
-    /// anchors.
+    /// Creates GDOI credentials for `identity`. The certificate chain and trust anchors are copied
+    /// from the given G-IKEv2 credentials.
     ///
     /// `key` is the leaf certificate's private key, in DER (PKCS #8 or PKCS #1).
     ///
@@ -72,8 +72,8 @@ impl Credentials {
         })
     }
 
-    /// Appends one certificate request per trusted CA, because many peers send a certificate only
-    /// on request. If there are too many CAs, appends a single empty request, which matches any CA.
+    /// Appends one CERTREQ payload per trusted CA. Many peers send no certificate without a
+    /// CERTREQ. If there are too many CAs, appends one empty CERTREQ instead, which matches any CA.
     pub(crate) fn push_cert_requests(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
         let mut names = self.trust_anchors.ca_subjects();
         if names.len() > MAX_CERT_REQUESTS {

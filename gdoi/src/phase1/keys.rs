@@ -50,7 +50,7 @@ pub(super) fn derive_keys_from_skeyid(
         let parts: [&[u8]; 4] = [previous, shared.as_bytes(), &cookies, &[number]];
         hash.hmac(skeyid.as_bytes(), &parts)
     };
-    // Compute SKEYID_d only to derive SKEYID_a. GDOI has no other use for it.
+    // Compute SKEYID_d as the input for SKEYID_a. GDOI does not otherwise use SKEYID_d.
     let skeyid_d = step(&[], 0);
     let authentication = step(skeyid_d.as_bytes(), 1);
     let encryption = step(authentication.as_bytes(), 2);
@@ -60,8 +60,8 @@ pub(super) fn derive_keys_from_skeyid(
     }
 }
 
-/// Derives the cipher key by truncating SKEYID_e to `length` bytes. If SKEYID_e is too short, it is
-/// expanded first (RFC 2409 Appendix B).
+/// Derives a cipher key of `length` bytes from SKEYID_e, passed as `encryption`. Truncates or
+/// expands SKEYID_e as needed (RFC 2409 Appendix B).
 pub(super) fn derive_cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize) -> Secret {
     if encryption.len() >= length {
         return Secret::from_slice(&encryption.as_bytes()[..length]);
@@ -77,9 +77,9 @@ pub(super) fn derive_cipher_key(hash: HashAlgorithm, encryption: &Secret, length
 }
 
 impl Phase1Keys {
-    /// Derives the phase 1 keys. Uses the derivation for signature authentication if
-    /// `pre_shared_key` is `None`. Returns `None` only if the cipher rejects the derived key, which
-    /// should never happen.
+    /// Derives the phase 1 keys. For certificate authentication, pass no pre-shared key.
+    ///
+    /// Returns `None` only if the cipher rejects the derived key, which should never happen.
     pub(crate) fn new(
         proposal: Proposal,
         pre_shared_key: Option<&Secret>,
@@ -104,8 +104,8 @@ impl Phase1Keys {
         })
     }
 
-    /// Computes the authentication hash for `role`: HASH_I for the initiator, or HASH_R for the
-    /// responder. `identity` is the body of the corresponding ID payload.
+    /// Computes HASH_I if `role` is the initiator, or HASH_R if it is the responder. `identity` is
+    /// the body of that side's ID payload.
     pub(crate) fn compute_auth_hash(
         &self,
         role: Role,

@@ -52,8 +52,8 @@ impl NatDiscovery {
         chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.hash_endpoint(self.local))
     }
 
-    /// Checks the peer's NAT-D payloads to detect a NAT. The peer can list several source
-    /// addresses. If the payloads are absent, assumes that there is no NAT.
+    /// Detects NATs from the peer's NAT-D payloads. The peer can send one payload for each of its
+    /// source addresses. A message without NAT-D payloads means no NAT.
     pub(crate) fn detect(&self, payloads: &Payloads<'_>) -> NatDetection {
         let mut digests = payloads
             .bodies_of_type(PayloadType::NAT_DISCOVERY)

@@ -162,10 +162,11 @@ pub(crate) fn build_offer(
     })
 }
 
-/// Selects a phase 1 proposal from the peer's offer. `accepted` lists the local proposals in order
-/// of preference. Only transforms with the given authentication method are considered.
+/// Selects the first proposal in `accepted` that the peer offers with the given authentication
+/// method.
 ///
-/// Also returns the SA payload for the response, which echoes the selected transform unchanged.
+/// Returns that proposal and the SA payload for the response. The payload echoes the selected
+/// transform unchanged.
 pub(crate) fn select_proposal(
     offer: &Phase1Offer,
     accepted: &[Proposal],

@@ -11,8 +11,8 @@ use crate::crypto::HashAlgorithm;
 use crate::phase1::main_mode::parse_unencrypted_payloads;
 use crate::wire::{ExchangeType, Header, PayloadChain, PayloadType, WireError};
 
-/// Key lengths, in bits, to use as KDF input when deriving the acknowledgement MAC key. Sending
-/// uses the first value; verification tries both.
+/// Values of the KDF's length parameter for the acknowledgement MAC key, in bits. RFC 8263 §4 is
+/// inconsistent about this parameter. Senders use the first value, and receivers try both.
 const ACK_KDF_LENGTHS_BITS: [u16; 2] = [512, 256];
 
 /// A received acknowledgement. It is unauthenticated until [`Acknowledgement::verify`] succeeds.
@@ -28,8 +28,8 @@ pub struct Acknowledgement {
     hashed_bytes: Vec<u8>,
 }
 
-/// Builds a rekey acknowledgement. `kek` and `sequence` identify the rekey. The result has no
-/// non-ESP marker.
+/// Builds the acknowledgement for the rekey with the given KEK and sequence number. Does not
+/// prepend the non-ESP marker.
 ///
 /// # Errors
 /// [`WriteError`] if the identity is too long.

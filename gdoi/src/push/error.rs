@@ -11,11 +11,12 @@ pub enum PushError {
     /// No KEK has this SPI.
     #[error("unknown KEK")]
     UnknownSpi,
-    /// The plaintext is not a payload chain that starts with SEQ and ends with SIG.
+    /// The decrypted message is malformed. It must start with a SEQ payload and end with a SIG
+    /// payload.
     #[error("malformed message")]
     Malformed,
     /// The sequence number is not greater than the last accepted one.
-    #[error("replayed sequence number {sequence} (last accepted: {last})")]
+    #[error("rekey has a replayed sequence number {sequence} (last accepted: {last})")]
     Replayed {
         /// Sequence number of the rejected message.
         sequence: u32,
@@ -25,12 +26,12 @@ pub enum PushError {
     /// The signature does not verify.
     #[error("invalid rekey signature")]
     Signature,
-    /// The message has a valid signature, but is malformed or carries an unsupported policy. Its
-    /// sequence number is consumed, so the member must register again.
+    /// The rekey has a valid signature, but is malformed or carries an unsupported policy. A
+    /// retransmission would be rejected as a replay, so the member must register again.
     #[error("authenticated rekey is malformed or unsupported: {0}")]
     Unreadable(#[from] WireError),
-    /// The message has a valid signature, but its keys do not match the policy. Its sequence number
-    /// is consumed, so the member must register again.
+    /// The rekey has a valid signature, but its keys do not match the policy. A retransmission
+    /// would be rejected as a replay, so the member must register again.
     #[error("invalid rekey content: {0}")]
     Content(&'static str),
     /// The KEK received during registration is unusable.

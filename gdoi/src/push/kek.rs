@@ -5,7 +5,8 @@ use gikev2::wire::RekeySpi;
 
 use crate::crypto::{BLOCK_LEN, CbcKey, HashAlgorithm, Iv};
 
-/// NUL-terminated label that precedes the SPI in the acknowledgement key derivation (RFC 8263 §4).
+/// KDF label for the acknowledgement MAC key, including the NUL terminator. The SPI follows the
+/// label in the KDF input (RFC 8263 §4).
 const ACK_KEY_LABEL: &[u8] = b"GROUPKEY-PUSH ACK\0";
 
 /// SPI, IV and key of a KEK.
@@ -34,8 +35,8 @@ impl Kek {
         iv_and_key.constant_time_eq(&own)
     }
 
-    /// Derives the MAC key for rekey acknowledgements. `bits` is the key length that is fed into
-    /// the KDF. The caller chooses it because RFC 8263 §4 is inconsistent about the value.
+    /// Derives the MAC key for rekey acknowledgements. `bits` is the KDF's length parameter.
+    /// RFC 8263 §4 is inconsistent about its value, so the caller must choose.
     pub(super) fn derive_ack_key(&self, bits: u16) -> Secret {
         let parts: [&[u8]; 3] = [ACK_KEY_LABEL, &self.spi.0, &bits.to_be_bytes()];
         HashAlgorithm::Sha256.hmac(self.key.as_bytes(), &parts)

@@ -28,13 +28,13 @@ pub struct Receiver {
     keks: Vec<KekState>,
     /// Member identity sent in acknowledgements.
     identity: Identification,
-    /// Traffic selectors from the last rekey that was authentic but unusable. Matching traffic must
-    /// not be sent in plaintext.
+    /// Traffic selectors from the last rekey that had a valid signature but unusable content. The
+    /// member must not send matching traffic in plaintext.
     rejected_traffic: Vec<TekSelector>,
 }
 
-/// The latest rekey that a member has seen. Consists of the newest KEK's SPI and that KEK's last
-/// sequence number.
+/// Identifier of a member's latest rekey: the SPI of the newest KEK, and the last sequence number
+/// received under it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RekeyPosition(RekeySpi, Option<u32>);
 
@@ -49,7 +49,7 @@ struct KekState {
     /// Sequence number and SHA-256 hash of the last applied rekey. Used to recognize and
     /// acknowledge retransmissions.
     last_applied: Option<(u32, [u8; 32])>,
-    /// Time at which the KEK expires or was deleted.
+    /// Expiry time of the KEK. Deleting a KEK makes it expire immediately.
     expires_at: Instant,
     /// Whether the key server deleted this KEK. New rekeys that use a deleted KEK are rejected.
     deleted: bool,
@@ -107,10 +107,11 @@ impl Receiver {
         Ok((!receiver.keks.is_empty()).then_some(receiver))
     }
 
-    /// Updates the receiver after the member re-registers.
+    /// Installs the KEK from a new registration.
     ///
-    /// If the KEK is already known, its sequence number and deleted flag are not rolled back. This
-    /// preserves replay protection when a registration races with a rekey.
+    /// A registration can race with a rekey and report stale state for a known KEK. To preserve
+    /// replay protection, stale state does not lower the KEK's sequence number or undo its
+    /// deletion.
     ///
     /// # Errors
     /// [`PushError::Setup`] if the KEK is unusable. The receiver is then unchanged.
@@ -159,12 +160,12 @@ impl Receiver {
         self.find_kek(registration).is_some()
     }
 
-    /// Returns whether `registration` is outdated, because the receiver already has a later rekey
-    /// or a newer KEK.
+    /// Returns whether `registration` is outdated: the receiver already has a later rekey or a
+    /// newer KEK.
     ///
-    /// To find the cause, check whether [`Self::rekey_position`] changed during the registration.
-    /// If it changed, a rekey arrived before the registration response. Otherwise, the key server's
-    /// state was rolled back.
+    /// There are two possible causes. If [`Self::latest_rekey_id`] changed while the member was
+    /// registering, a rekey overtook the registration response. Otherwise, the key server's state
+    /// was rolled back.
     pub fn is_newer_than(&self, registration: &Registration) -> bool {
         let newest = self.keks.last().map(|state| state.kek.spi);
         self.find_kek(registration).is_some_and(|state| {
@@ -180,8 +181,8 @@ impl Receiver {
         state.kek.has_iv_and_key(&keys.iv_and_key).then_some(state)
     }
 
-    /// Takes the traffic selectors from the last rejected rekey. Matching traffic must not be sent
-    /// in plaintext.
+    /// Returns and clears the traffic selectors of the last rejected rekey. The member must not
+    /// send matching traffic in plaintext.
     ///
     /// Call this after [`Self::handle_message`] returns [`PushError::Unreadable`] or
     /// [`PushError::Content`].
@@ -211,7 +212,8 @@ impl Receiver {
         self.keks.retain(|state| !state.is_past_retention(now));
     }
 
-    /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
+    /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that
+    /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let expires_at = self.keks.iter().map(|state| state.expires_at).min()?;
         Some((expires_at + EXPIRED_KEK_RETENTION, "end of a KEK"))

@@ -59,8 +59,8 @@ pub fn build(
         flags: FLAG_ENCRYPTED,
         message_id: 0,
     };
-    // For signing, set the header's length field to include the signature but not the padding. This
-    // matches the reference implementation; RFC 6407 §4 does not specify it.
+    // Sign a header whose length field includes the signature but not the padding. RFC 6407 §4 does
+    // not specify the signed length, so follow the reference implementation.
     let length = HEADER_LENGTH.saturating_add(chain.as_bytes().len());
     let signed = chain.as_bytes().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(

@@ -20,7 +20,7 @@ const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// A half-open or established phase 1 SA.
 pub(super) struct Association {
     pub(super) cookies: Cookies,
-    /// Source address of main mode message 1, used for the per-source limit.
+    /// Source address of main mode message 1. Half-open SAs are limited per source address.
     pub(super) source: SocketAddr,
     /// Creation time of the SA.
     pub(super) created_at: Instant,
@@ -59,7 +59,7 @@ pub(super) struct AuthState {
     pub(super) method: AuthMethod,
     /// Whether the member is behind a NAT.
     pub(super) behind_nat: bool,
-    /// Remaining number of certificate chain validations allowed on this SA.
+    /// Number of certificate authentication attempts that the peer has left on this SA.
     pub(super) chain_validations_left: u8,
     pub(super) keys: Phase1Keys,
     pub(super) transcript: Transcript,
@@ -75,8 +75,8 @@ pub(super) struct EstablishedSa {
     pub(super) pulls: BTreeMap<u32, PullExchange>,
 }
 
-/// Index of an SA in the half-open and per-peer tables: (creation time, responder cookie). Sorts
-/// oldest first.
+/// Lookup key of an SA: (creation time, responder cookie). The oldest SA sorts first. Used in
+/// `HalfOpenTable` and `PeerSaTable`.
 pub(super) type SaTableKey = (Instant, IkeSpi);
 
 impl Association {

@@ -49,8 +49,8 @@ impl Responder {
         message: &[u8],
     ) -> Result<AuthenticatedPeer, RejectReason> {
         let (keys, transcript, iv) = (&auth_state.keys, &auth_state.transcript, auth_state.iv);
-        // A wrong pre-shared key decrypts the message to garbage, so treat parse errors as
-        // authentication failures.
+        // Treat parse errors as authentication failures. With a wrong pre-shared key, the message
+        // decrypts to garbage.
         let verified = verify_psk_auth(keys, Role::Initiator, transcript, iv, header, message);
         let verified = verified.ok().flatten();
         let (claimed, last_block) = verified.ok_or(RejectReason::Authentication)?;
@@ -62,8 +62,9 @@ impl Responder {
         {
             claimed
         } else if auth_state.behind_nat {
-            // Use the NAT's address as the identity, because the pre-shared key authenticates only
-            // that address. Trusting the claimed identity would allow impersonation.
+            // Identify a member behind a NAT by its public address, and ignore the identity that it
+            // claims. The pre-shared key proves only that address. Trusting the claim would allow
+            // impersonation.
             Identification::from_ip_address(address)
         } else {
             return Err(RejectReason::Identity);

@@ -15,12 +15,12 @@ pub trait PreSharedKeys: Send + Sync {
     /// the translated address.
     fn key(&self, address: IpAddr) -> Option<&Secret>;
 
-    /// Returns whether the member at `address` is allowed to claim `identity` after pre-shared key
+    /// Returns whether the member at `address` can claim `identity`. Applies to pre-shared key
     /// authentication.
     ///
-    /// By default, a member can claim only its own address. Otherwise, members that share a key
-    /// could impersonate each other. Behind a NAT, a disallowed identity is replaced with `address`
-    /// instead of being rejected.
+    /// By default, a member can claim only its own address. This stops members that share a key
+    /// from impersonating each other. A member behind a NAT is not rejected for a disallowed
+    /// identity; the responder identifies it by `address` instead.
     fn allows_identity(&self, address: IpAddr, identity: &Identification) -> bool {
         phase1::identity_matches_address(identity, address)
     }
@@ -33,8 +33,9 @@ pub struct Config {
     pub identity: Option<Identification>,
     /// Pre-shared keys of members.
     pub pre_shared_keys: Box<dyn PreSharedKeys>,
-    /// The key server's certificate, and the CAs for verifying members. `None` disables certificate
-    /// authentication. Verification also requires a call to [`super::Responder::set_unix_time`].
+    /// The key server's certificate, and the CAs for verifying members. If absent, certificate
+    /// authentication is disabled. Call [`super::Responder::set_unix_time`] as well, or all member
+    /// certificates are rejected.
     pub certificate: Option<Credentials>,
     /// Accepted phase 1 proposals.
     pub proposals: Vec<Proposal>,
@@ -57,8 +58,8 @@ impl Config {
 
 /// Resource limits and timeouts that keep a key server responsive under load.
 ///
-/// IKEv1 allocates state for the first main mode message, whose source address can be spoofed. Only
-/// the third message confirms the address.
+/// An IKEv1 responder must allocate state on main mode message 1. The source address of that
+/// message can be spoofed. It is not confirmed until message 3 arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of half-open (unauthenticated) SAs.

@@ -30,19 +30,19 @@ pub struct AssociationHandle(pub(super) IkeSpi);
 #[derive(Debug)]
 pub enum Event {
     /// An authenticated member requests a group's policy. Respond with
-    /// [`super::Responder::send_policy`] or [`super::Responder::reject`]. Do not change group state
-    /// yet, because the request might be a replay.
+    /// [`super::Responder::send_policy`] or [`super::Responder::reject_registration`]. Do not
+    /// change group state yet, because the request might be a replay.
     Registration {
-        /// Handle to pass back when responding.
+        /// Handle that identifies this registration when the caller responds.
         handle: RegistrationHandle,
         /// The requesting member and the requested group.
         request: Box<RegistrationRequest>,
     },
     /// The member accepted the policy, which proves that its request was not a replay. Either add
     /// the member to the group and call [`super::Responder::send_keys`], or call
-    /// [`super::Responder::reject`].
+    /// [`super::Responder::reject_registration`].
     Accepted {
-        /// Handle to pass back when responding.
+        /// Handle that identifies this registration when the caller responds.
         handle: RegistrationHandle,
         /// Number of Sender-IDs requested, at least one.
         sender_ids: u16,
@@ -89,7 +89,7 @@ pub enum RejectReason {
     #[error("malformed message: {0}")]
     Malformed(#[from] WireError),
     /// There is no pre-shared key for the address.
-    #[error("no pre-shared key for this address")]
+    #[error("no pre-shared key for the peer's address")]
     UnknownAddress,
     /// The peer proposes certificate authentication, but the key server has no RSA certificate.
     #[error(
@@ -100,7 +100,7 @@ pub enum RejectReason {
     #[error("no proposal chosen")]
     NoProposalChosen,
     /// The peer's Diffie-Hellman public value is invalid.
-    #[error("invalid key exchange data")]
+    #[error("invalid Diffie-Hellman public value from the peer")]
     KeyExchange,
     /// The limit on half-open SAs was reached.
     #[error("too many half-open phase 1 SAs")]
@@ -118,11 +118,11 @@ pub enum RejectReason {
     #[error("authentication failed: {0}")]
     Certificate(CertificateAuthError),
     /// The claimed identity is not allowed for the peer's address.
-    #[error("the peer is not allowed to use this identity from this address")]
+    #[error("the peer's claimed identity is not allowed for its source address")]
     Identity,
     /// The exchange type is not supported. In particular, aggressive mode is rejected because it
     /// exposes the pre-shared key to offline dictionary attacks.
-    #[error("exchange type {0} is not accepted")]
+    #[error("IKEv1 exchange type {0} is not accepted")]
     Exchange(ExchangeType),
 }
 

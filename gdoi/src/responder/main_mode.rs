@@ -71,8 +71,8 @@ impl Responder {
             })
             .and_then(|()| phase1::push_vendor_ids(&mut chain, ke_state.nat_traversal))
             .and_then(|()| unencrypted_header(cookies, header).write_unencrypted(&chain));
-        // Report an encoding error as `NoProposalChosen`. It should not happen: the response only
-        // echoes part of the request, so it fits in a datagram.
+        // Report an encoding error as `NoProposalChosen`. Encoding should never fail, because the
+        // response only echoes part of the request and so fits in a datagram.
         let response = response.map_err(|_| RejectReason::NoProposalChosen)?;
         let mut request = ResponseCache::new(message);
         self.queue_datagram(reply_path, request.cache_response(response));
@@ -96,8 +96,8 @@ impl Responder {
     /// Selects a proposal and an authentication method from main mode message 1. Returns the new
     /// state and the SA payload for the response.
     ///
-    /// If `address` has a pre-shared key, prefers that key over certificates. The offer alone
-    /// cannot decide this, because routers offer all their methods to every peer.
+    /// Routers offer all of their authentication methods to every peer, so the key server must
+    /// choose. It prefers a pre-shared key if one is configured for `address`.
     fn negotiate_proposal(
         &self,
         address: IpAddr,
@@ -305,8 +305,8 @@ impl Responder {
         Ok((response, auth_state))
     }
 
-    /// Moves a newly authenticated SA from the half-open table to the per-peer table. Evicts the
-    /// peer's oldest SA if the peer exceeds its limit.
+    /// Moves a newly authenticated SA from the half-open SAs to the peer's established SAs. If the
+    /// peer now has too many SAs, evicts the oldest.
     pub(super) fn mark_established(
         &mut self,
         cx: &mut ExchangeContext<'_>,

@@ -56,8 +56,8 @@ impl Responder {
         }
         let decrypted = established.phase1.open_first_message(header, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
-        // Record the exchange as done before parsing, so that retransmissions of a malformed
-        // request are ignored.
+        // Insert the exchange in the `Done` state before parsing the request. If parsing fails, it
+        // stays `Done`, so retransmissions are ignored.
         let pull = established
             .pulls
             .entry(header.message_id)
@@ -134,8 +134,8 @@ impl Responder {
         Ok(true)
     }
 
-    /// Sends the group policy in response to [`Event::Registration`]. The policy applies once the
-    /// member accepts it.
+    /// Sends the group policy in response to [`Event::Registration`]. The member must accept the
+    /// policy before it gets the keys.
     ///
     /// # Errors
     /// [`RespondError::Stale`] or [`RespondError::Encoding`].
@@ -168,11 +168,11 @@ impl Responder {
 
     /// Sends the group keys in response to [`Event::Accepted`].
     ///
-    /// `sequence` is the latest rekey sequence number, or 0 before the first rekey. The number is
-    /// sent only if the policy has a KEK.
+    /// `sequence` is the sequence number of the group's latest rekey, or 0 before the first rekey.
+    /// It is ignored if the policy has no KEK.
     ///
     /// # Errors
-    /// See [`RespondError`]. After [`RespondError::Keys`], the registration is still pending.
+    /// See [`RespondError`]. A [`RespondError::Keys`] error leaves the registration pending.
     pub fn send_keys(
         &mut self,
         handle: RegistrationHandle,
@@ -198,8 +198,9 @@ impl Responder {
 
     /// Rejects a registration that is waiting for the policy or the keys.
     ///
-    /// If `notification` is `None`, nothing is sent, and the member times out and tries its next
-    /// key server. Use [`NotifyType::INVALID_ID_INFORMATION`] for an unknown group.
+    /// `notification` is the error to send to the member. Use
+    /// [`NotifyType::INVALID_ID_INFORMATION`] for an unknown group. Without a notification, the
+    /// member times out and tries its next key server.
     ///
     /// # Errors
     /// [`RespondError::Stale`] or [`RespondError::Encoding`].
@@ -270,8 +271,8 @@ impl PendingPull<'_> {
         Ok(message)
     }
 
-    /// Updates the GROUPKEY-PULL state and caches `response` for retransmission. Returns the
-    /// addresses to reply to, and the response.
+    /// Updates the GROUPKEY-PULL state and caches `response` for retransmission. Returns the reply
+    /// path and the response, ready to send.
     fn set_state_and_cache_response(
         self,
         state: PullState,

@@ -161,8 +161,8 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
         found.ok_or_else(|| attributes.missing_attribute_error(self.field))
     }
 
-    /// Writes this attribute with the wire value for `variant`. Writes nothing if `variant` is
-    /// missing from `self.values`, so that table must be complete.
+    /// Writes this attribute with the wire value for `variant`. Silently writes nothing if
+    /// `self.values` has no entry for `variant`. That table must therefore list every variant.
     pub(crate) fn write(&self, writer: &mut Writer, variant: T) {
         let mut values = self.values.iter();
         if let Some((value, _)) = values.find(|(_, other)| *other == variant) {

@@ -27,7 +27,7 @@ impl Delete {
     /// [`WireError::Format`] if the SPI size is invalid for the protocol, or the SPI count does not
     /// match the payload length.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
-        /// Reads `count` SPIs of `N` bytes each.
+        /// Reads a list of SPIs. `count` is the number of SPIs, and `N` is the SPI size in bytes.
         fn read_spis<const N: usize, T>(
             reader: &mut Reader<'_>,
             count: u16,

@@ -1,5 +1,5 @@
-//! The source and destination fields (addresses and port) of SA KEK and SA TEK payloads
-//! (RFC 6407 §5.3 and §5.5.1).
+//! The source and destination fields of SA KEK and SA TEK payloads (RFC 6407 §5.3 and §5.5.1). Each
+//! field holds an address range and a port.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,8 @@ use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{AddressRange, ParseError};
 
-/// ISAKMP ID types for IPv4. The layout is `([address, subnet, range], address length in bytes)`.
+/// The ISAKMP ID types for an IPv4 address, subnet and range, followed by the address length in
+/// bytes.
 const IPV4_ID_TYPES: ([u8; 3], usize) = ([1, 4, 7], 4);
 const IPV6_ID_TYPES: ([u8; 3], usize) = ([5, 6, 8], 16);
 
@@ -55,8 +56,8 @@ impl Endpoint {
         Ok(Self { addresses, port })
     }
 
-    /// Writes the ID type, port, length and identification data. Prefers the subnet encoding to the
-    /// range encoding, because routers can express a subnet only as address and mask.
+    /// Writes the ID type, port, length and identification data. If the address range is a subnet,
+    /// writes it as address and mask. Routers have no other way to express a subnet.
     pub(super) fn write(&self, writer: &mut Writer) {
         let (start, end) = (self.addresses.start(), self.addresses.end());
         let ([single, subnet, range], size) = if start.is_ipv4() {
@@ -104,8 +105,8 @@ fn subnet_range(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
 
 /// Returns the subnet mask of `range`, or `None` if the range is not a subnet.
 fn subnet_mask(range: AddressRange) -> Option<IpAddr> {
-    /// Returns whether `first` and `host_mask` describe a subnet. The mask must have the form
-    /// `0…01…1`, and `first` must have no host bits set.
+    /// Returns whether a start address and a host mask describe a subnet. The mask must have the
+    /// form `0…01…1`. The start address must have no host bits set.
     fn is_aligned_subnet(host_mask: u128, first: u128) -> bool {
         host_mask & host_mask.wrapping_add(1) == 0 && first & host_mask == 0
     }

@@ -14,7 +14,7 @@ pub enum WireError {
     /// A policy payload has an unknown attribute. Ignoring the attribute is unsafe, because it
     /// could change how packets are protected (RFC 6407 §5).
     #[error(
-        "{payload} at offset {offset}: attribute {attribute} with value {value} is unknown; cannot ignore it because it might affect the policy"
+        "{payload} at offset {offset}: attribute {attribute} with value {value} is unknown; ignoring an unknown attribute could change how packets are protected"
     )]
     UnknownAttribute {
         /// Name of the payload.

@@ -23,7 +23,7 @@ const ATTR_SENDER_ID_REQUEST: u16 = 3;
 pub struct GroupAssociatedPolicy {
     /// Delay in seconds before members start sending with new TEKs.
     pub activation_delay_seconds: Option<u16>,
-    /// How long members keep a TEK after the key server deletes it, in seconds.
+    /// Seconds for which members keep a deleted TEK.
     pub deactivation_delay_seconds: Option<u16>,
     /// Number of Sender-IDs requested. Sent only by a member that needs more than one.
     pub sender_ids: Option<u16>,
@@ -49,7 +49,7 @@ impl GroupAssociatedPolicy {
             ),
             (ATTR_SENDER_ID_REQUEST, &mut policy.sender_ids),
         ] {
-            // Clamp values that do not fit in a 16-bit attribute.
+            // Clamp the attribute value to `u16::MAX`.
             let value = attributes.find_u32(attribute_type, "GAP attribute")?;
             *field = value.map(|value| value.try_into().unwrap_or(u16::MAX));
         }
@@ -76,8 +76,8 @@ impl GroupAssociatedPolicy {
 /// A group's policy. In a rekey message, unchanged parts can be omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupPolicy {
-    /// Policy of the KEK, which protects rekey messages. `None` if the group does not use rekey
-    /// messages, or if a rekey keeps the current KEK.
+    /// Policy of the KEK, which protects rekey messages. Absent if the group does not use rekey
+    /// messages. A rekey that keeps the current KEK can also omit it.
     pub kek: Option<KekPolicy>,
     /// Settings that apply to all SAs of the group.
     pub group_wide: Option<GroupAssociatedPolicy>,
@@ -140,8 +140,8 @@ impl GroupPolicy {
     /// [`WriteError`] in two cases:
     ///
     /// * The policy has neither a KEK nor a TEK.
-    /// * Several TEK policies share an AES-GCM key. This would cause IV reuse on members that
-    ///   create one SA per policy (RFC 6407 §3.5).
+    /// * Several AES-GCM TEK policies have the same SPI, and therefore the same key. Some members
+    ///   create one SA per policy, and those SAs would reuse IVs (RFC 6407 §3.5).
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let mut spis = BTreeSet::new();
         let has_duplicate_spi = self

@@ -66,7 +66,8 @@ pub struct Header {
     pub next_payload: PayloadType,
     /// Exchange type.
     pub exchange: ExchangeType,
-    /// ISAKMP header flags. Stored unmodified, because rekey signatures cover them.
+    /// The raw ISAKMP flags byte. All bits are preserved, because a rekey's signature covers the
+    /// header.
     pub flags: u8,
     /// Message ID.
     pub message_id: u32,

@@ -37,8 +37,8 @@ const ATTR_ACK_REQUESTED: EnumAttribute<()> = EnumAttribute::new(
     "1 (HMAC-SHA-256 with the KEK)",
     &[(1, ())],
 );
-/// Start of the private-use range of SA KEK attribute types. The parser ignores this range, because
-/// routers use it only for rekey settings.
+/// First private-use attribute type in an SA KEK payload. The parser ignores private-use
+/// attributes. This is safe because routers use them only for rekey settings.
 const FIRST_PRIVATE_ATTRIBUTE: u16 = 128;
 
 /// Policy of a KEK. Only AES-CBC encryption and RSA PKCS #1 v1.5 signatures are supported.
@@ -58,8 +58,8 @@ pub struct KekPolicy {
     pub lifetime_seconds: u32,
     /// Hash algorithm for rekey signatures.
     pub signature_hash: HashAlgorithm,
-    /// Size of the signing key in bits. Not validated, because routers send the size of the DER
-    /// encoding instead of the modulus size.
+    /// Size of the rekey signing key in bits. The parser does not validate it, because routers send
+    /// the DER size instead of the modulus size.
     pub signature_key_bits: Option<u16>,
     /// Whether the key server requests acknowledgements (RFC 8263).
     pub ack_requested: bool,
@@ -81,8 +81,9 @@ impl KekPolicy {
         let spi = RekeySpi(reader.read_array("SPI of the KEK")?);
         reader.take("SA KEK reserved", 4)?;
         let attributes = Attributes::parse(&mut reader)?;
-        // Accept and ignore attribute 1 (KEK management algorithm). It selects a member eviction
-        // scheme, which has no effect unless that scheme's keys are also sent.
+        // Reject unknown attributes, but ignore attribute 1 (KEK management algorithm). That
+        // attribute selects a scheme for evicting members. It has no effect unless the key server
+        // also sends keys for the scheme.
         attributes.reject_unknown(
             "SA KEK",
             |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE_ATTRIBUTE..),
@@ -111,7 +112,7 @@ impl KekPolicy {
     /// Writes the payload body.
     ///
     /// # Errors
-    /// Never fails in practice. The `Result` comes from the writer's API.
+    /// Propagates errors from `writer`, which cannot occur in practice.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         writer.write_u8(IP_PROTOCOL_UDP);
         self.source.write(writer);

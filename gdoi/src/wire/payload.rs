@@ -40,7 +40,8 @@ impl<'a> Payload<'a> {
 pub enum TrailingBytes {
     /// No trailing bytes are allowed.
     Forbidden,
-    /// Cipher padding is allowed. It has no length field and starts where the last payload ends.
+    /// Trailing bytes are treated as cipher padding. The padding has no length field, so it covers
+    /// everything after the last payload.
     Padding,
 }
 
@@ -167,8 +168,8 @@ impl<'a> Payloads<'a> {
     /// port 500 or UDP port 848.
     ///
     /// # Errors
-    /// See [`Self::exactly_one`]. Also returns [`WireError::Format`] if the length is invalid for
-    /// the ID type.
+    /// See [`Self::find_exactly_one`]. Also returns [`WireError::Format`] if the length is invalid
+    /// for the ID type.
     pub fn identification(&self) -> Result<Identification, WireError> {
         let payload = self.exactly_one(PayloadType::IDENTIFICATION)?;
         Ok(Identification::parse(&mut payload.reader())?)
@@ -273,15 +274,15 @@ impl PayloadChain {
         self.writer.write_bytes(other.as_bytes());
     }
 
-    /// Overwrites the last bytes of the chain. Used to fill in the signature, which is computed
-    /// after the rest of the message.
+    /// Overwrites the end of the encoded payloads with `bytes`. Used to replace a placeholder with
+    /// the real signature.
     pub(crate) fn overwrite_tail(&mut self, bytes: &[u8]) {
         let start = self.as_bytes().len().saturating_sub(bytes.len());
         self.writer.overwrite(start, bytes);
     }
 
-    /// Links a new payload into the chain by setting the previous payload's Next Payload field. If
-    /// the chain is empty, stores the type in `self.first`.
+    /// Sets the Next Payload field of the last payload to `payload_type`. If the chain is empty,
+    /// records `payload_type` as the type of the first payload.
     fn set_next_payload(&mut self, payload_type: PayloadType) {
         if self.first == PayloadType::NONE {
             self.first = payload_type;

@@ -19,7 +19,7 @@ pub struct Phase1Offer {
     /// Domain of interpretation (DOI). Normally 2 (GDOI); older members send 1 (IPsec). The key
     /// server echoes this value.
     pub doi: u32,
-    /// The ISAKMP Situation field. 0 if `doi` is GDOI, and 1 if `doi` is IPsec.
+    /// The ISAKMP Situation field: 0 with the GDOI DOI, or 1 with the IPsec DOI.
     pub situation: u32,
     /// Proposals in order of preference.
     pub proposals: Vec<Phase1Proposal>,

@@ -137,7 +137,7 @@ pub struct TekPolicy {
     pub transform: EspTransform,
     /// Tunnel or transport mode.
     pub encapsulation: Encapsulation,
-    /// Addresses that are copied to the outer header.
+    /// The inner IP addresses that are copied to the outer IP header.
     pub address_preservation: AddressPreservation,
     /// Direction in which the member uses the SA.
     pub direction: Direction,
@@ -205,7 +205,7 @@ impl TekPolicy {
     /// Writes the payload body.
     ///
     /// # Errors
-    /// Never fails in practice. The `Result` comes from the writer's API.
+    /// Propagates errors from `writer`, which cannot occur in practice.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let (transform, key_length, integrity) = match self.transform {
             EspTransform::AesGcm(key_length) => (TRANSFORM_ID_AES_GCM_16, key_length, None),

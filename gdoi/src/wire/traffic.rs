@@ -11,7 +11,8 @@ use super::payload::{Payload, Payloads};
 use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
 
-/// Protocol IDs of ESP and AH, whose SA TEK payloads start with the same fields (RFC 6407 §5.5).
+/// Protocol IDs of ESP and AH. The SA TEK payload starts with the same selector fields for both
+/// protocols (RFC 6407 §5.5).
 const IPSEC_PROTOCOL_IDS: [u8; 2] = [1, 2];
 
 /// The traffic selector of one SA TEK payload.

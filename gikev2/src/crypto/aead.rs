@@ -157,7 +157,8 @@ impl AeadKey {
             .map_err(|_| AeadError::TooLong)
     }
 
-    /// Verifies and decrypts ciphertext followed by its integrity check value.
+    /// Verifies and decrypts `sealed`, which holds the ciphertext and then the integrity check
+    /// value (ICV).
     ///
     /// # Errors
     /// [`OpenError`] if the integrity check fails.

@@ -1,7 +1,7 @@
 //! Certificate path validation and identity matching for IKE peers (RFC 5280, RFC 4945).
 //!
-//! Revocation checks use only locally configured CRLs. CRLs are never downloaded, because getvpn
-//! issues short-lived certificates.
+//! Revocation checks use only locally configured CRLs. getvpn relies on short-lived certificates
+//! instead of downloading CRLs.
 
 mod constraint;
 mod error;
@@ -162,8 +162,9 @@ impl TrustAnchors {
         Err(CertificateError::TooLong)
     }
 
-    /// Applies a CA's name constraints and CRLs. Every certificate in `path` must satisfy the name
-    /// constraints. The last certificate, which `issuer` signed directly, must not be revoked.
+    /// Checks `path` against the issuer's name constraints and CRLs. `path` lists the certificates
+    /// below the issuer, leaf first. All of them must satisfy the name constraints. Only the last
+    /// one is checked for revocation, because the issuer signed it directly.
     fn check_name_constraints_and_revocation(
         &self,
         issuer: &X509Certificate<'_>,

@@ -42,7 +42,7 @@ pub enum KeyExchangeError {
     #[error("invalid public value for key exchange method {0}")]
     InvalidPublicValue(KeyExchangeMethod),
     /// The random source did not produce a valid private key.
-    #[error("failed to generate a valid private value for {0}")]
+    #[error("failed to generate a valid private key for key exchange method {0}")]
     Entropy(KeyExchangeMethod),
 }
 
@@ -55,8 +55,8 @@ struct Curve {
     private_length: usize,
     /// Length in bytes of the public value in the KE payload.
     public_length: usize,
-    /// Whether aws-lc-rs prefixes points with 0x04 (uncompressed). The KE payload omits this prefix
-    /// (RFC 5903 §7).
+    /// Whether aws-lc-rs encodes this curve's public keys with a leading 0x04 (uncompressed point).
+    /// The KE payload omits that byte (RFC 5903 §7).
     has_point_prefix: bool,
 }
 
@@ -77,8 +77,7 @@ impl Curve {
         })
     }
 
-    /// Generates a private key. Retries until the random scalar is nonzero and below the curve
-    /// order.
+    /// Generates a random private key. Retries if the scalar is zero or not below the curve order.
     fn generate_private_key(
         self,
         entropy: &mut dyn Entropy,

@@ -27,7 +27,8 @@ const OID_ED25519: &str = "1.3.101.112";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyType {
     Rsa,
-    /// An RSASSA-PSS key. The key's parameters allow only one signature algorithm (RFC 4055 §3.1).
+    /// An RSASSA-PSS key. Its parameters restrict it to the given signature algorithm
+    /// (RFC 4055 §3.1).
     RsaPss(SignatureAlgorithm),
     P256,
     P384,
@@ -70,7 +71,7 @@ impl PublicKey {
     }
 
     /// Returns whether `self` and `other` have the same subjectPublicKey. Ignores the
-    /// AlgorithmIdentifier, because RSA keys can use two different identifiers.
+    /// AlgorithmIdentifier, because the same RSA key can be labelled rsaEncryption or RSASSA-PSS.
     pub(super) fn is_same_key(&self, other: &Self) -> bool {
         self.key == other.key
     }
@@ -100,7 +101,8 @@ impl PublicKey {
         self.verify_with_algorithm(algorithm, message, signature)
     }
 
-    /// Returns whether this is an RSA key that is not restricted to RSASSA-PSS.
+    /// Returns whether this is a general-purpose RSA key (rsaEncryption). Returns `false` for a
+    /// PSS-only key.
     pub fn is_rsa(&self) -> bool {
         self.kind == KeyType::Rsa
     }
@@ -154,8 +156,8 @@ fn parse_key_type(spki: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, SignatureE
     match spki.algorithm.algorithm.to_id_string().as_str() {
         OID_RSA_ENCRYPTION => check_rsa_key_size(spki).map(|()| KeyType::Rsa),
         OID_RSASSA_PSS => {
-            // Read the key's only permitted signature algorithm from the PSS parameters. Reject a
-            // key without parameters.
+            // Read the signature algorithm from the key's PSS parameters. The key is restricted to
+            // that algorithm. Reject a key without parameters.
             let algorithm = sequence_contents(spki.raw)
                 .and_then(SignatureAlgorithm::from_der_prefix)
                 .ok_or(SignatureError::PublicKey)?;
@@ -183,7 +185,7 @@ fn check_rsa_key_size(spki: &SubjectPublicKeyInfo<'_>) -> Result<(), SignatureEr
     }
 }
 
-/// Returns the contents of an already validated DER SEQUENCE by skipping its header.
+/// Strips the tag and length from a DER SEQUENCE. The caller must have validated the SEQUENCE.
 pub(super) fn sequence_contents(sequence: &[u8]) -> Option<&[u8]> {
     let header = match sequence.get(1)? {
         0..=0x7f => 2,

@@ -8,7 +8,7 @@ use crate::Entropy;
 /// Secret bytes, such as a key, a shared secret or keying material.
 ///
 /// This type deliberately does not implement `Debug`, `Display`, `Clone` or serialization. Use
-/// [`Secret::clone_secret`] to make a copy. The distinct name makes copies easy to find.
+/// [`Secret::clone_secret`] to make a copy. Unlike `clone`, that method is easy to search for.
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {

@@ -15,10 +15,10 @@ use crate::wire::HashAlgorithmId;
 /// Minimum size of an RSA modulus in bits.
 pub const MIN_RSA_BITS: usize = 2048;
 
-/// Returns the DER AlgorithmIdentifier of RSASSA-PSS with SHA-2 (RFC 7427 A.4). MGF1 uses the same
-/// hash, and the salt is as long as the digest.
+/// Returns the DER AlgorithmIdentifier of RSASSA-PSS with SHA-2 (RFC 7427 A.4).
 ///
-/// `hash` is the last byte of the SHA-2 OID. All SHA-2 OIDs share the other bytes.
+/// `hash` selects the SHA-2 variant by the last byte of its OID. MGF1 uses the same variant. `salt`
+/// is the salt length in bytes, which equals the digest length.
 const fn rsa_pss_algorithm_identifier(hash: u8, salt: u8) -> [u8; 67] {
     [
         0x30, 0x41, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a, 0x30, 0x34,
@@ -92,16 +92,16 @@ impl SignatureAlgorithm {
             .find(|algorithm| algorithm.algorithm_identifier() == der)
     }
 
-    /// Parses the AlgorithmIdentifier at the start of `der`. Ignores trailing bytes, which is safe
-    /// because DER encodes its own length.
+    /// Parses the AlgorithmIdentifier at the start of `der` and ignores trailing bytes. The match
+    /// is unambiguous because a DER value encodes its own length.
     pub(super) fn from_der_prefix(der: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|algorithm| der.starts_with(algorithm.algorithm_identifier()))
     }
 
-    /// Returns this algorithm's hash function. Signing requires that the peer lists this hash in
-    /// SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
+    /// Returns this algorithm's hash function. The algorithm can be used for signing only if the
+    /// peer announced this hash in SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
     pub fn hash(self) -> HashAlgorithmId {
         match self {
             Self::EcdsaSha256 | Self::RsaPssSha256 => HashAlgorithmId::SHA2_256,
@@ -129,7 +129,7 @@ pub enum SignatureError {
         bits: usize,
     },
     /// The algorithm is unsupported or does not match the key type.
-    #[error("the signature algorithm is not accepted for this key")]
+    #[error("the signature algorithm is unsupported or does not match the public key's type")]
     Algorithm,
     /// The signature does not verify.
     #[error("the signature does not verify")]

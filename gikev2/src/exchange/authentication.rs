@@ -1,10 +1,10 @@
 //! Pre-shared key and certificate authentication in GSA_AUTH and IKE_AUTH (RFC 7296 §2.15,
 //! RFC 7427).
 //!
-//! The AUTH payload always covers the sender's IKE_SA_INIT message, the receiver's nonce, the
-//! sender's identity and every IKE_INTERMEDIATE message.
+//! The AUTH payload covers the sender's IKE_SA_INIT message, the receiver's nonce, the sender's
+//! identity and all IKE_INTERMEDIATE messages.
 //!
-//! NULL authentication is not supported. Neither are signatures that use SHA-1 or PKCS#1.
+//! NULL authentication, SHA-1 signatures and PKCS#1 v1.5 signatures are not supported.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ use super::payloads::Payloads;
 /// The pad string for pre-shared key authentication (RFC 7296 §2.15).
 const PSK_AUTH_KEY_PAD: &[u8] = b"Key Pad for IKEv2";
 
-/// Hash algorithms accepted in the peer's signatures (RFC 7427 §4). `IDENTITY` means no prehashing
-/// and is used by Ed25519 (RFC 8420).
+/// Hash algorithms accepted in the peer's signatures (RFC 7427 §4). Ed25519 signs the unhashed
+/// message, so it uses the `IDENTITY` hash (RFC 8420).
 pub(crate) const SUPPORTED_SIGNATURE_HASHES: [HashAlgorithmId; 4] = [
     HashAlgorithmId::SHA2_256,
     HashAlgorithmId::SHA2_384,
@@ -37,8 +37,8 @@ pub(crate) const SUPPORTED_SIGNATURE_HASHES: [HashAlgorithmId; 4] = [
 
 /// A store of members' pre-shared keys.
 ///
-/// As far as possible, lookup timing should not reveal whether an identity exists. AUTH
-/// verification takes the same time for known and unknown identities.
+/// Implementations should keep the lookup time independent of whether the identity exists, as far
+/// as possible. The AUTH verification that follows takes the same time in both cases.
 pub trait PreSharedKeys: Send + Sync {
     /// Returns the pre-shared key for `identity`, if any.
     fn key(&self, identity: &Identification) -> Option<&Secret>;
@@ -124,9 +124,9 @@ pub enum AuthenticationError {
     #[error("wrong signature")]
     Signature,
     /// The peer authenticated, but its identity is not an allowed key server.
-    #[error("the identity is not one of the allowed key servers")]
+    #[error("the peer's identity is not one of the allowed key servers")]
     IdentityNotAllowed,
-    /// The peer does not support the local key's signature hash, or signing failed.
+    /// Signing failed, or the peer does not accept the hash algorithm that the local key uses.
     #[error("cannot create an AUTH signature that this peer can verify")]
     CannotSign,
 }

@@ -28,7 +28,8 @@ pub(crate) struct CookieGenerator {
 }
 
 impl CookieGenerator {
-    /// Creates a generator with a random secret that is rotated every `lifetime`.
+    /// Creates a cookie generator with a random secret. `lifetime` is the interval between secret
+    /// rotations.
     pub(crate) fn new(now: Instant, lifetime: Duration, entropy: &mut dyn Entropy) -> Self {
         let current = CookieSecret {
             version: 0,

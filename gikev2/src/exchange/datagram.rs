@@ -40,8 +40,8 @@ pub fn strip_non_esp_marker(
     if local.port() == NAT_TRAVERSAL_PORT {
         return stripped;
     }
-    // Also accept a datagram without the non-ESP marker. The source port may be 4500 only because a
-    // NAT rewrote it.
+    // Also accept a datagram without the non-ESP marker. A NAT may have mapped the peer's ordinary
+    // IKE port to 4500.
     Some(stripped.unwrap_or(datagram))
 }
 
@@ -52,8 +52,8 @@ pub struct ReplyPath {
     pub local: SocketAddr,
     /// The peer's address and port.
     pub remote: SocketAddr,
-    /// Whether the received IKE request had the non-ESP marker. The ports do not show this, because
-    /// a NAT may rewrite any source port to 4500.
+    /// Whether the received IKE request had the non-ESP marker. This cannot be inferred from the
+    /// ports, because a NAT may rewrite any source port to 4500.
     has_marker: bool,
 }
 

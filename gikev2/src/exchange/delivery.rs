@@ -1,5 +1,5 @@
-//! Registration results, in-band rekeys and rejections. A member receives these from the key server
-//! over an IKE SA. They hold parsed policy and decrypted keys.
+//! Registration results, in-band rekeys and rejections that a member receives over an IKE SA. The
+//! types in this module hold parsed policy and decrypted keys.
 
 use crate::Secret;
 use crate::exchange::proposal::IkeProposal;
@@ -12,7 +12,7 @@ use crate::wire::{
 /// The policy and keys that a member receives when it registers. The keys are already decrypted and
 /// have valid lengths.
 pub struct Registration {
-    /// The requested group.
+    /// The ID of the group that the member asked to join.
     pub group: Identification,
     /// The group policy from the GSA payload. Its structure has been validated (RFC 9838 §4.4).
     pub gsa: GroupSecurityAssociation,
@@ -20,17 +20,18 @@ pub struct Registration {
     pub rekey: Option<(RekeySpi, Secret)>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// This member's keys in the logical key hierarchy (LKH), ordered from top to leaf
-    /// (RFC 9838 §3.3). Excludes the root, which is the Rekey SA key. Empty if the group does not
-    /// use LKH.
+    /// This member's keys in the logical key hierarchy (LKH) tree, with the leaf key last
+    /// (RFC 9838 §3.3). The tree's root key (the Rekey SA key) is not included. Empty if the group
+    /// does not use LKH.
     pub working_key_path: WorkingKeyPath,
     /// The public key for verifying GSA_REKEY signatures, as a DER SubjectPublicKeyInfo.
     pub auth_key: Option<Vec<u8>>,
     /// Sender-IDs assigned exclusively to this member.
     pub sender_ids: Vec<u32>,
-    /// The identifier to include in rekey acknowledgements, if the key server requests them.
+    /// The registration ID to include in rekey acknowledgements. Set only if the key server
+    /// requests acknowledgements.
     pub registration_id: Option<u64>,
-    /// The setting for decoding IANA private-use values in this group's rekey messages.
+    /// The decoding mode for IANA private-use values. It applies to this group's rekey messages.
     pub private: PrivateUseMode,
     /// The key that authenticates rekey acknowledgements.
     pub acknowledgement_key: Secret,
@@ -96,8 +97,8 @@ pub struct SaDeletions {
     pub excluded: bool,
 }
 
-/// Merges Delete payloads into one set of deletions. Returns the SPIs of deleted Rekey SAs
-/// separately. Ignores deletion of the IKE SA.
+/// Merges Delete payloads into one set of deletions. Also returns the SPIs of the Rekey SAs to
+/// delete. Ignores a payload that deletes the IKE SA.
 pub(crate) fn collect_deletes(payloads: &[Delete]) -> (SaDeletions, Vec<RekeySpi>) {
     let mut deletes = SaDeletions::default();
     let mut rekey_sas = Vec::new();
@@ -137,7 +138,7 @@ pub enum RegistrationRejection {
     InvalidGroupId,
     /// The member's identity is not authorized to join the group.
     AuthorizationFailed,
-    /// Registration failed, but the member is not at fault. The member should retry later.
+    /// Registration failed for a reason unrelated to the member. The member should retry later.
     RegistrationFailed,
     /// The member does not support the group's policy, or the group does not accept the IKE SA's
     /// algorithms.

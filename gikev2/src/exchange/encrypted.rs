@@ -51,10 +51,10 @@ pub(crate) fn open_padded(
     Ok(bytes)
 }
 
-/// Builds a message from `header` and an SK payload that encrypts `chain`. Sets the header's Next
+/// Builds an encrypted IKE message. Encrypts `chain` into an SK payload and sets the header's Next
 /// Payload field.
 ///
-/// `iv` must never repeat under the key (RFC 5282 §3).
+/// An IV must never be reused with the same key (RFC 5282 §3).
 ///
 /// # Errors
 /// [`WriteError::TooLong`] if the chain does not fit in one SK payload.
@@ -70,10 +70,10 @@ pub fn seal(
     Ok(message)
 }
 
-/// Encrypts one chunk of a payload chain and returns it as an IKE fragment. Sets the IKE header's
-/// Next Payload field.
+/// Encrypts one chunk of a payload chain into an IKE fragment. Sets the IKE header's Next Payload
+/// field.
 ///
-/// `first_inner` is the type of the first inner payload. Only fragment 1 carries it.
+/// `first_inner` is the type of the chain's first payload. This type is sent only in fragment 1.
 ///
 /// # Errors
 /// [`WriteError`] if the chunk is too long or the fragment number is out of range.
@@ -109,8 +109,8 @@ pub fn seal_fragment(
 
 /// Encodes the IKE header followed by the SK or SKF payload header.
 ///
-/// `length` is the payload length in bytes. `head` holds the first two bytes of the payload header:
-/// Next Payload and flags.
+/// `length` is the payload length in bytes. `head` holds the payload header's first two bytes: Next
+/// Payload, then the critical and reserved bits.
 fn encode_headers(
     header: &Header,
     next_payload: PayloadType,
@@ -153,12 +153,12 @@ pub(crate) fn seal_padded(
     Ok(())
 }
 
-/// Builds the input for a GSA_REKEY signature (RFC 9838 §2.4.1.1) or for IKE_INTERMEDIATE
-/// authentication (RFC 9242 §3.3.2).
+/// Encodes the bytes covered by a GSA_REKEY signature (RFC 9838 §2.4.1.1) or an IKE_INTERMEDIATE
+/// MAC (RFC 9242 §3.3.2).
 ///
-/// The input is the IKE header, the SK header and the plaintext payload chain (`A | P` in the
-/// RFCs). The length fields exclude the IV, padding and ICV. `flags` is the second byte of the SK
-/// header on the wire.
+/// The result contains the IKE header, the SK header and the plaintext payload chain (`A | P` in
+/// the RFCs). The lengths in both headers exclude the IV, padding and ICV. `flags` holds the SK
+/// header's critical and reserved bits, as sent on the wire.
 ///
 /// # Errors
 /// [`WriteError::TooLong`] if the chain does not fit in one SK payload.

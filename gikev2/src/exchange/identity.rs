@@ -2,11 +2,10 @@
 
 use crate::wire::{IdType, Identification};
 
-/// A pattern that matches one exact identity or every name under a domain.
+/// An IKE identity pattern: either an exact identity or a wildcard domain.
 ///
-/// Only ID_FQDN supports a wildcard: a leading `*.` matches one or more whole labels. Domain names
-/// and email addresses are compared ignoring ASCII case. Other identities are compared byte by
-/// byte.
+/// Only ID_FQDN supports wildcards. A leading `*.` matches one or more DNS labels. Domain names and
+/// email addresses are ASCII case-insensitive. Other identities must match byte for byte.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityPattern {
     id_type: IdType,

@@ -1,7 +1,7 @@
-//! Builds KD payloads and matches their keys to the policies of a GSA payload
-//! (RFC 9838 §4.4, §4.5).
+//! Key Download (KD) payloads for registration and GSA_REKEY (RFC 9838 §4.4, §4.5).
 //!
-//! Used by both registration and GSA_REKEY. Keys are validated here but not installed.
+//! This module builds KD payloads and validates received keys against the GSA payload's policies.
+//! It does not install keys.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ pub(crate) fn unwrap_data_keys(
         let policy = gsa
             .data()
             .find(|policy| policy.spi == bag.spi && policy.protocol == bag.protocol)
-            .ok_or("a data SA's key has no policy")?;
+            .ok_or("received a data SA key without a matching policy")?;
         if !seen.insert(bag.spi) {
             return Err("a data SA has two key bags");
         }
@@ -53,7 +53,7 @@ pub(crate) fn unwrap_data_keys(
         keys.push((bag.spi, key));
     }
     if seen.len() != gsa.data().count() {
-        return Err("a data SA's policy has no key");
+        return Err("received a data SA policy without a matching key");
     }
     Ok(keys)
 }
@@ -71,10 +71,11 @@ pub(crate) fn wrap_with_default_key(
     })
 }
 
-/// Builds a Key Download (KD) payload. It holds the wrapped Rekey SA keys, the ESP keys and any
-/// member-specific attributes.
+/// Builds a Key Download (KD) payload from the wrapped Rekey SA keys, the ESP keys and any
+/// per-member attributes.
 ///
-/// Wraps the ESP keys with `default_key`. Omits the Member Key Bag if it is empty.
+/// Wraps the ESP keys with `default_key`. Omits the Member Key Bag if there are no per-member
+/// attributes.
 pub(crate) fn build_key_download<'a>(
     default_key: &Secret,
     rekey: Option<(RekeySpi, Vec<WrappedKey>)>,

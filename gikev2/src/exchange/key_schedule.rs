@@ -110,11 +110,11 @@ impl KeySchedule {
         protect::seal(header, key, iv, chain, fragment_size)
     }
 
-    /// Re-encrypts an outgoing message in smaller fragments, in case the path MTU is low.
+    /// Re-encrypts an outgoing message in smaller fragments, as a fallback for a low path MTU.
     /// `datagrams` is the message's current encoding.
     ///
-    /// Returns an empty list if there would be too many fragments. Also returns an empty list if
-    /// the fragment count would not increase, because the receiver would reject the new fragments
+    /// Returns an empty list if the new fragment count exceeds the limit or is not above the
+    /// current count. Receivers accept a refragmented message only if the count increases
     /// (RFC 7383 §2.6).
     pub(crate) fn seal_small_fragments(
         &mut self,
@@ -181,8 +181,8 @@ impl KeySchedule {
         }
     }
 
-    /// Adds an IKE_INTERMEDIATE message to the sender's running MAC (IntAuth). Call this before
-    /// [`Self::update_keys`], because the MAC must use the old keys.
+    /// Adds an IKE_INTERMEDIATE message to the running MAC (IntAuth) for `sender`. Call this before
+    /// [`Self::update_keys`], because IntAuth must use the keys from before the update.
     pub(crate) fn update_int_auth(
         &mut self,
         sender: Role,
@@ -198,10 +198,10 @@ impl KeySchedule {
         Ok(())
     }
 
-    /// Returns IntAuth, the value that authenticates the IKE_INTERMEDIATE exchanges
-    /// (RFC 9242 §3.3). The result is empty if no such exchange took place.
+    /// Returns IntAuth, which authenticates the IKE_INTERMEDIATE exchanges (RFC 9242 §3.3). The
+    /// result is empty if IKE_INTERMEDIATE was not used.
     ///
-    /// `message_id` identifies the first GSA_AUTH or IKE_AUTH request.
+    /// `message_id` is the Message ID of the first GSA_AUTH or IKE_AUTH request.
     pub(crate) fn intermediate_auth_data(&self, message_id: u32) -> Vec<u8> {
         let [Some(initiator), Some(responder)] = &self.int_auth else {
             return Vec::new();

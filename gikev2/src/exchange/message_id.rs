@@ -1,16 +1,17 @@
-//! Message ID windows of size one (RFC 7296 §2.1–§2.3).
+//! IKE Message ID tracking with a window size of one (RFC 7296 §2.1–§2.3).
 //!
-//! Classifies a request as new, retransmitted or out of window. The caller decides how to respond.
-//! GSA_REKEY (RFC 9838 §2.4.1) has its own rule in [`crate::rekey::receiver`].
+//! Each request is classified as new, retransmitted or out of window. The caller decides how to
+//! respond. GSA_REKEY Message IDs are checked separately in [`crate::rekey::receiver`]
+//! (RFC 9838 §2.4.1).
 
 /// The position of a request's Message ID relative to the receive window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WindowPosition {
-    /// The next request in order.
+    /// A new request with the expected Message ID.
     Next,
     /// A retransmission of the previous request. The response may still be pending.
     Retransmitted,
-    /// The Message ID is too old or too far ahead.
+    /// A request whose Message ID is below or above the receive window.
     Outside,
 }
 

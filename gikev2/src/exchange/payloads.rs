@@ -1,5 +1,5 @@
-//! Groups a message's payloads by type. Payloads may arrive in any order, but duplicates of
-//! single-instance payloads are rejected.
+//! A message's payloads, grouped by type. Payloads may arrive in any order. Duplicates are rejected
+//! unless the payload type is allowed to repeat.
 
 use crate::wire::private::PrivateUseMode;
 use crate::wire::{
@@ -36,8 +36,8 @@ pub(crate) struct Payloads {
 }
 
 impl Payloads {
-    /// Parses `chain` and groups its payloads by type. `private` controls the decoding of IANA
-    /// private-use values.
+    /// Parses `chain` and groups its payloads by type. Decodes IANA private-use values according to
+    /// the given mode.
     pub(crate) fn parse(chain: &PayloadChain, private: PrivateUseMode) -> Result<Self, ParseError> {
         chain
             .parse_with_private_use_mode(private)
@@ -129,7 +129,8 @@ impl Payloads {
         notify.and_then(Notify::hash_algorithms).unwrap_or_default()
     }
 
-    /// Returns whether the peer sent the getvpn Vendor ID, which announces the private extensions.
+    /// Returns whether the peer sent the getvpn Vendor ID, which signals support for getvpn's
+    /// protocol extensions.
     pub(crate) fn has_getvpn_vendor_id(&self) -> bool {
         self.vendor_ids.iter().any(VendorId::is_getvpn)
     }

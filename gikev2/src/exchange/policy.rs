@@ -15,8 +15,8 @@ pub(crate) type KeyPolicyMismatch = &'static str;
 /// The key wrap algorithm of every IKE SA and Rekey SA.
 const KEY_WRAP_ALGORITHM: KeyWrapId = KeyWrapId::KW_5649_256;
 
-/// The type of exchange that carries a GSA payload. Each type allows different GSA attributes
-/// (RFC 9838 §5).
+/// The kind of exchange that delivered a GSA payload. The allowed GSA attributes depend on the
+/// exchange (RFC 9838 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GsaExchangeKind {
     /// A GSA_AUTH or GSA_REGISTRATION exchange.
@@ -60,7 +60,7 @@ pub(crate) fn validate_gsa(
         .and_then(|policy| policy.sender_id_bits);
     match bits {
         Some(_) if exchange != GsaExchangeKind::Registration => {
-            Err("GWP_SENDER_ID_BITS is only allowed in a registration")
+            Err("unexpected GWP_SENDER_ID_BITS in a rekey: it is only allowed in a registration")
         }
         Some(bits) if !(1..=32).contains(&bits) => {
             Err("GWP_SENDER_ID_BITS must be between 1 and 32")
@@ -89,7 +89,9 @@ fn validate_rekey_sa_policy(
     }
     let method = TransformType::GROUP_CONTROLLER_AUTHENTICATION;
     if policy.transform(method).is_some() != (exchange == GsaExchangeKind::Registration) {
-        return Err("the GCAUTH transform is missing from a registration or present in a rekey");
+        return Err(
+            "invalid Rekey SA policy: the GCAUTH transform is required in registrations and forbidden in rekeys",
+        );
     }
     check_transform_types(
         &policy.transforms,
@@ -107,8 +109,8 @@ fn validate_data_sa_policy(
         return Err("a data SA's SPI is in the reserved range");
     }
     let multicast_rekey = match exchange {
-        // Assume multicast rekey only if there is a Rekey SA. Otherwise rekeys arrive over the IKE
-        // SA.
+        // Expect multicast rekeys only if the registration includes a Rekey SA. Without a Rekey SA,
+        // rekeys arrive over the IKE SA.
         GsaExchangeKind::Registration => with_rekey_sa,
         GsaExchangeKind::Rekey => true,
         GsaExchangeKind::InbandRekey => false,
@@ -120,7 +122,7 @@ fn validate_data_sa_policy(
         return Err("multicast rekey attributes are not allowed in GSA_INBAND_REKEY");
     }
     if policy.source.addresses.is_ipv4() != policy.destination.addresses.is_ipv4() {
-        return Err("a data SA's selectors have different address families");
+        return Err("a data SA's traffic selectors mix IPv4 and IPv6");
     }
     check_transform_types(
         &policy.transforms,
@@ -129,9 +131,8 @@ fn validate_data_sa_policy(
     check_key_wrap_strength(KEY_WRAP_ALGORITHM, data_cipher(policy)?)
 }
 
-/// Returns whether the GSA_KEY_LIFETIME attribute is valid. The attribute is required for multicast
-/// rekey and optional for in-band rekey. An SA without a lifetime lasts until it is deleted
-/// (RFC 9838 §5).
+/// Returns whether the GSA_KEY_LIFETIME attribute is valid. Multicast rekeying requires a lifetime,
+/// but in-band rekeying does not. An SA without a lifetime stays valid until deleted (RFC 9838 §5).
 fn is_valid_lifetime(seconds: Option<u32>, multicast_rekey: bool) -> bool {
     match seconds {
         Some(seconds) => seconds > 0,
@@ -139,8 +140,8 @@ fn is_valid_lifetime(seconds: Option<u32>, multicast_rekey: bool) -> bool {
     }
 }
 
-/// Checks that the wrapping key is at least as long as the cipher key. A shorter wrapping key would
-/// weaken the cipher key that it protects (RFC 9838 §3.1).
+/// Checks that the wrapping key is at least as long as the cipher key. Otherwise wrapping would
+/// weaken the cipher key (RFC 9838 §3.1).
 fn check_key_wrap_strength(
     key_wrap: KeyWrapId,
     cipher: AeadAlgorithm,
@@ -151,8 +152,8 @@ fn check_key_wrap_strength(
     }
 }
 
-/// Checks that each transform type is listed in `allowed` and appears only once. The integrity
-/// algorithm NONE need not be listed.
+/// Rejects transform types that are duplicated or not listed in `allowed`. An integrity transform
+/// with ID 0 (no integrity algorithm) is implicitly allowed.
 fn check_transform_types(
     transforms: &[Transform],
     allowed: &[TransformType],
@@ -173,8 +174,8 @@ fn check_transform_types(
 
 /// Returns the cipher of a Rekey SA.
 ///
-/// Fails unless the Rekey SA uses the IKE SA's key wrap algorithm, KW_5649_256. The two must match
-/// because both SAs work with the same LKH keys.
+/// Fails unless the key wrap algorithm is KW_5649_256, the same as for the IKE SA. The algorithms
+/// must match because both SAs use the same logical key hierarchy (LKH) keys.
 pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)

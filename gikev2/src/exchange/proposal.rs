@@ -1,8 +1,7 @@
-//! IKE SA algorithm negotiation: building and selecting proposals (RFC 7296 §2.7, §3.3.6,
-//! RFC 9370 §2.2.1).
+//! Negotiation of IKE SA algorithms (RFC 7296 §2.7, §3.3.6, RFC 9370 §2.2.1).
 //!
-//! The weakest implemented algorithms are AES-128, SHA-256 and key exchanges with 128-bit security.
-//! A peer therefore cannot negotiate anything weaker.
+//! The weakest supported algorithms are AES-128, SHA-256 and key exchanges with 128-bit security. A
+//! peer cannot negotiate anything weaker.
 
 mod suites;
 #[cfg(test)]
@@ -16,8 +15,8 @@ use crate::wire::{
 
 pub use suites::{IkeProposal, KeyExchangeChoice, ParseProposalError};
 
-/// IKE SA encryption algorithms and their Key Length attributes, in order of preference.
-/// Registrations use the first entry.
+/// Supported IKE SA ciphers and their Key Length attributes, in order of preference. Group
+/// registration always uses the first cipher.
 const SUPPORTED_CIPHERS: [(EncryptionId, Option<u16>); 3] = [
     (EncryptionId::AES_GCM_16, Some(256)),
     (EncryptionId::CHACHA20_POLY1305, None),
@@ -35,7 +34,7 @@ const SUPPORTED_PRFS: [PrfId; 3] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Suite {
     pub(crate) encryption: EncryptionId,
-    /// The cipher's Key Length attribute.
+    /// The cipher's Key Length attribute, in bits.
     pub(crate) key_bits: Option<u16>,
     pub(crate) prf: PrfId,
     /// The key exchange method used in IKE_SA_INIT.
@@ -48,7 +47,8 @@ pub(crate) struct Suite {
 }
 
 impl Suite {
-    /// Returns the equivalent `IkeProposal`, or `None` if registrations cannot use this suite.
+    /// Converts these algorithms to an `IkeProposal`. Returns `None` if they are not supported for
+    /// group registration.
     pub(crate) fn ike_proposal(&self) -> Option<IkeProposal> {
         let key_exchange = KeyExchangeChoice::PREFERENCE_ORDER.into_iter().find(|it| {
             (it.method(), it.additional_method()) == (self.method, self.additional_method)
@@ -62,8 +62,8 @@ impl Suite {
 /// Builds the proposals for the initiator's SA payload. Adds a key wrap transform to each entry of
 /// `proposals`.
 ///
-/// If `childless` is set, also offers the same key exchanges without key wrap. Standard IKEv2 peers
-/// need these extra proposals, because they reject unknown transform types.
+/// If `childless` is set, appends proposals with the same key exchanges but no key wrap transform.
+/// Standard IKEv2 peers reject any proposal with an unknown transform type, such as key wrap.
 pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
     let mut offered: Vec<Vec<Transform>> = proposals
         .iter()
@@ -126,20 +126,21 @@ fn build_standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transfo
 /// The responder's criteria for selecting a proposal.
 #[derive(Clone, Copy)]
 pub(crate) struct SelectionCriteria<'a> {
-    /// The proposals accepted for registrations, in order of preference.
+    /// The IKE proposals that are allowed for group registration, in order of preference.
     pub(crate) proposals: &'a [IkeProposal],
-    /// Whether to accept standard IKEv2 proposals, which have no key wrap algorithm. These may use
-    /// any supported algorithm, because the resulting IKE SA cannot be used to join a group.
+    /// Whether to accept proposals for a childless, standard IKEv2 SA. Such an SA has no key wrap
+    /// algorithm, so it cannot be used to join a group. It may therefore use any supported
+    /// algorithm.
     pub(crate) childless: bool,
     /// Whether the peer supports IKE_INTERMEDIATE, which an additional key exchange requires.
     pub(crate) intermediate: bool,
 }
 
-/// Selects one of the initiator's proposals. Returns the chosen suite and the proposal to send
+/// Selects one of the initiator's proposals. Returns the chosen algorithms and the proposal to send
 /// back, or `None` for NO_PROPOSAL_CHOSEN.
 ///
-/// Prefers proposals with a key wrap algorithm. Among those, the initiator's order decides, because
-/// a key server may serve several groups with different preferences.
+/// Tries the proposals with a key wrap algorithm first, in the initiator's order. The key server
+/// has no single order of its own, because each group may prefer different algorithms.
 pub(crate) fn select_proposal(
     offered: &[Proposal],
     criteria: SelectionCriteria<'_>,
@@ -168,8 +169,8 @@ pub(crate) fn select_proposal(
     })
 }
 
-/// Selects one transform of each type from `proposal`. Returns `None` if the proposal lacks the
-/// requested key exchange, an accepted cipher or an accepted PRF.
+/// Selects one transform of each type from `proposal`. Returns `None` if the proposal has no
+/// acceptable key exchange, cipher or PRF.
 fn select_transforms(
     proposal: &Proposal,
     choice: KeyExchangeChoice,
@@ -211,7 +212,8 @@ fn select_transforms(
     transform_types.sort();
     transform_types.dedup();
     // Search all seven Additional Key Exchange transform types, because the initiator may use any
-    // of them (RFC 9370 §2.2.1). Prefer a type that does not also offer NONE.
+    // of them (RFC 9370 §2.2.1). Prefer a type that is mandatory, meaning that it does not offer
+    // transform ID 0 (NONE).
     let additional = match choice.additional_method() {
         None => None,
         Some(method) => {
@@ -231,8 +233,8 @@ fn select_transforms(
             TransformType::KEY_WRAP if key_wrap => {
                 chosen.push(pick(transform_type, KeyWrapId::KW_5649_256.0)?.clone());
             }
-            // Select no integrity algorithm, because the cipher is AEAD. Also select NONE for any
-            // further additional key exchange, because only one is supported.
+            // Select transform ID 0 (NONE) for integrity, because the cipher is AEAD. Only one
+            // additional key exchange is supported, so decline the others with ID 0 too.
             TransformType::INTEGRITY => chosen.push(pick(transform_type, 0)?.clone()),
             other if other.additional_key_exchange_number().is_some() => {
                 let selected = additional.filter(|(slot, _)| *slot == other);

@@ -14,10 +14,10 @@ use crate::wire::{Header, Message, ProtectedPayload, WriteError};
 
 use super::reassembly::{DecryptedFragment, MAX_FRAGMENTS, ReassemblyBuffer};
 
-/// Default IKE fragment size in bytes. Rekeys always use this size.
+/// Default IKE fragment size in bytes. Rekey messages always use this size.
 ///
-/// The IPv6 header, UDP header and non-ESP marker bring the packet to 1200 bytes. That leaves room
-/// for tunnel overhead within the IPv6 minimum MTU of 1280.
+/// With the IPv6 header, UDP header and non-ESP marker, a fragment makes a 1200-byte packet. The
+/// IPv6 minimum MTU is 1280, so 80 bytes remain for tunnel overhead.
 pub const DEFAULT_FRAGMENT_SIZE: usize = 1200 - 40 - 8 - 4;
 
 /// Minimum fragment size: the largest IKE message that fits in a 576-byte IPv4 packet
@@ -54,8 +54,8 @@ pub(crate) fn seal(
     seal_fragments(header, key, iv, chain, chunk_len)
 }
 
-/// Encrypts `chain` as two or more minimum-size fragments, in case the path MTU is low. The peer
-/// then responds with the same fragment size (see [`response_fragment_size`]).
+/// Encrypts `chain` into at least two small fragments, as a fallback for a low path MTU. The peer
+/// then also responds with small fragments (see [`response_fragment_size`]).
 ///
 /// # Errors
 ///
@@ -93,8 +93,8 @@ fn seal_fragments(
 
 /// The result of decrypting a message or fragment.
 pub(crate) enum DecryptOutcome {
-    /// The decrypted payload chain, and the flags byte (critical and reserved bits) of the SK or
-    /// SKF header.
+    /// The message is complete. Holds the decrypted payloads and the SK or SKF header's flags byte
+    /// (critical and reserved bits).
     Complete(PayloadChain, u8),
     /// The fragment was stored, but more fragments are needed.
     Incomplete,
@@ -135,8 +135,8 @@ pub(crate) fn open(
     }
 }
 
-/// Infers the fragment size for a response from the request's first fragment. That fragment is as
-/// large as the sender's path MTU allows.
+/// Returns the fragment size to use for a response. Uses the size of the request's first fragment,
+/// which reflects the peer's path MTU.
 ///
 /// Returns `None` unless `datagram` is the first of several fragments.
 pub(crate) fn response_fragment_size(message: &Message<'_>, datagram: &[u8]) -> Option<usize> {
@@ -150,8 +150,8 @@ pub(crate) fn response_fragment_size(message: &Message<'_>, datagram: &[u8]) -> 
     }
 }
 
-/// Returns whether `message` is unfragmented or is a first fragment. A retransmission of any other
-/// fragment must not trigger a repeated response (RFC 7383 §2.6.1).
+/// Returns whether `message` is unfragmented or is fragment 1. Retransmissions of later fragments
+/// must not cause the response to be resent (RFC 7383 §2.6.1).
 pub(crate) fn is_unfragmented_or_first_fragment(message: &Message<'_>) -> bool {
     match &message.protected {
         Some(ProtectedPayload::Unfragmented(_)) => true,

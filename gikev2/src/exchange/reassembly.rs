@@ -1,10 +1,10 @@
 //! Reassembly of fragmented IKE messages (RFC 7383 §2.6).
 //!
-//! Only fragments with a valid ICV are stored. Fragment count, total size and reassembly time are
-//! limited.
+//! Only fragments with a valid ICV are stored. Limits apply to the fragment count, the total size
+//! and the reassembly time.
 //!
-//! The key server applies stricter limits to unauthenticated peers, because any host can complete a
-//! key exchange and produce valid ICVs.
+//! Any host can complete a key exchange and produce valid ICVs. The key server therefore applies
+//! stricter limits until a peer has authenticated.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -73,7 +73,8 @@ pub(crate) struct ReassemblyBuffer {
 
 impl ReassemblyBuffer {
     /// Returns whether a fragment should be decrypted. Rejects duplicates and out-of-range fragment
-    /// numbers. Also rejects a fragment if the message's Total Fragments value has decreased.
+    /// numbers. Also rejects a fragment whose Total Fragments field is lower than in the stored
+    /// fragments.
     pub(crate) fn accepts_fragment(&self, message_id: u32, position: FragmentNumber) -> bool {
         if position.number == 0
             || position.number > position.total
@@ -90,11 +91,11 @@ impl ReassemblyBuffer {
         }
     }
 
-    /// Stores a verified fragment. If that completes the message, returns the payload chain and the
-    /// first fragment's SKF header flags.
+    /// Stores a verified fragment. Once the message is complete, returns its payloads and the SKF
+    /// header flags from fragment 1.
     ///
-    /// Restarts reassembly if the Total Fragments value increases, which means that the sender has
-    /// refragmented the message.
+    /// If the Total Fragments field increases, the sender has refragmented the message and
+    /// reassembly restarts.
     pub(crate) fn store(
         &mut self,
         now: Instant,
@@ -110,9 +111,9 @@ impl ReassemblyBuffer {
     }
 
     /// Stores a verified fragment, replacing any duplicate. Restarts reassembly if the Message ID
-    /// or the Total Fragments value has changed.
+    /// or Total Fragments field differs from the stored fragments.
     ///
-    /// The caller must validate the fragment number and total.
+    /// The caller must validate the Fragment Number and Total Fragments fields.
     pub(crate) fn insert_or_replace(&mut self, now: Instant, fragment: DecryptedFragment) {
         let (message_id, position) = (fragment.message_id, fragment.position);
         let is_same_message =
@@ -140,8 +141,8 @@ impl ReassemblyBuffer {
         }
     }
 
-    /// Joins the stored fragments, or returns `None` if any are missing. The result is the payload
-    /// chain and the first fragment's SKF header flags.
+    /// Reassembles the message, or returns `None` if a fragment is missing. Returns the payloads
+    /// and the SKF header flags from fragment 1.
     pub(crate) fn assemble(&self) -> Option<(PayloadChain, u8)> {
         let set = self.set.as_ref()?;
         if set.chunks.len() < usize::from(set.total) {

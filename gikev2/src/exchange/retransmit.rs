@@ -1,7 +1,7 @@
-//! Request retransmission (RFC 7296 §2.1, §2.4).
+//! Retransmission of IKE requests (RFC 7296 §2.1, §2.4).
 //!
-//! Retransmissions are byte-identical. After two unanswered transmissions, a copy in small
-//! fragments is sent as well, in case the path MTU is low (RFC 7383 §2.5.1).
+//! A request is resent unchanged. After two unanswered attempts, the path MTU may be too low. Later
+//! attempts therefore also send the request in small fragments (RFC 7383 §2.5.1).
 //!
 //! The timeout grows by 50% per attempt, up to a maximum. A jitter of ±25% keeps members from
 //! retrying in lockstep after a key server fails.
@@ -47,13 +47,14 @@ impl RetransmissionPolicy {
         let mut random = [0u8; 2];
         entropy.fill(&mut random);
         let jitter = u32::from(u16::from_be_bytes(random));
-        // Multiply the timeout by a random factor from 0.75 to 1.25. The factor is a fixed-point
-        // number in which 65536 is 1.0.
+        // Apply jitter: multiply the timeout by a random factor between 0.75 and 1.25. The factor
+        // is scaled by 65536 for integer arithmetic.
         timeout.saturating_mul(49_152 + jitter / 2) / 65_536
     }
 }
 
-/// The retransmission count at which a request starts to be sent in small fragments as well.
+/// The retransmission count that triggers the fallback for a low path MTU. From then on, a request
+/// is also sent in small fragments.
 const SMALL_FRAGMENTS_RETRY_THRESHOLD: u32 = 2;
 
 /// Retransmission state of a request that is awaiting its response.
@@ -106,7 +107,8 @@ impl OutstandingRequest {
         }
     }
 
-    /// Adds a copy of the request in small fragments, for use in later retransmissions.
+    /// Sets the fallback for a low path MTU: the same request, split into small fragments. Later
+    /// retransmissions include these fragments.
     pub(crate) fn with_small_fragments(self, small_fragments: Vec<Vec<u8>>) -> Self {
         Self {
             small_fragments,
@@ -114,10 +116,11 @@ impl OutstandingRequest {
         }
     }
 
-    /// Returns the datagrams for the current transmission, without the non-ESP marker.
+    /// Returns the datagrams to send in this attempt, without the non-ESP marker.
     ///
-    /// Any small fragments come first, so that the peer also responds in small fragments. The
-    /// original datagrams follow. A peer that has already updated its keys recognizes only those.
+    /// Later attempts start with a copy of the request in small fragments, so that the peer also
+    /// responds in small fragments. The original datagrams are always included. Once the peer has
+    /// updated its IKE SA keys, it recognizes only the originals.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
         let small_fragments: &[Vec<u8>] = if self.retransmissions < SMALL_FRAGMENTS_RETRY_THRESHOLD
         {

@@ -19,16 +19,16 @@ pub struct Config {
     pub purpose: IkeSaPurpose,
     /// The IKE SA proposals to offer, in order of preference.
     pub proposals: Vec<IkeProposal>,
-    /// Whether to announce the getvpn private extensions ([`crate::wire::private`]). Without them,
-    /// the key server treats this member as a third-party implementation.
+    /// Whether to announce support for getvpn's protocol extensions ([`crate::wire::private`]). If
+    /// `false`, the key server treats this member as a third-party implementation.
     pub private_extensions: bool,
-    /// The supported transforms (SAg payload) to announce to third-party key servers. If not empty,
-    /// this list overrides [`RegistrationParameters::capabilities`] for those servers.
+    /// The transforms to announce in the SAg payload when the key server is not getvpn. If this
+    /// list is empty, [`RegistrationParameters::capabilities`] is used instead.
     pub third_party_capabilities: Vec<Proposal>,
     /// Whether to offer IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
-    /// Maximum size in bytes of an IKE datagram if the peer supports fragmentation (RFC 7383).
-    /// Excludes IP and UDP headers.
+    /// Maximum IKE fragment size in bytes, excluding IP and UDP headers. Applies only if the peer
+    /// supports fragmentation (RFC 7383).
     pub fragment_size: usize,
     /// The policy for switching to UDP port 4500.
     pub nat_traversal: NatTraversal,
@@ -36,9 +36,8 @@ pub struct Config {
     pub retransmission: RetransmissionPolicy,
 }
 
-/// The NAT traversal mode, which controls the switch to UDP port 4500 after IKE_SA_INIT
-/// (RFC 7296 §2.23). If the configured responder address has port 4500, IKE_SA_INIT already uses
-/// that port.
+/// The NAT traversal mode (RFC 7296 §2.23). It controls whether IKE moves to UDP port 4500 after
+/// IKE_SA_INIT. If the responder is configured with port 4500, that port is used from the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum NatTraversal {
     /// Switch to port 4500 if a NAT is detected.
@@ -79,15 +78,15 @@ impl Config {
 pub enum IkeSaPurpose {
     /// Join a group with GSA_AUTH (RFC 9838 §2.3).
     Registration(RegistrationParameters),
-    /// Only authenticate, using childless IKE_AUTH (RFC 6023). Works with standard IKEv2
-    /// responders.
+    /// Authenticate without joining a group, using childless IKE_AUTH (RFC 6023). This works with
+    /// standard IKEv2 responders.
     ChildlessAuthentication,
 }
 
 /// The parameters of a registration request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationParameters {
-    /// The group (IDg).
+    /// The ID of the group to join (IDg payload).
     pub group: Identification,
     /// The transforms that this member supports, sent in the SAg payload. An empty list omits the
     /// payload.
@@ -96,7 +95,7 @@ pub struct RegistrationParameters {
     pub sender_ids: Option<u32>,
     /// Whether this member supports rekey acknowledgements.
     pub supports_rekey_acks: bool,
-    /// SPIs of the data SAs that this member has used almost up to the policy's limit. Only
-    /// reported to getvpn key servers.
+    /// SPIs of the data SAs that are close to the policy's usage limit on this member. Reported
+    /// only to getvpn key servers.
     pub used_traffic_keys: Vec<Spi>,
 }

@@ -14,8 +14,8 @@ pub enum InitiatorError {
     },
     /// The key server rejected all offered proposals.
     ///
-    /// A rejection in IKE_SA_INIT is unauthenticated. The initiator therefore waits one
-    /// retransmission timeout for a valid response before it reports this error.
+    /// A rejection in IKE_SA_INIT is unauthenticated. It is reported only if no valid response
+    /// arrives within one retransmission timeout.
     #[error("the key server accepts none of our algorithms")]
     NoProposalChosen,
     /// The key server requested a new cookie or key exchange method too many times.
@@ -36,7 +36,8 @@ pub enum InitiatorError {
     /// An authenticated message has a missing or unexpected payload.
     #[error("missing or unexpected payloads from the key server: {0}")]
     InvalidPayloads(&'static str),
-    /// The policy is invalid, or the keys do not match the policy or cannot be unwrapped.
+    /// The key server sent an invalid policy or invalid keys. Keys are invalid if they do not match
+    /// the policy or cannot be unwrapped.
     #[error("the key server's policy and keys cannot be used: {0}")]
     InvalidPolicyOrKeys(&'static str),
     /// No request can be built from the configuration, for example because it has no usable key
@@ -45,8 +46,8 @@ pub enum InitiatorError {
     Configuration(&'static str),
 }
 
-/// Returns a path MTU hint for a timeout error. The hint applies only to the large handshake
-/// messages that follow IKE_SA_INIT.
+/// Returns advice about the path MTU to append to a timeout error. The text is empty except for the
+/// large handshake messages that follow IKE_SA_INIT.
 fn mtu_hint(exchange: ExchangeType) -> &'static str {
     match exchange {
         ExchangeType::IKE_INTERMEDIATE | ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {

@@ -1,5 +1,5 @@
-//! Exchanges on an established IKE SA: registering again, leaving a group, checking liveness and
-//! deleting the IKE SA. The member and the key server can both delete it.
+//! Exchanges on an established IKE SA: re-registration, leaving a group, liveness checks and
+//! deletion. Both the member and the key server can delete the IKE SA.
 
 use std::time::Instant;
 
@@ -43,8 +43,9 @@ impl Initiator {
         self.try_send_request(ExchangeContext { now, entropy }, pending, &payloads)
     }
 
-    /// Leaves `group`. Sends NO_PROPOSAL_CHOSEN if `policy_rejected` is set, and
-    /// REGISTRATION_FAILED otherwise. Returns `false` if the request cannot be sent now.
+    /// Sends a request to leave `group`. The reported reason is NO_PROPOSAL_CHOSEN if
+    /// `policy_rejected` is set, and REGISTRATION_FAILED otherwise. Returns `false` if the request
+    /// cannot be sent now.
     pub fn leave(
         &mut self,
         now: Instant,
@@ -207,8 +208,8 @@ impl Initiator {
         let KeyedSa { schedule, peer, .. } = &authenticated_sa.keyed_sa;
         let is_unfragmented = matches!(message.protected, Some(ProtectedPayload::Unfragmented(_)));
         let allowed = match header.exchange {
-            // Ignore fragmented INFORMATIONAL and CREATE_CHILD_SA requests, because valid ones are
-            // short.
+            // Ignore INFORMATIONAL and CREATE_CHILD_SA requests if they are fragmented. Valid
+            // requests of these types fit in one datagram.
             ExchangeType::INFORMATIONAL | ExchangeType::CREATE_CHILD_SA => is_unfragmented,
             ExchangeType::GSA_INBAND_REKEY => {
                 authenticated_sa.registered && (is_unfragmented || peer.fragmentation)

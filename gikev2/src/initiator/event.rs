@@ -14,9 +14,9 @@ pub enum Event {
     /// The key server accepted the registration but sent an invalid policy or invalid keys. The
     /// string describes the problem.
     ///
-    /// The initiator leaves the group by sending NO_PROPOSAL_CHOSEN in a GSA_REGISTRATION request
-    /// (RFC 9838 §2.3.2). [`Event::Left`] follows when the key server responds. The IKE SA remains
-    /// established.
+    /// The initiator then leaves the group: it sends a GSA_REGISTRATION request with
+    /// NO_PROPOSAL_CHOSEN (RFC 9838 §2.3.2). The response triggers [`Event::Left`]. The IKE SA
+    /// remains established.
     RegistrationUnusable(&'static str),
     /// A GSA_INBAND_REKEY was received and acknowledged. The caller should apply the new keys and
     /// SA deletions.
@@ -33,7 +33,7 @@ pub enum Event {
     Left,
     /// The registration attempt or IKE SA failed. No further events follow.
     Failed(InitiatorError),
-    /// The member or the key server deleted the IKE SA. The member stays registered if it has a
-    /// Rekey SA (RFC 9838 §2.3.3).
+    /// The IKE SA was deleted, either locally or by the key server. A member with a Rekey SA stays
+    /// registered (RFC 9838 §2.3.3).
     Deleted,
 }

@@ -1,7 +1,7 @@
-//! Export of IKE SA keys, so that tests can decrypt packet captures with a third-party packet
+//! Debug-only export of IKE SA keys. Tests use the keys to decrypt captures in a third-party packet
 //! analyzer.
 //!
-//! Release builds do not contain this module, and no setting can enable it.
+//! This module is never compiled into release builds.
 
 use super::Initiator;
 use crate::Secret;
@@ -13,7 +13,7 @@ pub struct DissectorKeys {
     pub initiator_spi: IkeSpi,
     /// SPIr.
     pub responder_spi: IkeSpi,
-    /// The key derivation key SK_d. The key-wrapping key GSK_w is derived from it
+    /// SK_d, the secret used to derive further keys such as the wrapping key GSK_w
     /// (RFC 9838 §3.1.1).
     pub derivation: Secret,
     /// The initiator's encryption key (SK_ei), including the salt.

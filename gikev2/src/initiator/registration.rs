@@ -79,7 +79,7 @@ pub(super) fn unwrap_rekey_sa_key(
         (None, None) => return Ok((None, WorkingKeyPath::default())),
         (Some(policy), Some(bag)) if policy.spi == bag.spi => (policy, bag),
         _ => {
-            return Err("the Rekey SA's policy or key is missing, or their SPIs differ");
+            return Err("the GSA and KD payloads do not describe the same Rekey SA");
         }
     };
     if bag.sa_keys.len() != 1 {
@@ -93,8 +93,8 @@ pub(super) fn unwrap_rekey_sa_key(
     Ok((Some((policy.spi, unwrapped.key)), path))
 }
 
-/// Validates the assigned Sender-IDs (RFC 9838 §2.5.2). Each ID must be unique and fit in
-/// GWP_SENDER_ID_BITS bits. There must be no more IDs than the member requested.
+/// Validates the Sender-IDs assigned to this member (RFC 9838 §2.5.2). Each ID must be unique and
+/// fit in the announced width (GWP_SENDER_ID_BITS). The count must not exceed the number requested.
 fn check_sender_ids(
     gsa: &GroupSecurityAssociation,
     parameters: &RegistrationParameters,

@@ -40,7 +40,7 @@ pub(super) struct SaInitState {
     pub(super) nonce: Vec<u8>,
     /// The local ephemeral key pair.
     pub(super) key_exchange: PendingKeyExchange,
-    /// The key server's last cookie.
+    /// The most recent cookie received from the key server.
     pub(super) cookie: Option<Vec<u8>>,
     /// Number of IKE_SA_INIT retries caused by COOKIE or INVALID_KE_PAYLOAD responses.
     pub(super) retries: u8,
@@ -80,7 +80,8 @@ pub(super) struct PeerCapabilities {
 }
 
 impl PeerCapabilities {
-    /// Returns the mode for decoding IANA private-use values from this key server.
+    /// Returns the decoding mode for IANA private-use values. The mode depends on whether the key
+    /// server is getvpn.
     pub(super) fn private_use_mode(&self) -> PrivateUseMode {
         PrivateUseMode::for_peer(self.is_getvpn)
     }

@@ -15,8 +15,8 @@ pub struct KeyingMaterialError {
     pub found: usize,
 }
 
-/// The keys of a Rekey SA: the encryption key GSK_e and the key-wrapping key GSK_w, in KEYMAT
-/// order. AEAD ciphers need no integrity key (GSK_a).
+/// The keys of a Rekey SA. Its keying material holds the encryption key (GSK_e) followed by the
+/// key-wrapping key (GSK_w). AEAD ciphers need no integrity key (GSK_a).
 pub struct RekeySaKeys {
     encryption: AeadKey,
     key_wrap: Secret,
@@ -56,7 +56,7 @@ impl RekeySaKeys {
         &self.encryption
     }
 
-    /// Returns GSK_w, the default key wrap key for messages on this SA.
+    /// Returns this SA's default key-wrapping key (GSK_w).
     pub fn key_wrap_key(&self) -> &Secret {
         &self.key_wrap
     }

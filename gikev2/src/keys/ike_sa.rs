@@ -5,7 +5,7 @@ use crate::Secret;
 use crate::crypto::aead::{AeadAlgorithm, AeadKey};
 use crate::crypto::prf::Prf;
 
-/// The derivation label of the default key wrap key, without a NUL terminator.
+/// The label for deriving the default key-wrapping key (GSK_w). The label has no NUL terminator.
 pub const KEY_WRAP_LABEL: &[u8] = b"Key Wrap for G-IKEv2";
 /// Length of GSK_w, the default key-wrapping key, in bytes. Both IKE SAs and Rekey SAs use 256-bit
 /// AES key wrap (KW_5649_256).
@@ -60,7 +60,7 @@ impl IkeSaKeys {
         Self::expand_skeyseed(prf, aead, seed, &skeyseed)
     }
 
-    /// Derives the keys that follow an additional key exchange:
+    /// Derives new IKE SA keys after an additional key exchange, using
     /// `SKEYSEED(n) = prf(SK_d(n-1), SK(n) | Ni | Nr)`.
     ///
     /// # Errors

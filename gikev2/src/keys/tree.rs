@@ -8,7 +8,8 @@ use crate::wire::WrappedKey;
 
 use super::wrap;
 
-/// Maximum number of keys in an LKH key chain, where each key is encrypted with the next.
+/// Maximum length of a chain of wrapped LKH keys. Each key in a chain is encrypted with the next
+/// key.
 const MAX_CHAIN_LEN: usize = 64;
 /// Maximum number of wrapped keys in one message.
 const MAX_WRAPPED_KEYS: usize = 4096;
@@ -23,7 +24,8 @@ pub enum KeyPathError {
     /// A key in the chain failed to unwrap. The error deliberately carries no detail.
     #[error("failed to unwrap a key on the LKH key path")]
     Unwrap,
-    /// The message has more wrapped keys than any key tree requires.
+    /// The number of wrapped keys in the message exceeds the limit. No valid key tree needs that
+    /// many.
     #[error("too many wrapped keys")]
     TooMany,
 }
@@ -33,8 +35,8 @@ struct PathKey {
     key: Secret,
 }
 
-/// A member's keys in the logical key hierarchy (LKH), ordered from top to leaf. Excludes the root,
-/// which is the Rekey SA key. Empty if the group does not use LKH.
+/// A member's keys in the logical key hierarchy (LKH) tree, with the leaf key last. The tree's root
+/// key (the Rekey SA key) is not included. Empty if the group does not use LKH.
 #[derive(Default)]
 pub struct WorkingKeyPath {
     keys: Vec<PathKey>,
@@ -59,11 +61,11 @@ impl WorkingKeyPath {
         self.keys.is_empty()
     }
 
-    /// Decrypts the Rekey SA key and computes the member's new LKH key path. The caller installs
-    /// that path only after it accepts the whole message.
+    /// Decrypts the Rekey SA key and computes the member's new LKH keys. The caller must validate
+    /// the whole message before installing the new keys.
     ///
-    /// `sa_keys` and `wrap_keys` are the message's SA_KEY and WRAP_KEY attributes. `default_key` is
-    /// the key-wrapping key (GSK_w) of the SA that carried the message.
+    /// `sa_keys` and `wrap_keys` are the received SA_KEY and WRAP_KEY attributes. `default_key` is
+    /// the key-wrapping key (GSK_w) of the SA that carried them.
     ///
     /// # Errors
     /// [`KeyPathError`].
@@ -87,9 +89,10 @@ impl WorkingKeyPath {
         Err(outcome)
     }
 
-    /// Decrypts `sa_key` through a chain of wrapped keys. Each wrapped key names the key that
-    /// encrypts it (KWK ID). Follows these references to a key that the member holds, then decrypts
-    /// in reverse order.
+    /// Decrypts `sa_key` through a chain of wrapped keys.
+    ///
+    /// Each wrapped key carries the ID of its wrapping key (KWK ID). This method follows the IDs
+    /// until it finds a key that the member has. It then decrypts the chain from that end.
     fn unwrap_chain(
         &self,
         sa_key: &WrappedKey,
@@ -102,8 +105,8 @@ impl WorkingKeyPath {
             .find_chain(&mut chain, &mut visited, wrap_keys)
             .ok_or(KeyPathError::NoPath)?;
 
-        // Decrypt each key with the previous one, starting with a key that the member already
-        // holds. The final result is the Rekey SA key.
+        // Decrypt the chain, starting from a key that the member already has. Each decrypted key
+        // unwraps the next. The last one is the Rekey SA key.
         let mut key = known
             .and_then(|index| self.keys.get(index))
             .map_or(default_key, |known| &known.key)
@@ -119,11 +122,11 @@ impl WorkingKeyPath {
         new_keys.pop();
         new_keys.reverse();
 
-        // Update the member's key path (RFC 9838 §3.3):
+        // Update the member's LKH keys (RFC 9838 §3.3):
         //
-        // * If there are no new keys, keep the path.
-        // * If decryption started with GSK_w, replace the whole path.
-        // * If decryption started with an LKH key, replace the keys above it.
+        // * If no new LKH keys were decrypted, keep the current keys.
+        // * If decryption started from the default wrapping key (GSK_w), replace all keys.
+        // * If decryption started from an LKH key, replace only that key's ancestors in the tree.
         if new_keys.is_empty() {
             return Ok(UnwrappedSaKey { key, path: None });
         }
@@ -140,10 +143,11 @@ impl WorkingKeyPath {
         })
     }
 
-    /// Extends `chain` until it reaches a key that this member holds. Returns that key's index in
-    /// the path, or `Some(None)` for the default key GSK_w.
+    /// Appends wrapping keys to `chain` until it reaches a key that this member has. Returns the
+    /// known key's index in `self.keys`, or `Some(None)` if it is the default wrapping key (GSK_w).
     ///
-    /// The search is depth-first, because a message may contain one copy of a key per subtree.
+    /// A message may contain several copies of a key, each wrapped for a different subtree. A
+    /// depth-first search tries each copy.
     fn find_chain<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,

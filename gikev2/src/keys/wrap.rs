@@ -6,12 +6,13 @@ use zeroize::Zeroizing;
 
 use crate::Secret;
 
-/// Maximum length of a wrapped key in bytes, for keys of up to 256 bytes (RFC 9838 §4.4.2.1.2).
+/// Maximum length of a wrapped key in bytes. This is enough for a 256-byte plaintext key
+/// (RFC 9838 §4.4.2.1.2).
 pub const MAX_WRAPPED_KEY_LEN: usize = 264;
 /// Minimum length of a wrapped key in bytes.
 const MIN_WRAPPED_KEY_LEN: usize = 16;
 
-/// A key could not be wrapped or unwrapped. The causes are deliberately indistinguishable.
+/// A key could not be wrapped or unwrapped. This error deliberately hides the cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("key wrap failed")]
 pub struct WrapError;

@@ -1,10 +1,10 @@
-//! GSA_REKEY acknowledgements (private exchange type 240). A member sends the acknowledgement by
-//! unicast to the rekey's source address.
+//! GSA_REKEY acknowledgements (private exchange type 240). A member unicasts each acknowledgement
+//! to the rekey's source address.
 //!
 //! The IKE header carries the Rekey SA's SPI and the rekey's Message ID. One Notify payload carries
 //! the registration ID and a MAC. The MAC covers the header and the registration ID.
 //!
-//! Each member derives its own MAC key at registration and shares it only with the key servers.
+//! Each registration derives its own MAC key, known only to that member and the key servers.
 //! Members therefore cannot forge each other's acknowledgements.
 
 use crate::Secret;
@@ -36,8 +36,8 @@ pub struct Acknowledgement {
     message: MacMessage<REGISTRATION_ID_LENGTH>,
 }
 
-/// Builds the acknowledgement for rekey `message_id`, without the non-ESP marker. `key` is the
-/// registration's acknowledgement key.
+/// Builds an acknowledgement for the rekey with the given Message ID. The result excludes the
+/// non-ESP marker. `key` is the MAC key derived at registration.
 ///
 /// # Errors
 ///

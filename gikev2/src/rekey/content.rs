@@ -37,10 +37,11 @@ pub(super) struct RekeyContent {
     pub(super) notifies: Vec<Notify>,
 }
 
-/// Builds the Rekey SA that a registration response describes, if any.
+/// Builds the Rekey SA from a registration response. Returns `None` if the response has no Rekey
+/// SA.
 ///
-/// Unsigned rekeys are not supported. The policy must name a signature algorithm that matches the
-/// key server's public key (AUTH_KEY).
+/// Rekeys must be signed. The policy's signature algorithm must match the key server's public key
+/// (AUTH_KEY).
 pub(super) fn rekey_sa_from_registration(
     now: Instant,
     registration: &Registration,
@@ -58,10 +59,10 @@ pub(super) fn rekey_sa_from_registration(
     let method = policy
         .transform(TransformType::GROUP_CONTROLLER_AUTHENTICATION)
         .filter(|method| method.id == GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0)
-        .ok_or("rekeys are not signed")?;
+        .ok_or("the Rekey SA policy does not specify signed rekeys")?;
     let algorithm = method
         .signature_algorithm()
-        .ok_or("no signature algorithm")?;
+        .ok_or("the Rekey SA policy has no signature algorithm")?;
     let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
     let auth_key = parse_auth_key(auth_key, algorithm)
         .ok_or("AUTH_KEY does not match the signature algorithm")?;
@@ -96,10 +97,10 @@ fn parse_next_auth_key(
         .ok_or("the announced AUTH_KEY does not match the signature algorithm")
 }
 
-/// Builds the new Rekey SA that a GSA_INBAND_REKEY describes, if any.
+/// Builds the new Rekey SA from a GSA_INBAND_REKEY, if the message contains one.
 ///
-/// Copies the signature key and algorithm from the current Rekey SA, because an in-band rekey
-/// cannot carry them (RFC 9838 §5).
+/// An in-band rekey cannot carry a signature key or algorithm (RFC 9838 §5), so both are copied
+/// from the current Rekey SA.
 pub(super) fn rekey_sa_from_inband_rekey(
     now: Instant,
     current: Option<&RekeySa>,
@@ -225,7 +226,8 @@ fn validate_rekey(
     }
     match (gsa.rekey(), keys.rekey_sa_key_bag()) {
         (None, None) => {}
-        // Accept a policy without a key if it describes the active Rekey SA (RFC 9838 §2.4.1).
+        // Accept the active Rekey SA's policy without a key. Only a new Rekey SA needs a key
+        // (RFC 9838 §2.4.1).
         (Some(policy), None) if policy.spi == sa.spi => {}
         (Some(policy), Some(bag)) => {
             if policy.spi != bag.spi || policy.spi == sa.spi {

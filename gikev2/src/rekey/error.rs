@@ -15,8 +15,8 @@ pub enum RekeyError {
     #[error("unknown Rekey SA")]
     UnknownSpi {
         /// Whether the key server announced this SPI for a future Rekey SA. If so, the member has
-        /// missed a rekey and should register again. The caller must rate-limit these
-        /// registrations, because anyone can forge the SPI.
+        /// missed a rekey and should re-register. The caller must rate-limit re-registration,
+        /// because anyone can forge a message with this SPI.
         announced: bool,
     },
     /// The Message ID is not greater than the last accepted Message ID.
@@ -27,9 +27,11 @@ pub enum RekeyError {
         /// The lowest acceptable Message ID.
         expected: u32,
     },
-    /// The rekey is authentic and not a replay, but it is older than the key server's
-    /// retransmission period. Either an attacker delayed it or the member's copy of the group clock
-    /// (pseudotime) is wrong. A later copy of the rekey is checked again.
+    /// The rekey is authentic and not a replay, but it exceeds the maximum age. That limit is based
+    /// on how long the key server retransmits a rekey.
+    ///
+    /// Either an attacker delayed the rekey, or the member's estimate of the group clock
+    /// (pseudotime) is wrong. A retransmission can still be accepted.
     #[error(
         "rekey too old: created at pseudotime {created_ms} ms, local pseudotime is {local_ms} ms, maximum age is {max_age_ms} ms"
     )]
@@ -38,10 +40,11 @@ pub enum RekeyError {
         created_ms: u64,
         /// The receiver's current time on the group clock (pseudotime), in milliseconds.
         local_ms: u64,
-        /// The maximum allowed age of the message.
+        /// Maximum age of a rekey, in milliseconds.
         max_age_ms: u64,
     },
-    /// The fragment is a duplicate, is out of range, or was superseded by refragmentation.
+    /// The fragment is a duplicate, is out of range, or is obsolete because the sender refragmented
+    /// the message.
     #[error("duplicate or out-of-range fragment")]
     Fragment,
     /// The ICV does not verify.
@@ -51,15 +54,16 @@ pub enum RekeyError {
     #[error("signature not valid: {0}")]
     Signature(&'static str),
     /// The rekey is authentic but cannot be parsed, for example because of an unknown critical
-    /// payload. The replay counter still advances.
+    /// payload. Replay protection still records its Message ID.
     #[error("failed to parse authenticated rekey: {0}")]
     Unreadable(ParseError),
-    /// The rekey is authentic but its contents are invalid. The replay counter still advances.
+    /// The rekey is authentic but has invalid contents. Replay protection still records its Message
+    /// ID.
     #[error("invalid rekey content: {0}")]
     Content(&'static str),
     /// This member was excluded from the group and cannot decrypt the new Rekey SA key. The rekey
-    /// is authentic, so the replay counter still advances.
-    #[error("excluded from Rekey SA {0:?}")]
+    /// is authentic, so replay protection still records its Message ID.
+    #[error("excluded from the group: cannot decrypt the key of Rekey SA {0:?}")]
     Excluded(RekeySpi),
     /// A registration's policy, keys and AUTH_KEY are inconsistent.
     #[error("the registration's Rekey SA cannot be used: {0}")]

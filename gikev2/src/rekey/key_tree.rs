@@ -1,15 +1,14 @@
-//! The key server's logical key hierarchy (LKH, RFC 9838 §3.2, Appendix A). Each node has up to
-//! four children.
+//! The key server's logical key hierarchy (LKH, RFC 9838 §3.2, Appendix A).
 //!
-//! Each leaf is one member's key. Each inner node is a key shared by all members below it. The root
-//! is the Rekey SA key and is not stored here.
+//! The hierarchy is a tree with up to four children per node. Each leaf is one member's key. Each
+//! inner node is a key shared by all members in its subtree. The root is the Rekey SA key and is
+//! not stored here.
 //!
-//! The tree is sparse: inner nodes exist only above occupied leaves. Small groups therefore need
-//! few keys, and excluding a member sends no keys for empty subtrees.
+//! Empty subtrees have no nodes. Small groups therefore store few keys, and rekeys that exclude a
+//! member skip empty subtrees.
 //!
-//! A change takes two steps. A `plan_*` method computes the change, and [`KeyTree::apply`] applies
-//! it. In between, a replicated state machine can commit the change. The caller supplies all
-//! randomness.
+//! A `plan_*` method computes a change without modifying the tree. The caller can commit the change
+//! to its replicated state and then call [`KeyTree::apply`]. The caller supplies all randomness.
 //!
 //! Every replacement key gets a new Key ID. Key IDs are never reused.
 
@@ -36,16 +35,16 @@ pub struct TreeNode {
     pub key: Secret,
 }
 
-/// A planned change to the tree. Removals are applied before creations.
+/// A pending change to the key tree. Applying it removes nodes first and then creates nodes.
 pub struct TreeChange {
-    /// The tree's Key ID counter when this change was computed. [`KeyTree::apply`] rejects the
-    /// change if the counter has moved.
+    /// The tree's next Key ID at the time this change was computed. [`KeyTree::apply`] rejects the
+    /// change if the tree's current value differs.
     pub expected_next_key_id: u32,
     /// The tree's next Key ID after the change.
     pub next_key_id: u32,
     /// The nodes to remove.
     pub removed: Vec<TreePosition>,
-    /// The nodes to create or rekey.
+    /// The new nodes. Each replaces any existing node at the same position.
     pub created: Vec<TreeNode>,
 }
 
@@ -54,8 +53,8 @@ pub struct TreeChange {
 pub struct RegistrationKeys {
     /// The Rekey SA's keying material, encrypted with the member's topmost LKH key.
     pub sa_key: WrappedKey,
-    /// The keys of the inner nodes on the member's path. Each is encrypted with the key one level
-    /// below.
+    /// The inner-node keys between the root and the member's leaf. Each is encrypted with the key
+    /// of its child on that path.
     pub wrap_keys: Vec<WrappedKey>,
     /// The Key ID of the member's leaf key.
     pub leaf_key_id: u32,
@@ -64,11 +63,14 @@ pub struct RegistrationKeys {
     pub leaf_key: Secret,
 }
 
-/// The encrypted keys sent to the remaining members when a member is excluded from the group.
+/// The encrypted replacement keys that exclude a member from the group. Only the remaining members
+/// can decrypt them.
 pub struct ExclusionKeys {
-    /// The new Rekey SA's keying material, wrapped once for each child of the root.
+    /// Encrypted copies of the new Rekey SA's keying material, one per child of the key tree's
+    /// root.
     pub sa_keys: Vec<WrappedKey>,
-    /// The new keys of the inner nodes. Each key is encrypted separately for each child node.
+    /// The new keys of the tree's inner nodes. Each key has one copy per child node, encrypted with
+    /// that child's key.
     pub wrap_keys: Vec<WrappedKey>,
 }
 
@@ -76,7 +78,7 @@ pub struct ExclusionKeys {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyTreeError {
     /// The leaf is outside the tree.
-    #[error("leaf {0} is outside the tree")]
+    #[error("leaf {0} is outside the LKH key tree")]
     NoSuchLeaf(u32),
     /// The leaf is in use already.
     #[error("leaf {0} is in use")]
@@ -84,14 +86,14 @@ pub enum KeyTreeError {
     /// The leaf is not in use.
     #[error("leaf {0} is not in use")]
     LeafFree(u32),
-    /// The tree was modified after the change was planned.
+    /// The change is out of date, because the tree was modified after the change was computed.
     #[error("the key tree was modified after the change was planned")]
     Stale,
-    /// The Key IDs are exhausted. The group must start over with new keys (a new epoch).
+    /// The Key IDs are exhausted. The group must start over with entirely new keys.
     #[error("LKH key IDs are exhausted")]
     KeyIdsExhausted,
     /// Imported nodes do not form a tree.
-    #[error("the nodes do not form a tree")]
+    #[error("malformed LKH key tree")]
     Malformed,
     /// A key could not be wrapped.
     #[error("a key could not be wrapped")]
@@ -287,12 +289,11 @@ impl KeyTree {
         })
     }
 
-    /// Applies a planned change.
+    /// Applies a previously computed change to the tree.
     ///
     /// # Errors
     ///
-    /// [`KeyTreeError::Stale`] if the tree was modified after planning. The tree is then left
-    /// unchanged.
+    /// [`KeyTreeError::Stale`] if the change is out of date. The tree is then left unmodified.
     pub fn apply(&mut self, change: &TreeChange) -> Result<(), KeyTreeError> {
         let removable = change
             .removed
@@ -343,9 +344,9 @@ impl KeyTree {
         })
     }
 
-    /// Encrypts the new Rekey SA key and the new LKH keys for the remaining members (RFC 9838
-    /// Appendix A.4). Excluded members cannot decrypt the result. Apply `change` before calling
-    /// this.
+    /// Builds the encrypted keys for a rekey that excludes members (RFC 9838 Appendix A.4). The
+    /// result holds the new Rekey SA key and the new LKH keys. Only the remaining members can
+    /// decrypt it. Apply `change` to the tree first.
     ///
     /// # Errors
     ///

@@ -59,7 +59,7 @@ pub enum MacMessageError {
     UnexpectedKind,
 }
 
-/// Encodes a message and its MAC, without the non-ESP marker.
+/// Encodes a message and appends its MAC. The result excludes the non-ESP marker.
 pub(super) fn build(
     kind: MessageKind,
     spi: RekeySpi,
@@ -83,7 +83,8 @@ pub(super) fn build(
 }
 
 impl<const LENGTH: usize> MacMessage<LENGTH> {
-    /// Parses a message of the given `kind`, without the non-ESP marker.
+    /// Parses a message and checks that it is of the expected kind. `message` excludes the non-ESP
+    /// marker.
     pub(super) fn parse(kind: MessageKind, message: &[u8]) -> Result<Self, MacMessageError> {
         let unexpected = MacMessageError::UnexpectedKind;
         // Check the header first to reject unrelated messages cheaply, because this parser runs on

@@ -1,12 +1,11 @@
 //! Forgery-resistant reassembly of GSA_REKEY fragments (RFC 7383 §2.6).
 //!
-//! Any member can forge a fragment, because all members share the encryption key. Only the complete
-//! message carries the key server's signature. A member must not be able to block its own eviction
-//! with a forged fragment.
+//! All members share the encryption key, and only the complete message is signed. A member could
+//! therefore forge a fragment to block the rekey that evicts it from the group.
 //!
-//! This module therefore keeps a separate buffer for each Total Fragments value. A new fragment
-//! replaces a stored fragment with the same number, even after a failed signature check. Each
-//! retransmission of the genuine rekey thus overwrites earlier forgeries.
+//! Two rules prevent this. Fragments with different Total Fragments values go into separate
+//! buffers. A new fragment replaces a stored fragment with the same number, even after a failed
+//! signature check. A retransmission of the genuine rekey thus overwrites any forgeries.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -33,7 +32,8 @@ pub(super) struct RekeyReassembly {
     sets: Vec<FragmentSet>,
 }
 
-/// The fragments of a message that is incomplete or whose signature has not verified.
+/// The buffered fragments of one rekey. They stay buffered while the rekey is incomplete or lacks a
+/// valid signature.
 struct FragmentSet {
     message_id: u32,
     /// The message's Total Fragments value.
@@ -46,8 +46,9 @@ struct FragmentSet {
 impl FragmentSet {
     /// Returns whether this fragment is already stored and can be ignored.
     ///
-    /// Returns `false` once the message is complete, so that a failed signature check is repeated.
-    /// The member may have received the signing key in the meantime.
+    /// Always returns `false` if all fragments are present. A retransmission then retries the
+    /// failed signature check, in case the member has since received the key server's new public
+    /// key.
     fn is_duplicate(&self, number: u16, digest: &[u8; 32]) -> bool {
         self.digests.len() < usize::from(self.total) && self.digests.get(&number) == Some(digest)
     }
@@ -56,8 +57,8 @@ impl FragmentSet {
 impl RekeyReassembly {
     /// Stores a fragment and its datagram hash. Returns the rekey once all fragments have arrived.
     ///
-    /// The fragments stay buffered until [`Self::discard_up_to`] is called. If the signature is
-    /// invalid, a retransmission can then replace the forged fragments.
+    /// The fragments stay buffered until [`Self::discard_up_to`] is called. This lets a
+    /// retransmission replace forged fragments after a failed signature check.
     pub(super) fn add_fragment(
         &mut self,
         now: Instant,
@@ -99,11 +100,12 @@ impl RekeyReassembly {
         Ok(message)
     }
 
-    /// Stores an updated fragment set. If the buffer is full, evicts the least recently updated
-    /// set. That set is unlikely to be a genuine rekey, whose fragments arrive in a burst.
+    /// Stores a rekey's fragments. If the buffer is full, evicts the least recently updated rekey.
+    /// The evicted rekey is unlikely to be genuine, because genuine fragments arrive in quick
+    /// succession.
     fn store_set(&mut self, set: FragmentSet) {
         if set.reassembly.deadline().is_none() {
-            return; // Drop the fragments, which exceeded the size limit.
+            return; // Drop the oversized message.
         }
         if self.sets.len() >= MAX_FRAGMENT_SETS {
             self.sets.remove(0);
@@ -111,7 +113,8 @@ impl RekeyReassembly {
         self.sets.push(set);
     }
 
-    /// Discards messages up to and including `message_id`, which can no longer be accepted.
+    /// Discards the fragments of all rekeys with a Message ID of at most `message_id`. These rekeys
+    /// would now be rejected as replays.
     pub(super) fn discard_up_to(&mut self, message_id: u32) {
         self.sets.retain(|set| set.message_id > message_id);
     }

@@ -25,8 +25,8 @@ const MAX_REKEY_SAS: usize = 4;
 /// in advance.
 const MAX_ANNOUNCED_SPIS: usize = 16;
 
-/// How long a replaced or deleted Rekey SA is kept. During this time, the member still acknowledges
-/// retransmissions of the last rekey.
+/// Retention period for a replaced or deleted Rekey SA. During this period, the member still
+/// acknowledges retransmissions of the SA's last rekey.
 const RETIRED_SA_RETENTION: Duration = Duration::from_secs(60);
 
 /// A member's GSA_REKEY receiver, which holds the Rekey SAs of one group.
@@ -84,13 +84,14 @@ impl Receiver {
     /// Takes the policy from the last rekey that failed with [`RekeyError::Content`] or
     /// [`RekeyError::Excluded`], if any.
     ///
-    /// The policy has no usable keys, but it is authentic. The caller must therefore not send
-    /// matching traffic unencrypted.
+    /// The policy has no usable keys, but it is authentic. Traffic that the policy covers must
+    /// therefore not be sent unencrypted.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
 
-    /// Returns the current position in the rekey sequence, or `None` if there is no Rekey SA.
+    /// Returns the newest Rekey SA's SPI and next expected Message ID, or `None` if there is no
+    /// Rekey SA.
     pub fn position(&self) -> Option<RekeyPosition> {
         self.sas.last().map(|sa| RekeyPosition {
             spi: sa.spi,
@@ -98,14 +99,14 @@ impl Receiver {
         })
     }
 
-    /// Returns whether this receiver has a later rekey or a newer Rekey SA than `registration`.
-    /// There are two possible causes:
+    /// Returns whether `registration` is stale, meaning that this receiver has already seen a later
+    /// rekey or Rekey SA. The caller can tell why from [`Self::rekey_position`]:
     ///
-    /// * A rekey arrived before the registration response, which the key server retransmits
-    ///   unchanged. In this case [`Self::position`] changed during the registration. The caller
-    ///   must register again, because the stale response would replace new keys with deleted ones.
-    /// * The key servers were rolled back, for example to a backup. In this case the position did
-    ///   not change. The caller must start over with [`Self::from_registration`].
+    /// * If the position changed during registration, a rekey overtook the registration response.
+    ///   Retransmitted responses are never updated. The caller must register again, because the
+    ///   stale response would restore deleted keys.
+    /// * If the position did not change, the key servers were rolled back, for example to a backup.
+    ///   The caller must create a new receiver with [`Self::from_registration`].
     pub fn is_newer_than(&self, registration: &Registration) -> bool {
         let Some(policy) = registration.gsa.rekey() else {
             return false;
@@ -123,8 +124,8 @@ impl Receiver {
     /// Updates the receiver after a re-registration. Call [`Self::is_newer_than`] first to detect a
     /// stale registration.
     ///
-    /// The Message ID of an existing Rekey SA never decreases, even if the registration raced with
-    /// a rekey (RFC 9838 §2.4.1.4).
+    /// Never lowers an existing Rekey SA's expected Message ID, even if a rekey arrived during
+    /// registration (RFC 9838 §2.4.1.4).
     ///
     /// # Errors
     ///
@@ -141,8 +142,9 @@ impl Receiver {
         Ok(())
     }
 
-    /// Adds and deletes Rekey SAs as an authenticated GSA_INBAND_REKEY instructs. Returns the SPI
-    /// of the new Rekey SA, if any. The new SA keeps the current signature verification key.
+    /// Applies the Rekey SA additions and deletions from an authenticated GSA_INBAND_REKEY. Returns
+    /// the SPI of the new Rekey SA, if any. The new SA inherits the current signature verification
+    /// key.
     ///
     /// # Errors
     ///
@@ -213,7 +215,7 @@ impl Receiver {
         let delay_seconds = group_wide.and_then(|policy| policy.deactivation_delay_seconds);
         self.deactivation_delay = match delay_seconds {
             Some(seconds) => Duration::from_secs(seconds.into()),
-            // Use zero if a third-party key server omits the deactivation delay
+            // Default the deactivation delay to zero for third-party key servers
             // (RFC 9838 §4.4.3.1.1).
             None if self.private == PrivateUseMode::ThirdParty => Duration::ZERO,
             None => self.deactivation_delay,
@@ -243,10 +245,11 @@ impl Receiver {
         })
     }
 
-    /// Builds a query for the group clock (pseudotime). The result excludes the non-ESP marker.
-    /// Returns `None` if the member has no registration ID or no Rekey SA.
+    /// Builds a query that asks the key server for the group clock (pseudotime). The result
+    /// excludes the non-ESP marker. Returns `None` if the member has no registration ID or no Rekey
+    /// SA.
     ///
-    /// `nonce` must be random. `estimate_ms` is the member's own estimate of the clock.
+    /// `nonce` must be random. `estimate_ms` is the member's estimate of the current pseudotime.
     pub fn build_pseudotime_query(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         time::build_query(
@@ -296,8 +299,8 @@ impl Receiver {
         }
     }
 
-    /// Returns when to call [`Self::handle_timeout`] next, and the name of the timer that expires
-    /// then.
+    /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that
+    /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let sas = || self.sas.iter();
         let removals = sas().map(|sa| (removal_time(sa), "end of a Rekey SA"));
@@ -305,8 +308,8 @@ impl Receiver {
         removals.chain(fragments).min()
     }
 
-    /// Returns when the newest active Rekey SA expires, or `None` if none is active. The member
-    /// must register again before that time.
+    /// Returns the expiry time of the newest active Rekey SA, if any. The member must register
+    /// again before that time.
     pub fn expires_at(&self) -> Option<Instant> {
         self.active_sa().map(|sa| sa.expires_at)
     }

@@ -24,14 +24,15 @@ pub(super) struct RekeySa {
     /// DER AlgorithmIdentifier that every AUTH payload must carry.
     pub(super) algorithm_identifier: Vec<u8>,
     pub(super) auth_key: PublicKey,
-    /// The public key that will replace `auth_key`. Rekeys signed with either key are accepted.
+    /// The key server's next signature verification key, announced ahead of a rotation. A rekey is
+    /// accepted if this key or `auth_key` verifies its signature.
     pub(super) next_auth_key: Option<PublicKey>,
     /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
     pub(super) next_message_id: Option<u32>,
     /// The time at which the SA expires.
     pub(super) expires_at: Instant,
-    /// The time when this SA stops accepting new rekeys. Set when the SA is replaced or deleted.
-    /// Retransmissions of the last rekey are still recognized afterwards.
+    /// The time at which this SA stops accepting new rekeys. Set when the SA is replaced or
+    /// deleted. A retired SA still recognizes retransmissions of its last rekey.
     pub(super) retires_at: Option<Instant>,
     last_message: Option<LastMessage>,
     reassembly: RekeyReassembly,
@@ -42,8 +43,9 @@ struct LastMessage {
     message_id: u32,
     /// SHA-256 hashes of the message's datagrams.
     digests: Vec<[u8; 32]>,
-    /// The time when this rekey was last acknowledged. `None` if the rekey was not applied.
-    /// Acknowledging such a rekey would wrongly report the member as up to date.
+    /// The time of the last acknowledgement, or `None` if the rekey was not applied. An unapplied
+    /// rekey is never acknowledged, because the key server would then consider the member up to
+    /// date.
     acknowledged_at: Option<Instant>,
 }
 
@@ -51,8 +53,8 @@ struct LastMessage {
 pub(super) struct AuthenticatedRekey {
     pub(super) message_id: u32,
     pub(super) chain: PayloadChain,
-    /// Whether this is the first rekey signed with the key server's new signing key. The new key
-    /// replaces the SA's `auth_key`.
+    /// Whether this is the first rekey since the key server rotated its signing key. If so, the
+    /// SA's `auth_key` is now the new public key.
     pub(super) new_signer: bool,
 }
 
@@ -103,15 +105,15 @@ impl RekeySa {
         }
     }
 
-    /// Rolls back the anti-replay state, so that a retransmission of the last rekey is treated as
-    /// new. `message_id` identifies that rekey.
+    /// Resets the expected Message ID to `message_id`, which is the ID of the last rekey. A
+    /// retransmission of that rekey is then treated as new.
     pub(super) fn roll_back_replay_state(&mut self, message_id: u32) {
         self.next_message_id = Some(message_id);
         self.last_message = None;
     }
 
-    /// Authenticates a datagram with a cheap replay check, then the ICV, then the signature. The
-    /// Message ID only advances once all three pass.
+    /// Authenticates a rekey datagram. Runs the cheap replay check first, then verifies the ICV and
+    /// the signature. Advances the expected Message ID only if all checks succeed.
     pub(super) fn authenticate(
         &mut self,
         now: Instant,
@@ -193,8 +195,9 @@ impl RekeySa {
         }
     }
 
-    /// Verifies the signature of a reassembled rekey (RFC 9838 §2.4.1.1). Tries the current signing
-    /// key, then the upcoming one. Returns `true` if the upcoming key matched.
+    /// Verifies the signature of a reassembled rekey (RFC 9838 §2.4.1.1). Returns `Ok(false)` if
+    /// the key server signed with its current key, and `Ok(true)` if it signed with its announced
+    /// next key.
     fn verify_signature(
         &self,
         header: &Header,
@@ -204,8 +207,8 @@ impl RekeySa {
         let unsigned = || RekeyError::Signature("no AUTH payload with a digital signature");
         let range = chain.signature_range().map_err(RekeyError::Malformed)?;
         let range = range.ok_or_else(unsigned)?;
-        // Check the signature algorithm. A length byte and the AlgorithmIdentifier directly precede
-        // the signature.
+        // Check the signature algorithm. The AUTH data holds a length byte, the AlgorithmIdentifier
+        // and the signature, in that order.
         let identifier = &self.algorithm_identifier;
         let prefix = chain.bytes.get(..range.start).unwrap_or_default();
         let length = u8::try_from(identifier.len()).unwrap_or(u8::MAX);
@@ -231,7 +234,7 @@ impl RekeySa {
             Ok(true)
         } else {
             Err(RekeyError::Signature(
-                "verification with the key server's public key failed",
+                "the rekey's signature does not match the key server's public key",
             ))
         }
     }

@@ -1,13 +1,12 @@
 //! Encoding, signing and encryption of GSA_REKEY messages (RFC 9838 §2.4.1).
 //!
-//! Each rekey is built once and committed to the replicated state. Every key server then
-//! retransmits the same bytes. Rebuilding could change the content, because RSA-PSS signatures,
-//! unlike Ed25519, are randomized. That would reuse an IV, which consists of the Message ID and the
-//! fragment number.
+//! A rekey's IV consists of the Message ID and the fragment number. RSA-PSS signatures are
+//! randomized, unlike Ed25519 signatures. Building a rekey twice could thus encrypt two different
+//! plaintexts with one IV. Each rekey is therefore built once and committed to the replicated
+//! state. All key servers retransmit the same bytes.
 //!
-//! The rekey sent after a cold start ([`RESET_MESSAGE_ID`]) is the exception. It is rebuilt each
-//! time the same snapshot is restored, possibly with a different signature. Its IV is therefore
-//! derived from the plaintext.
+//! The exception is the rekey sent after a cold start ([`RESET_MESSAGE_ID`]). It is rebuilt on
+//! every restore from a snapshot, so its IV is derived from the plaintext instead.
 
 use super::RESET_MESSAGE_ID;
 use crate::Secret;
@@ -64,8 +63,8 @@ pub enum NewRekeySaKey<'a> {
     /// Plaintext keying material for all current members. The message builder encrypts it with the
     /// current Rekey SA's key-wrapping key (GSK_w).
     Plain(&'a Secret),
-    /// Keying material encrypted separately for each LKH subtree that still has members. Used to
-    /// exclude a member from the group.
+    /// Encrypted copies of the keying material, one per non-empty LKH subtree. Used when a rekey
+    /// excludes a member from the group.
     Wrapped(Vec<WrappedKey>),
 }
 
@@ -120,8 +119,9 @@ pub fn build(
 
 /// Derives an IV by hashing `plaintext`.
 ///
-/// Sets the top two bits to avoid collisions with ordinary IVs, which start with the Message ID.
-/// Message IDs never get that high, because the Rekey SA is replaced at 2^31.
+/// Sets the top two bits so that the result cannot collide with an ordinary IV. Ordinary IVs start
+/// with the Message ID. No Message ID has both bits set, because the Rekey SA is replaced when the
+/// ID reaches 2^31.
 fn synthetic_iv(plaintext: &[u8]) -> u64 {
     let digest = sha256(&[plaintext]);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index])) | 0b11 << 62

@@ -1,31 +1,31 @@
-//! Time queries and registration status queries from a member to a key server (private exchange
+//! Time queries and registration checks, which a member sends to a key server (private exchange
 //! type 241).
 //!
 //! # Time queries
 //!
 //! Pseudotime is the group's shared clock. A GSA_REKEY carries its creation time, even when
-//! retransmitted. If that time looks old, either the rekey was delayed or the member's clock is
-//! fast. The member finds out by querying the key server. The round-trip time bounds the error that
-//! an attacker can cause by delaying datagrams.
+//! retransmitted. A rekey can look old because it was delayed or because the member's clock is
+//! fast. The member queries the key server's clock to tell these cases apart. An attacker who
+//! delays datagrams can skew the result by at most the round-trip time.
 //!
-//! A query carries the member's own time estimate, or zero if there is none. If the estimates are
-//! ahead of a key server's clock, that server can detect that its host was suspended.
+//! A query carries the member's pseudotime estimate, or zero if unknown. A key server compares
+//! these estimates with its own clock to detect that its host was suspended.
 //!
 //! # Registration checks
 //!
-//! A registration check asks whether the member is still registered and has every rekey. If not,
-//! the key server responds with [`TimeQuery::build_reregister_response`]. That response is
-//! unauthenticated, because the key server may have no key for the member. Forging it requires the
-//! query's nonce and only causes a new registration.
+//! A registration check asks whether the member is still registered and has received every rekey.
+//! If not, the key server responds with [`TimeQuery::build_reregister_response`]. That response is
+//! unauthenticated, because the key server may no longer have the member's MAC key. An attacker
+//! needs the query's nonce to forge the response. A forgery only makes the member register again.
 //!
 //! # Format
 //!
 //! Queries and responses have the same format and length. The IKE header holds the Rekey SA's SPI.
-//! In a time query, the Message ID is zero. In a registration check, it is the next expected rekey
-//! Message ID plus one.
+//! A time query has Message ID zero. A registration check has Message ID `n + 1`, where `n`
+//! identifies the next expected rekey.
 //!
 //! One Notify payload holds the registration ID, a nonce, the pseudotime in milliseconds and a MAC.
-//! The response echoes the nonce. The MAC uses the member's acknowledgement key.
+//! The response echoes the nonce. The MAC uses the same key as the member's rekey acknowledgements.
 
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
@@ -54,7 +54,7 @@ fn null_mac_key() -> Secret {
 /// The key server's answer when a member asks whether it is still registered and up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegistrationCheckResponse {
-    /// The key server knows the registration, and the member has every rekey.
+    /// The member is still registered and has not missed any rekey.
     Registered,
     /// The member should register again. This response is not authenticated.
     RegisterAgain,
@@ -88,9 +88,9 @@ pub(super) fn build_query(
     mac_message::build(QUERY_KIND, spi, 0, &content, key)
 }
 
-/// Builds a query that asks whether the member is still registered and up to date. `spi` and
-/// `next_message_id` identify the next rekey that the member expects. The result excludes the
-/// non-ESP marker.
+/// Builds a query that asks whether the member is still registered and has received every rekey.
+/// `spi` and `next_message_id` identify the next expected rekey. The result excludes the non-ESP
+/// marker.
 pub(super) fn build_registration_check(
     spi: RekeySpi,
     next_message_id: u32,
@@ -135,7 +135,8 @@ pub fn parse(message: &[u8]) -> Result<TimeQuery, MacMessageError> {
 }
 
 impl TimeQuery {
-    /// Returns whether the MAC is valid under `key`, the registration's acknowledgement key.
+    /// Returns whether the query's MAC is valid. `key` is the MAC key that the member also uses for
+    /// rekey acknowledgements.
     #[must_use]
     pub fn verify(&self, key: &Secret) -> bool {
         self.message.verify(key)
@@ -157,7 +158,8 @@ impl TimeQuery {
         self.build_response(0, &null_mac_key())
     }
 
-    /// Builds a response that reports `pseudotime_ms`, without the non-ESP marker.
+    /// Builds a response that carries the group clock (pseudotime). The result excludes the non-ESP
+    /// marker.
     ///
     /// # Errors
     ///

@@ -22,11 +22,11 @@ pub struct Config {
     /// Whether standard IKEv2 peers may authenticate with childless IKE_AUTH (RFC 6023). These
     /// peers do not negotiate a key wrap algorithm.
     pub childless: bool,
-    /// Whether to enable the getvpn private extensions ([`crate::wire::private`]) for members that
-    /// announce them.
+    /// Whether to enable getvpn's protocol extensions ([`crate::wire::private`]). They are used
+    /// only if a member announces support.
     pub private_extensions: bool,
-    /// Maximum size in bytes of an IKE datagram if the peer supports fragmentation (RFC 7383).
-    /// Excludes IP and UDP headers.
+    /// Maximum IKE fragment size in bytes, excluding IP and UDP headers. Applies only if the peer
+    /// supports fragmentation (RFC 7383).
     pub fragment_size: usize,
     /// Resource limits and timeouts.
     pub limits: Limits,
@@ -91,22 +91,22 @@ pub struct AdmissionSettings {
 /// Resource limits and timeouts that keep a key server responsive under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum number of concurrent registrations. A registration counts from its first message
-    /// until it is accepted or rejected.
+    /// Maximum number of registrations in progress. A registration starts with its first message
+    /// and ends when it is accepted or rejected.
     pub max_registrations: usize,
-    /// The load limit, as a percentage of `max_half_open` and `max_ike_sas`. New peers are rejected
-    /// once either IKE SA table is this full.
+    /// The load limit, as a percentage. New peers are rejected once the IKE SA count reaches this
+    /// percentage of `max_half_open` or `max_ike_sas`.
     pub threshold_percent: u8,
-    /// Half-open IKE SA count that makes cookies mandatory for all initiators (RFC 7296 §2.6). The
-    /// effective value is at most half of `max_registrations`.
+    /// The cookie threshold (RFC 7296 §2.6). Once this many IKE SAs are half-open, all initiators
+    /// must send a cookie. The threshold is capped at half of `max_registrations`.
     pub cookie_threshold: usize,
     /// Per-source cookie threshold. A source with this many half-open IKE SAs must send a cookie. A
     /// source is an IPv4 address or an IPv6 /64.
     pub cookie_threshold_per_source: usize,
     /// Maximum number of half-open IKE SAs.
     pub max_half_open: usize,
-    /// Maximum number of half-open IKE SAs per source. All pods on a node may share one source
-    /// address.
+    /// Maximum number of half-open IKE SAs per source address. The limit must allow for all pods on
+    /// a node sharing one address.
     pub max_half_open_per_source: usize,
     /// How long an IKE SA may stay half-open.
     pub half_open_lifetime: Duration,
@@ -118,7 +118,8 @@ pub struct Limits {
     /// Maximum number of authenticated IKE SAs per identity. At the limit, a new SA evicts the
     /// oldest one. A member uses one IKE SA per group.
     pub max_ike_sas_per_peer: usize,
-    /// Idle time after which the key server deletes an authenticated IKE SA (RFC 9838 §2.3.3).
+    /// Idle timeout for authenticated IKE SAs. The key server deletes an SA when the timeout
+    /// expires (RFC 9838 §2.3.3).
     pub idle_timeout: Duration,
     /// Idle timeout for childless IKE SAs with standard IKEv2 peers.
     pub childless_idle_timeout: Duration,

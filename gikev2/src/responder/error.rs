@@ -3,12 +3,12 @@
 use crate::exchange::authentication::AuthenticationError;
 use crate::wire::{ExchangeType, ParseError};
 
-/// The reason for a [`super::Event::Rejected`]. The set is fixed, so it can be used in audit
-/// records and metric labels ([`RejectReason::label`]).
+/// The reason for a [`super::Event::Rejected`]. Each variant has a fixed label for audit records
+/// and metrics ([`RejectReason::label`]).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RejectReason {
     /// The major version is not 2.
-    #[error("major version not supported")]
+    #[error("IKE major version not supported")]
     MajorVersion,
     /// A message or its inner payload chain could not be parsed.
     #[error("malformed message")]
@@ -37,7 +37,7 @@ pub enum RejectReason {
     /// The peer failed authentication.
     #[error("authentication failed")]
     Authentication(#[source] AuthenticationError),
-    /// The caller rejected the registration.
+    /// The member authenticated, but the key server application rejected its registration.
     #[error("registration refused")]
     Registration(super::RegistrationRejection),
 }

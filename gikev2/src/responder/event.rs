@@ -10,8 +10,8 @@ use crate::wire::{
     GroupSecurityAssociation, Identification, NotifyType, Proposal, RekeySpi, Spi, WrappedKey,
 };
 
-/// Maximum number of data SAs that a member can report as nearly exhausted. The limit exceeds the
-/// number of SAs in any group.
+/// Maximum number of SPIs in a member's key usage report. The report lists the data SAs that are
+/// close to their usage limit. No group has this many SAs.
 pub(super) const MAX_NEARLY_EXHAUSTED_SAS: usize = 64;
 
 /// A handle to a pending registration request. It becomes stale once the response is sent or the
@@ -36,8 +36,9 @@ pub struct IkeSaHandle(pub(super) u64);
 /// An event that the responder reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// An authenticated member asks to join a group. Respond with [`super::Responder::accept`] or
-    /// [`super::Responder::reject`]. Until then, the member's retransmissions are ignored.
+    /// An authenticated member asks to join a group. The caller must respond with
+    /// [`super::Responder::accept`] or [`super::Responder::reject`]. Retransmissions are ignored
+    /// while the decision is pending.
     Registration {
         /// The handle used to accept or reject the request.
         handle: RegistrationHandle,
@@ -45,7 +46,8 @@ pub enum Event {
         request: Box<RegistrationRequest>,
     },
     /// A member left the group or rejected the group policy (RFC 9838 §2.3.2). The caller must
-    /// remove the member from the group. The responder has already queued the IKE response.
+    /// remove the member from the group but does not need to respond. The IKE response is already
+    /// queued.
     Left {
         /// The IKE SA the member used.
         ike_sa: IkeSaHandle,
@@ -53,8 +55,8 @@ pub enum Event {
         identity: Identification,
         /// The group that the member left.
         group: Identification,
-        /// NO_PROPOSAL_CHOSEN if the member cannot use the policy, and REGISTRATION_FAILED
-        /// otherwise.
+        /// The member's reason for leaving: NO_PROPOSAL_CHOSEN if it cannot use the policy,
+        /// otherwise REGISTRATION_FAILED.
         reason: NotifyType,
         /// The member's source address.
         remote: SocketAddr,
@@ -76,7 +78,8 @@ pub enum Event {
         /// The member's identity.
         identity: Identification,
     },
-    /// An authenticated IKE SA timed out, or the peer or the key server deleted it.
+    /// An authenticated IKE SA was closed, either by a timeout or by a Delete from the peer or key
+    /// server.
     Closed {
         /// The closed IKE SA.
         ike_sa: IkeSaHandle,
@@ -104,28 +107,28 @@ pub struct RegistrationRequest {
     pub group: Identification,
     /// The transforms that the member supports, if it sent an SAg payload (RFC 9838 §4.3).
     pub capabilities: Option<Vec<Proposal>>,
-    /// The number of Sender-IDs requested in GROUP_SENDER, or `None` for a receive-only member. A
-    /// request for zero counts as one.
+    /// The number of Sender-IDs requested in the GROUP_SENDER notification, or `None` for a
+    /// receive-only member. A count of 0 is treated as 1.
     pub sender_ids: Option<u32>,
     /// The IKE SA's algorithms. The caller must reject the request if the group does not allow
     /// them.
     pub proposal: IkeProposal,
     /// The local address and port.
     pub local: SocketAddr,
-    /// The member's address and port. The IKE handshake has confirmed that the member is reachable
-    /// there.
+    /// The member's address and port. The completed IKE handshake proves that the member is
+    /// reachable at this address.
     pub remote: SocketAddr,
     /// Whether NAT detection found the member behind a NAT.
     pub behind_nat: bool,
     /// Whether IKE fragmentation was negotiated.
     pub fragmentation: bool,
-    /// Whether the member supports the getvpn private attributes. If not, they are omitted from its
-    /// policy.
+    /// Whether the member supports getvpn-specific policy attributes. If not, the responder omits
+    /// those attributes.
     pub private_extensions: bool,
     /// Whether the member can acknowledge rekeys.
     pub supports_rekey_acks: bool,
-    /// SPIs of the data SAs that the member has used almost up to the policy's limit. At most 64
-    /// entries.
+    /// SPIs of the data SAs that are close to the policy's usage limit on this member. Holds at
+    /// most 64 entries.
     pub used_traffic_keys: Vec<Spi>,
     /// The key that authenticates this registration's rekey acknowledgements.
     pub acknowledgement_key: Secret,
@@ -169,8 +172,9 @@ pub struct RegistrationResponseKeys {
     pub rekey: Option<RekeySaSpiAndKey>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// Plaintext LKH keys and their Key IDs. The responder encrypts them with the IKE SA's
-    /// key-wrapping key. In practice, the only entry is the member's leaf key.
+    /// Plaintext logical key hierarchy (LKH) keys and their Key IDs. The responder encrypts each
+    /// key with the IKE SA's key-wrapping key. In practice, this list holds only the member's leaf
+    /// key.
     pub plain_wrap_keys: Vec<(u32, Secret)>,
     /// LKH keys that are already encrypted with other LKH keys.
     pub wrap_keys: Vec<WrappedKey>,

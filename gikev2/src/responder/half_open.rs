@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::Limits;
 
-/// Grace period for a new half-open IKE SA. During this time, requests from the same source cannot
-/// evict it.
+/// Grace period for a new half-open IKE SA. During this period, requests from the SA's own source
+/// address cannot evict it.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Half-open IKE SAs and their creation times, grouped by source (an IPv4 address or an IPv6 /64).
@@ -30,11 +30,11 @@ impl<Name> Default for HalfOpenTable<Name> {
 /// The result of checking whether another half-open IKE SA can be admitted.
 #[derive(Debug, PartialEq, Eq)]
 pub enum HalfOpenCapacity<Name = u64> {
-    /// A slot is available.
+    /// There is room for another half-open SA.
     Free,
-    /// A slot is available if this older SA is evicted.
+    /// There is room for another half-open SA once the given SA is evicted.
     Evict(Name),
-    /// No slot is available.
+    /// There is no room for another half-open SA.
     Full,
 }
 
@@ -59,11 +59,10 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             .map_or(0, BTreeMap::len)
     }
 
-    /// Returns whether a request from `source` must include a cookie before the responder allocates
-    /// state.
+    /// Returns whether an IKE_SA_INIT request from `source` needs a cookie.
     ///
-    /// Cookies limit spoofed requests to half of the concurrent registration limit. They also keep
-    /// spoofed requests from evicting an SA.
+    /// A spoofed request cannot return a cookie. The thresholds ensure that spoofed requests use at
+    /// most half of `max_registrations` and never evict an SA.
     pub(super) fn requires_cookie(&self, source: IpAddr, limits: &Limits) -> bool {
         let limit = limits
             .effective_capacity(limits.max_half_open)
@@ -72,8 +71,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             || self.count_for_source(source) >= limits.cookie_threshold_per_source
     }
 
-    /// Finds a source address with more than `limit` half-open SAs and returns its oldest SA. Skips
-    /// `requester`.
+    /// Looks for a source address that has more than `limit` half-open SAs, and returns the oldest
+    /// of those SAs. Ignores the requester's own address.
     pub(super) fn find_sa_over_source_limit(
         &self,
         limit: usize,
@@ -87,11 +86,12 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         sas.first_key_value().map(|(oldest, _)| *oldest)
     }
 
-    /// Picks an SA to evict in favor of `requester`. Returns the SA and its creation time.
+    /// Selects a half-open SA to evict, to make room for `requester`. Returns the SA and its
+    /// creation time.
     ///
-    /// The choice is the oldest SA of the busiest source address. That address must have at least
-    /// `2 * (n + 1)` SAs, where `n` is the requester's count. This keeps similarly loaded sources
-    /// from evicting each other.
+    /// Finds the source address with the most SAs and picks its oldest SA. If the requester has `n`
+    /// SAs, that source must have at least `2 * (n + 1)`. The margin keeps sources with similar
+    /// counts from evicting each other.
     fn eviction_candidate(&self, requester: IpAddr) -> Option<(Name, Instant)> {
         let (prefix, min_count) = (
             source_prefix(requester),
@@ -103,8 +103,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         (busiest.len() >= min_count).then_some((*oldest, *created_at))
     }
 
-    /// Returns the SA chosen by [`Self::eviction_candidate`], but only if it is older than the
-    /// eviction grace period.
+    /// Selects a half-open SA with [`Self::find_sa_to_evict`]. Returns `None` if that SA is younger
+    /// than `EVICTION_GRACE_PERIOD`.
     pub(super) fn eviction_candidate_after_grace_period(
         &self,
         now: Instant,
@@ -115,14 +115,14 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             .map(|(oldest, _)| oldest)
     }
 
-    /// Checks whether `source` may open another half-open IKE SA.
+    /// Checks whether there is room for another half-open IKE SA from `source`.
     ///
-    /// If the source is at its limit, the new SA evicts the source's oldest SA. Rejecting the new
-    /// SA would lock out members that share an address with an attacker. A grace period protects
-    /// recent SAs, so that members behind one address do not evict each other.
+    /// At the per-source limit, the source's oldest SA is evicted. This keeps an attacker from
+    /// locking out members that share its address. New SAs cannot be evicted this way during a
+    /// grace period, so members behind one address do not evict each other.
     ///
-    /// If the whole table is full, the busiest source loses an SA. A few addresses therefore cannot
-    /// lock out all others.
+    /// At the total limit, an SA is evicted from the source with the most SAs. This keeps a few
+    /// addresses from monopolizing the table.
     pub fn check_capacity(
         &self,
         now: Instant,

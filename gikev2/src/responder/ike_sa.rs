@@ -20,7 +20,7 @@ use crate::wire::{
 
 use super::Config;
 
-/// The state of an IKE SA. Requests that the current state does not allow are dropped silently.
+/// The state of an IKE SA. Each state allows certain request types and silently drops the rest.
 pub(super) enum State {
     /// IKE_SA_INIT is complete. Waiting for the additional key exchange.
     KeyExchange(KeyExchangeMethod),
@@ -98,7 +98,8 @@ pub(super) struct PeerInfo {
 }
 
 impl PeerInfo {
-    /// Builds the GSA payload for this peer, omitting private attributes for third-party peers.
+    /// Builds the GSA payload for this peer. Omits getvpn-specific attributes if the peer is a
+    /// third-party implementation.
     pub(super) fn build_gsa_payload(&self, gsa: GroupSecurityAssociation) -> Payload {
         Payload::GroupSecurityAssociation(if self.is_getvpn {
             gsa
@@ -120,8 +121,8 @@ struct CachedResponse {
 }
 
 impl CachedResponse {
-    /// Returns the datagrams to retransmit, or an empty list if rate-limited. Switches to
-    /// minimum-size fragments if any datagram exceeds `size` bytes.
+    /// Returns the cached response's datagrams, or an empty list if the rate limit applies. If a
+    /// datagram exceeds `size` bytes, returns the response in minimum-size fragments instead.
     fn retransmit(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
         if self
             .retransmitted_at
@@ -166,7 +167,7 @@ pub(super) struct IkeSa {
     pub(super) close_after_response: bool,
     /// The time at which the current state times out.
     pub(super) deadline: Instant,
-    /// The earliest time at which the idle timeout may close this SA. Set at the caller's request.
+    /// A lower bound on the idle deadline. Set when the application asks to keep this SA open.
     keep_open_until: Option<Instant>,
     /// The deadline currently registered in the responder's timer queue.
     pub(super) timer: Option<Instant>,
@@ -220,14 +221,16 @@ impl IkeSa {
         }
     }
 
-    /// Sets the idle timeout to `deadline`, or to `keep_open_until` if that is later.
+    /// Sets the time at which this SA times out as idle. The deadline is never set earlier than
+    /// `self.keep_open_until`.
     pub(super) fn set_idle_deadline(&mut self, deadline: Instant) {
         self.deadline = self
             .keep_open_until
             .map_or(deadline, |kept| kept.max(deadline));
     }
 
-    /// Keeps the SA open until at least `deadline`, even if later exchanges reset the idle timeout.
+    /// Prevents this SA from timing out as idle before `deadline`. Later exchanges cannot shorten
+    /// this period.
     pub(super) fn keep_open_until(&mut self, deadline: Instant) {
         self.keep_open_until = self.keep_open_until.max(Some(deadline));
         self.deadline = self.deadline.max(deadline);
@@ -241,8 +244,8 @@ impl IkeSa {
         self.update_fragment_size(message, datagram);
     }
 
-    /// Reduces the fragment size for responses if an authenticated request used smaller fragments.
-    /// The peer may have detected a low path MTU.
+    /// Lowers the response fragment size to match an authenticated request. Small request fragments
+    /// suggest that the peer has detected a low path MTU.
     fn update_fragment_size(&mut self, message: &Message<'_>, datagram: &[u8]) {
         if let Some(size) = protect::response_fragment_size(message, datagram) {
             self.fragment_size = self.fragment_size.min(size);
@@ -252,11 +255,11 @@ impl IkeSa {
     /// Returns the cached response if `datagram` is a retransmission of the last request. The
     /// datagram must be identical to the original or have a valid ICV.
     ///
-    /// Responses are larger than requests, so a replayed request could be used for amplification.
-    /// Repeated responses are therefore rate-limited and go only to the original IP address.
+    /// Responses are larger than requests. To prevent amplification attacks, responses are resent
+    /// at a limited rate and only to the original IP address.
     ///
-    /// Peers behind a NAT get no exception. Otherwise a peer could fake a NAT to receive the
-    /// response at an unauthorized address.
+    /// The address restriction also applies to peers behind a NAT. Otherwise a peer could fake a
+    /// NAT and receive the response at an unauthorized address.
     pub(super) fn retransmit_response(
         &mut self,
         now: Instant,
@@ -281,9 +284,9 @@ impl IkeSa {
         }
     }
 
-    /// Returns the cached response to a retransmitted IKE_SA_INIT request, or an empty list if
-    /// rate-limited. Returns `None` if `datagram` is not a retransmission or the handshake has
-    /// moved on.
+    /// Returns the cached IKE_SA_INIT response if `datagram` is a retransmitted IKE_SA_INIT
+    /// request. The list is empty if the rate limit applies. Returns `None` for any other datagram,
+    /// or once a later exchange has started.
     pub(super) fn retransmit_sa_init_response(
         &mut self,
         now: Instant,
@@ -325,8 +328,9 @@ impl IkeSa {
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
         let is_short = |datagram: &Vec<u8>| datagram.len() <= MIN_FRAGMENT_SIZE;
         let small_fragments = if self.peer.fragmentation && !datagrams.iter().all(is_short) {
-            // Also encrypt a copy in small fragments for retransmissions. Do it now, because the
-            // plaintext is discarded and the keys may change.
+            // Also encrypt the response in small fragments, as a fallback for a low path MTU. This
+            // cannot wait until retransmission, because the plaintext is not kept and the keys may
+            // change.
             self.schedule
                 .seal_small_fragments(&header, &chain, &datagrams)
         } else {
@@ -355,16 +359,17 @@ impl IkeSa {
         Some((message_id, datagrams))
     }
 
-    /// Updates the reply path from a new, authenticated request. A port change, such as the switch
-    /// to 4500, is always accepted. An address change is only accepted if a NAT was detected
-    /// (RFC 7296 §2.23).
+    /// Updates the address and port for replies to match a new, authenticated request. Always
+    /// accepts a port change, such as the switch to 4500. Accepts an address change only if a NAT
+    /// was detected (RFC 7296 §2.23).
     pub(super) fn update_reply_path(&mut self, reply_path: ReplyPath) {
         if reply_path.remote.ip() == self.reply_path.remote.ip() || self.peer.nat_detected {
             self.reply_path = reply_path;
         }
     }
 
-    /// Returns the earliest of the state, retransmission and reassembly deadlines.
+    /// Returns the time at which this SA's next timer expires. The SA has a timer for its current
+    /// state, one for retransmission and one for reassembly.
     pub(super) fn next_timeout(&self) -> Instant {
         let mut next = self.deadline;
         if let Some(pending) = &self.pending_exchange {

@@ -19,8 +19,8 @@ use super::{ExchangeContext, IkeSaHandle, Responder, SaDisposition};
 pub enum InbandRekey {
     /// New SAs.
     Keys {
-        /// The policies of the new SAs. They must not contain registration-only or multicast-only
-        /// attributes (RFC 9838 §5).
+        /// The policies of the new SAs. Attributes that are specific to registration or multicast
+        /// rekey are not allowed (RFC 9838 §5).
         gsa: GroupSecurityAssociation,
         /// Plaintext keying material of the new Rekey SA, if any. The responder encrypts it with
         /// the IKE SA's key-wrapping key (GSK_w).
@@ -36,11 +36,11 @@ pub enum InbandRekey {
 /// An error sending an in-band rekey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InbandRekeyError {
-    /// The IKE SA no longer exists, does not belong to a group member, or is busy with another
-    /// exchange.
+    /// The IKE SA cannot carry a rekey. It is closed, it is busy with another exchange, or its peer
+    /// is not a group member.
     #[error("cannot send an inband rekey: the IKE SA is closed, busy or has no key wrap algorithm")]
     Unavailable,
-    /// The policy or keys are invalid for the given reason, so members would reject them.
+    /// The policy or keys are invalid. The string describes why a member would reject them.
     #[error("invalid inband rekey: {0}")]
     Content(&'static str),
     /// A payload cannot be encoded.
@@ -49,8 +49,8 @@ pub enum InbandRekeyError {
 }
 
 impl Responder {
-    /// Sends new keys or SA deletions over a member's IKE SA. The IKE SA must serve only one group,
-    /// because the message does not name a group.
+    /// Sends new keys or SA deletions over a member's IKE SA. The message carries no group ID, so
+    /// the member must not use this IKE SA for several groups.
     ///
     /// Emits [`super::Event::InbandRekeyed`] when the member responds, or [`super::Event::Closed`]
     /// on timeout.
@@ -91,8 +91,8 @@ impl Responder {
     }
 }
 
-/// Builds the payloads of an in-band rekey: either GSA and KD, or Delete. Validates the content as
-/// a member would.
+/// Builds the payloads of an in-band rekey. New keys use GSA and KD payloads, and deletions use
+/// Delete payloads. Runs the same validation as the receiving member.
 fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandRekeyError> {
     let (gsa, rekey, data) = match rekey {
         InbandRekey::Deletes(deletes) if deletes.is_empty() => {
@@ -122,7 +122,7 @@ fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, Inban
         }
         _ => {
             return Err(InbandRekeyError::Content(
-                "the Rekey SA's policy or key is missing, or their SPIs differ",
+                "the GSA and KD payloads do not describe the same Rekey SA",
             ));
         }
     };

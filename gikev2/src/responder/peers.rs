@@ -1,10 +1,11 @@
-//! Tracks the IKE SAs of each authenticated peer, so that one credential cannot fill the SA table.
+//! Per-peer tracking of authenticated IKE SAs. A limit per identity keeps a single peer from
+//! filling the IKE SA table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::wire::{IdType, Identification};
 
-/// Authenticated IKE SAs, grouped by peer identity. SA identifiers increase over time.
+/// Authenticated IKE SAs, grouped by peer identity. A lower SA identifier means an older SA.
 pub struct PeerSaTable<Name = u64> {
     by_identity: BTreeMap<Identification, BTreeSet<Name>>,
 }
@@ -27,8 +28,8 @@ fn normalize_identity(identity: &Identification) -> Identification {
 }
 
 impl<Name: Ord + Copy> PeerSaTable<Name> {
-    /// Adds an IKE SA for a peer. If the peer now has more than `limit` SAs, returns the oldest one
-    /// for eviction. Never returns the SA just added.
+    /// Adds an IKE SA for a peer. If the peer now exceeds `limit`, returns its oldest SA for the
+    /// caller to evict. The new SA is never chosen.
     pub fn insert(&mut self, identity: &Identification, id: Name, limit: usize) -> Option<Name> {
         let sas = self
             .by_identity

@@ -1,5 +1,5 @@
-//! Handles encrypted messages on an IKE SA: Message ID windows, state checks, responses and
-//! timeouts.
+//! Processing of encrypted messages on an IKE SA. This module checks the Message ID and SA state,
+//! sends responses and handles timeouts.
 
 use std::time::Duration;
 
@@ -21,14 +21,16 @@ use super::{
     SaDisposition,
 };
 
-/// How long a closed IKE SA still responds to retransmissions of its last request.
+/// Retention period for a closed IKE SA. During this period, the key server still answers
+/// retransmissions of the peer's last request.
 const CLOSED_SA_LINGER: Duration = Duration::from_secs(5);
 
-/// Overall timeout for a request sent by the key server, regardless of the retransmission policy.
+/// Maximum time that the key server waits for a response, including all retransmissions. This limit
+/// overrides the retransmission policy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Maximum number of bytes buffered for a fragmented message from an unauthenticated peer. Enough
-/// for eight 4 KiB certificates, which exceeds any certificate chain in practice.
+/// Maximum size of an unauthenticated peer's reassembly buffer, in bytes. The limit allows eight 4
+/// KiB certificates. Real certificate chains are smaller.
 const MAX_UNAUTHENTICATED_BYTES: usize = 32 * 1024;
 
 impl Responder {
@@ -83,8 +85,8 @@ impl Responder {
         self.handle_request(cx, sa, reply_path, &header, flags, &chain)
     }
 
-    /// Removes a half-open IKE SA whose buffered fragments exceed the limit for unauthenticated
-    /// peers.
+    /// Limits the buffered fragments of an unauthenticated peer. Tells the caller to remove the IKE
+    /// SA if the limit is exceeded.
     fn enforce_reassembly_limit(&mut self, sa: &IkeSa) -> SaDisposition {
         let buffered = sa.reassembly.buffered_bytes();
         if !sa.state.is_half_open() || buffered <= MAX_UNAUTHENTICATED_BYTES {
@@ -142,9 +144,9 @@ impl Responder {
         }
     }
 
-    /// Sends an error response to an authenticated but malformed request, and closes the IKE SA
-    /// (RFC 7296 §2.5, §2.21.3). As an exception, an established SA stays open after an unknown
-    /// critical payload.
+    /// Sends an error response to a malformed request that passed the integrity check
+    /// (RFC 7296 §2.5, §2.21.3). Then closes the IKE SA, unless the SA is established and the error
+    /// is an unknown critical payload.
     fn handle_malformed_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
@@ -199,8 +201,8 @@ impl Responder {
         self.report_rejection(sa.reply_path.remote, sa.identity.clone(), reason);
     }
 
-    /// Marks an IKE SA as closed. It lingers briefly to respond to retransmissions of the last
-    /// request.
+    /// Marks an IKE SA as closed. The SA is kept briefly, so that retransmissions of the peer's
+    /// last request still get a response.
     pub(super) fn mark_closed(&mut self, cx: &ExchangeContext<'_>, sa: &mut IkeSa) {
         sa.state = State::Closed;
         sa.pending_exchange = None;
@@ -215,8 +217,8 @@ impl Responder {
             State::KeyExchange(_) | State::Authentication => return SaDisposition::Remove,
         }
         if sa.pending_exchange.is_some() {
-            // Postpone the Delete until the pending request completes, because only one request may
-            // be in flight. Wait at most `REQUEST_TIMEOUT`.
+            // Delay the Delete request until the pending exchange completes, for at most
+            // `REQUEST_TIMEOUT`. An IKE SA allows only one request in flight.
             if sa.close_after_response && cx.now >= sa.deadline {
                 return SaDisposition::Remove;
             }
@@ -264,8 +266,8 @@ impl Responder {
         let header = message.header;
         let pending = sa.pending_exchange.as_ref();
         let expected = pending.is_some_and(|pending| pending.matches_response(&header));
-        // Ignore unexpected and fragmented responses. Valid responses are always short, and the
-        // SA's reassembly buffer is reserved for requests.
+        // Ignore the response if it is unexpected or fragmented. Valid responses fit in one
+        // datagram, so the key server reassembles only requests.
         if !expected || !matches!(message.protected, Some(ProtectedPayload::Unfragmented(_))) {
             return SaDisposition::Keep;
         }

@@ -1,5 +1,6 @@
-//! Registration handling (RFC 9838 §2.3.2, §2.3.3, §4.7). The responder reports each request as an
-//! event. It answers the member once the caller accepts or rejects the request.
+//! Handling of registration requests (RFC 9838 §2.3.2, §2.3.3, §4.7). The responder reports each
+//! request to the application as an event. The response is sent once the application accepts or
+//! rejects the request.
 
 use std::time::Instant;
 
@@ -24,9 +25,9 @@ impl Responder {
     ///
     /// # Errors
     ///
-    /// * [`RespondError::Stale`] if the request is no longer pending.
-    /// * [`RespondError::Encoding`] if the policy or keys cannot be encoded. The member then
-    ///   receives REGISTRATION_FAILED.
+    /// * [`RegistrationResponseError::Stale`] if the request is no longer pending.
+    /// * [`RegistrationResponseError::Encoding`] if the policy or keys cannot be encoded. The
+    ///   member then receives REGISTRATION_FAILED.
     pub fn accept(
         &mut self,
         now: Instant,
@@ -59,7 +60,7 @@ impl Responder {
     ///
     /// # Errors
     ///
-    /// [`RespondError::Stale`] if the request is no longer pending.
+    /// [`RegistrationResponseError::Stale`] if the request is no longer pending.
     pub fn reject(
         &mut self,
         now: Instant,
@@ -139,11 +140,11 @@ impl Responder {
         self.emit_registration_request(cx, sa, header, request, Vec::new())
     }
 
-    /// Emits an event that asks the caller to accept or reject a registration. Saves
-    /// `auth_payloads` for the start of the response.
+    /// Emits an event that asks the caller to accept or reject a registration. The later response
+    /// will begin with `auth_payloads`.
     ///
-    /// The event reports the IKE SA's reply address instead of the datagram's source address, which
-    /// could be spoofed.
+    /// The event reports the peer address stored in the IKE SA, because the datagram's source
+    /// address could be spoofed.
     pub(super) fn emit_registration_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,

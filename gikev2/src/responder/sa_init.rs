@@ -1,9 +1,9 @@
 //! The key server's side of IKE_SA_INIT: cookies, proposal selection and the first key exchange
 //! (RFC 7296 §1.2, §2.6, §2.7).
 //!
-//! A rejected request allocates no state and gets at most one notification in reply.
-//! Retransmissions of a successful response are rate-limited. This prevents amplification attacks,
-//! since the response can be larger than the request.
+//! For a rejected request, the key server stores no state and sends at most one notification. A
+//! successful response can be larger than its request. To prevent amplification attacks, such
+//! responses are resent at a limited rate.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -25,11 +25,11 @@ use super::half_open::HalfOpenCapacity;
 use super::ike_sa::{IkeSa, PeerInfo};
 use super::{ExchangeContext, RejectReason, ReplyPath, Responder};
 
-/// Maximum size of an IKE_SA_INIT request, in bytes. The responder stores each request until the
-/// peer authenticates.
+/// Maximum size of an IKE_SA_INIT request, in bytes. This bounds memory use, because each request
+/// is stored until the peer authenticates.
 ///
-/// The limit is more than twice the size of an ML-KEM-1024 key. It also exceeds the 3,000 bytes
-/// that RFC 7296 §2 recommends.
+/// The limit is more than twice the size of an ML-KEM-1024 key. RFC 7296 §2 recommends accepting at
+/// least 3,000 bytes.
 const MAX_SA_INIT_LEN: usize = 4096;
 
 impl Responder {
@@ -227,15 +227,14 @@ impl Responder {
         ))
     }
 
-    /// Checks whether there is room for another IKE SA. Returns the SA that must be evicted first,
-    /// if any.
+    /// Checks whether there is room for another IKE SA. Returns the SA to evict first, if any.
     ///
-    /// If there is no room, the request is dropped silently, which costs the least. The peer's
-    /// retransmission succeeds once there is room.
+    /// If there is no room, the IKE_SA_INIT request is dropped silently to save work. A later
+    /// retransmission can still succeed.
     ///
-    /// At the concurrent registration limit, a source address that uses more than half of the limit
-    /// loses its oldest SA. Other sources only lose SAs that are older than the eviction grace
-    /// period. This lets a burst of legitimate registrations finish.
+    /// When `max_registrations` is reached, looks for a source address that holds more than half of
+    /// the slots and evicts its oldest SA. Any other SA can be evicted only after a grace period.
+    /// This gives legitimate members time to finish when many register at once.
     fn check_capacity(
         &self,
         now: Instant,
@@ -282,7 +281,8 @@ impl Responder {
         }
     }
 
-    /// Sends an unencrypted response with one notification and the request's SPIs.
+    /// Sends an unencrypted response that contains one notification. The response copies the SPIs
+    /// from `request`.
     pub(super) fn send_unencrypted_notify(
         &mut self,
         reply_path: ReplyPath,
@@ -299,8 +299,8 @@ impl Responder {
     }
 }
 
-/// The outcome of a rejected IKE_SA_INIT request. Holds an optional notification for the peer and
-/// an optional reason for the audit log.
+/// The actions to take for a rejected IKE_SA_INIT request: a notification to send and a reason to
+/// log. Both are optional.
 struct SaInitRejection {
     notify: Option<Notify>,
     reason: Option<RejectReason>,
@@ -321,8 +321,8 @@ impl SaInitRejection {
         )
     }
 
-    /// Creates a rejection that asks the peer to retry IKE_SA_INIT. This kind of rejection emits no
-    /// event.
+    /// Creates a rejection that asks the peer to retry IKE_SA_INIT. The rejection is not reported
+    /// to the application.
     fn new_retry_request(notify_type: NotifyType, data: &[u8]) -> Self {
         Self {
             notify: Some(Notify::new(notify_type, data)),

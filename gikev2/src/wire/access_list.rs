@@ -1,16 +1,15 @@
-//! A group's ordered access list. It is sent in ACCESS_LIST, a getvpn-specific attribute of the
-//! group-wide policy.
+//! A group's access list: ordered rules that decide which traffic is encrypted.
 //!
-//! Members need an ordered list of traffic to encrypt or leave unencrypted. A standard GSA policy
-//! cannot express this, because it has only one source and one destination selector. Each entry is
-//! encoded as:
+//! A standard GSA policy has only one pair of traffic selectors, so it cannot express such rules.
+//! getvpn sends the list in the group-wide policy, as the private attribute ACCESS_LIST. Each entry
+//! is encoded as:
 //!
 //! | bytes | field |
 //! |---|---|
 //! | 1 | action: 0 deny (leave unencrypted), 1 permit (encrypt) |
 //! | 1 | address family: 4 or 6 |
 //! | 1 | IP protocol, 0 for any |
-//! | 2 | association number of the encrypting SA, 0 for deny |
+//! | 2 | ASSOCIATION attribute of the SA to encrypt with, 0 for deny |
 //! | 4+4 or 16+16 | source range |
 //! | 4+4 or 16+16 | destination range |
 //! | 2+2 | source ports |
@@ -29,10 +28,9 @@ pub const MAX_ENTRIES: usize = 2048;
 pub enum AccessAction {
     /// Leave the packet unencrypted.
     Deny,
-    /// Encrypt the packet with the selected data SA.
+    /// Encrypt the packet with the data SA that this entry refers to.
     Permit {
-        /// The number that selects the data SA. It matches the ASSOCIATION attribute in the SA's
-        /// policy.
+        /// The data SA to use, identified by the ASSOCIATION attribute in its policy.
         association: u16,
     },
 }

@@ -8,9 +8,10 @@ use super::writer::{Writer, length_to_u8};
 /// An AUTH payload, which authenticates a peer or the origin of a GSA_REKEY.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Authentication {
-    /// Method 2: a message integrity code computed with a pre-shared key (RFC 7296 §2.15).
+    /// A message integrity code computed with a pre-shared key (authentication method 2,
+    /// RFC 7296 §2.15).
     SharedKey(Vec<u8>),
-    /// Method 14: a digital signature with an explicit algorithm identifier (RFC 7427 §3).
+    /// A digital signature and its algorithm identifier (authentication method 14, RFC 7427 §3).
     Signature {
         /// DER AlgorithmIdentifier, at most 255 bytes.
         algorithm_identifier: Vec<u8>,

@@ -10,7 +10,7 @@ use super::writer::Writer;
 pub struct Certificate {
     /// The certificate encoding. getvpn uses [`CertificateEncoding::X509_SIGNATURE`].
     pub encoding: CertificateEncoding,
-    /// The certificate data, which is one DER certificate for X.509.
+    /// The certificate data. For X.509, this is one DER certificate.
     pub data: Vec<u8>,
 }
 
@@ -19,8 +19,8 @@ pub struct Certificate {
 pub struct CertificateRequest {
     /// The requested certificate encoding.
     pub encoding: CertificateEncoding,
-    /// For X.509, the concatenated SHA-1 hashes of each trusted CA's SubjectPublicKeyInfo. May be
-    /// empty.
+    /// The trusted CAs, if any. For X.509, each CA is identified by the SHA-1 hash of its
+    /// SubjectPublicKeyInfo. The hashes are concatenated.
     pub ca_hashes: Vec<u8>,
 }
 

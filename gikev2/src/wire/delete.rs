@@ -14,18 +14,18 @@ const MAX_SPIS: usize = 1024;
 pub enum Delete {
     /// Deletes the IKE SA that carries the message.
     IkeSa,
-    /// Deletes Data-Security SAs. [`Spi::ZERO`] deletes all of them.
+    /// Deletes the listed data SAs. The wildcard [`Spi::ZERO`] deletes all data SAs.
     Data {
         /// The protocol of the SAs to delete: ESP or AH.
         protocol: ProtocolId,
         /// The SPIs of the SAs to delete. Must not be empty.
         spis: Vec<Spi>,
     },
-    /// Deletes Rekey SAs. The special SPI [`RekeySpi::ZERO`] removes the receiving member from the
-    /// group.
+    /// Deletes the listed Rekey SAs. The special value [`RekeySpi::ZERO`] tells the recipient that
+    /// it is excluded from the group.
     Rekey(Vec<RekeySpi>),
-    /// Deletes all SAs of the group (RFC 9838 §4.6). Encoded as protocol 0 with no SPIs. getvpn
-    /// accepts this form but never sends it.
+    /// Deletes all of the group's SAs (RFC 9838 §4.6). The payload has protocol 0 and no SPIs. This
+    /// implementation accepts such a payload but never sends one.
     Everything,
 }
 
@@ -38,7 +38,7 @@ impl Delete {
         }
     }
 
-    /// Creates a Delete payload that removes the receiving members from the group.
+    /// Creates a Delete payload that excludes its recipients from the group.
     pub fn exclude_from_group() -> Self {
         Self::Rekey(vec![RekeySpi::ZERO])
     }

@@ -1,4 +1,4 @@
-//! The Encrypted and Authenticated payload SK with an AEAD cipher (RFC 7296 §3.14, RFC 5282).
+//! The Encrypted (SK) payload, in its format for AEAD ciphers (RFC 7296 §3.14, RFC 5282).
 
 use super::error::{Field, ParseError};
 use super::payload::PAYLOAD_HEADER_LENGTH;
@@ -17,8 +17,7 @@ pub const ENCRYPTED_PAYLOAD_OVERHEAD: usize = PAYLOAD_HEADER_LENGTH + IV_LENGTH 
 pub struct EncryptedPayload<'a> {
     /// Type of the first inner payload.
     pub first_inner: PayloadType,
-    /// The critical bit and reserved bits of the SK payload header. They are needed to verify a
-    /// GSA_REKEY signature.
+    /// The SK payload header's critical and reserved bits. A GSA_REKEY signature covers these bits.
     pub flags: u8,
     /// The AEAD associated data: all message bytes up to and including the SK payload header.
     pub(crate) associated_data: &'a [u8],
@@ -26,7 +25,7 @@ pub struct EncryptedPayload<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// Rejects a body that is too short for the IV, Pad Length and ICV.
+/// Checks that an encrypted payload's body is long enough to hold the IV, Pad Length and ICV.
 pub(crate) fn check_body_length(body: &[u8], offset: usize) -> Result<(), ParseError> {
     if body.len() > IV_LENGTH + ICV_LENGTH {
         return Ok(());

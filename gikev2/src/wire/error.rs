@@ -5,11 +5,11 @@
 
 use super::registry::PayloadType;
 
-/// An error parsing a message. Offsets are relative to the start of the datagram or of the
-/// decrypted payload chain.
+/// An error parsing an IKE message. Offsets count from the start of the datagram. For encrypted
+/// payloads, they count from the start of the plaintext.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
-    /// The buffer or the enclosing structure ends before the field does.
+    /// A field extends past the end of the buffer or enclosing structure.
     #[error("{field} at offset {offset}: {expected} bytes needed, {found} remain")]
     Truncated {
         /// The name of the field.
@@ -75,7 +75,8 @@ pub enum ParseError {
     /// UNSUPPORTED_CRITICAL_PAYLOAD (RFC 7296 §2.5).
     #[error("unsupported critical payload type {payload_type}")]
     UnsupportedCriticalPayload {
-        /// The unknown payload type. The UNSUPPORTED_CRITICAL_PAYLOAD notification must include it.
+        /// The unknown payload type, to be reported in the UNSUPPORTED_CRITICAL_PAYLOAD
+        /// notification.
         payload_type: PayloadType,
     },
 }
@@ -156,7 +157,7 @@ pub enum WriteError {
         field: &'static str,
         /// The maximum length or count.
         limit: usize,
-        /// The length or count of the value.
+        /// The actual length or item count.
         found: usize,
     },
     /// The value is not valid in the wire format, for example an empty transform list.

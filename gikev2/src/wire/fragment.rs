@@ -1,4 +1,4 @@
-//! The Encrypted and Authenticated Fragment payload SKF (RFC 7383 §2.5).
+//! The Encrypted Fragment (SKF) payload (RFC 7383 §2.5).
 
 use super::encrypted::ENCRYPTED_PAYLOAD_OVERHEAD;
 use super::error::ParseError;

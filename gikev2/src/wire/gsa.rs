@@ -78,7 +78,8 @@ impl GroupSecurityAssociation {
         })
     }
 
-    /// Removes all private-use attributes, for a peer that did not send the getvpn Vendor ID.
+    /// Removes all private-use attributes. Use this before sending the policy to a peer that did
+    /// not announce the getvpn Vendor ID.
     #[must_use]
     pub fn without_private_attributes(mut self) -> Self {
         for policy in &mut self.policies {

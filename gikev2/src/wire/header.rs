@@ -44,8 +44,8 @@ impl Flags {
     }
 }
 
-/// The IKE header. The Length field is not stored, but is computed when encoding and checked when
-/// parsing.
+/// The IKE header, without the Length field. The encoder computes the length, and the parser
+/// validates it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// The original initiator's SPI. In a GSA_REKEY, this is the first half of the Rekey SA's SPI.

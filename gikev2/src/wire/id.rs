@@ -9,7 +9,8 @@ use super::reader::Reader;
 use super::registry::IdType;
 use super::writer::{Writer, check_limit};
 
-/// Maximum length of identification data in bytes. Distinguished names are the longest type in use.
+/// Maximum length of an identity in bytes. The limit is sized for X.509 distinguished names, which
+/// are the longest identities.
 pub const MAX_IDENTIFICATION_LEN: usize = 1024;
 
 /// An IKE identity. Two identities are equal if their types and bytes are identical.
@@ -84,8 +85,8 @@ impl Identification {
         self.body_with_reserved_bytes([0; 3])
     }
 
-    /// Returns the payload body with the given reserved bytes, to reproduce exactly what a peer
-    /// sent.
+    /// Encodes the ID payload body, filling its RESERVED field with the given bytes. This
+    /// reproduces a peer's payload exactly.
     pub(crate) fn body_with_reserved_bytes(&self, reserved: [u8; 3]) -> Vec<u8> {
         [&[self.id_type.0][..], &reserved, &self.data].concat()
     }
@@ -122,8 +123,8 @@ impl Identification {
 }
 
 impl fmt::Display for Identification {
-    /// Formats printable ASCII names as text and other data as hex, so that a peer cannot inject
-    /// control characters into logs.
+    /// Formats the identity as text if it is printable ASCII, and as hex otherwise. This keeps
+    /// peers from injecting control characters into logs.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.id_type.name().unwrap_or("ID");
         if let Some(group) = self.group_id() {

@@ -1,6 +1,6 @@
-//! The Group Identification payload IDg (RFC 9838 §4.2), which has the same layout as IDi and IDr.
+//! Validation of the Group Identification (IDg) payload (RFC 9838 §4.2).
 //!
-//! Its value is an [`Identification`]. This module contains the group-specific validation.
+//! IDg has the same layout as IDi and IDr, so it is also parsed as an [`Identification`].
 
 use super::id::Identification;
 use super::registry::IdType;

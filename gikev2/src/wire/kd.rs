@@ -11,11 +11,11 @@ use super::writer::Writer;
 
 /// Maximum number of key bags in a KD payload.
 pub const MAX_KEY_BAGS: usize = 512;
-/// Maximum number of attributes in one entry (key bag) of a Key Download payload. The limit is high
-/// because an LKH rekey carries one wrapped key per subtree.
+/// Maximum number of attributes per key bag (an entry in a Key Download payload). The limit is high
+/// because an LKH rekey carries a wrapped key for each subtree of the key tree.
 pub const MAX_KEYS_PER_BAG: usize = 4096;
-/// Valid lengths of a wrapped key, in bytes. The range covers AES key wrap (RFC 5649) of keys up to
-/// 256 bytes long (RFC 9838 §4.4.2.1.2).
+/// Valid lengths of a wrapped key (RFC 5649), in bytes. The maximum corresponds to a 256-byte
+/// plaintext key (RFC 9838 §4.4.2.1.2).
 const WRAPPED_KEY_LEN_RANGE: std::ops::RangeInclusive<usize> = 16..=264;
 /// Maximum length of an AUTH_KEY in bytes. An 8192-bit RSA key needs about 1060.
 const MAX_AUTH_KEY_LEN: usize = 2048;
@@ -23,11 +23,12 @@ const MAX_AUTH_KEY_LEN: usize = 2048;
 /// The KD payload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyDownload {
-    /// The payload's entries. Each holds the keys for one SA or for the member.
+    /// The payload's entries, called key bags. Each holds either one SA's keys or member-specific
+    /// keys.
     pub bags: Vec<KeyBag>,
 }
 
-/// One entry of a Key Download payload. It holds the keys for one SA or for the member.
+/// An entry in a Key Download payload. It holds either one SA's keys or member-specific keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyBag {
     /// The key of the Rekey SA.
@@ -38,13 +39,14 @@ pub enum KeyBag {
     Member(MemberKeyBag),
 }
 
-/// The Key Download entry (Group Key Bag) for a Rekey SA (RFC 9838 §4.5.2). It holds one or more
-/// encrypted copies of the same keying material.
+/// A Rekey SA's entry in a Key Download payload (a Group Key Bag, RFC 9838 §4.5.2). It holds one or
+/// more encrypted copies of the SA's keying material.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RekeyKeyBag {
     /// The SPI of the Rekey SA.
     pub spi: RekeySpi,
-    /// One or more encrypted copies of the Rekey SA key (SA_KEY attributes). Each has Key ID 0.
+    /// One or more encrypted copies of the Rekey SA key (SA_KEY attributes). Each copy has Key ID
+    /// 0, which denotes SA keying material.
     pub sa_keys: Vec<WrappedKey>,
     /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
@@ -82,8 +84,8 @@ pub struct MemberKeyBag {
 pub struct WrappedKey {
     /// The Key ID: 0 for SA keying material, otherwise the ID of an LKH key.
     pub key_id: u32,
-    /// The ID of the key-wrapping key (KWK). Zero selects GSK_w, the default key of the IKE SA or
-    /// Rekey SA that delivers this key.
+    /// The ID of the key-wrapping key (KWK). Zero means the default wrapping key (GSK_w) of the SA
+    /// that carries the message.
     pub kwk_id: u32,
     /// Output of the key wrap algorithm.
     pub encrypted: Vec<u8>,
@@ -204,7 +206,7 @@ impl KeyDownload {
     }
 }
 
-/// Reads the SPI and the attributes of a Group Key Bag.
+/// Parses a Group Key Bag, which holds one SA's SPI and key attributes.
 fn parse_group_bag(
     protocol: ProtocolId,
     reader: &mut Reader<'_>,
@@ -237,7 +239,7 @@ fn parse_group_bag(
     }))
 }
 
-/// Reads the attributes of a Group Key Bag.
+/// Parses one SA's key attributes. Returns the wrapped keys (SA_KEY) and any unknown attributes.
 fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attribute>), ParseError> {
     let mut sa_keys = Vec::new();
     let mut unknown = Vec::new();
@@ -258,7 +260,7 @@ fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attrib
     Ok((sa_keys, unknown))
 }
 
-/// Writes the attributes of a Group Key Bag.
+/// Encodes one SA's key attributes: the wrapped keys (SA_KEY), then any unknown attributes.
 fn write_group_bag(
     writer: &mut Writer,
     sa_keys: &[WrappedKey],

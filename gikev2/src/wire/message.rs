@@ -31,7 +31,7 @@ pub enum ProtectedPayload<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Parses a datagram, without the non-ESP marker.
+    /// Parses an IKE message. `datagram` must not include the non-ESP marker.
     ///
     /// # Errors
     /// A [`ParseError`] that identifies the invalid field.
@@ -46,8 +46,8 @@ impl<'a> Message<'a> {
                 PayloadType::ENCRYPTED => None,
                 PayloadType::ENCRYPTED_FRAGMENT => Some(parse_fragment_number(&mut raw.body)?),
                 _ => {
-                    // Pass an arbitrary `PrivateUseMode`, because unencrypted payloads have no
-                    // private attributes.
+                    // Parse with an arbitrary `PrivateUseMode`. The mode only affects private-use
+                    // attributes, which appear only in encrypted payloads.
                     unencrypted.extend(Payload::parse(raw, PrivateUseMode::Getvpn)?);
                     return Ok(());
                 }

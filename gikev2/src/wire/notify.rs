@@ -9,7 +9,7 @@ use super::writer::{Writer, length_to_u8};
 /// A Notify payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notify {
-    /// The protocol of the SPI, or [`ProtocolId::NONE`] if there is no SPI.
+    /// The protocol of the SA that `spi` identifies, or [`ProtocolId::NONE`] if there is no SPI.
     pub protocol: ProtocolId,
     /// The SPI, which is empty for notifications about the IKE SA.
     pub spi: Vec<u8>,
@@ -20,7 +20,7 @@ pub struct Notify {
 }
 
 impl Notify {
-    /// Creates a notification about the IKE SA with the given data.
+    /// Creates a notification that carries `data`. It has no SPI, so it refers to the IKE SA.
     pub fn new(notify_type: NotifyType, data: &[u8]) -> Self {
         Self {
             protocol: ProtocolId::NONE,
@@ -30,7 +30,7 @@ impl Notify {
         }
     }
 
-    /// Creates a notification about the IKE SA with no data.
+    /// Creates a notification without data. It has no SPI, so it refers to the IKE SA.
     pub fn without_data(notify_type: NotifyType) -> Self {
         Self::new(notify_type, &[])
     }
@@ -74,8 +74,8 @@ impl Notify {
         Self::new(NotifyType::GROUP_SENDER, &sender_ids.to_be_bytes())
     }
 
-    /// Creates the private GETVPN_TRAFFIC_KEYS_USED notification. It lists the data SAs that the
-    /// member has used almost up to the policy's limit.
+    /// Creates a GETVPN_TRAFFIC_KEYS_USED notification (a getvpn extension). A member sends it to
+    /// report data SAs that are close to their usage limit.
     pub fn new_key_usage_report(spis: &[Spi]) -> Self {
         let data: Vec<u8> = spis.iter().flat_map(|spi| spi.0.to_be_bytes()).collect();
         Self::new(NotifyType::GETVPN_TRAFFIC_KEYS_USED, &data)

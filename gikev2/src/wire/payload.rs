@@ -1,5 +1,5 @@
-//! Payload chains: generic payload headers (RFC 7296 §3.2), dispatch by type, and critical bit
-//! handling for unknown types (RFC 7296 §2.5).
+//! Parsing and encoding of IKE payload chains (RFC 7296 §3.2). An unknown payload is skipped unless
+//! its critical bit is set (RFC 7296 §2.5).
 
 use std::ops::Range;
 
@@ -71,8 +71,8 @@ pub enum Payload {
     KeyDownload(KeyDownload),
 }
 
-/// An encoded plaintext payload chain and the type of its first payload. Zeroized on drop, because
-/// it may hold wrapped keys and identities.
+/// An encoded chain of plaintext IKE payloads, together with the first payload's type. The bytes
+/// may hold wrapped keys and identities, so they are zeroized on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PayloadChain {
     /// Type of the first payload, or [`PayloadType::NONE`] if the chain is empty.
@@ -118,10 +118,10 @@ impl PayloadChain {
         self.parse_with_private_use_mode(PrivateUseMode::Getvpn)
     }
 
-    /// Parses the payloads. `private` controls the decoding of IANA private-use values.
+    /// Parses the payloads. Decodes IANA private-use values according to the given mode.
     ///
     /// # Errors
-    /// [`ParseError`], as for [`Self::parse`].
+    /// The same [`ParseError`] cases as [`Self::parse`].
     pub fn parse_with_private_use_mode(
         &self,
         private: PrivateUseMode,
@@ -134,11 +134,11 @@ impl PayloadChain {
         Ok(payloads)
     }
 
-    /// Returns the three reserved bytes of the given ID payload. AUTH verification needs their
-    /// exact values, although they carry no meaning (RFC 7296 §2.15).
+    /// Returns the 3-byte RESERVED field of the IDi or IDr payload. The AUTH payload covers this
+    /// field, so verification needs the bytes as received (RFC 7296 §2.15).
     pub(crate) fn id_reserved_bytes(&self, identification: PayloadType) -> [u8; 3] {
         let mut found = [0; 3];
-        // Ignore errors, because a malformed chain was already rejected during parsing.
+        // Ignore errors here. The caller has already parsed this chain successfully.
         let _ = for_each_payload(self.first, Reader::new(&self.bytes), |mut raw| {
             if raw.payload_type == identification
                 && let [_, a, b, c, ..] = raw.body.take_rest()
@@ -220,7 +220,7 @@ pub(crate) fn for_each_payload<'a>(
 }
 
 impl Payload {
-    /// Creates a Notify payload about the IKE SA with no data.
+    /// Creates a Notify payload with no SPI and no data. Such a notification refers to the IKE SA.
     pub(crate) fn from_notify_type(notify_type: NotifyType) -> Self {
         Self::Notify(Notify::without_data(notify_type))
     }
@@ -327,7 +327,7 @@ impl Payload {
     }
 }
 
-/// Returns the Next Payload value that points to the first of `payloads`.
+/// Returns the type of the first payload, or `PayloadType::NONE` if the list is empty.
 fn first_payload_type(payloads: &[Payload]) -> PayloadType {
     payloads
         .first()

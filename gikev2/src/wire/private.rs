@@ -1,5 +1,5 @@
-//! Constants of the getvpn private extensions, which use the IANA private-use ranges. They are only
-//! used with peers that sent [`VENDOR_ID`] in IKE_SA_INIT.
+//! Constants for getvpn's protocol extensions, which use the IANA private-use ranges. The
+//! extensions are enabled only if the peer sent [`VENDOR_ID`] in IKE_SA_INIT.
 
 /// The getvpn Vendor ID, which members and key servers send in IKE_SA_INIT. It is the first 16
 /// bytes of SHA-256("getvpn private extensions 1").
@@ -14,7 +14,7 @@ pub const VENDOR_ID_TEXT: &str = "getvpn private extensions 1";
 /// [`ACKNOWLEDGEMENT_KEY_LENGTH`] bytes of `prf+(SK_d, label)`.
 pub const ACKNOWLEDGEMENT_KEY_LABEL: &[u8] = b"getvpn rekey acknowledgement";
 
-/// Length of an acknowledgement key in bytes.
+/// Length in bytes of the MAC key for rekey acknowledgements.
 pub const ACKNOWLEDGEMENT_KEY_LENGTH: usize = 32;
 
 /// Length in bytes of the HMAC-SHA-256 tag in a rekey acknowledgement.
@@ -24,8 +24,8 @@ pub const ACKNOWLEDGEMENT_MAC_LENGTH: usize = 32;
 /// group-wide policy and Key Download attributes.
 pub const FIRST_PRIVATE_ATTRIBUTE: u16 = 16384;
 
-/// The mode for decoding IANA private-use values. They are getvpn extensions only if the peer sent
-/// [`VENDOR_ID`].
+/// The decoding mode for IANA private-use values. These values are interpreted as getvpn extensions
+/// only if the peer sent [`VENDOR_ID`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrivateUseMode {
     /// Decode IANA private-use values as getvpn extensions.

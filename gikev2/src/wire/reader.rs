@@ -2,8 +2,8 @@
 
 use super::error::{Field, ParseError};
 
-/// A sequential reader over a byte slice. A reader created by [`Reader::sub_reader`] is limited to
-/// its own range, so a nested structure cannot read past its parent.
+/// A sequential reader over a byte slice. Use [`Reader::sub_reader`] for a nested structure, so
+/// that parsing cannot run past the structure's end.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -11,12 +11,12 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Creates a reader over `bytes`, with error offsets starting at 0.
+    /// Creates a reader over `bytes`. Parse errors report the first byte as offset 0.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self::with_offset(bytes, 0)
     }
 
-    /// Creates a reader over `bytes`, with error offsets starting at `offset`.
+    /// Creates a reader over `bytes`. Parse errors report the first byte as being at `offset`.
     pub fn with_offset(bytes: &'a [u8], offset: usize) -> Self {
         Self {
             rest: bytes,
@@ -99,7 +99,7 @@ impl<'a> Reader<'a> {
     /// Reads one byte.
     ///
     /// # Errors
-    /// [`ParseError::Truncated`] when none remains.
+    /// [`ParseError::Truncated`] if the reader is empty.
     pub fn read_u8(&mut self, field: &'static str) -> Result<u8, ParseError> {
         self.read_array(field).map(u8::from_be_bytes)
     }
@@ -120,9 +120,9 @@ impl<'a> Reader<'a> {
         self.read_array(field).map(u32::from_be_bytes)
     }
 
-    /// Reads a structure's 2-byte length field and returns a reader over the structure's body. The
-    /// length includes the 4-byte header (RFC 7296 §3.2). Payloads, policies and Key Download
-    /// entries use this layout.
+    /// Reads a 2-byte length field and returns a reader over the body that follows. The length also
+    /// counts the structure's 4-byte header (RFC 7296 §3.2). IKE payloads, SA policies and Key
+    /// Download entries all use this layout.
     ///
     /// # Errors
     /// [`ParseError::Length`] if the length is less than 4, [`ParseError::Truncated`] if the body

@@ -1,5 +1,5 @@
-//! IANA-assigned numbers for IKEv2 and G-IKEv2. The newtypes can hold unknown values, which the
-//! caller must handle.
+//! IANA-assigned numbers for IKEv2 and G-IKEv2. Each registry is an integer newtype. Callers must
+//! handle values that have no named constant.
 
 /// Declares an integer newtype with named constants for the known values.
 #[macro_export]
@@ -112,7 +112,7 @@ registry! {
 }
 
 registry! {
-    /// Encryption transform ID, transform type 1.
+    /// ID of an encryption algorithm (transform type 1).
     EncryptionId(u16) {
         AES_CBC = 12, "ENCR_AES_CBC";
         AES_CTR = 13, "ENCR_AES_CTR";
@@ -129,7 +129,7 @@ registry! {
 }
 
 registry! {
-    /// Pseudorandom function transform ID, transform type 2 (RFC 4868).
+    /// ID of a pseudorandom function (transform type 2, RFC 4868).
     PrfId(u16) {
         HMAC_SHA2_256 = 5, "PRF_HMAC_SHA2_256";
         HMAC_SHA2_384 = 6, "PRF_HMAC_SHA2_384";
@@ -138,7 +138,7 @@ registry! {
 }
 
 registry! {
-    /// Integrity transform ID, transform type 3.
+    /// ID of an integrity algorithm (transform type 3).
     IntegrityId(u16) {
         NONE = 0, "NONE";
         HMAC_SHA2_256_128 = 12, "AUTH_HMAC_SHA2_256_128";
@@ -148,7 +148,8 @@ registry! {
 }
 
 registry! {
-    /// Key exchange method, transform types 4 and 6 to 12 (RFC 9370).
+    /// ID of a key exchange method. Used in transform type 4 and in the additional key exchange
+    /// types 6 to 12 (RFC 9370).
     KeyExchangeMethod(u16) {
         NONE = 0, "NONE";
         MODP_2048 = 14, "MODP 2048";
@@ -166,7 +167,7 @@ registry! {
 }
 
 registry! {
-    /// Sequence Numbers transform ID, transform type 5 (RFC 9827, RFC 9838 §4.4.2.1.3).
+    /// ID of a sequence numbering scheme (transform type 5, RFC 9827, RFC 9838 §4.4.2.1.3).
     SequenceNumbersId(u16) {
         SEQUENTIAL_32 = 0, "32-bit Sequential Numbers";
         PARTIALLY_TRANSMITTED_64 = 1, "Partially Transmitted 64-bit Sequential Numbers";
@@ -175,7 +176,7 @@ registry! {
 }
 
 registry! {
-    /// Key Wrap Algorithm transform ID, transform type 13 (RFC 9838 §9.1).
+    /// ID of a key wrap algorithm (transform type 13, RFC 9838 §9.1).
     KeyWrapId(u16) {
         KW_5649_128 = 1, "KW_5649_128";
         KW_5649_192 = 2, "KW_5649_192";
@@ -185,7 +186,8 @@ registry! {
 }
 
 registry! {
-    /// Group Controller Authentication Method transform ID, transform type 14 (RFC 9838 §9.1).
+    /// ID of the method that authenticates rekey messages (GCAUTH, transform type 14,
+    /// RFC 9838 §9.1).
     GroupControllerAuthenticationId(u16) {
         IMPLICIT = 1, "Implicit";
         DIGITAL_SIGNATURE = 2, "Digital Signature";

@@ -16,13 +16,13 @@ pub const MAX_TRANSFORMS: usize = 64;
 /// Maximum number of attributes in a transform.
 const MAX_TRANSFORM_ATTRIBUTES: usize = 8;
 
-/// The value of a proposal's first byte (`Last Substruc`) if more proposals follow.
+/// The "more proposals follow" value for a proposal's first byte (the Last Substructure field).
 const MORE_PROPOSALS: u8 = 2;
-/// The value of a transform's first byte (`Last Substruc`) if more transforms follow.
+/// The "more transforms follow" value for a transform's first byte (the Last Substructure field).
 const MORE_TRANSFORMS: u8 = 3;
 
-/// A Security Association payload: offered proposals, the selected proposal, or a member's
-/// capabilities (SAg).
+/// A Security Association payload. It lists the initiator's proposals, the responder's choice, or a
+/// member's supported transforms (SAg).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecurityAssociation {
     /// The proposals, in order of preference.
@@ -32,13 +32,13 @@ pub struct SecurityAssociation {
 /// A proposal in an SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// The proposal number. When a member lists its supported transforms (SAg), proposals with the
-    /// same number belong together (RFC 9838 §2.3.3).
+    /// The proposal number. In a member's list of supported transforms (SAg), proposals that share
+    /// a number form one set (RFC 9838 §2.3.3).
     pub number: u8,
     /// The security protocol.
     pub protocol: ProtocolId,
-    /// The proposal's SPI. It has 8 bytes when an IKE SA is rekeyed. It is empty in IKE_SA_INIT and
-    /// in registration requests.
+    /// The proposal's SPI: 8 bytes when rekeying an IKE SA, and empty in IKE_SA_INIT and
+    /// registration requests.
     pub spi: Vec<u8>,
     /// The transforms. Multiple transforms of the same type are alternatives.
     pub transforms: Vec<Transform>,
@@ -131,8 +131,8 @@ impl Transform {
         Self::new(TransformType::KEY_WRAP, id.0)
     }
 
-    /// Creates the transform that selects unsigned (implicitly authenticated) rekeys (GCAUTH,
-    /// RFC 9838 §4.4.2.1.1).
+    /// Creates a rekey authentication (GCAUTH) transform with the Implicit method. With this
+    /// method, rekeys are not signed (RFC 9838 §4.4.2.1.1).
     pub fn implicit_authentication() -> Self {
         Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
@@ -217,8 +217,8 @@ impl Transform {
     }
 }
 
-/// Parses transforms until one is marked as the last. A GSA policy has no transform count to rely
-/// on (RFC 9838 §4.4.2).
+/// Parses a list of transforms. Uses the Last Substructure field to find the end, because a GSA
+/// policy has no transform count (RFC 9838 §4.4.2).
 pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>, ParseError> {
     let mut transforms = Vec::new();
     loop {

@@ -2,13 +2,12 @@
 
 use std::fmt;
 
-/// The initiator's or responder's SPI of an IKE SA (RFC 7296 §3.1). Zero means that it is not
-/// assigned yet.
+/// One of an IKE SA's two SPIs (RFC 7296 §3.1). An SPI is zero until it is assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IkeSpi(pub [u8; 8]);
 
 impl IkeSpi {
-    /// The responder's SPI in the first IKE_SA_INIT request.
+    /// The all-zero SPI. The first IKE_SA_INIT request uses it as the responder SPI.
     pub const ZERO: Self = Self([0; 8]);
 
     /// Returns whether the SPI is zero.
@@ -29,7 +28,7 @@ impl fmt::Display for IkeSpi {
 pub struct RekeySpi(pub [u8; 16]);
 
 impl RekeySpi {
-    /// The all-zero SPI. In a Delete payload, it removes the receiving member from the group
+    /// The all-zero SPI. A Delete payload with this SPI excludes its recipient from the group
     /// (RFC 9838 §2.4.3).
     pub const ZERO: Self = Self([0; 16]);
 

@@ -1,5 +1,5 @@
-//! Traffic selectors (RFC 7296 §3.13.1). GSA policies use the standard encoding (RFC 9838 §4.4.2).
-//! Access lists use a more compact one.
+//! Traffic selectors (RFC 7296 §3.13.1). GSA policies use the standard selector encoding
+//! (RFC 9838 §4.4.2). getvpn's access lists encode the same ranges more compactly.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -179,7 +179,7 @@ pub struct PortRange {
 }
 
 impl PortRange {
-    /// The range that matches all ports, and packets that have no ports.
+    /// The wildcard port range. It also matches packets without ports.
     pub const ANY: Self = Self {
         start: 0,
         end: u16::MAX,
@@ -204,7 +204,8 @@ impl PortRange {
         (self.start..=self.end).contains(&port)
     }
 
-    /// Parses the start and end ports. The start may exceed the end only for OPAQUE.
+    /// Parses the start and end ports. Rejects a reversed range, except for the special OPAQUE
+    /// range (65535 to 0).
     pub(crate) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
         let location = reader.field(field);
         let range = Self {

@@ -77,12 +77,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends a structure with a 4-byte header, such as a payload, a policy or a Key Download
-    /// entry (RFC 7296 §3.2). The header is `head` followed by the 2-byte total length. The
-    /// `write_body` closure writes the rest.
+    /// Appends a length-prefixed structure, such as an IKE payload, an SA policy or a Key Download
+    /// entry (RFC 7296 §3.2). Writes the two bytes in `head`, then the 2-byte total length, then
+    /// calls `write_body`.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] if the length does not fit, or any error from `write_body`.
+    /// [`WriteError::TooLong`] if the length does not fit in two bytes, or any error from
+    /// `write_body`.
     pub fn write_length_prefixed(
         &mut self,
         field: &'static str,

@@ -30,13 +30,13 @@ pub struct DataPlane {
 pub struct Group {
     /// The group ID. Used only for status reports.
     pub group_id: u32,
-    /// Whether this member may send.
+    /// Whether this member encrypts the group's traffic or only decrypts it.
     pub direction: Direction,
     /// The group's access list; the first matching rule decides.
     pub rules: Vec<Rule>,
-    /// A second access list, set while the group changes to a new one. It is the old or the new
-    /// list, whichever `rules` is not. Peers may have used either list to select the SA for a
-    /// packet.
+    /// The alternate access list during a policy change. If `rules` holds the old list, this holds
+    /// the new list, and vice versa. An inbound packet may have been encrypted according to either
+    /// list.
     pub transition_rules: Option<Vec<Rule>>,
     /// The group's shared clock. Required for time-based anti-replay.
     pub pseudotime: Option<Pseudotime>,
@@ -61,8 +61,8 @@ pub struct Pseudotime {
 }
 
 impl Pseudotime {
-    /// Converts the local time `now` to the group clock, in milliseconds. Also works for times
-    /// before this reading, but never goes below 0.
+    /// Converts a local time to the group's shared clock, in milliseconds. `now` may be earlier
+    /// than `self.at`. The result saturates at 0.
     pub fn milliseconds_at(&self, now: Instant) -> u64 {
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         match now.checked_duration_since(self.at) {
@@ -92,7 +92,8 @@ pub struct SecurityAssociation {
     /// The Sender-ID width in bits: 8, 12, 16, 24 or 32. The Sender-ID occupies the high-order bits
     /// of the IV.
     pub sender_id_bits: u8,
-    /// This member's Sender-IDs, one per send queue. Empty if the member may not send with this SA.
+    /// This member's Sender-IDs, one per send queue. Empty if the member is not allowed to encrypt
+    /// with this SA.
     pub sender_ids: Vec<SenderId>,
     /// Maximum number of plaintext bytes that this member may encrypt with the SA. `None` means
     /// unlimited.
@@ -112,9 +113,9 @@ pub struct SecurityAssociation {
 /// Anti-replay settings of an SA. The time window and the per-sender window can be combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AntiReplay {
-    /// The time-based anti-replay window, in whole milliseconds. A packet's timestamp may differ
-    /// from the group clock by at most this much. If set, every packet carries a timestamp in an
-    /// IP-D3P (delay detection) header.
+    /// The time-based anti-replay window, in whole milliseconds. This is the maximum difference
+    /// between a packet's timestamp and the group's shared clock. If set, every packet carries an
+    /// IP Delivery Delay Detection Protocol (IP-D3P) timestamp header.
     pub time_window: Option<Duration>,
     /// Whether to keep a sliding replay window for each Sender-ID. The authenticated counter in the
     /// IV serves as the sequence number.

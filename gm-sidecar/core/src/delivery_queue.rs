@@ -1,8 +1,8 @@
 //! Scheduling of decrypted packets for delivery to the TUN device.
 //!
-//! A socket is a FIFO, so a bulk transfer would delay small packets (head-of-line blocking).
-//! Decrypting a packet is cheaper than writing it to the TUN device. Bulk packets are therefore
-//! decrypted early and queued here. Other packets skip the queue.
+//! The receive socket is a FIFO, so a bulk transfer would delay small packets (head-of-line
+//! blocking). Decryption is cheaper than writing to the TUN device. The receiver therefore decrypts
+//! bulk packets right away but queues their writes. All remaining packets are written immediately.
 //!
 //! Replay checks still run in arrival order. Packets within a flow are never reordered.
 
@@ -24,8 +24,8 @@ const MAX_QUEUED_BUFFERS: usize = 48;
 /// Number of flow hash buckets. Flows that collide are queued together.
 const FLOW_HASH_BUCKET_COUNT: usize = 1024;
 
-/// A buffer for consecutive received datagrams, which are decrypted in place. It has room for two
-/// full GRO batches. These are written to the TUN device as one coalesced packet.
+/// A buffer in which received datagrams are decrypted in place. It holds two full GRO batches, so
+/// that both can be written to the TUN device as one coalesced packet.
 pub struct ReceiveBuffer {
     pub buffer: Box<[u8]>,
     /// Number of bytes of `buffer` in use.
@@ -59,16 +59,17 @@ impl ReceiveBuffer {
 pub struct DeliveryQueue {
     full: VecDeque<ReceiveBuffer>,
     current: ReceiveBuffer,
-    /// Number of packets in the `current` buffer that are already queued. Any packets after them
-    /// are new and may still skip the queue.
+    /// Number of queued packets at the start of `self.current`. The remaining packets have just
+    /// arrived and have not been classified yet.
     queued: usize,
-    /// Whether the queue has overflowed. If so, queueing is off until the socket is empty. Under
-    /// overload, decrypting packets early would only waste CPU cache.
+    /// Whether the queue has overflowed. After an overflow, packets bypass the queue until the
+    /// socket is drained. Queueing under overload would only waste CPU cache.
     overrun: bool,
-    /// Number of queued buffers delivered so far.
+    /// Total number of buffers that have been dequeued and delivered.
     delivered: u64,
-    /// The sequence number of the last queued buffer for each flow hash bucket. A flow has queued
-    /// packets while its entry is greater than `delivered`.
+    /// A table indexed by flow hash. Each entry is the serial number of the newest buffer that
+    /// holds a packet of that flow. The flow has queued packets until `self.delivered` reaches this
+    /// number.
     drained_after: Box<[u64]>,
     bypassing: Vec<Range<usize>>,
     free: Vec<ReceiveBuffer>,
@@ -95,15 +96,16 @@ impl DeliveryQueue {
         self.queued == 0 && self.full.is_empty()
     }
 
-    /// Returns the buffer for the next socket read. If the queue has overflowed, returns `None`
-    /// until the queue is empty.
+    /// Returns the buffer for the next socket read. After a queue overflow, returns `None` until
+    /// all queued packets have been delivered.
     pub fn next_receive_buffer(&mut self) -> Option<&mut ReceiveBuffer> {
         self.overrun |= self.full.len() >= MAX_QUEUED_BUFFERS;
         (!self.overrun || self.is_empty()).then_some(&mut self.current)
     }
 
-    /// Processes the new packets in [`Self::next_receive_buffer`]. Queues bulk packets and delivers
-    /// the others immediately. `socket_has_more` is true if more datagrams may be waiting.
+    /// Classifies the packets that were just read into [`Self::next_receive_buffer`]. Queues bulk
+    /// traffic and delivers the rest immediately. Set `socket_has_more` if the socket may hold more
+    /// datagrams.
     pub fn enqueue(&mut self, socket_has_more: bool, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
         if self.is_empty() && (!socket_has_more || self.overrun) {
             self.overrun &= socket_has_more;

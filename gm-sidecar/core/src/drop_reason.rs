@@ -28,8 +28,8 @@ drop_reasons! {
     OutboundMalformed = "outbound_malformed",
     /// Outbound: no rule of the access list matches.
     NoPolicy = "no_policy",
-    /// Outbound: the policy says to leave the packet unencrypted, but the ESP data path only sends
-    /// encrypted packets.
+    /// Outbound: the packet reached the ESP data path but matches a bypass rule. The ESP data path
+    /// cannot send plaintext.
     PolicyPlaintext = "policy_clear",
     /// Outbound: the policy requires encryption, but the group is receive-only.
     ReceiveOnly = "receive_only",
@@ -41,7 +41,8 @@ drop_reasons! {
     /// Outbound: the key has reached its volume limit (`lifetimeKilobytes`) and no other key is
     /// available.
     VolumeExhausted = "volume_exhausted",
-    /// Outbound: the SA uses time-based anti-replay, but the group clock (pseudotime) is unknown.
+    /// Outbound: the SA requires an anti-replay timestamp, but the member does not know the group's
+    /// shared clock (pseudotime).
     NoPseudotime = "no_pseudotime",
     /// Outbound: the packet exceeds the path MTU and must not be fragmented. The sender is notified
     /// by ICMP.
@@ -59,7 +60,7 @@ drop_reasons! {
     UnknownSpi = "unknown_spi",
     /// Inbound: the SA has expired.
     SecurityAssociationExpired = "security_association_expired",
-    /// Inbound: the packet's encapsulation (UDP or raw ESP) differs from the SA's.
+    /// Inbound: the packet is raw ESP but the SA requires ESP in UDP, or vice versa.
     WrongEncapsulation = "wrong_encapsulation",
     /// Inbound: the packet's counter is a duplicate or is older than the sender's replay window.
     Replayed = "replayed",
@@ -79,7 +80,7 @@ drop_reasons! {
     InnerMalformed = "inner_malformed",
     /// Inbound: inner and outer addresses differ.
     AddressMismatch = "address_mismatch",
-    /// Inbound: the access list does not let this packet use this SA.
+    /// Inbound: the decrypted packet does not match the access list rules for its SA.
     SelectorMismatch = "selector_mismatch",
     /// Inbound: the outer header is marked ECN CE, but the inner packet is not ECN-capable
     /// (RFC 6040).

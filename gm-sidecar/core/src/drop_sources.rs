@@ -1,4 +1,5 @@
-//! Records the sources of recently dropped packets, which the drop counters do not identify.
+//! A table of the source addresses of recently dropped packets. It supplements the drop counters,
+//! which do not record addresses.
 //!
 //! The table is bounded and preallocated, so spoofed source addresses cannot exhaust memory.
 
@@ -8,17 +9,17 @@ use std::time::Instant;
 
 use crate::esp::SenderId;
 
-/// Maximum number of sources recorded per group.
+/// Maximum number of entries per group in the table of dropped-packet sources.
 pub const MAX_OFFENDERS_PER_GROUP: usize = 50;
-/// Maximum number of sources recorded across all groups.
+/// Maximum total number of entries in the table of dropped-packet sources.
 const MAX_OFFENDERS: usize = 4 * MAX_OFFENDERS_PER_GROUP;
 
 /// The reason why an inbound packet was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Offence {
-    /// The packet's pseudotime is before the time window.
+    /// The packet's timestamp is too old for the anti-replay time window.
     TooOld,
-    /// The packet's pseudotime is after the time window.
+    /// The packet's timestamp is too far in the future for the anti-replay time window.
     TooNew,
     /// The packet's sequence number is a duplicate or is older than the replay window.
     Replayed,
@@ -53,8 +54,8 @@ pub struct Offender {
 }
 
 impl Offender {
-    /// Returns whether both records have the same group, source and offence. The Sender-ID is
-    /// ignored, because a member has one per queue.
+    /// Returns whether two records have the same group, source address and drop reason. Ignores the
+    /// Sender-ID, because a member uses a different one on each send queue.
     fn has_same_key(&self, other: &Self) -> bool {
         (self.group_id, self.source, self.offence) == (other.group_id, other.source, other.offence)
     }
@@ -68,8 +69,8 @@ impl Offender {
     }
 }
 
-/// Table of the sources of recently dropped packets. It holds at most [`MAX_OFFENDERS_PER_GROUP`]
-/// entries per group.
+/// A table of the source addresses of recently dropped packets. It holds at most
+/// [`MAX_DROP_SOURCES_PER_GROUP`] entries per group.
 #[derive(Debug)]
 pub struct Offenders(Vec<Offender>);
 
@@ -81,7 +82,8 @@ impl Default for Offenders {
 }
 
 impl Offenders {
-    /// Records dropped packets. If the table is full, replaces the least recently seen source.
+    /// Records dropped packets from one source address. If the table is full, evicts the least
+    /// recently updated entry.
     pub fn add(&mut self, new: Offender) {
         if let Some(known) = self.0.iter_mut().find(|known| known.has_same_key(&new)) {
             known.merge(&new);

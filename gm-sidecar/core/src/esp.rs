@@ -35,7 +35,7 @@ impl std::fmt::Display for Spi {
     }
 }
 
-/// A Sender-ID, which makes a member's IVs unique (RFC 9838 §2.5). The key server assigns it. The
-/// value occupies the low-order bits.
+/// A Sender-ID, assigned by the key server to make each member's IVs unique (RFC 9838 §2.5). The ID
+/// is stored in the low-order bits of the `u32`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SenderId(pub u32);

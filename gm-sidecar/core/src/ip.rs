@@ -62,7 +62,7 @@ pub mod protocol {
     pub const NO_NEXT_HEADER: u8 = 59;
     /// SCTP.
     pub const SCTP: u8 = 132;
-    /// The protocol number reserved for experiments (RFC 3692). As an ESP Next Header value, it
-    /// marks the anti-replay timestamp (IP-D3P) header.
+    /// An experimental protocol number (RFC 3692). getvpn uses it as the ESP Next Header value when
+    /// the payload starts with an anti-replay timestamp header (IP-D3P).
     pub const EXPERIMENTAL: u8 = 253;
 }

@@ -4,8 +4,8 @@
 //! caller also manages sockets, firewall rules and routes.
 //!
 //! * [`group_member`] manages all of a member's groups. [`membership`] manages one group.
-//! * [`traffic_plan`] is the resulting kernel configuration. [`crate::DataPlane`] is the resulting
-//!   ESP configuration.
+//! * [`traffic_plan`] describes the kernel configuration that the groups need. [`crate::DataPlane`]
+//!   describes their ESP configuration.
 //! * [`event`] and [`GroupReport`] supply logs, metrics and status.
 //! * [`jitter`] randomizes timers so that members do not all act at once.
 

@@ -1,7 +1,7 @@
 //! State machines for the member processes that a node agent supervises.
 //!
-//! [`Lifecycle`] decides when to start, restart and stop one process. [`Takeover`] limits how many
-//! processes are replaced at once when a new agent replaces an old one.
+//! [`ProcessLifecycle`] decides when to start, restart and stop one process. [`RollingRestart`]
+//! limits how many processes are replaced at once when a new agent replaces an old one.
 
 use std::time::Duration;
 
@@ -11,6 +11,6 @@ mod takeover;
 pub use lifecycle::{Lifecycle, StartAction, StopAction};
 pub use takeover::Takeover;
 
-/// Timeout for a new pod's member to receive its keys. When the node agent is replaced, all
-/// restarted members share one such timeout.
+/// Maximum time to wait for a new member process to receive its keys. During a rolling restart of
+/// the node's members, this limits the total wait.
 pub const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);

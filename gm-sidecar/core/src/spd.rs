@@ -1,10 +1,11 @@
-//! The Security Policy Database: an ordered access list in which the first match wins.
+//! The Security Policy Database (SPD), an ordered access list in which the first match wins.
 //!
-//! The member's local bypass selectors come first, followed by each group's rules. Packets that
-//! match no rule are dropped.
+//! The member's local bypass rules come first, followed by each group's rules. Packets that match
+//! no rule are dropped.
 //!
-//! Non-initial fragments have no ports. They match a port-specific rule only if that rule encrypts.
-//! An ambiguous packet is thus never sent unencrypted (RFC 4301 §7).
+//! Non-initial fragments have no ports. For these fragments, encrypt rules ignore their ports, and
+//! plaintext rules with ports never match. An ambiguous packet is thus never sent unencrypted
+//! (RFC 4301 §7).
 
 use std::ops::RangeInclusive;
 
@@ -28,8 +29,9 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Returns whether this selector is the placeholder for member-to-member traffic ([`MEMBERS`]).
-    /// The kernel matches such traffic against the set of member pod addresses.
+    /// Returns whether this selector means "traffic between group members". Such a selector uses
+    /// the placeholder addresses [`MEMBERS`]. The kernel matches it against the actual addresses of
+    /// the member pods.
     pub fn is_between_members(&self) -> bool {
         self.source == self.destination
             && MEMBERS
@@ -41,8 +43,8 @@ impl Selector {
 /// The action for packets that match a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Do not encrypt. The kernel normally keeps such packets out of the TUN device. If one arrives
-    /// there anyway, it is dropped.
+    /// Do not encrypt. The kernel normally routes plaintext traffic around the TUN device. If such
+    /// a packet reaches the device anyway, the member drops it.
     Clear,
     /// Encrypt the packet.
     Protect {
@@ -65,7 +67,7 @@ pub enum Verdict {
     NoRule,
     Plaintext,
     Protect {
-        /// Index of the group whose rule matched.
+        /// The group whose rule matched, as an index into the data plane's group list.
         group: u16,
         /// The ID that links the matching rule to its SAs.
         association: u16,
@@ -85,7 +87,8 @@ struct CompiledRule {
     destination: RangeInclusive<u128>,
     protocol: Option<u8>,
     ports: Option<(RangeInclusive<u16>, RangeInclusive<u16>)>,
-    /// Index of the rule's group, or `None` for a local bypass rule.
+    /// The rule's group, as an index into the data plane's group list. `None` for a local bypass
+    /// rule.
     group: Option<u16>,
     action: Action,
     /// Whether this is a member-to-member rule. If so, `source` and `destination` match all
@@ -180,21 +183,21 @@ impl AccessList {
         }
     }
 
-    /// Returns the verdict of the whole list for an outbound flow.
+    /// Looks up an outbound flow in the local bypass rules and in the rules of all groups.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         let rules = self.rules(flow.family).iter();
         first_verdict(rules.filter(|rule| rule.matches(flow)))
     }
 
-    /// Returns the verdict of one group's rules. Used for inbound packets, whose sender applied the
-    /// group's rules but not this member's bypass list.
+    /// Looks up an inbound flow in the rules of one group. Skips the local bypass rules, because
+    /// the sender did not apply them.
     pub fn lookup_in_group(&self, flow: &Flow, group: u16) -> Verdict {
         let rules = self.rules(flow.family).iter();
         first_verdict(rules.filter(|rule| rule.group == Some(group) && rule.matches(flow)))
     }
 
-    /// Returns whether any address-based protect rule of `group` matches these addresses, ignoring
-    /// protocol and ports.
+    /// Returns whether the group has a rule that encrypts traffic between these addresses. Ignores
+    /// protocols, ports and member-to-member rules.
     pub fn protects_addresses(
         &self,
         family: Family,
@@ -218,11 +221,11 @@ impl AccessList {
     }
 }
 
-/// Returns the verdict of the first matching rule.
+/// Returns the verdict of the first matching rule, with one exception.
 ///
-/// There is one exception. If the first match is a member-to-member rule, the next address-based
-/// match is checked too. The address-based rule wins if it encrypts. The peer might be a gateway,
-/// which ignores member-to-member rules, and this code cannot tell gateways from member pods.
+/// A member-to-member rule gives way to the first matching rule with explicit addresses, if that
+/// rule encrypts. This is needed because gateways ignore member-to-member rules. The data path
+/// cannot tell whether the peer is a gateway or a pod.
 fn first_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;
@@ -258,8 +261,8 @@ impl<T: Copy> FlowCache<T> {
         }
     }
 
-    /// Returns the cached value for `flow`, calling `search` on a miss. Clears the cache if the
-    /// policy `generation` has changed.
+    /// Returns the cached value for a flow, or computes it with `search`. `generation` is the
+    /// policy's version number. The cache is cleared when that number changes.
     #[inline]
     pub fn get_or_insert_with(
         &mut self,

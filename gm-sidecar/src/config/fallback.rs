@@ -1,5 +1,5 @@
-//! Derives fallback firewall rules from an invalid configuration file, so that a mistake in the
-//! file cannot let traffic pass unencrypted.
+//! Fallback firewall rules for an invalid configuration file. They ensure that a configuration
+//! mistake cannot let traffic pass unencrypted.
 
 use std::path::Path;
 
@@ -24,8 +24,8 @@ pub struct FallbackRules {
 }
 
 impl FallbackRules {
-    /// Builds the rules from the readable fields of the file at `path`. Returns `None` if the file
-    /// has no valid member name.
+    /// Builds firewall rules from the valid fields of an invalid configuration file. Returns `None`
+    /// if the file has no valid member name.
     pub fn read(path: &Path) -> Option<Self> {
         // Use the readable parts of the file even if its encoding is invalid.
         let bytes = std::fs::read(path).ok()?;
@@ -87,8 +87,7 @@ impl FallbackRules {
     }
 }
 
-/// Parses each top-level field separately, so that a YAML syntax error affects only the field that
-/// contains it.
+/// Parses each top-level YAML field separately. A syntax error then affects only one field.
 fn parse_fields(text: &str) -> Map<String, Value> {
     let mut parts: Vec<String> = Vec::new();
     for line in text.lines() {

@@ -4,7 +4,7 @@
 pub use crds::member_report::AclEntryReport;
 use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
 
-/// Returns the report of the active access list.
+/// Converts the active access list to entries for the status report.
 pub fn build_access_list_report(plan: &TrafficPlan) -> Vec<AclEntryReport> {
     let entry = |(index, entry): (usize, &PlanEntry)| AclEntryReport {
         number: index.saturating_add(1),

@@ -12,7 +12,7 @@ use super::report::Report;
 /// Error from a control socket request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("{socket}: no response: {cause}; is the member running?")]
+    #[error("{socket}: no response from the control socket: {cause}; is the member running?")]
     NoResponse { socket: String, cause: io::Error },
     /// The response has an unexpected status or body.
     #[error("{socket}: unexpected response: {response}")]
@@ -41,7 +41,7 @@ pub fn describe_listener(socket: &Path) -> Option<String> {
     })
 }
 
-/// Returns the PID of the process that listens on `socket`, or 0 if the process is in another
+/// Returns the PID of the socket's listener. The PID is 0 if the listener runs in another
 /// container.
 pub(crate) fn listener_pid(socket: &Path) -> Option<i32> {
     let stream = UnixStream::connect(socket).ok()?;

@@ -5,8 +5,8 @@ use std::time::Instant;
 use gm_core::drop_sources::{Offender, recent_offenders};
 use gm_core::member::DropSourceReport;
 
-/// Builds one group's report of dropped packets by source, most recent first. Pass the drop records
-/// from both the data path and the firewall in `all`.
+/// Lists the sources of a group's dropped packets, most recent first. `all` must contain the drops
+/// from both the data path and the firewall.
 pub fn build_group_report(group_id: u32, all: &[Offender], now: Instant) -> Vec<DropSourceReport> {
     let report = |last: &Offender| DropSourceReport {
         source: last.source.to_string(),

@@ -71,8 +71,8 @@ pub fn render(report: &Report) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Formats a flow with protocol names and single ports, such as
-/// `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
+/// Formats a flow for display, for example as `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
+/// Replaces protocol numbers with names, and shortens port ranges such as `22-22`.
 fn format_flow(raw: &str) -> String {
     let mut words: Vec<String> = Vec::new();
     let mut rest = raw.split(' ').peekable();

@@ -62,8 +62,8 @@ impl Backend {
     }
 }
 
-/// Measures the time to seal and open [`PACKETS_PER_ROUND`] packets. Nonce reuse is harmless here
-/// because the key is a throwaway.
+/// Measures the time to seal and open [`PACKETS_PER_BENCHMARK_ROUND`] packets. Nonce reuse is
+/// harmless here because the key is a throwaway.
 fn benchmark_round(key: &dyn PacketAead) -> Duration {
     let mut packet = [0; BENCHMARK_PACKET_LEN + ICV_LEN];
     let start = Instant::now();
@@ -116,7 +116,8 @@ impl AeadProvider for CipherProvider {
     }
 }
 
-/// Generates the backend module for ring or aws-lc-rs, which have the same API.
+/// Generates a module that implements `PacketAead` with the given crate. This works for `ring` and
+/// `aws-lc-rs`, which share one API.
 macro_rules! backend {
     ($module:ident, $library:ident) => {
         mod $module {

@@ -1,14 +1,14 @@
 //! Busy polling and receive coalescing for the packet threads.
 //!
-//! Waking a sleeping thread (and often its CPU) costs more than decrypting a burst of packets. In a
-//! steady flow, the gap between packets is shorter than a wakeup. A thread therefore busy-polls
-//! briefly before it sleeps, and yields between polls. A time budget limits unsuccessful polling.
-//! An idle thread uses no CPU.
+//! Waking a sleeping thread (and often its CPU) costs more than decrypting a batch of packets. In a
+//! steady flow, the next packet arrives sooner than a thread could wake up. A thread therefore
+//! busy-polls briefly before it sleeps, and yields between polls. A time budget limits polls that
+//! find nothing. An idle thread uses no CPU.
 //!
 //! The kernel delivers raw ESP (IP protocol 50) one packet at a time. Reading each packet
-//! immediately would cost the sender one wakeup per packet. It would also prevent segment
-//! coalescing. At high packet rates, the thread therefore sleeps briefly between reads, like
-//! interrupt coalescing in a NIC.
+//! immediately would need one wakeup per packet, which slows the sender. It would also prevent
+//! merging segments into GSO batches. At high packet rates, the thread therefore sleeps briefly
+//! between reads, like interrupt coalescing in a NIC.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,13 +18,16 @@ use nix::poll::{PollFd, PollTimeout, poll};
 /// How long a thread busy-polls before it sleeps. Longer polling starves applications on small
 /// hosts: with two CPUs, one TCP stream was 20% slower at 200 µs than at 60 µs.
 const SPIN_DURATION: Duration = Duration::from_micros(60);
-/// Limit on unsuccessful busy polling: at most `1 / POLL_BUDGET_DIVISOR` of a thread's time.
+/// Divisor that limits wasted CPU time. A thread spends at most 1/16 of its time on busy polls that
+/// find no packet.
 const POLL_BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
 const MAX_POLL_BUDGET: Duration = Duration::from_millis(5);
 
-/// Packet rate that enables receive coalescing, in packets per [`RATE_WINDOW`]. A GRO batch counts
-/// as one packet. Request/response traffic and GRO traffic stay below this rate.
+/// Packet rate at which a receive thread starts to sleep between reads, so that packets accumulate.
+/// The unit is packets per [`RATE_WINDOW`].
+///
+/// A GRO batch counts as one packet. GRO traffic and request/response traffic stay below this rate.
 const HIGH_RATE_THRESHOLD: u32 = 32;
 const RATE_WINDOW: Duration = Duration::from_millis(1);
 /// How long the thread sleeps at high packet rates to let packets accumulate.
@@ -38,7 +41,7 @@ const MIN_SPARSE_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 
-/// Idle time after which a thread frees its bulk-transfer buffers, in milliseconds.
+/// Idle timeout in milliseconds. When it expires, a packet thread frees its spare packet buffers.
 const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
 
 /// Estimator of the packet arrival rate.
@@ -111,7 +114,7 @@ pub(super) struct BusyPoll {
     backlogged: bool,
     /// Whether the last read returned exactly one packet.
     last_read_single: bool,
-    /// Whether the last wait lasted at least `MIN_SPARSE_GAP`.
+    /// Whether the thread last waited at least `SPARSE_TRAFFIC_MIN_GAP` for a packet.
     last_wait_long: bool,
     /// Whether only one CPU is available. Busy polling is then disabled because it would only delay
     /// other threads.
@@ -121,8 +124,8 @@ pub(super) struct BusyPoll {
 impl BusyPoll {
     /// Creates the wait strategy for the calling thread and lowers that thread's timer slack.
     pub(super) fn new() -> Self {
-        // Ignore failure: the default timer slack doubles the coalescing delay, which only adds
-        // latency.
+        // Reduce the timer slack and ignore errors. With the default slack, the short sleeps
+        // between reads take twice as long. That only adds latency.
         let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK_NS);
         let now = Instant::now();
         Self {
@@ -135,8 +138,8 @@ impl BusyPoll {
         }
     }
 
-    /// Records how many datagrams or GRO batches the last read returned. Set `more` if packets are
-    /// still queued in the kernel.
+    /// Updates the packet rate estimate after a read. `arrivals` is the number of datagrams or GRO
+    /// batches. `more` indicates that the kernel has further packets queued.
     pub(super) fn record_arrivals(&mut self, now: Instant, arrivals: u32, more: bool) {
         self.rate.record(now, arrivals);
         self.backlogged = more;
@@ -154,10 +157,10 @@ impl BusyPoll {
         self.last_read_single && self.last_wait_long
     }
 
-    /// Waits until one of `sources` is ready.
+    /// Waits until one of the file descriptors is ready. Returns `false` on timeout.
     ///
-    /// If `holds_memory` is set, the wait times out after [`BUFFER_IDLE_TIMEOUT_MS`] and returns
-    /// `false`. The caller can then free its bulk-transfer buffers.
+    /// Set `holds_memory` if the caller has spare buffers to free when idle. This enables a timeout
+    /// of [`BUFFER_IDLE_TIMEOUT_MS`].
     ///
     /// Fails if `poll` fails. Callers can treat `EINTR` as a spurious wakeup.
     pub(super) fn wait(

@@ -1,4 +1,4 @@
-//! Startup configuration of the data path.
+//! Settings and errors for starting the data path.
 
 use std::io;
 
@@ -14,11 +14,11 @@ pub struct Config {
     pub interfaces: Vec<String>,
     /// Name of the TUN device to create.
     pub tun_name: String,
-    /// MTU of the outer interface, in bytes. Whenever SAs are installed, the TUN MTU is recomputed
-    /// from this value and their ESP overhead.
+    /// MTU of the interface that carries ESP, in bytes. The TUN MTU is derived by subtracting the
+    /// ESP overhead of the installed SAs.
     pub link_mtu: u16,
-    /// `SO_MARK` value for all sockets, or 0 for none. Policy routing keeps marked packets out of
-    /// the TUN device.
+    /// Firewall mark (`SO_MARK`) for all ESP sockets, or 0 to set no mark. Policy routing uses it
+    /// to keep ESP packets from looping back into the TUN device.
     pub mark: u32,
     /// Port for UDP-encapsulated ESP.
     pub udp_port: u16,
@@ -35,8 +35,8 @@ pub struct Config {
     /// Whether this host is a gateway for other hosts. If so, the data path must capture ICMP path
     /// MTU errors, because routers address them to the hosts behind the gateway.
     pub forwards: bool,
-    /// Number of queues on the TUN device and the ESP port. Each queue has a send and a receive
-    /// thread. Multiple queues help only with more than two CPUs.
+    /// Number of TUN queues. Each queue has its own ESP sockets, send thread and receive thread.
+    /// Multiple queues help only on hosts with more than two CPUs.
     pub queues: QueueCount,
 }
 

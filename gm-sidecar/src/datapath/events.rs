@@ -13,7 +13,8 @@ pub struct UnknownSpi {
     pub destination: IpAddr,
 }
 
-/// An IKE message that arrived on the ESP port (RFC 3948 §2.2), without its non-ESP marker.
+/// An IKE message that arrived on the NAT-T port (RFC 3948 §2.2). The non-ESP marker has been
+/// removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IkeDatagram {
     /// Source address of the datagram.

@@ -1,5 +1,5 @@
-//! File descriptors of the data path: TUN queues and sockets. They are either newly opened or
-//! received from the member process that is being replaced.
+//! File descriptors of the TUN queues and ESP sockets. A member process either opens them or
+//! inherits them from the process that it replaces.
 //!
 //! The old process sends each descriptor with a one-byte type tag. For each queue, it sends the TUN
 //! descriptor first and then the sockets. A tag without a descriptor ends the list.
@@ -13,7 +13,8 @@ use super::sockets::{SocketKind, Sockets};
 use super::{Config, StartError, sys};
 
 const TAG_END: u8 = 0;
-/// Tag of a TUN queue. Sockets are tagged with their [`SocketKind`].
+/// Type byte that is sent with a TUN file descriptor. For a socket, the type byte is its
+/// [`SocketKind`].
 const TAG_DEVICE: u8 = 1;
 
 /// TUN and socket descriptors of a data path, indexed by queue.
@@ -49,8 +50,8 @@ impl DatapathFds {
         to.write_all(&[TAG_END])
     }
 
-    /// Receives the descriptors from the peer process. `mark` is the `SO_MARK` value already set on
-    /// the sockets.
+    /// Receives the TUN and socket descriptors from the previous member process. `mark` must be the
+    /// `SO_MARK` value that the sockets already have.
     pub fn receive(from: &UnixStream, mark: u32) -> io::Result<Self> {
         let (mut devices, mut sockets) = (Vec::new(), Vec::new());
         while let (tag, Some(fd)) = sys::receive_fd(from)? {

@@ -22,7 +22,7 @@ pub(super) fn build_filter(instructions: &[Instruction]) -> Vec<SockFilter> {
     instructions
         .iter()
         .chain(&[(RETURN, u32::MAX, 0), (RETURN, 0, 0)])
-        // The cast is lossless because opcodes have at most nine bits.
+        // Narrow each opcode to `u16`. This is lossless, because opcodes have at most nine bits.
         .map(|&(code, operand, jump_if_false)| {
             SockFilter::new(code as u16, 0, jump_if_false, operand)
         })

@@ -54,7 +54,7 @@ pub struct Handle {
     fast_path: Arc<RxFastPath>,
 }
 
-/// Sends IKE messages from the ESP port.
+/// A handle for sending IKE messages from the NAT-T port (UDP 4500).
 #[derive(Clone)]
 pub struct IkeSender(Arc<Sockets>);
 
@@ -275,8 +275,8 @@ impl Handle {
         Some(source.socket.as_raw_fd())
     }
 
-    /// Sets which groups replicate multicast as unicast, and to which destinations. If any group is
-    /// listed, the data path also accepts replicated packets from other members.
+    /// Configures multicast-to-unicast replication, with a list of destinations for each group.
+    /// Enabling it for any group also makes this member accept unicast copies from its peers.
     pub fn set_multicast_replication(&self, copies: MulticastReplication) {
         self.shared.copies.store(Arc::new(copies));
     }
@@ -311,8 +311,9 @@ impl Handle {
         }
     }
 
-    /// Returns the senders that recently failed anti-replay checks. A sender can appear in several
-    /// queues. Use [`gm_core::drop_sources::recent_offenders`] to merge the duplicates.
+    /// Returns the senders whose packets recently failed anti-replay checks. A sender can be listed
+    /// once per receive queue. Use [`gm_core::drop_sources::recent_offenders`] to merge the
+    /// duplicates.
     pub fn replay_offenders(&self) -> Vec<Offender> {
         self.shared.replay_offenders()
     }
@@ -360,15 +361,15 @@ impl Handle {
         lock(&self.unknown_spi).take()
     }
 
-    /// Takes the receiver for IKE messages that arrive on the ESP port. Returns `None` if already
-    /// taken. Up to `IKE_QUEUE_LEN` messages are buffered in the meantime.
+    /// Takes the channel receiver for IKE messages from the NAT-T port. Returns `None` if it was
+    /// already taken. The channel buffers up to `IKE_QUEUE_LEN` messages.
     pub fn take_ike_receiver(&self) -> Option<mpsc::Receiver<IkeDatagram>> {
         lock(&self.ike).take()
     }
 
     /// Returns a handle for sending IKE messages through the data path's ESP-in-UDP socket.
     pub fn ike_sender(&self) -> IkeSender {
-        // Indexing cannot panic, because there is always at least one queue.
+        // Use the sockets of the first queue, which always exists.
         IkeSender(Arc::clone(&self.fds.sockets[0]))
     }
 

@@ -11,10 +11,15 @@ use rtnetlink::packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, L
 
 use crate::netlink;
 
-/// Disables IPv6 link-local address generation on a device that is still down. With such an
-/// address, the kernel would send MLD reports and solicitations that match no policy rule. Uses
-/// netlink because pods cannot write the equivalent sysctl in `/proc/sys`. Errors: Returns the OS
-/// error, which is `EAFNOSUPPORT` if IPv6 is unavailable.
+/// Stops the kernel from generating an IPv6 link-local address for a device. The device must still
+/// be down.
+///
+/// A link-local address would trigger MLD reports and solicitations, which match no policy rule.
+/// This function uses netlink, because pods cannot write to `/proc/sys`.
+///
+/// # Errors
+///
+/// Returns the OS error, which is `EAFNOSUPPORT` if IPv6 is unavailable.
 pub(super) fn disable_link_local(device: u32) -> io::Result<()> {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
     let settings = vec![AfSpecUnspec::Inet6(vec![mode])];

@@ -43,7 +43,8 @@ const RTNETLINK_GROUPS: [u32; 5] = [1, 3, 5, 7, 8];
 /// Next-hop cache of one send thread.
 #[derive(Default)]
 pub(super) struct NextHopCache {
-    /// Fast path sockets, opened for the first eligible packet. `Some(None)` if opening failed.
+    /// Sockets for bypassing the IP stack, opened on first use. `Some(None)` means that opening
+    /// them failed.
     sockets: Option<Option<Sockets>>,
     entries: HashMap<(Ipv4Addr, Ipv4Addr), CacheEntry>,
 }
@@ -88,8 +89,8 @@ fn cache_key(route: &Route) -> Option<(Ipv4Addr, Ipv4Addr)> {
 }
 
 impl NextHopCache {
-    /// Sends a batch of ESP packets directly to the cached next hop. Packets that cannot be sent
-    /// this way are passed to the fallback closure `through_stack`.
+    /// Sends a batch of ESP packets directly to the cached next hop. Falls back to `through_stack`,
+    /// which sends packets through the normal IP stack.
     pub(super) fn send(
         &mut self,
         route: &Route,
@@ -139,7 +140,7 @@ impl NextHopCache {
 
 impl Sockets {
     fn open() -> io::Result<Self> {
-        // A packet socket with protocol 0 receives nothing, so this socket is send-only.
+        // Open a send-only packet socket. With protocol 0, it receives nothing.
         let sender = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
         set_send_buffer(&sender)?;
         let all = i32::from((libc::ETH_P_ALL as u16).to_be());
@@ -164,7 +165,8 @@ impl Sockets {
     fn drain_changes(&self) -> bool {
         let socket = self.changes.as_raw_fd();
         let mut any = false;
-        // `ENOBUFS` means that notifications were lost, so treat it as a change.
+        // Drain the netlink notifications. Count `ENOBUFS` as a network change, because it means
+        // that notifications were lost.
         while let Ok(_) | Err(Errno::ENOBUFS) = recv(socket, &mut [0; 1], MsgFlags::MSG_DONTWAIT) {
             any = true;
         }
@@ -185,8 +187,8 @@ impl Sockets {
     fn captured_next_hop(&self, route: &Route) -> Option<libc::sockaddr_ll> {
         let mut seen = None;
         while let Some((frame, link)) = next_frame(self.capture.as_raw_fd()) {
-            // Keep the first match. If devices are stacked (for example a VLAN on a NIC), this
-            // selects the upper device.
+            // Use the first frame that matches the route. With stacked devices, such as a VLAN on a
+            // NIC, that frame comes from the upper device.
             seen = seen.or_else(|| next_hop_from_frame(route, &frame, &link));
         }
         seen

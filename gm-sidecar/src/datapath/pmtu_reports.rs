@@ -1,9 +1,11 @@
 //! Captures ICMP "fragmentation needed" and "packet too big" errors on a gateway.
 //!
-//! Routers send these errors to the packet's source. If the source is a host behind this gateway,
-//! the kernel forwards the error without learning the path MTU, so a thread reads the errors from
-//! packet sockets. Without `CAP_NET_RAW`, or if routers send no errors, the path MTU is inferred
-//! from TCP retransmissions.
+//! Routers send these errors to the oversized packet's source, which can be a host behind this
+//! gateway. The kernel then forwards the error without learning the path MTU. This module therefore
+//! reads the errors from packet sockets.
+//!
+//! Capturing requires `CAP_NET_RAW`. If no errors are captured, the member infers the path MTU from
+//! TCP retransmissions.
 
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -43,8 +45,8 @@ impl PmtuListener {
                 Type::DGRAM,
                 Some(Protocol::from(i32::from(ethertype))),
             )?;
-            // Unrelated packets can arrive before this filter is attached. That is harmless,
-            // because the ICMP parser ignores them.
+            // Receive only ICMP path MTU errors from now on. Other packets might already be queued,
+            // but the ICMP parser ignores them.
             socket.attach_filter(&filter)?;
             socket.set_nonblocking(true)?;
             Ok(socket)

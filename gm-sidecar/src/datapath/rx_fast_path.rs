@@ -1,9 +1,9 @@
 //! Receive fast path that lets raw ESP bypass the IP stack.
 //!
-//! Routing, firewall rules and a raw socket cost more per packet than decryption. A new flow first
-//! uses the IP stack. Once one of its packets has been authenticated, an nftables ingress rule
-//! marks all later packets. Our packet sockets receive the marked packets, and the IP stack drops
-//! them. Only the mark selects the path, so no packet is duplicated or lost.
+//! Passing a packet through routing, the firewall and a raw socket costs more than decrypting it. A
+//! new flow starts on the IP stack. After one packet has been authenticated, an nftables ingress
+//! rule sets a firewall mark on the flow's later packets. The member's `AF_PACKET` sockets receive
+//! packets with that mark, and the IP stack drops them. Each packet thus takes exactly one path.
 //!
 //! Each flow returns to the IP stack after one minute. Fragments, IPv6, multicast and packets
 //! longer than [`MAX_PACKET_LEN`] always use the IP stack.
@@ -25,11 +25,11 @@ use crate::firewall::{
     FirewallError, TableFamily, delete_table_commands, fast_path_mark, remove_table, run_nft,
 };
 
-/// Maximum length of a packet on the fast path, in bytes.
+/// Size in bytes of the largest packet that can bypass the IP stack.
 pub(super) const MAX_PACKET_LEN: usize = 2047;
 /// Time to wait for more flows, so that one nftables update can add them all.
 const BATCH_WINDOW: Duration = Duration::from_millis(500);
-/// Minimum time before the same flow is added to the fast path again.
+/// Minimum interval between requests to add the same ESP flow to the fast path.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of flows waiting to be added to nftables. Also limits how many flows each receive
 /// thread remembers.
@@ -80,13 +80,14 @@ struct FastPathRules {
     mark: u32,
 }
 
-/// Flows that one receive thread recently submitted to the fast path.
+/// Per-flow rate limiter for adding ESP flows to the receive fast path. Each receive thread has
+/// one.
 #[derive(Default)]
 pub(super) struct SubmittedFlows(HashMap<Flow, Instant>);
 
 impl SubmittedFlows {
-    /// Returns whether `flow` should be added to the fast path now. If so, remembers the flow to
-    /// rate-limit repeated requests.
+    /// Returns whether the rate limit allows adding this flow to the fast path now. If so, records
+    /// the current time for the flow.
     pub(super) fn should_submit(&mut self, flow: Flow, now: Instant) -> bool {
         let fresh = |submitted_at: &Instant| {
             now.saturating_duration_since(*submitted_at) < RESUBMIT_INTERVAL
@@ -140,7 +141,8 @@ impl RxFastPath {
         });
     }
 
-    /// Queues `flow` to be moved to the fast path. This is asynchronous and best-effort.
+    /// Requests that an ESP flow bypass the IP stack. A background thread updates nftables on a
+    /// best-effort basis.
     pub(super) fn add_flow(&self, flow: Flow) {
         if self.rules.interfaces.is_empty() {
             return;
@@ -157,7 +159,8 @@ impl RxFastPath {
                 .map(|thread| Worker { flows, thread });
         }
         if let Some(worker) = &*worker {
-            // Ignore a full channel, because the receive thread submits the flow again later.
+            // Send the flow to the nftables update thread. Ignore a full channel, because the
+            // caller retries later.
             let _ = worker.flows.try_send(flow);
         }
     }

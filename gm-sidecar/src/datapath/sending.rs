@@ -17,8 +17,8 @@ use super::transmitter::Transmitter;
 /// Maximum number of TUN reads before a flush, so that a steady stream of small packets is not
 /// delayed.
 const MAX_READS_PER_BATCH: u32 = 64;
-/// Number of large packets to read from the TUN device for each large packet sent. Favouring reads
-/// drains the TUN queue faster than new packets arrive.
+/// Number of large packets to read from the TUN device before one of them is sent. Reading ahead
+/// keeps packets from piling up in the TUN queue.
 const READ_AHEAD_PACKETS: u32 = 4;
 /// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
 /// busy loop.
@@ -84,7 +84,8 @@ impl Sender {
     }
 
     /// Reads up to `max_reads` packets from the TUN device, then encrypts and sends them. Large
-    /// packets can stay queued in `backlog`. Returns `(successful reads, bytes sent)`.
+    /// packets may remain in `backlog` for the next call. Returns the number of packets read and
+    /// the number of bytes sent.
     fn send_batch(
         &self,
         max_reads: u32,
@@ -124,8 +125,8 @@ impl Sender {
                 }
             }
             if skipped_backlog && !backlog.is_empty() {
-                // Flush now, so that the packets just encrypted do not wait behind the bulk traffic
-                // in the backlog.
+                // Send the packets that bypassed the backlog now. Otherwise they would wait while
+                // the queued bulk traffic is encrypted.
                 outbound.flush(now, wire);
             }
             let Some(packet) = backlog.pop() else { break };

@@ -43,8 +43,8 @@ pub(super) struct DatapathState {
 
 /// Per-queue state.
 struct Queue {
-    /// Traffic sent to the network and delivered to the TUN device. The queue's threads update the
-    /// counters once per batch.
+    /// Counters for this queue's sent and received traffic. They are updated once per batch of
+    /// packets.
     totals: TrafficCounters,
     pmtu_mailbox: PendingPmtuReports,
     offenders: Mutex<Offenders>,
@@ -69,7 +69,8 @@ impl Queue {
 /// Path MTU reports pending for a queue's send thread.
 #[derive(Debug, Default)]
 struct PendingPmtuReports {
-    /// Whether `reports` is non-empty. Lets the send thread skip the lock.
+    /// Whether any ICMP "packet too big" errors are pending. The send thread checks this flag to
+    /// avoid locking `reports`.
     has_reports: AtomicBool,
     reports: Mutex<Vec<IcmpPacketTooBig>>,
 }
@@ -119,7 +120,8 @@ impl DatapathState {
         &self.queues[queue].totals
     }
 
-    /// Queues a path MTU report for every send thread. Each thread applies it with its next batch.
+    /// Passes an ICMP "packet too big" error to all send threads. Each thread updates its path MTU
+    /// cache before it sends the next batch.
     pub(super) fn publish_pmtu_report(&self, report: IcmpPacketTooBig) {
         for Queue {
             pmtu_mailbox: paths,
@@ -156,17 +158,18 @@ impl DatapathState {
             .collect()
     }
 
-    /// Records the sender of a dropped packet. Only the receive thread of `queue` calls this.
+    /// Records the sender of a packet that failed an anti-replay check. Call this only from the
+    /// queue's receive thread.
     ///
-    /// Never blocks. If another thread holds the lock, the sender is not recorded. The drop
-    /// counters are not affected.
+    /// Never blocks. If the list of senders is locked, this sender is not recorded. The packet
+    /// still counts as dropped.
     pub(super) fn record_offender(&self, queue: usize, offender: Offender) {
         if let Ok(mut offenders) = self.queues[queue].offenders.try_lock() {
             offenders.add(offender);
         }
     }
 
-    /// Returns the recorded senders of dropped packets, concatenated over all queues.
+    /// Returns the senders whose packets failed anti-replay checks on any queue.
     pub(super) fn replay_offenders(&self) -> Vec<Offender> {
         let mut all = Vec::new();
         for queue in &self.queues {

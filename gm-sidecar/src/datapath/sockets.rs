@@ -23,8 +23,8 @@ const SEND_BUFFER_SIZE: usize = 4 << 20;
 
 /// All sockets of a queue.
 pub(super) struct Sockets {
-    /// UDP sockets per IP version. The first socket is bound to the ESP port and receives. The
-    /// remaining sockets only send.
+    /// UDP sockets for IPv4 and IPv6. In each list, only the first socket receives packets. It is
+    /// bound to the NAT-T port. The other sockets provide extra source ports.
     udp: [Vec<Socket>; 2],
     raw: [Option<Socket>; 2],
     /// Packet socket for raw ESP over IPv4 that bypasses the IP stack. Receives nothing until
@@ -71,7 +71,8 @@ impl Sockets {
         }
     }
 
-    /// Returns the sockets of one kind, in the order that [`Self::adopt`] expects.
+    /// Returns all sockets of one kind. A new process must pass them to
+    /// [`Self::add_inherited_socket`] in this order.
     pub(super) fn sockets_of_kind(&self, kind: SocketKind) -> &[Socket] {
         match kind {
             SocketKind::UdpV4 => &self.udp[family_index(Family::V4)],
@@ -145,8 +146,8 @@ impl Sockets {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Returns the socket for sending ESP packets. If `port_index` is out of range, returns the
-    /// first UDP socket of the address family.
+    /// Selects the socket for an outgoing ESP packet. For UDP, `port_index` selects the source
+    /// port. An out-of-range index selects the first port.
     pub(super) fn send_socket(
         &self,
         family: Family,
@@ -173,8 +174,10 @@ impl Sockets {
         }
     }
 
-    /// Sends an IKE message, with its non-ESP marker, from the ESP port (RFC 3948 §2.2). Uses the
-    /// ESP socket because a second socket on that port would steal ESP packets.
+    /// Sends an IKE message from the NAT-T port (RFC 3948 §2.2). The message must include the
+    /// non-ESP marker.
+    ///
+    /// IKE shares the ESP socket, because a second socket on this port would steal ESP packets.
     pub(super) fn send_ike(
         &self,
         local: IpAddr,
@@ -201,7 +204,8 @@ impl Sockets {
         })
     }
 
-    /// Starts receiving packets that carry the fast path mark.
+    /// Binds the `AF_PACKET` socket, so that it starts receiving the ESP packets that nftables
+    /// diverts from the IP stack.
     pub(super) fn enable_fast_path(&self) -> io::Result<()> {
         let socket = self.fast_path.as_ref();
         let socket = socket.ok_or_else(|| io::Error::from(io::ErrorKind::PermissionDenied))?;
@@ -350,8 +354,8 @@ fn set_common_options(socket: &Socket, config: &Config, family: Family) -> io::R
     for (option, value) in options {
         sys::set_option(socket.as_raw_fd(), level, option, value)?;
     }
-    // Ignore failure: only a gateway needs `IP_TRANSPARENT`, to send from the addresses of the
-    // hosts behind it.
+    // Set `IP_TRANSPARENT` and ignore errors. Only gateways need this option, because they send
+    // packets with other hosts' source addresses.
     let _ = sys::set_option(socket.as_raw_fd(), level, transparent, 1);
     Ok(())
 }

@@ -28,7 +28,7 @@ pub(super) struct RxSocket<'a> {
     pub(super) socket: &'a Socket,
     pub(super) family: Family,
     pub(super) encapsulation: Encapsulation,
-    /// Whether this is the fast path socket, whose packets bypass the IP stack.
+    /// Whether this is the `AF_PACKET` socket that bypasses the IP stack (the fast path).
     pub(super) is_fast_path: bool,
 }
 
@@ -52,8 +52,8 @@ pub(super) fn attach_steering_filters(
         is_fast_path,
     } = *source;
     let to_queue = queue_index_instructions(queues, sender_id_bits);
-    // Load the first four bytes of the IV. If a packet is too short, it goes to the first queue and
-    // the socket filter drops it. Valid ESP and IKE packets are always long enough.
+    // Load the first four bytes of the IV, which contain the Sender-ID. Valid ESP and IKE packets
+    // are always long enough. Shorter packets go to queue 0, where the socket filter drops them.
     let mut instructions = match (encapsulation, family) {
         (Encapsulation::Udp, _) => vec![(LOAD_32_BITS, UDP_HEADER_LEN + IV_OFFSET, 0)],
         // Skip the IP header, which raw IPv4 sockets include in the packet.
@@ -72,8 +72,9 @@ pub(super) fn attach_steering_filters(
         1,
     ));
     if is_fast_path {
-        // Drop packets without the fast path mark by jumping to the last instruction. The program
-        // is short, so the jump offset fits in a `u8`.
+        // Check the firewall mark that nftables sets on fast path packets. On a mismatch, jump to
+        // the final instruction, which drops the packet. The BPF program is short enough for a `u8`
+        // jump offset.
         let is_marked = (
             JUMP_UNLESS_EQUAL,
             fast_path_mark,

@@ -1,5 +1,5 @@
-//! Output of the send thread: transmits encrypted bursts and writes ICMP errors back to the TUN
-//! device.
+//! Socket and TUN output of a send thread. ESP packets go to the network, and ICMP errors go back
+//! to the TUN device.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
@@ -16,9 +16,8 @@ use super::shared::DatapathState;
 use super::sockets::Sockets;
 use super::sys::{self, SendOptions};
 
-/// Outer hop limit for multicast packets that are replicated as unicast. The inner hop limit is not
-/// copied. It only sets the multicast scope and is often 1, which can be too low to reach the
-/// destination.
+/// Outer hop limit for unicast copies of a multicast packet. The original hop limit defines the
+/// multicast scope and is often 1. That might be too low to reach a unicast destination.
 const REPLICATED_MULTICAST_HOP_LIMIT: u8 = 64;
 
 pub(super) struct Transmitter<'a> {
@@ -92,9 +91,9 @@ impl<'a> Transmitter<'a> {
         if burst.len() <= segment_size {
             return sys::send(socket, to, &options, burst);
         }
-        // Do not use GSO for multicast. The kernel does not segment a GSO batch that crosses
-        // network namespaces. Multicast forwarding then silently drops any batch larger than the
-        // next link's MTU.
+        // Send without GSO if it is unsupported or the destination is multicast. A GSO batch stays
+        // unsegmented when it crosses network namespaces. Multicast forwarding would silently drop
+        // it for exceeding the next link's MTU.
         if multicast || !self.gso_enabled.get() {
             return sys::send_without_gso(socket, to, &options, burst, segment_size);
         }
@@ -221,7 +220,8 @@ impl PacketSink for Transmitter<'_> {
     }
 
     fn reply(&mut self, packet: &[u8]) {
-        // Ignore failure: the next oversized packet triggers another ICMP error.
+        // Write the ICMP error to the TUN device. Ignore a failed write, because the next oversized
+        // packet triggers another error.
         let _ = nix::sys::uio::writev(
             self.tun,
             &[IoSlice::new(&[0; virtio::HEADER_LEN]), IoSlice::new(packet)],

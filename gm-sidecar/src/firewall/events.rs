@@ -67,8 +67,8 @@ impl RuleEvents {
         }
     }
 
-    /// Reads all pending events and returns the last change. One transaction spans several
-    /// datagrams.
+    /// Reads all pending nftables events and returns the latest ruleset change. A single read is
+    /// not enough, because one nftables transaction produces several netlink datagrams.
     fn drain(&self) -> io::Result<Option<RulesetChange>> {
         let mut last = None;
         loop {
@@ -106,8 +106,8 @@ fn merge_changes(
     }
 }
 
-/// Returns the last change to `table` in a netlink datagram. A malformed message counts as a
-/// modification.
+/// Parses a netlink datagram and returns the last change that it reports for this nftables table. A
+/// malformed message is treated as a table modification.
 fn last_change(mut bytes: &[u8], table: &str) -> Option<RulesetChange> {
     let mut last = None;
     while !bytes.is_empty() {

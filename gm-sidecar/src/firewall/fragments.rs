@@ -1,8 +1,8 @@
-//! Marks forwarded fragments for encryption when a policy entry matches on ports.
+//! Routes forwarded IP fragments for encryption when the access list matches on ports.
 //!
-//! Policy routing sees no ports in a fragment, not even in the first. These rules mark the
-//! fragments that need encryption before routing, and an `ip rule` routes marked packets into the
-//! TUN device.
+//! Policy routing cannot see the ports of any fragment, not even the first. A prerouting chain
+//! therefore sets a firewall mark on the fragments that need encryption. An `ip rule` routes
+//! packets with that mark into the TUN device.
 
 use gm_core::member::traffic_plan::{FlowAction, TrafficPlan};
 
@@ -13,18 +13,20 @@ pub(super) const FRAGMENT_BASE_CHAIN: &str = "fragments";
 /// Name of the chain that matches fragments against the access list.
 pub(super) const FRAGMENT_POLICY_CHAIN: &str = "fragmented";
 
-/// Returns the mark for fragments that need encryption, derived from the member's socket mark.
+/// Returns the firewall mark for fragments that need encryption. It is derived from the member's
+/// `SO_MARK` value.
 pub(crate) fn fragment_mark(own_mark: u32) -> u32 {
     own_mark.checked_add(1).unwrap_or(1)
 }
 
-/// Returns the mark for raw ESP on the receive fast path, derived from the member's socket mark.
+/// Returns the firewall mark for inbound raw ESP that bypasses the IP stack. It is derived from the
+/// member's `SO_MARK` value.
 pub(crate) fn fast_path_mark(own_mark: u32) -> u32 {
     fragment_mark(fragment_mark(own_mark))
 }
 
-/// Returns whether IP fragments need a firewall mark for routing. They do if any encryption rule
-/// matches on ports.
+/// Returns whether any encryption rule matches on ports. IP fragments must then be routed by
+/// firewall mark.
 pub(crate) fn needs_fragment_marking(plan: &TrafficPlan) -> bool {
     let mut encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
     encrypted.any(|(_, selector)| has_ports(selector))
@@ -49,8 +51,8 @@ pub(super) fn build_marking_rules(plan: &TrafficPlan, own_mark: u32) -> Vec<Stri
         let conditions = selector_match(&entry.selector);
         let encrypts = matches!(entry.treatment, FlowAction::Protect { outbound: true, .. });
         if !encrypts || !has_ports(&entry.selector) {
-            // Leave these fragments unmarked, because policy routing handles this access list entry
-            // without looking at ports.
+            // Set no firewall mark for this entry's fragments. The entry either does not encrypt or
+            // has no ports, so normal policy routing is enough.
             rules.push(format!("{conditions} return"));
             continue;
         }

@@ -1,9 +1,9 @@
 //! Stops ICMP errors from leaking decrypted data.
 //!
-//! An ICMP error quotes several hundred bytes of the undeliverable packet, which may have arrived
-//! encrypted. The error itself may match no permit rule, because rules can be protocol-specific and
-//! a gateway sends errors from its own address. The firewall therefore evaluates the policy against
-//! the quoted packet.
+//! An ICMP error quotes several hundred bytes of the undeliverable packet, which might have arrived
+//! encrypted. The access list does not always encrypt the ICMP error itself. Its rules might cover
+//! only other protocols, or not cover the gateway's own address. The firewall therefore applies the
+//! policy to the quoted packet.
 
 use gm_core::ip::Family;
 use gm_core::ip::flow::address_to_u128;
@@ -57,8 +57,8 @@ const IPV6_OFFSETS: QuotedPacketOffsets = QuotedPacketOffsets {
     destination_port: 400,
 };
 
-/// Returns the rules that send ICMP errors to `QUOTED_PACKET_CHAIN`. Returns no rules if `plan`
-/// encrypts nothing.
+/// Builds the nftables rules that jump to `QUOTED_PACKET_CHAIN` for ICMP errors. The list is empty
+/// if the policy encrypts no outbound traffic.
 pub(super) fn build_jump_rules(plan: &TrafficPlan) -> Vec<String> {
     if !plan.outbound_rules().any(|(encrypted, _)| encrypted) {
         return Vec::new();
@@ -68,10 +68,10 @@ pub(super) fn build_jump_rules(plan: &TrafficPlan) -> Vec<String> {
         .to_vec()
 }
 
-/// Returns rules that drop an ICMP error if it quotes a protected packet.
+/// Builds nftables rules that drop a plaintext ICMP error if it quotes a protected packet.
 ///
-/// The quoted packet is matched against the inbound access list. It counts as protected if the
-/// matching entry encrypts outbound traffic.
+/// The quoted packet was inbound, so the rules use the inbound selectors. They drop the error only
+/// if this member encrypts its own traffic for the matching entry.
 pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
     let rule = |(selector, entry): &(Selector, &PlanEntry)| {
         let verdict = match entry.treatment {
@@ -93,9 +93,9 @@ fn quoted_packet_match(selector: &Selector) -> String {
         Family::V6 => ("ipv6", IPV6_OFFSETS),
     };
     let mut parts = vec![format!("meta nfproto {version}")];
-    // For a member-to-member rule, match on `MEMBER_TRAFFIC_MARK` instead of addresses. An ICMP
-    // error goes to the original packet's sender, so it carries this mark if that sender is a
-    // member.
+    // Match `MEMBER_TRAFFIC_MARK` instead of addresses if this is a member-to-member rule. The ICMP
+    // error has that firewall mark when it is addressed to a member. In that case, the quoted
+    // packet came from a member.
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| format!("meta mark {MEMBER_TRAFFIC_MARK:#x}")));
     for (offset, range) in [

@@ -6,8 +6,10 @@ use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::spd::{AddressRange, Selector};
 
-/// Firewall mark for packets to or from the group's member pods. A fixed value is safe, because
-/// only pods use this mark and they always have the default socket mark.
+/// Firewall mark for packets to or from the group's member pods.
+///
+/// This fixed value cannot collide with a configured `SO_MARK`. Only pods use it, and pods always
+/// have the default `SO_MARK`.
 pub(crate) const MEMBER_TRAFFIC_MARK: u32 = 0x4b;
 
 /// Returns a match expression for non-initial fragments.

@@ -1,12 +1,12 @@
-//! Encryption of forwarded packets that match the policy only after source NAT, such as container
-//! traffic.
+//! Encryption of forwarded packets that match the policy only after source NAT. Masqueraded
+//! container traffic is one example.
 //!
-//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. A rule
-//! after NAT drops the first packet and records its original and translated source addresses. Later
-//! packets from that source are marked and routed like this host's own packets. They are translated
-//! to the recorded address as they enter the TUN device.
+//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. A
+//! post-NAT rule drops the first packet and records its original and translated source addresses.
+//! Later packets from that source get a firewall mark, which routes them like this host's own
+//! packets. They are source-NATed to the recorded address as they enter the TUN device.
 //!
-//! Replies on a DNATed connection are marked from the first packet.
+//! Replies on a DNATed connection get the firewall mark immediately.
 
 use std::collections::BTreeSet;
 
@@ -21,12 +21,12 @@ pub(super) const DROP_CHAIN: &str = "translated_drop";
 /// Name of the chain that marks NATed flows for encryption.
 const MARK_CHAIN: &str = "translated_mark";
 
-/// Maximum number of recorded sources per IP version. Packets from further sources are dropped and
-/// counted.
+/// Maximum number of NATed source addresses that nftables tracks per IP version. Packets from
+/// additional addresses are dropped and counted.
 const MAX_SOURCES: usize = 4096;
 
-/// Returns the mark for packets that need encryption after source NAT, derived from the member's
-/// socket mark.
+/// Returns the firewall mark for packets that need encryption after source NAT. It is derived from
+/// the member's `SO_MARK` value.
 pub(crate) fn translated_mark(own: u32) -> u32 {
     fast_path_mark(own).checked_add(1).unwrap_or(1)
 }
@@ -84,9 +84,10 @@ pub(super) fn build_chains(
     ]
 }
 
-/// Returns rules that mark NATed packets bound for a protected destination. A packet is skipped if
-/// its untranslated source address already matches the policy. That packet keeps its source
-/// address.
+/// Builds nftables rules that set a firewall mark on NATed packets to protected destinations.
+///
+/// The rules skip packets that already match the policy before NAT. Those packets keep their
+/// original source address.
 fn mark_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let (mut covered, mut marked) = (BTreeSet::new(), BTreeSet::new());
     for (_, selector) in plan.outbound_rules().filter(|(protect, _)| *protect) {

@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 use gm_core::drop_sources::{Offence, Offender, Offenders};
 use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
 
-/// Name prefix of the chains that drop plaintext packets and of the sets that record their sources.
-/// The group ID follows the prefix.
+/// Name prefix of the nftables chains that drop plaintext packets. The group ID completes the name.
+/// The sets of plaintext senders use the same prefix.
 const DROP_CHAIN_PREFIX: &str = "clear_group_";
 /// Maximum number of recorded sources per group and IP version.
 const MAX_SOURCES: usize = 64;
-/// Time after which an idle source expires from the set. Much longer than the polling interval.
+/// Time that nftables remembers a plaintext sender after its last packet. The member polls the
+/// firewall much more often than this.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A sender of plaintext packets, parsed from an nftables set.
@@ -26,7 +27,7 @@ pub struct PlaintextSource {
     /// ID of the group whose policy requires the packets to be encrypted.
     pub group_id: u32,
     pub source: IpAddr,
-    /// Number of packets since the source was added to the set.
+    /// Number of plaintext packets dropped since nftables started tracking this sender.
     pub packets: u64,
     /// Time since the source's last packet.
     pub idle: Duration,
@@ -85,7 +86,7 @@ pub(super) fn build_drop_chains(plan: &TrafficPlan) -> impl Iterator<Item = (Str
         })
 }
 
-/// Parses the group ID from the name of a source set.
+/// Parses the group ID from an nftables set name such as `clear_group_7_ipv4`.
 pub(super) fn parse_group_id(set: &str) -> Option<u32> {
     let (group_id, _) = set.strip_prefix(DROP_CHAIN_PREFIX)?.split_once('_')?;
     group_id.parse().ok()
@@ -137,7 +138,8 @@ fn parse_duration(text: &str) -> Option<Duration> {
 #[derive(Debug, Default)]
 pub struct PlaintextSources {
     recent: Offenders,
-    /// Kernel packet count per group and source at the last update.
+    /// Packet counts from the previous read of the nftables sets, keyed by group ID and source
+    /// address.
     last_counts: BTreeMap<(u32, IpAddr), u64>,
     updated_at: Option<Instant>,
 }
@@ -146,9 +148,9 @@ impl PlaintextSources {
     /// Updates the list of plaintext senders from the current contents of the nftables sets.
     pub fn update(&mut self, now: Instant, sources: &[PlaintextSource]) {
         let mut before = std::mem::take(&mut self.last_counts);
-        // Discard the previous counts if they are older than `SOURCE_TIMEOUT`, because their set
-        // elements might have expired. Updates can be far apart, since only new packets trigger
-        // them.
+        // Discard the saved packet counts if they are older than `PLAINTEXT_SOURCE_TIMEOUT`. The
+        // nftables set elements might have expired since then. Such gaps occur because this method
+        // runs only when new packets were counted.
         let last = self.updated_at.replace(now);
         if last.is_some_and(|last| now.saturating_duration_since(last) > SOURCE_TIMEOUT) {
             before.clear();

@@ -12,9 +12,10 @@
 use super::{Firewall, FirewallError, apply_nft_script, delete_table_commands, table_name};
 use crate::messages;
 
-/// Drops frames written directly to the protected interfaces, except ARP (sent by the kernel) and
-/// ESP over IPv4 (sent by the fast path). Like all firewall rules, these remain after the process
-/// exits.
+/// Installs nftables rules that drop frames sent with packet sockets on the protected interfaces.
+///
+/// ARP and ESP over IPv4 stay allowed. The kernel sends ARP without a route, and the member sends
+/// ESP with a packet socket. The rules remain after the process exits.
 pub(crate) fn block_raw_frames_on_interfaces(firewall: &Firewall) {
     let allowed = ["@ll,96,16 0x0806", "@ll,96,16 0x0800 @ll,184,8 50"];
     install(
@@ -32,8 +33,8 @@ pub(crate) fn block_raw_frames_on_tun(firewall: &Firewall) {
 
 fn install(table: &str, devices: &[String], allowed: &[&str]) {
     let devices: Vec<String> = devices.iter().map(|name| format!("{name:?}")).collect();
-    // Allow packets from the IP stack. Only they have a route attached, which is what
-    // `rtclassid >= 0` tests.
+    // Allow packets from the IP stack. `rtclassid >= 0` matches any packet that has a route, and
+    // frames from packet sockets have none.
     let allowed = ["meta rtclassid >= 0"].iter().chain(allowed);
     let allowed: Vec<String> = allowed.map(|it| format!("\t\t{it} accept\n")).collect();
     let text = format!(

@@ -24,8 +24,8 @@ use super::{
     delete_table_commands, fragments, icmp_errors, nat_forwarding, plaintext, table_name,
 };
 
-/// The last hook priority before conntrack confirms a connection. Source NAT and all other filters
-/// have run by then.
+/// Netfilter priority for a chain that runs after source NAT and all other filters. Only
+/// conntrack's confirmation hook runs later.
 const LAST_PRIORITY: &str = "2147483646";
 
 /// ICMPv6 types that a link needs to work: neighbour discovery, router discovery and MLD.
@@ -33,23 +33,24 @@ pub(crate) const ND_AND_MLD_TYPES: &str = "nd-router-solicit, nd-router-advert, 
      nd-neighbor-advert, mld-listener-query, mld-listener-report, mld-listener-reduction, \
      mld2-listener-report";
 
-/// Maximum number of address pairs recorded as samples of packets that match no permit rule.
+/// Capacity of the nftables sets that sample packets without a matching permit rule. Each sample is
+/// a pair of source and destination addresses.
 const MAX_UNMATCHED_SAMPLES: usize = 16;
 
 /// Position of a policy chain relative to NAT.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CheckStage {
-    /// The host has no NAT, so the policy is checked only once.
+    /// The only policy check, used on a host without NAT.
     Only,
     /// The final policy check, which sees the addresses after NAT.
     AfterNat,
-    /// An extra policy check that sees the addresses before NAT. It counts only dropped packets,
-    /// because the final check counts the rest.
+    /// An additional policy check that runs before NAT. It updates only the drop counters. Accepted
+    /// packets are counted after NAT.
     BeforeNat,
 }
 
 impl Firewall {
-    /// Returns the `nft` transaction that installs the rules for `plan`.
+    /// Builds the `nft` script that installs the rules for a traffic policy.
     pub fn ruleset(&self, plan: &TrafficPlan) -> String {
         let name = table_name(&self.member);
         let (protected, unprotected) = self.interface_match_expressions();
@@ -69,8 +70,8 @@ impl Firewall {
             );
         }
         text.push_str(&plaintext::declare_sets(plan));
-        // Skip NAT handling while failing closed. Only locally configured flows are allowed then,
-        // and they are specified with pre-NAT addresses.
+        // Omit the NAT chains while failing closed. That state allows only the locally configured
+        // plaintext flows, which use pre-NAT addresses.
         let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
             text.push_str(&nat_forwarding::declare_sets());
@@ -146,7 +147,8 @@ impl Firewall {
                 "inbound_policy",
             ),
         );
-        // Forward transit ESP unchanged. Setting our mark lets it pass the outbound rules.
+        // Forward ESP between other hosts unchanged. Give these packets the member's own firewall
+        // mark, which exempts them from the outbound rules.
         let in_transit = format!("iifname {protected} oifname {protected}");
         let mark_and_accept = format!("meta mark set {:#x} accept", self.mark);
         add_chain(
@@ -183,9 +185,9 @@ impl Firewall {
     /// Returns the rules of the outbound base chain. The chain hooks postrouting, because Service
     /// DNAT in the output hook can change a packet's destination and route.
     fn output_rules(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
-        // While failing closed, also filter the TUN device, so that senders get an error and drops
-        // are counted. Blocked traffic is routed to that device, so it cannot leak even if the
-        // firewall rules are deleted.
+        // Choose the interfaces that are exempt from filtering. While failing closed, blocked
+        // traffic is routed to the TUN device, so it cannot leak even without a firewall. Filter
+        // that device too, so that applications get an error and the drops are counted.
         let exempt = match (plan.closed, self.interfaces.is_empty()) {
             (false, _) => self.interface_match_expressions().1,
             (true, true) => interface_set(&["lo"]),
@@ -205,7 +207,8 @@ impl Firewall {
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
         if plan.closed {
-            // Accept traffic into the TUN device for groups that already have keys.
+            // Let protected flows enter the TUN device even while failing closed. They belong to
+            // groups that this member has already joined.
             let encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
             rules.extend(encrypted.map(|(_, selector)| {
                 let conditions = selector_match(selector);
@@ -216,8 +219,10 @@ impl Firewall {
         rules
     }
 
-    /// Returns extra `nft` conditions for the member's own packets. A packet is exempt if it has
-    /// our socket mark and meets one of the conditions. Each non-empty condition ends with a space.
+    /// Returns the `nft` match expressions that identify the member's own packets.
+    ///
+    /// A packet bypasses the outbound policy if it has the member's `SO_MARK` and matches one
+    /// expression. Each non-empty expression ends with a space.
     fn own_packet_conditions(&self) -> Vec<String> {
         let Some(key_server_ports) = &self.restrict_mark_to_ports else {
             return vec![String::new()];
@@ -251,8 +256,8 @@ impl Firewall {
             rules.push(format!("udp dport {port} accept"));
         }
         if let Some(operator) = self.operator {
-            // Accept TCP replies from the operator, but no new connections. Only sockets with our
-            // mark can connect to the operator.
+            // Accept TCP replies from the Kubernetes operator, but no new connections. Only the
+            // member's own sockets, identified by `SO_MARK`, can connect to the operator.
             rules.push(format!(
                 "{} tcp sport {} tcp flags & (syn | ack) != syn accept",
                 address_match("saddr", operator.ip()),
@@ -302,11 +307,11 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
     rules
 }
 
-/// Returns rules that count and sample unmatched packets. Such a packet has a protected
-/// destination, but no permit rule covers its source address.
+/// Builds nftables rules that count and sample packets with an unmatched source address. The
+/// destination of such a packet matches a permit rule, but its source does not.
 ///
-/// Unmatched packets are never encrypted. They either leave as plaintext or are dropped after
-/// entering the TUN device.
+/// These packets are never encrypted. They either leave as plaintext or are dropped after entering
+/// the TUN device.
 fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
     let mut sources: BTreeMap<(Family, String), Option<Vec<String>>> = BTreeMap::new();
     let group = plan.entries.iter();
@@ -384,8 +389,8 @@ fn entry_rules(
     };
     let verdict = format!("counter name clear_{} {drop_action}", direction.name());
     let mut rules = vec![format!("{conditions} {verdict}")];
-    // Also drop all non-initial plaintext fragments between the selector's addresses. Forwarded
-    // fragments of this kind have no ports to match on.
+    // Add a second rule that drops non-initial fragments by address and protocol. Forwarded
+    // fragments after the first carry no ports, so the port rule would miss them.
     if has_ports(selector) {
         let fragment = non_initial_fragment_match(selector.family());
         let portless_conditions = selector_match(&without_ports(selector));

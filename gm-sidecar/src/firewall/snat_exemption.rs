@@ -27,9 +27,14 @@ pub fn has_legacy_nat() -> bool {
     LEGACY_TABLE_LISTS.iter().any(has_nat)
 }
 
-/// Exempts packets with `mark` from source NAT if the host has third-party source NAT rules, and
-/// removes the exemption otherwise. Returns whether the host uses any kind of NAT. Errors: Returns
-/// a [`FirewallError`] if `nft` fails.
+/// Installs or removes the rules that exempt the member's packets from source NAT. They are needed
+/// only if the host has third-party source NAT rules.
+///
+/// `mark` is the member's `SO_MARK` value. Returns whether the host uses any kind of NAT.
+///
+/// # Errors
+///
+/// Returns a [`FirewallError`] if `nft` fails.
 pub fn sync_snat_exemption(member: &str, mark: u32) -> Result<bool, FirewallError> {
     let own = exemption_table(member);
     let chains = run_nft_list(&["chains"])?;
@@ -52,8 +57,8 @@ pub fn sync_snat_exemption(member: &str, mark: u32) -> Result<bool, FirewallErro
     Ok(is_needed || has_nat_chain(&chains, "prerouting"))
 }
 
-/// Deletes the conntrack entries of ESP flows that were source-NATed before the exemption existed.
-/// Active flows would otherwise keep their entries alive. Returns the number deleted.
+/// Deletes the conntrack entries of source-NATed ESP flows and returns their number. An active flow
+/// would otherwise keep its NAT mapping, even after ESP is exempted from NAT.
 fn delete_snat_entries() -> io::Result<usize> {
     conntrack::delete_matching(|original, reply| {
         original.destination_port == Some(ESP_IN_UDP_PORT) && original.source != reply.destination

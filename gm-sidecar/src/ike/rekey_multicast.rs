@@ -24,9 +24,10 @@ pub struct RekeyMulticastGroup {
 
 /// A subscription to a multicast group that carries rekeys.
 pub(super) enum MulticastSubscription {
-    /// The main IKE socket joined the multicast group, because both use the same port.
+    /// A subscription on the main IKE socket. Used when multicast rekeys arrive on that socket's
+    /// port.
     Shared,
-    /// A dedicated socket joined the multicast group. Holds the task that reads from that socket.
+    /// A subscription on a separate socket. The value is the task that reads from the socket.
     Dedicated(JoinHandle<()>),
 }
 
@@ -39,8 +40,8 @@ impl Drop for MulticastSubscription {
 }
 
 impl RekeyMulticastGroup {
-    /// Merges `(multicast address, allowed sources)` pairs into one entry per address. A source is
-    /// ignored if its IP version differs from the multicast address's.
+    /// Merges `(multicast address, allowed sources)` pairs into one entry per address. Ignores IPv6
+    /// sources for an IPv4 address, and vice versa.
     pub fn merge(desired: impl Iterator<Item = (SocketAddr, Vec<IpAddr>)>) -> Vec<Self> {
         let mut groups: BTreeMap<SocketAddr, BTreeSet<IpAddr>> = BTreeMap::new();
         for (address, mut sources) in desired {

@@ -48,8 +48,8 @@ impl ConntrackTuple {
     }
 }
 
-/// Deletes every conntrack entry for which `is_stale(original, reply)` is true. Returns the number
-/// of matching entries.
+/// Deletes stale conntrack entries and returns how many were found. `is_stale` receives each
+/// entry's original and reply tuples.
 pub(crate) fn delete_matching(
     is_stale: impl Fn(&ConntrackTuple, &ConntrackTuple) -> bool,
 ) -> io::Result<usize> {
@@ -71,7 +71,7 @@ pub(crate) fn delete_matching(
         let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original)]);
         send(&socket, netfilter_family(source), delete, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
-            // Ignore `NotFound`, which means that the conntrack entry expired after it was listed.
+            // Ignore `NotFound`: the conntrack entry has expired since the dump.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }

@@ -21,7 +21,7 @@ use netlink_sys::Socket;
 
 use crate::netlink;
 
-/// Subsystem ID in the begin and end messages of an nftables batch.
+/// nfnetlink subsystem ID of nftables. Used in the messages that begin and end a batch.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
 /// One component of a concatenated nftables key or value.
@@ -36,7 +36,7 @@ pub(crate) enum Field {
 
 /// The value of an nftables map element.
 pub(crate) enum Value {
-    /// No value, because the element belongs to a set rather than a map.
+    /// No value. Set elements have only a key.
     None,
     Fields(Vec<Field>),
     /// A `goto` verdict to the named chain.
@@ -50,7 +50,7 @@ struct Operation {
     value: Option<Value>,
 }
 
-/// Element changes that are applied atomically.
+/// A batch of changes to nftables sets and maps, applied atomically.
 #[derive(Default)]
 pub(crate) struct Batch(Vec<Operation>);
 
@@ -67,8 +67,8 @@ impl Batch {
         self.0.push(Operation { set, key, value });
     }
 
-    /// Adds `address` to the set `NAME_ipv4` or `NAME_ipv6`, or deletes it if `present` is false.
-    /// Idempotent.
+    /// Adds `address` to an nftables set if `present` is true, and removes it otherwise. The set is
+    /// `<name>_ipv4` or `<name>_ipv6`. Idempotent.
     pub(crate) fn add_or_remove_address(&mut self, name: &str, address: IpAddr, present: bool) {
         let version = if address.is_ipv4() { 4 } else { 6 };
         let (set, key) = (
@@ -195,8 +195,7 @@ impl SetElementClient {
             ));
         }
         bytes.extend(control(ControlMessage::BatchEnd));
-        // Take the cached socket and put it back only on success. Closing it after an error
-        // discards any unread responses.
+        // Reuse the cached socket. After an error, close the socket to discard unread responses.
         let socket = self.0.take().map_or_else(super::connect, Ok)?;
         socket.send(&bytes, 0)?;
         netlink::receive::<NetfilterMessage>(&socket, drop)?;

@@ -151,8 +151,10 @@ impl ConntrackTable {
         .map(drop)
     }
 
-    /// Inserts a conntrack entry for an established TCP connection. `original` and `translated` are
-    /// the addresses before and after NAT. If they differ, the connection must not be tracked yet.
+    /// Inserts a conntrack entry for an established TCP connection.
+    ///
+    /// `original` is the tuple before NAT, and `translated` is the tuple after NAT. An entry with
+    /// NAT can be inserted only if the connection is not tracked yet.
     pub(crate) fn insert(&self, original: TcpTuple, translated: TcpTuple) -> io::Result<()> {
         let mut attributes = vec![
             Attribute::CtaTupleReply(original.reversed().encode()),
@@ -198,8 +200,8 @@ impl ConntrackTable {
 }
 
 fn build_liberal_tracking_attribute(state: Option<u8>) -> Attribute {
-    // Write the `BE_LIBERAL` bit twice, because a conntrack TCP flags attribute is a
-    // `(flags, mask)` pair.
+    // Set `BE_LIBERAL` in both bytes of the attribute. The first byte holds the flags, and the
+    // second holds the mask.
     let flags =
         |kind| ProtoInfoTCP::Other(DefaultNla::new(kind, vec![IP_CT_TCP_FLAG_BE_LIBERAL; 2]));
     let mut fields = vec![

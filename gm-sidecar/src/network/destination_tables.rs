@@ -1,10 +1,10 @@
-//! Compacts long lists of routing rules into routing tables.
+//! Replaces long lists of routing rules with routing tables, for speed.
 //!
-//! The kernel scans routing rules linearly for each packet that has no cached route. It scans them
-//! twice for an inbound packet, because of source validation. A table lookup stays fast as the
-//! number of networks grows.
+//! Unless a packet has a cached route, the kernel scans the rules linearly. Source validation adds
+//! a second scan for inbound packets. In contrast, a table lookup stays fast as the number of
+//! networks grows.
 //!
-//! This module therefore replaces consecutive destination-only rules with one rule and one table.
+//! Consecutive rules that differ only in the destination they match become one rule and one table.
 //! The table's longest-prefix match gives the same result as the original rules.
 
 use std::collections::{HashMap, HashSet};
@@ -16,8 +16,8 @@ use ipnet::IpNet;
 use super::known_sources;
 use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, default_route_prefix};
 
-/// Whether the even or the odd routing table IDs are in use. Routing updates alternate between the
-/// two sets, so a table is never modified while in use.
+/// Parity of the routing table IDs in use. Updates alternate between even and odd IDs, so that an
+/// active table is never modified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TableParity {
     #[default]
@@ -37,11 +37,11 @@ impl TableParity {
 impl RoutingPlan {
     /// Merges consecutive routing rules into routing tables.
     ///
-    /// `tunnel_table` is the ID of the table that routes into the TUN device. The next ID is
-    /// reserved, and new tables get higher IDs.
+    /// `tunnel_table` is the ID of the table that routes into the TUN device. New tables get IDs of
+    /// at least `tunnel_table + 2`, because the ID in between is reserved.
     ///
-    /// `has_later_rules` means that third-party rules follow ours. Plaintext destinations then keep
-    /// an explicit rule that selects the main table.
+    /// Set `has_later_rules` if third-party rules follow ours. Each unencrypted destination then
+    /// keeps its own `lookup main` rule.
     pub(super) fn merge_rules_into_tables(
         mut self,
         tunnel_table: u32,
@@ -62,8 +62,8 @@ impl RoutingPlan {
                 self.compact_rules(list, tunnel_table, &mut tables, has_later_rules)
             };
             let known = compact_family(&by_source);
-            // Omit rules that match on the source if `by_source` has rules. Packets with a source
-            // address then use only `by_source`.
+            // Omit source-matching rules from this list if `known` is not empty. They would be
+            // unreachable, because `known` handles all packets that have a source address.
             let is_reachable = |rule: &&Rule| known.is_empty() || rule.source.is_none();
             let list: Vec<Rule> = list.iter().filter(is_reachable).cloned().collect();
             let unknown = compact_family(&list);
@@ -90,9 +90,10 @@ impl RoutingPlan {
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
     ) -> Vec<Rule> {
-        // Group the rules by source, so that more of them can be merged. Reordering is safe among
-        // adjacent rules that select the same table. Rules that can merge with the preceding rule
-        // go first. Other mergeable rules go last, where they may merge with the following rules.
+        // Sort the rules by source prefix, so that more of them can be merged. Sort only within a
+        // run of rules that select the same table, where order does not matter. Put a rule first if
+        // it can merge with the previous run. Put other mergeable rules last, next to the following
+        // run.
         let mut previous_source = None;
         let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
@@ -107,7 +108,7 @@ impl RoutingPlan {
                 let count = source.and_then(|source| same_source.get(&source).copied());
                 let rank = match count {
                     Some(_) if source == previous_source => 0,
-                    // In the last group of rules, sort the most common source prefix first.
+                    // If no more rules follow, put the most common source prefix first.
                     _ if remaining == 0 => 1 + all - count.unwrap_or(0),
                     _ => 1 + count.unwrap_or(0),
                 };
@@ -141,11 +142,11 @@ impl RoutingPlan {
         compacted
     }
 
-    /// Converts consecutive rules into the routes of one table. Returns the rules that are still
+    /// Converts consecutive routing rules into routes in `table`. Returns the rules that are still
     /// needed.
     ///
-    /// A plaintext destination gets a `throw` route. The destination also keeps its original rule
-    /// if a later rule could match its packets.
+    /// Each unencrypted destination gets a `throw` route. Its original rule is also kept if
+    /// `matched_later` reports an overlap with a later rule.
     fn merge_into_table(
         &mut self,
         run: &[Rule],
@@ -199,9 +200,10 @@ impl RoutingPlan {
 }
 
 impl Rule {
-    /// Returns the rule's source prefix, or `None` if the rule cannot be merged into a table. A
-    /// mergeable rule matches only on addresses and selects either `tunnel_table` or the main
-    /// table.
+    /// Returns the rule's optional source prefix, or `None` if the rule cannot become a route.
+    ///
+    /// To become a route, a rule must match only on addresses. It must also select `tunnel_table`
+    /// or the main table.
     fn merge_key(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,

@@ -1,8 +1,8 @@
-//! Maps destination prefixes to the kind of egress interface, protected or unprotected, according
-//! to the main routing table.
+//! Records which destination prefixes are routed through unprotected interfaces. The data comes
+//! from the main routing table.
 //!
-//! A gateway may have a full Internet table in which nearly all routes use the same interface. To
-//! stay small, the map omits a prefix if the enclosing prefix uses the same kind of interface.
+//! A gateway may hold a full Internet table, where nearly all routes use one interface. To save
+//! space, a prefix is stored only if it is classified differently from its parent prefix.
 
 use ipnet::IpNet;
 
@@ -16,8 +16,10 @@ pub(super) struct EgressRoute {
     pub(super) unprotected: bool,
 }
 
-/// Map from destination prefix to whether the egress interface is unprotected. Stores a prefix only
-/// if its value differs from that of the enclosing prefix. Each prefix precedes its subnets.
+/// Map from destination prefix to a flag that is true if the egress interface is unprotected.
+///
+/// A prefix is omitted if its parent prefix has the same flag. Parents are stored before their
+/// subnets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct EgressMap {
     boundaries: Vec<(IpNet, bool)>,
@@ -45,9 +47,9 @@ impl EgressMap {
         Self { boundaries }
     }
 
-    /// Splits `network` by whether the egress interface is unprotected. Yields
-    /// `(prefix, is_unprotected)` for `network` itself, then for each subnet where the value
-    /// changes.
+    /// Determines which parts of `network` are routed through unprotected interfaces. Yields
+    /// `(prefix, is_unprotected)` pairs: first `network`, then each subnet that differs from its
+    /// parent.
     pub(super) fn classify(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
         let enclosing = |(other, _): &&(IpNet, bool)| other.contains(&network);
         let whole = self.boundaries.iter().rfind(enclosing);

@@ -26,13 +26,14 @@ pub enum NetworkError {
         kind: String,
     },
     #[error(
-        "interfaces: cannot protect `{lower}`, because its upper device `{upper}` handles the IP \
+        "interfaces: cannot protect `{lower}`, because the upper device `{upper}` handles the IP \
          traffic; specify `{upper}` instead"
     )]
     Stacked { lower: String, upper: String },
     #[error(
         "interfaces: none of the configured interfaces ({0}) has an address or a route, so no \
-         traffic is protected; specify the interface that `ip route get` shows for another member"
+         traffic is protected; specify the interface that reaches other members (see `ip route \
+         get`)"
     )]
     Unused(String),
     /// `localInterface` has no address of the key server's IP version.

@@ -12,17 +12,17 @@ use crate::netlink;
 /// (`RTNLGRP_*` in `linux/rtnetlink.h`).
 const RTNETLINK_GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 
-/// CPU limit for rechecking the network configuration: 20 means at most 1/20 of the time. The limit
-/// matters under constant route churn, as with a full Internet table.
+/// CPU budget for checking the network configuration, as a divisor: 20 allows 5% of one CPU. The
+/// budget matters if routes change constantly, as in a full Internet table.
 const CPU_SHARE_DIVISOR: u32 = 20;
-/// Burst allowance of the rate limit, so that a few changes in quick succession are handled without
+/// Token bucket size of the rate limiter. It lets a few rapid network changes be handled without
 /// delay.
 const BURST_ALLOWANCE: Duration = Duration::from_secs(2);
 
-/// Rate-limited notifications that the network configuration must be rechecked.
+/// A rate-limited watcher for changes to the host's network configuration.
 pub struct NetworkEvents {
     socket: TokioSocket,
-    /// Scheduled time of the next check, if an event is pending.
+    /// Time at which the pending network change will be reported, if there is one.
     check_at: Option<Instant>,
     /// Time at which the rate limiter's token bucket is full again.
     replenished_at: Instant,
@@ -38,8 +38,8 @@ impl NetworkEvents {
         })
     }
 
-    /// Waits until the network has changed and the rate limit allows a check. Cancel-safe. Fails if
-    /// the netlink socket is no longer usable.
+    /// Waits for a change to the network configuration, subject to the rate limit. Cancel-safe.
+    /// Fails if the netlink socket is no longer usable.
     pub async fn changed(&mut self) -> io::Result<()> {
         if self.check_at.is_none() {
             ignore_enobufs(self.socket.recv_from_full().await.map(drop))?;
@@ -48,7 +48,8 @@ impl NetworkEvents {
         if let Some(due) = self.check_at {
             tokio::time::sleep_until(due.into()).await;
         }
-        // Discard events that arrived while sleeping, because the upcoming check covers them.
+        // Discard events that arrived during the sleep. The caller is about to reread the network
+        // configuration anyway.
         self.drain()?;
         self.check_at = None;
         Ok(())
@@ -60,7 +61,7 @@ impl NetworkEvents {
             self.replenished_at.max(Instant::now()) + cpu_time.saturating_mul(CPU_SHARE_DIVISOR);
     }
 
-    /// Returns the earliest time at which the next check may start.
+    /// Returns the time at which the rate limit next allows checking the network configuration.
     fn next_check_at(&self) -> Instant {
         self.replenished_at
             .checked_sub(BURST_ALLOWANCE)

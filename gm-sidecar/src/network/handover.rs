@@ -5,8 +5,10 @@ use serde::{Deserialize, Serialize};
 use super::Network;
 use super::destination_tables::TableParity;
 
-/// The `ip rule` preference range and the routing table IDs (even or odd) that a member process
-/// uses. It is serialized for the replacement process, which may run a different version.
+/// The `ip rule` preferences and routing table IDs that a member process uses.
+///
+/// This struct is serialized and passed to the replacement process, which may run a different
+/// version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RoutingIdsInUse {
@@ -22,9 +24,10 @@ impl Network {
         }
     }
 
-    /// Takes over routing from the previous member process. The first update avoids the rule
-    /// preferences and table IDs in `previous`. It installs the new rules and routes, then removes
-    /// the old ones.
+    /// Takes over routing from the previous member process.
+    ///
+    /// The next routing update installs new rules and routes before removing the old ones. It
+    /// avoids the preferences and table IDs in `previous`.
     pub fn take_over(&mut self, previous: RoutingIdsInUse) {
         self.first_preference = previous.first_preference;
         self.table_parity = if previous.odd_tables {

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 
-/// Address flags to avoid when selecting the source address for registration, worst first.
+/// Flags that make an address a poor source address for registration, worst first.
 ///
-/// A tentative address cannot send until duplicate address detection succeeds (RFC 4862 §5.4). A
-/// deprecated address (§5.5.4) is often a virtual address that moves between gateways. A temporary
-/// address (RFC 8981) changes regularly, and each change causes a re-registration. The kernel uses
-/// the same flag for temporary IPv6 addresses and secondary IPv4 addresses.
+/// A tentative address is unusable until duplicate address detection succeeds (RFC 4862 §5.4). A
+/// deprecated address (§5.5.4) is often a virtual IP that moves between gateways. A temporary
+/// address (RFC 8981) changes regularly, which forces re-registration. The `Secondary` flag covers
+/// both temporary IPv6 and secondary IPv4 addresses.
 const ADDRESS_FLAGS_TO_AVOID: [AddressHeaderFlags; 3] = [
     AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed),
     AddressHeaderFlags::Deprecated,

@@ -1,9 +1,9 @@
-//! Keeps two lists of routing rules: one for route lookups with a source address, and one for
-//! lookups without. `goto` rules select the list.
+//! Selects between two lists of routing rules, depending on whether a packet already has a source
+//! address. The selection uses `goto` rules.
 //!
-//! An unbound socket has no source address yet. It is routed by destination alone and gets the
-//! route's preferred source address. Forwarded packets and packets from bound sockets must also
-//! match the source of the access list entry.
+//! An unbound socket has no source address yet. Its packets are routed by destination and get the
+//! route's preferred source address. All other packets are matched against the access list by both
+//! source and destination.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -13,11 +13,11 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::routing_plan::{MAIN_TABLE, Rule};
 
-/// Combines two routing rule lists with `goto` rules. Route lookups with a source address use
-/// `known`, and all others use `unknown`.
+/// Joins two lists of routing rules, adding `goto` rules that select between them.
 ///
-/// Packets marked with `translated_mark` also use `unknown`, because NAT will replace their source
-/// with a local address.
+/// `known` applies if the packet has a source address, and `unknown` applies otherwise. `unknown`
+/// also applies if the fwmark is `translated_mark`, because SNAT will give that packet a local
+/// source address.
 pub(super) fn combine_rule_lists(
     family: Family,
     unknown: Vec<Rule>,
@@ -33,13 +33,13 @@ pub(super) fn combine_rule_lists(
         ..Rule::new(family, MAIN_TABLE)
     };
     let mut joined = match family {
-        // Detect an IPv4 route lookup that has no source address by matching 0.0.0.0.
+        // Match on source 0.0.0.0, which means that the packet has no source address yet.
         Family::V4 => vec![
             goto(Some(Ipv4Net::from(Ipv4Addr::UNSPECIFIED).into()), 2),
             goto(None, unknown.len() + 2),
         ],
-        // Detect an IPv6 route lookup that has a source address by matching `::/1` and `8000::/1`.
-        // A lookup without a source address matches neither prefix.
+        // Match on sources `::/1` and `8000::/1`, which together cover all IPv6 addresses. A packet
+        // that has no source address yet matches neither.
         Family::V6 => [(0, 3), (0x8000, 2)]
             .map(|(first, offset)| {
                 let half = Ipv6Net::new(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0), 1);

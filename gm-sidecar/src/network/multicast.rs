@@ -14,14 +14,14 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::AddressRange;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
-/// Largest multicast range that the member joins eagerly, in addresses. Groups in larger ranges are
-/// joined only when an application joins them.
+/// Size limit for joining every multicast group in an address range up front. In a larger range,
+/// the member joins a group only after an application does.
 const MAX_EAGER_JOIN_GROUPS: u128 = 16;
 
-/// One membership: group and interface index.
+/// A multicast membership: group address and interface index.
 type Membership = (IpAddr, u32);
 
-/// Synchronizer of multicast memberships between the protected interfaces and the TUN device.
+/// State for keeping the TUN device and the protected interfaces in the same multicast groups.
 pub struct MulticastMirror {
     devices: Vec<u32>,
     ranges: Vec<AddressRange>,
@@ -29,7 +29,8 @@ pub struct MulticastMirror {
 }
 
 impl MulticastMirror {
-    /// Creates a mirror between the given interface indices, initially with no protected groups.
+    /// Creates a `MulticastMirror` with no multicast groups. `protected` and `tun` are interface
+    /// indices.
     pub fn new(protected: &[u32], tun: u32) -> Self {
         let mut devices = protected.to_vec();
         devices.push(tun);

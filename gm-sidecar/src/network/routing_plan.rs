@@ -46,8 +46,8 @@ pub(super) struct Rule {
     pub(super) source_ports: Option<(u16, u16)>,
     pub(super) destination_ports: Option<(u16, u16)>,
     pub(super) table: u32,
-    /// Number of rules to jump forward (`goto`) instead of looking up `table`. `Some(0)` is a `nop`
-    /// rule.
+    /// If set, this is a `goto` rule that jumps ahead by this many rules, and `table` is unused.
+    /// `Some(0)` makes it a `nop` rule.
     pub(super) goto_offset: Option<u32>,
 }
 
@@ -71,8 +71,8 @@ pub(super) enum RouteKind {
     Local,
     /// A `throw` route: the lookup continues with the next rule.
     Throw,
-    /// A `prohibit` route that rejects protected traffic once the TUN device is gone. The route
-    /// outlives the member process, so protection does not depend on the firewall alone.
+    /// A `prohibit` route. It stays after the member exits and the TUN device disappears. Protected
+    /// traffic is then rejected even without the firewall.
     Prohibit,
     /// Route through a next hop copied from the main table.
     Via(NextHop),
@@ -103,8 +103,8 @@ pub(super) struct HostNetwork {
     pub(super) has_later_rules: bool,
     /// Map from destination prefix to the kind of egress interface, protected or unprotected.
     pub(super) egress: EgressMap,
-    /// Routes of the main table. Left empty unless the policy has a member-to-member rule, because
-    /// a gateway's table can be very large.
+    /// Routes of the main table, which can be very large on a gateway. They are loaded only if the
+    /// policy has a member-to-member rule.
     pub(super) main_routes: Vec<Route>,
 }
 
@@ -120,8 +120,8 @@ pub(super) struct RoutingParams {
 impl HostNetwork {
     /// Builds the routes that send a protected network into the TUN device.
     ///
-    /// Subnets behind unprotected interfaces get `throw` routes instead. Routing rules also exclude
-    /// those subnets, but some packets reach the table before those rules apply.
+    /// Subnets behind unprotected interfaces get `throw` routes instead. The routing rules that
+    /// exclude those subnets are not enough, because an earlier rule may match first.
     fn build_tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
         let whole = self
             .unprotected_networks
@@ -147,12 +147,12 @@ impl RoutingParams {
         self.table.saturating_add(1)
     }
 
-    /// Returns the ID of the routing table for the member's own packets. This table is a copy of
-    /// the main table.
+    /// Returns the ID of the routing table for the member's own packets, such as ESP. The table is
+    /// a copy of the main table.
     ///
-    /// When an application sends to another member, the kernel caches the TUN device's smaller MTU
-    /// on a route in the main table. If ESP packets shared that route, the inner and outer MTUs
-    /// would shrink in a feedback loop.
+    /// The copy gives ESP a separate path MTU cache. Application traffic to another member caches
+    /// the TUN device's smaller MTU in the main table. If ESP used that value, the inner and outer
+    /// MTUs would keep shrinking each other.
     fn own_traffic_table(&self) -> u32 {
         self.table.saturating_sub(1)
     }
@@ -162,8 +162,8 @@ impl RoutingParams {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RoutingPlan {
     pub(super) rules: Vec<Rule>,
-    /// Routing rules for packets that already have a source address. Empty if `rules` is correct
-    /// for all packets.
+    /// Routing rules for packets that already have a source address. If this list is empty, `rules`
+    /// handles those packets too.
     pub(super) by_source: Vec<Rule>,
     /// Mark of forwarded packets that are source-NATed to an address of this host.
     pub(super) translated_mark: Option<u32>,
@@ -189,8 +189,8 @@ impl Rule {
 }
 
 impl Route {
-    /// Returns the key by which the kernel identifies the route: table, destination, and whether it
-    /// has the fallback metric.
+    /// Returns `(table, destination, is_prohibit)`, which uniquely identifies the route in the
+    /// kernel. A `prohibit` route is distinct because it has its own metric.
     pub(super) fn key(&self) -> (u32, IpNet, bool) {
         let is_fallback = self.kind == RouteKind::Prohibit;
         (self.table, self.destination, is_fallback)
@@ -292,8 +292,8 @@ fn build_rules(
             ..Rule::new(family, MAIN_TABLE)
         },
     ]);
-    // Forward registrations to key servers behind this host before the transit rules can intercept
-    // them.
+    // Add the rules that forward IKE traffic to key servers behind this host. They must precede the
+    // ESP interception rules, which also match UDP port 4500.
     let registrations = forwarded_registrations::build_rules(plan, params, host);
     rules.extend(
         registrations
@@ -333,8 +333,8 @@ fn build_rules(
     rules
 }
 
-/// Adapts a traffic selector for use in routing rules. A member-to-member selector gets wildcard
-/// addresses, because that traffic is matched by fwmark.
+/// Adapts a traffic selector for use in routing rules. Member-to-member traffic is matched by
+/// fwmark, so its addresses are replaced with wildcards.
 fn to_routing_selector(selector: &Selector) -> Selector {
     let mut routed = selector.clone();
     if selector.is_between_members() {
@@ -355,7 +355,8 @@ pub(super) fn build_acl_entry_rules(
         .protocol
         .is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
     let ports = |range: &std::ops::RangeInclusive<u16>| {
-        // The kernel rejects port 0 in a rule. No packet uses that port, so clamp to 1.
+        // Clamp ports to at least 1, because the kernel rejects port 0 in a routing rule. No packet
+        // uses port 0.
         (has_ports && *range != ANY_PORT).then(|| ((*range.start()).max(1), (*range.end()).max(1)))
     };
     let mut rules = Vec::new();
@@ -373,11 +374,11 @@ pub(super) fn build_acl_entry_rules(
     rules
 }
 
-/// Returns the source prefixes that routing rules must match for `selector`. `[None]` means any
-/// source. An empty list means that this host routes no matching packets.
+/// Returns the source prefixes for the routing rules of `selector`. A `None` entry matches any
+/// source. The list is empty if this host never routes such packets.
 ///
-/// If the selector's source includes a local address, returns `[None]` unless `match_source` is
-/// set. An unbound socket has no source address yet, so it would match no source prefix.
+/// If `match_source` is false, a selector that covers a local source address yields `[None]`. This
+/// lets the rules match unbound sockets, which have no source address yet.
 pub(super) fn source_prefixes_to_match(
     selector: &Selector,
     host: &HostNetwork,
@@ -397,9 +398,10 @@ pub(super) fn source_prefixes_to_match(
     selector.source.networks().into_iter().map(Some).collect()
 }
 
-/// Returns whether a second list of routing rules is needed to match on the source address. It is
-/// needed if destination-only rules would wrongly match forwarded packets or packets from another
-/// local address.
+/// Returns whether routing must also match on source addresses, which takes a second rule list.
+///
+/// Matching only on the destination can catch packets that the policy does not cover. Such packets
+/// are forwarded or come from another local address.
 fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound_rules().any(|(_, selector)| {
@@ -426,8 +428,8 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Removes protected subnets from the unprotected networks, as longest-prefix matching does. Leaves
-/// a network unchanged if splitting it would need too many routing rules.
+/// Subtracts the protected subnets from each unprotected network, so that the longest prefix wins.
+/// A network stays whole if the result would need too many routing rules.
 pub(super) fn subtract_protected_subnets(unprotected: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
     let mut budget = MAX_RULES_FROM_PREFIX_SPLITTING;
     let split = |network: &IpNet| {

@@ -21,8 +21,10 @@ impl From<StackedInterface> for NetworkError {
     }
 }
 
-/// Finds protected interfaces whose IP traffic is handled only by unprotected upper devices, such
-/// as bridges. `with_addresses` lists the indices of the interfaces that have an IP address.
+/// Finds protected interfaces that sit below an unprotected device, such as a bridge. Skips an
+/// interface if any of its topmost devices is protected.
+///
+/// `with_addresses` holds the index of each interface that has an IP address.
 pub(super) fn find_stacked_interfaces(
     links: &[LinkMessage],
     with_addresses: &[u32],
@@ -34,7 +36,8 @@ pub(super) fn find_stacked_interfaces(
     let mut found = Vec::new();
     for lower in links.iter().filter(is_protected) {
         let (mut tops, mut next) = (Vec::new(), upper_devices(links, with_addresses, lower));
-        // The loop terminates because the kernel allows no cycles between devices.
+        // Walk up to the topmost devices. The loop terminates, because the kernel forbids cycles in
+        // a device stack.
         while let Some(link) = next.pop() {
             match upper_devices(links, with_addresses, link) {
                 above if above.is_empty() => tops.push(link),

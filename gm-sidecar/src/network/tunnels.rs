@@ -1,8 +1,8 @@
-//! Detects other tunnel devices on this host.
+//! Detects third-party tunnel devices on this host.
 //!
-//! The member warns about these tunnels at startup, because fail-close mode drops their traffic on
-//! protected interfaces until registration succeeds. An encrypted tunnel cannot be a protected
-//! interface, because packets would be encrypted twice.
+//! Until the member has registered, fail-close mode drops tunnel traffic that crosses a protected
+//! interface. The member therefore warns about tunnels at startup. It also refuses to protect an
+//! encrypted tunnel, which would encrypt packets twice.
 
 use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
@@ -40,7 +40,7 @@ pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
 pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError> {
     let kernel = RtnetlinkClient::open()?;
     let links = kernel.links().await?;
-    // Match only primary interface names, because the firewall rules do not match altnames.
+    // Ignore alternative interface names (`altname`), because firewall rules cannot match them.
     let exists = |interface: &&String| links.iter().any(|link| name(link) == Some(interface));
     if let Some(absent) = interfaces.iter().find(|interface| !exists(interface)) {
         return Err(NetworkError::NoInterface(absent.clone()));
@@ -57,8 +57,11 @@ pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError>
     find_encrypting_tunnel(&links, interfaces).map_or(Ok(()), Err)
 }
 
-/// Returns an error if any of `interfaces` has a link type that always encrypts. GRE, IPIP and
-/// VXLAN do not encrypt, and TUN devices are also used for plain container networking.
+/// Returns an error if any of `interfaces` is a WireGuard, XFRM or VTI device, since these always
+/// encrypt.
+///
+/// GRE, IPIP and VXLAN are allowed, because they do not encrypt. TUN devices are allowed, because
+/// plain container networks use them too.
 fn find_encrypting_tunnel(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkError> {
     links.iter().find_map(|link| {
         let name = name(link).filter(|name| interfaces.iter().any(|other| other == name))?;

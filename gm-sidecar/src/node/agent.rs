@@ -34,8 +34,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for reaching the replacement agent. When it expires, this agent restarts and takes its
-/// members back.
+/// How long the replacement agent may be unreachable. After that, this agent restarts and resumes
+/// running the members.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State shared by the agent's threads.
@@ -81,8 +81,8 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
     agent.members.stop_all();
     if uninstall::is_uninstalled(|| agent.is_replaced.load(Ordering::Relaxed)) {
         tracing::info!("getvpn was uninstalled; removing the CNI plugin from this node");
-        // Take the lock to wait for any CNI plugin installation in progress. No new installation
-        // starts during shutdown.
+        // Wait for any running CNI plugin installation, which holds the `readiness` lock. No new
+        // installation starts during shutdown.
         let _readiness = lock(&agent.readiness);
         agent.installer.remove()?;
         state::remove_all();
@@ -115,8 +115,8 @@ impl Agent {
             })
         });
 
-        // Ask the previous agent, if any, to hand over its members. During a rollout, it keeps
-        // running until the new agent is ready.
+        // Ask the previous agent, if any, to hand over its members. In a rolling update, the old
+        // agent runs until the new one is ready.
         let has_predecessor = agent_api::call::<()>(&Request::HandOver, READ_TIMEOUT)
             .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
             .is_ok();
@@ -134,7 +134,7 @@ impl Agent {
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
             .map_err(NodeError::file(&feed_path))?;
         self.spawn_critical_thread("feed", move |_| {
-            feed_relay::serve(feeds).map_err(NodeError::io("relay the operator's feed"))
+            feed_relay::serve(feeds).map_err(NodeError::io("relay the operator's updates"))
         });
 
         self.spawn_critical_thread("members", move |agent| {
@@ -269,7 +269,7 @@ impl Agent {
     }
 }
 
-/// Binds a socket, replacing that of a previous agent.
+/// Binds a Unix socket at `path`. First deletes any socket file that a previous agent created.
 fn bind_replacing_socket(path: &Path) -> Result<UnixListener, NodeError> {
     state::remove_file(path)?;
     UnixListener::bind(path).map_err(NodeError::file(path))
@@ -286,8 +286,8 @@ fn accept_loop(listener: &UnixListener, handle: impl Fn(UnixStream) -> io::Resul
 
 fn respond(stream: &UnixStream, result: Result<impl Serialize, NodeError>) {
     if let Err(error) = agent_api::write_message(stream, &Response::from(result)) {
-        // Log at debug level only. The previous agent routinely connects as a liveness check and
-        // never reads the response.
+        // Log at debug level, because this failure is routine. The previous agent connects to check
+        // that we are alive, then disconnects without reading.
         tracing::debug!(%error, "cannot send a response");
     }
 }

@@ -1,6 +1,7 @@
 //! Messages and error codes of the CNI specification, version 1.1.0.
 //!
-//! All input fields are optional, because a parse error would affect every pod on the node.
+//! Parsing is lenient and treats all input fields as optional. A parse error would affect every pod
+//! on the node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,12 +14,12 @@ use serde_json::{Map, Value};
 
 use crate::agent_api::RequestError;
 
-/// The plugin's `type`, which is also the name of its binary.
+/// The `type` of getvpn's CNI plugin, which is also the name of its binary.
 pub(super) const PLUGIN_NAME: &str = "getvpn";
 /// CNI capability that makes containerd and CRI-O include the pod's annotations in `runtimeConfig`.
 pub(super) const POD_ANNOTATIONS_CAPABILITY: &str = "io.kubernetes.cri.pod-annotations";
 pub(super) const LATEST_VERSION: &str = "1.1.0";
-/// Versions of the specification in which `prevResult` can be passed through unchanged.
+/// Supported CNI versions. In all of them, a plugin can return `prevResult` unchanged.
 pub(super) const SUPPORTED_VERSIONS: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// The operation in `CNI_COMMAND`.
@@ -133,14 +134,14 @@ pub(super) enum CniError {
     DecodeConfig(#[source] serde_json::Error),
     #[error("cannot decode the annotation `{ANNOTATION}`: {0}")]
     DecodeAnnotation(#[source] serde_json::Error),
-    #[error("the configuration has no prevResult; chain this plugin after another CNI plugin")]
+    #[error("the CNI configuration has no prevResult; chain this plugin after another CNI plugin")]
     NotChained,
     #[error(transparent)]
     Agent(#[from] RequestError),
 }
 
 impl CniError {
-    /// Returns the specification's error code.
+    /// Returns the error code defined by the CNI specification.
     pub(super) fn code(&self) -> u32 {
         const ERR_INVALID_ENVIRONMENT: u32 = 4;
         const ERR_IO_FAILURE: u32 = 5;

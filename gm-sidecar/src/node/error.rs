@@ -42,9 +42,9 @@ pub(crate) enum NodeError {
     NoKeys { reason: String },
     #[error("the pod with UID {uid} has no member on this node, or is still being created")]
     MemberNotFound { uid: String },
-    #[error("no network namespace in {0} has the pod's addresses; restart the pod")]
+    #[error("no network namespace in {0} has the pod's IP addresses; restart the pod")]
     NetnsNotFound(&'static str),
-    #[error("several network namespaces have the pod's addresses; restart the pod")]
+    #[error("several network namespaces have the pod's IP addresses; restart the pod")]
     NetnsAmbiguous,
     #[error("interrupted while waiting for the member to become ready")]
     Interrupted,
@@ -77,21 +77,21 @@ impl NodeError {
     }
 }
 
-/// The reason why the plugin cannot be chained to the node's CNI configuration.
+/// Error adding getvpn's plugin to the node's CNI plugin chain.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CniConfigError {
     #[error("no network plugin is configured yet")]
     NotFound,
     #[error(
-        "this CNI configuration sorts before {0} and overrides it; rename the file so that it sorts later"
+        "this CNI configuration file overrides getvpn's, because its name sorts before {0}; rename the file so that it sorts later"
     )]
     SortsBefore(&'static str),
     #[error("invalid JSON: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("the configuration has neither `type` nor `plugins`")]
+    #[error("the CNI configuration has neither `type` nor `plugins`")]
     NoPlugins,
     #[error(
-        "Multus is not supported, because it would delegate to getvpn's copy of the CNI configuration; use sidecars instead of the node agent"
+        "Multus is not supported in node mode, because Multus would delegate to getvpn's copy of the CNI configuration; use sidecars instead of the node agent"
     )]
     Multus,
     #[error(

@@ -1,5 +1,5 @@
-//! Relays the operator's feed, a stream of member address and Service updates, to the members on
-//! this node. The agent subscribes once per group.
+//! Relays updates from the operator to the members on this node. The updates describe member
+//! addresses and Services. The node agent holds one subscription per group.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,8 @@ use tokio::task::JoinSet;
 use crate::pod::feed::reconnect_forever;
 use crate::pod::operator::OperatorClient;
 
-/// The relay state of one group, and the send queues to the operator and to each member.
+/// State for relaying one group's updates from the operator to the members. Includes each
+/// connection's send queue.
 #[derive(Default)]
 struct RelayState {
     relay: Relay,
@@ -26,8 +27,8 @@ struct RelayState {
     members: BTreeMap<u64, json_lines::Sender>,
 }
 
-/// A running relay of the operator's updates for one group. Each member connection holds a
-/// reference, so the subscription ends when the last member disconnects.
+/// The tasks that relay one group's updates from the operator. All connected members share this
+/// value. The tasks stop when the last member disconnects.
 struct GroupRelay {
     streams: Arc<Mutex<RelayState>>,
     _tasks: JoinSet<()>,

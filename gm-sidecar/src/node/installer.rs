@@ -20,7 +20,7 @@ use super::state::remove_file;
 const CONFIG_EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
 const CONFIG_FILE: &str = "00-getvpn.conflist";
 
-/// The installer for a node's CNI directories.
+/// Installer of getvpn's CNI plugin on a node.
 #[derive(Debug)]
 pub(super) struct Installer {
     pub(super) config_directory: PathBuf,
@@ -28,8 +28,8 @@ pub(super) struct Installer {
 }
 
 impl Installer {
-    /// Installs the binary and the configuration unless they are up to date. After a failure, the
-    /// previously installed configuration remains.
+    /// Installs the CNI plugin's binary and configuration file, unless they are up to date. A
+    /// failure leaves the previous configuration in place.
     pub(super) fn install(&self) -> Result<(), NodeError> {
         let primary = self.primary_config()?;
         let json = fs::read(&primary).map_err(NodeError::file(&primary))?;
@@ -63,9 +63,9 @@ impl Installer {
         if types().any(|name| name.starts_with("multus")) {
             return Err(CniConfigError::Multus);
         }
-        // Check that the other CNI plugins are in `binary_directory`. If not, the container runtime
-        // uses a different directory and would fail to start any pod after our installation. Do not
-        // follow symlinks, because their targets may not be mounted in this container.
+        // Check that `binary_directory` contains the other CNI plugins. Otherwise it is the wrong
+        // directory: the container runtime would not find our plugin, and no pod could start. Do
+        // not follow symlinks, because their targets may not be mounted in this container.
         match types().find(|name| fs::symlink_metadata(self.binary_directory.join(name)).is_err()) {
             Some(name) => Err(CniConfigError::MissingBinary(name.to_owned())),
             None => Ok(()),
@@ -87,13 +87,14 @@ impl Installer {
         self.config_directory.join(CONFIG_FILE).exists()
     }
 
-    /// Removes the configuration and the binary.
+    /// Removes the CNI plugin's configuration file and binary.
     pub(super) fn remove(&self) -> Result<(), NodeError> {
         remove_file(&self.config_directory.join(CONFIG_FILE))?;
         remove_file(&self.binary_directory.join(PLUGIN_NAME))
     }
 
-    /// Returns the path of the configuration that the runtime would use without getvpn.
+    /// Finds the node's primary CNI configuration file, which the container runtime would use
+    /// without getvpn.
     fn primary_config(&self) -> Result<PathBuf, NodeError> {
         let directory = &self.config_directory;
         let copy = directory.join(CONFIG_FILE);
@@ -113,8 +114,9 @@ impl Installer {
     }
 }
 
-/// Splits a configuration into its list-level fields and its plugins. A single-plugin configuration
-/// becomes a list of one. Both parts stay untyped, because third-party settings are only copied.
+/// Splits a CNI configuration into its top-level fields and its plugin list. A single-plugin
+/// configuration yields a one-element list. The values stay raw JSON, because third-party settings
+/// are only copied.
 fn split_config(json: &[u8]) -> Result<(Value, Vec<Value>), CniConfigError> {
     let mut config: Value = serde_json::from_slice(json)?;
     if config["type"].is_string() {

@@ -32,18 +32,21 @@ pub(super) struct Supervisor {
     thread: JoinHandle<()>,
 }
 
-/// A member, shared between its supervisor and the threads that wait for it.
+/// Handle to a member process. Shared by the supervisor thread and any threads that wait for the
+/// member to get keys.
 pub(super) struct Member {
     sandbox: Sandbox,
     state: Mutex<State>,
-    /// Condition variable that ends the restart backoff early when restarts are disabled.
+    /// Condition variable that wakes the supervisor from its backoff sleep when restarts are
+    /// disabled.
     retired: Condvar,
 }
 
 #[derive(Default)]
 struct State {
     lifecycle: Lifecycle,
-    /// The error that made the supervisor give up before it spawned a process.
+    /// The error from entering the pod's network namespace or dropping privileges. If set, no
+    /// member process is spawned.
     setup_error: Option<Arc<NodeError>>,
     /// The most recent problem that the member logged ([`LogLine::problem`]).
     last_problem: Option<String>,
@@ -56,7 +59,7 @@ struct LogLine {
 }
 
 impl Supervisor {
-    /// Saves the sandbox and starts its member.
+    /// Saves the pod sandbox's details to disk and starts a member process for the pod.
     pub(super) fn start(sandbox: Sandbox) -> Result<Self, NodeError> {
         save_sandbox(&member_directory(&sandbox.id), &sandbox)?;
         let member = Arc::new(Member {
@@ -75,7 +78,8 @@ impl Supervisor {
         Ok(Self { member, thread })
     }
 
-    /// Stops the process. Its firewall rules remain until the network namespace is deleted.
+    /// Stops the member process. The firewall rules stay until the pod's network namespace is
+    /// deleted.
     pub(super) fn stop(self) {
         let pod = &self.member.sandbox.pod;
         self.member.disable_restarts();
@@ -153,7 +157,7 @@ impl Member {
     /// disabled and the process has exited.
     fn supervise(&self, command: impl Fn(&Sandbox) -> Command) {
         loop {
-            // Spawn under the lock, so that `Supervisor::stop` cannot miss a new process.
+            // Hold the lock while spawning, so that `Supervisor::stop` always sees the new process.
             let mut state = lock(&self.state);
             match state.lifecycle.poll_start(Instant::now()) {
                 StartAction::Done => return,

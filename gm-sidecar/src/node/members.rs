@@ -63,8 +63,8 @@ impl Members {
         }
     }
 
-    /// Stops the member of a running pod and removes its firewall rules and routes, which leaves
-    /// the pod's traffic unencrypted. After a failure, the pod remains in [`state::sandboxes`].
+    /// Switches a running pod back to plaintext. Stops the pod's member and removes the firewall
+    /// rules and routes. On failure, [`state::sandboxes`] still lists the pod.
     pub(super) fn remove_protection(&self, pod: &PodName) -> Result<(), NodeError> {
         for sandbox in state::sandboxes().filter(|sandbox| sandbox.pod == *pod) {
             self.stop(&sandbox.id);
@@ -84,16 +84,16 @@ impl Members {
         Ok(())
     }
 
-    /// Removes members whose sandbox was deleted without a request to the agent. Their processes
-    /// would keep the network namespace alive.
+    /// Removes members whose pod sandbox no longer exists. This covers missed CNI DEL calls. A
+    /// leftover member process would keep the network namespace alive.
     pub(super) fn remove_orphans(&self) {
         for sandbox in state::sandboxes().filter(|sandbox| !sandbox.netns.exists()) {
             self.remove(&sandbox.id);
         }
     }
 
-    /// Starts a member for each sandbox that the previous agent recorded. If the previous agent is
-    /// still running, blocks until the new members have keys or the takeover times out.
+    /// Starts a new member process for each of the previous agent's pods. If that agent is still
+    /// running, waits until the new processes have keys or a timeout expires.
     pub(super) fn take_over(&self, has_predecessor: bool) {
         self.remove_orphans();
         let mut takeover = Takeover::<Arc<Member>>::new(Instant::now(), has_predecessor);
@@ -157,6 +157,6 @@ pub(super) fn move_nat_entries_into_pod(
     let node = ConntrackTable::open().map_err(NodeError::io("open the node's conntrack table"))?;
     netns::run_in_namespace(&sandbox.netns, || {
         open_connections::take_over_node_nat(&node, &sandbox.addresses, services)
-            .map_err(NodeError::io("adopt conntrack entries"))
+            .map_err(NodeError::io("move conntrack entries into the pod"))
     })
 }

@@ -17,8 +17,8 @@ use super::cni::{
 use super::{netns, state};
 use crate::agent_api::{self, Request, Sandbox};
 
-/// Timeout for the agent's response. It is longer than the agent's wait for keys and shorter than
-/// the kubelet's wait for a sandbox.
+/// Timeout for the node agent's response. It exceeds the time that the agent waits for a member's
+/// keys. It stays below the kubelet's timeout for creating a pod sandbox.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// The `CNI_*` environment variables. An unset variable is empty.
@@ -80,7 +80,7 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Executes a command and returns the message for stdout, if there is one.
+/// Executes the CNI command and returns the message for stdout, if any.
 fn run(environment: &Environment, stdin: impl io::Read) -> Option<CniOutput> {
     let config = CniConfig::read(stdin);
     let version = config
@@ -96,7 +96,7 @@ fn run(environment: &Environment, stdin: impl io::Read) -> Option<CniOutput> {
     })
 }
 
-/// Executes a command. Only ADD needs the configuration, so an invalid one cannot block DEL.
+/// Executes the CNI command. An invalid `config` fails only ADD, so DEL always works.
 fn dispatch(
     environment: &Environment,
     config: Result<CniConfig, CniError>,
@@ -115,8 +115,8 @@ fn dispatch(
             }
         }
         CniCommand::Del => delete(environment),
-        // Ignore GC, because it identifies attachments by container ID and we do not record that
-        // ID. Instead, the agent removes a member once its network namespace is gone.
+        // Ignore the CNI GC command. It relies on container IDs, which we do not record. The node
+        // agent instead removes a member once the pod's network namespace is gone.
         CniCommand::Gc => {}
         // Always report ready, even if the agent is down. An error would mark the node's network as
         // not ready and block non-member pods too.
@@ -127,8 +127,8 @@ fn dispatch(
 
 fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, CniError> {
     let result = config.prev_result.take().ok_or(CniError::NotChained)?;
-    // Record which pod owns the sandbox, even for a non-member. If a running pod joins a group
-    // later, its IP address alone may match the wrong sandbox.
+    // Record which pod owns this network namespace, even for a non-member. The agent needs this if
+    // the pod joins a group later, because a lookup by IP address can be ambiguous.
     if let (Some(id), Ok(uid)) = (
         environment.sandbox_id(),
         environment.argument("K8S_POD_UID"),
@@ -143,8 +143,8 @@ fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, Cn
     Ok(result)
 }
 
-/// Removes a sandbox. Errors are only logged, because the pod is deleted regardless. An agent that
-/// is down removes the orphaned member when it restarts.
+/// Handles the CNI DEL command. Errors are only logged, because the pod is deleted regardless. If
+/// the node agent is down, it removes the pod's member after restarting.
 fn delete(environment: &Environment) {
     if let Some(id) = environment.sandbox_id()
         && let Err(error) = state::remove_netns_owner(&id)

@@ -1,4 +1,5 @@
-//! The agent's readiness: whether the container runtime would call the plugin for a new pod.
+//! Tracks the node agent's readiness. The agent is ready if getvpn's CNI plugin is installed and
+//! will run for new pods.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
@@ -13,8 +14,8 @@ use crate::agent_api::{Response, read_message};
 use crate::messages;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time window for detecting repeated removal of getvpn's CNI configuration. Two removals within
-/// the window make the agent not ready.
+/// Window for counting deletions of getvpn's CNI configuration file. After two deletions in this
+/// window, the agent reports not ready.
 const CONFIG_REMOVAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// Returns the abstract socket address for the readiness probe. The name includes the PID
@@ -36,10 +37,10 @@ pub(crate) fn probe() -> Result<(), NodeError> {
         .into_result()?)
 }
 
-/// The installation state of the plugin.
+/// The node agent's readiness, which depends on the CNI plugin being installed.
 pub(super) struct Readiness {
-    /// Result of the latest CNI plugin installation. Holds an error until the agent has taken over
-    /// the existing members and installed the plugin.
+    /// Result of the latest attempt to install the CNI plugin. Before the first attempt, it is
+    /// `NodeError::TakingOver`.
     installed: Result<(), Arc<NodeError>>,
     /// The last two times that another program removed the CNI configuration, latest first.
     removals: [Option<Instant>; 2],
@@ -53,8 +54,8 @@ impl Readiness {
         }
     }
 
-    /// Checks that the agent is ready. Set `is_configured` if getvpn's CNI configuration file
-    /// exists.
+    /// Returns an error unless the node agent is ready. `is_configured` tells whether getvpn's CNI
+    /// configuration file exists.
     pub(super) fn check(&self, is_configured: bool, now: Instant) -> Result<(), NodeError> {
         self.installed.clone()?;
         if self.was_config_removed_repeatedly(now) || !is_configured {
@@ -63,7 +64,7 @@ impl Readiness {
         Ok(())
     }
 
-    /// Records the result of an installation, and logs it if it differs from the previous one.
+    /// Records the result of installing the CNI plugin. Logs only when the result changes.
     pub(super) fn record_install(&mut self, result: Result<(), NodeError>) {
         match (&self.installed, &result) {
             (Ok(()), Ok(())) => {}

@@ -1,5 +1,5 @@
-//! The `inside` subcommand: runs this binary in a pod's network namespace, so that `kubectl getvpn`
-//! can query a member on the node in the same way as a sidecar.
+//! Implements the `inside` subcommand, which runs this binary in a pod's network namespace.
+//! `kubectl getvpn` uses it to query a node-mode member as if it were a sidecar.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -12,8 +12,8 @@ use crate::agent_api::Sandbox;
 
 /// Re-executes this binary in the network namespace of the given pod. Returns only on failure.
 ///
-/// If `arguments` contains the sidecar's control socket path, substitutes the path that the member
-/// uses in node mode.
+/// Rewrites the control socket path in `arguments` from its sidecar location to its node-mode
+/// location.
 pub(crate) fn run(uid: &str, arguments: &[String]) -> Result<(), NodeError> {
     let sandbox = newest_sandbox(uid).ok_or_else(|| NodeError::MemberNotFound {
         uid: uid.to_owned(),

@@ -17,7 +17,7 @@ use crate::pod::operator::OperatorClient;
 
 /// Minimum interval between long-poll requests to the operator.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum time between requests after a failure.
+/// Minimum interval between requests to the operator after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Long-polls the operator for pods that join or leave a group, until this agent stops or is
@@ -53,7 +53,8 @@ pub(super) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// Applies the changes and returns a log message for each one that failed.
+/// Starts members for joining pods and stops those of leaving pods. Returns an error message for
+/// each pod that failed.
 fn apply_membership_changes(members: &Members, mut changes: Changes) -> Vec<String> {
     let mut errors = Vec::new();
     for pod in changes.leave {

@@ -55,7 +55,7 @@ fn load_sandbox(directory: &Path) -> Option<Sandbox> {
     )
 }
 
-/// Writes a sandbox to its member's `directory`, unless the stored one is equal.
+/// Saves `sandbox` as JSON in the member's state directory. Skips the write if nothing changed.
 pub(super) fn save_sandbox(directory: &Path, sandbox: &Sandbox) -> Result<(), NodeError> {
     if load_sandbox(directory).as_ref() == Some(sandbox) {
         return Ok(());

@@ -26,8 +26,8 @@ use crate::messages;
 
 /// Directory with the pod's credentials for the API server.
 const SERVICE_ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// How long to keep asking the API server whether the DaemonSet exists. Responses can be
-/// inconclusive for a while, because an uninstall deletes objects one by one.
+/// Total time for retrying the lookup of the node agent's DaemonSet. During an uninstall, lookups
+/// can fail temporarily, because objects are deleted one by one.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for each step of an API server query: TCP connect, TLS handshake and HTTP request.
@@ -39,8 +39,8 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 enum DaemonSetState {
     Present,
     Deleted,
-    /// The API server rejected the token, because the service account or this pod was deleted. If
-    /// only the pod was deleted, another agent will start.
+    /// The API server rejected the service account token. Either the service account or this
+    /// agent's pod was deleted. In the second case, a replacement agent will start.
     Unauthorized,
     /// The response does not show whether the DaemonSet exists. A retry may succeed.
     Inconclusive,
@@ -57,10 +57,10 @@ struct Metadata {
     deletion_timestamp: Option<String>,
 }
 
-/// The failure of a query to the API server.
+/// Error querying the Kubernetes API server.
 #[derive(Debug, thiserror::Error)]
 enum QueryError {
-    #[error("{0} is unset or invalid")]
+    #[error("environment variable {0} is unset or invalid")]
     Environment(&'static str),
     #[error(transparent)]
     Credentials(#[from] NodeError),
@@ -70,16 +70,17 @@ enum QueryError {
     Tls(#[from] rustls::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("cannot build the request: {0}")]
+    #[error("cannot build the API server request: {0}")]
     Request(#[from] http::Error),
-    #[error("the request timed out")]
+    #[error("the API server request timed out")]
     Timeout(#[from] tokio::time::error::Elapsed),
 }
 
-/// Returns whether the node agent DaemonSet was deleted and no replacement agent has taken over.
+/// Returns whether getvpn was uninstalled: the node agent's DaemonSet is deleted, and no
+/// replacement agent has taken over.
 ///
-/// Returns `false` when in doubt. Wrongly removing the CNI plugin would let pods start without
-/// members.
+/// Returns `false` when in doubt. A false positive would remove the CNI plugin, and new pods would
+/// start without a member.
 pub(super) fn is_uninstalled(is_replaced: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     poll_is_uninstalled(deadline, is_replaced, || {
@@ -158,7 +159,7 @@ fn build_request(
     .body(Empty::new())
 }
 
-/// Sends the request and classifies the response.
+/// Sends `request` to the API server and derives the DaemonSet's state from the response.
 async fn send(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Empty<Bytes>>,

@@ -16,7 +16,8 @@ use crate::netlink;
 /// The TCP sockets of a pod.
 #[derive(Default)]
 pub(crate) struct TcpSockets {
-    /// Established or half-closed connections to other hosts, with the pod as the source.
+    /// Established or half-closed connections with other hosts. In each tuple, `source` is the
+    /// pod's end.
     pub(crate) open: BTreeSet<TcpTuple>,
     /// The ports on which the pod listens.
     pub(super) listening: BTreeSet<u16>,

@@ -26,8 +26,8 @@ use crate::tables::Tables;
 /// Retry delay after the first failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// Maximum retry delay before the first configuration. Kept short because the pod cannot start
-/// until then.
+/// Maximum retry delay while fetching the first configuration. It is short because the pod cannot
+/// start without a configuration.
 const MAX_STARTUP_BACKOFF: Duration = Duration::from_secs(2);
 /// Minimum interval between requests to the operator, regardless of the response.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,14 +36,14 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum certificate age for an early renewal. The member renews early if a key server rejects
 /// the certificate.
 const MIN_AGE_FOR_EARLY_RENEWAL: Duration = Duration::from_secs(60);
-/// Timeout for receiving each group's member addresses and Services from the operator. It is long
-/// enough to cover a leader election of the operator.
+/// Timeout for the operator to send each group's member addresses and Services. It leaves time for
+/// the operator replicas to elect a leader.
 const FEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error from one enrolment attempt. The error is only logged, and the attempt is retried.
 type AttemptError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The member's side of enrolment.
+/// Enrolment client, which obtains the member's certificates and configuration from the operator.
 pub(super) struct Enrolment {
     pod_env: PodEnvironment,
     operator: OperatorClient,
@@ -52,8 +52,8 @@ pub(super) struct Enrolment {
     key: KeyPair,
     csr_pem: String,
     revision: String,
-    /// An opaque identifier for each configured group, which changes if the group is deleted and
-    /// recreated.
+    /// The origin of each configured group. An origin is an opaque ID that changes when the group
+    /// is deleted and recreated.
     origins: Vec<GroupOrigin>,
     renew_at: Option<Instant>,
     enrolled_at: Instant,
@@ -104,7 +104,7 @@ impl Enrolment {
         loop {
             let problem = match self.enrol().await {
                 Ok(update) if self.wait_for_feeds().await => return Ok(update),
-                Ok(_) => "the operator has not sent the roster and the Services".to_owned(),
+                Ok(_) => "the operator has not sent the member addresses and Services".to_owned(),
                 Err(problem) => problem.to_string(),
             };
             if problem != last_logged {
@@ -132,7 +132,8 @@ impl Enrolment {
             group_ids: self.build_status_report().group_ids(),
         };
         let response = self.operator.post(ENROL, &request, Duration::ZERO).await?;
-        let response: EnrolResponse = response.ok_or("the operator returned an empty response")?;
+        let response: EnrolResponse =
+            response.ok_or("the operator returned an empty enrolment response")?;
         state::write_certificates(&self.pod_env.state_dir, &response.certificates)?;
         if self.operator.update_ca_pins(&response.authorities) {
             state::write_ca_pins(&self.pod_env.state_dir, &response.authorities)?;
@@ -148,8 +149,8 @@ impl Enrolment {
         Ok(update)
     }
 
-    /// Parses the configuration in `response`, loads its credentials and updates the feed
-    /// subscriptions.
+    /// Parses the configuration in `response` and loads the credentials. Also subscribes to the
+    /// operator's updates for the configured groups.
     fn apply_response(&mut self, response: &WatchResponse) -> Result<ConfigUpdate, AttemptError> {
         let text = response.configuration.to_string();
         let base = &self.pod_env.state_dir;
@@ -169,8 +170,7 @@ impl Enrolment {
             .update(response.feed.as_ref(), &self.operator);
         self.revision.clone_from(&response.revision);
         let recreated_groups = self.recreated_groups(response);
-        // Keep the stored values if `origins` is empty, because older operator versions do not send
-        // this field.
+        // Ignore an empty `origins` list, because older operators do not send this field.
         if !response.origins.is_empty() {
             self.origins.clone_from(&response.origins);
         }
@@ -181,8 +181,8 @@ impl Enrolment {
         })
     }
 
-    /// Returns the IDs of the groups that were deleted and recreated since the previous response.
-    /// Such a group has a different `origin` value.
+    /// Returns the IDs of groups that were deleted and recreated since the operator's previous
+    /// response. Recreating a group changes its opaque `origin` ID.
     fn recreated_groups(&self, response: &WatchResponse) -> Vec<u32> {
         let differs = |now: &&GroupOrigin| {
             let mut known = self.origins.iter();
@@ -230,8 +230,8 @@ impl Enrolment {
         }
     }
 
-    /// Returns the current configuration with reloaded credentials if their files changed. The
-    /// operator does not notify members when a user replaces a pre-shared key in a Secret.
+    /// Reloads the credential files if they changed, and returns the resulting update. This catches
+    /// a new pre-shared key in a Secret, which the operator does not announce.
     fn reload_credentials(&mut self) -> Option<ConfigUpdate> {
         self.credential_watcher
             .as_mut()
@@ -239,8 +239,8 @@ impl Enrolment {
     }
 
     async fn long_poll(&mut self) -> Result<Option<ConfigUpdate>, AttemptError> {
-        // A sidecar uses shorter polls, because it checks for a new pre-shared key after each
-        // request.
+        // Use a shorter long-poll timeout in a sidecar. A sidecar checks for a changed pre-shared
+        // key only between polls.
         let max_wait = match self.pod_env.on_node {
             Some(_) => Duration::from_secs(MAX_WAIT_SECONDS.into()),
             None => REPORT_INTERVAL,
@@ -271,7 +271,7 @@ impl Enrolment {
         let Some(response) = response else {
             return Ok(None);
         };
-        // Enrol again for a new group, and for a recreated group, which may have different CAs.
+        // Enrol again if a group was added or recreated. A recreated group may have different CAs.
         if self.lacks_certificate(&response) || !self.recreated_groups(&response).is_empty() {
             return self.enrol().await.map(Some);
         }
@@ -298,8 +298,9 @@ impl Enrolment {
             group_id: group.group_id,
             registered: group.registered && report.ready,
             reason: group.reason.clone().unwrap_or_default(),
-            // Report a group's traffic as unprotected only before the first registration.
-            // Afterwards, the member never sends that traffic in plaintext.
+            // Set `exposed` (traffic may be unencrypted) only if the member has never registered
+            // with this group. After the first registration, protected traffic is never sent in
+            // plaintext.
             exposed: report.guard.exposed && group.key_server.is_none(),
         });
         MemberReport {
@@ -312,8 +313,8 @@ impl Enrolment {
     }
 }
 
-/// Returns whether to renew the certificate because the key servers reject it. Applies even while
-/// the member still has valid keys.
+/// Returns whether the member should renew its certificate early, after an authentication failure
+/// at a key server. Holding valid traffic keys does not delay the renewal.
 fn should_renew_early(report: &Report, age: Duration) -> bool {
     let rejected = Some(FailureKind::AuthenticationFailed.label());
     let mut groups = report.groups.iter();

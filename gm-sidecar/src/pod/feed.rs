@@ -1,6 +1,8 @@
-//! Subscribes to each group's feed, which is the operator's stream of member address and Service
-//! updates. A sidecar connects directly to the operator. In node mode, the member connects to the
-//! node agent.
+//! Subscribes to each group's feed. A feed is a stream of updates from the operator about member
+//! addresses and Services.
+//!
+//! A sidecar connects directly to the operator. In node mode, the member connects to the node
+//! agent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -52,7 +54,7 @@ pub(crate) async fn reconnect_forever<F: Future<Output = io::Result<()>>>(
             tracing::warn!(
                 group,
                 problem,
-                "no feed from the operator; keeping the current state and retrying"
+                "cannot receive updates from the operator; keeping the current state and retrying"
             );
             logged = problem;
         }
@@ -171,15 +173,15 @@ impl Subscription {
                 Ok(())
             },
         );
-        // Send `Join` only once updates from this stream reach the kernel. After `Join`, the
-        // operator assumes that an acknowledged update is in effect.
+        // Delay the `Join` request until the member writes the operator's updates to nftables.
+        // After `Join`, the operator assumes that every acknowledged update is in effect.
         let join = async {
             acknowledged.notified().await;
             self.tables.wait_until_started().await;
             let confirmed = self.tables.is_confirmed_by_all_members(group_id);
             send(&Request::Join(JoinRequest { confirmed, ..join }))?;
-            // Resend the status report, because the operator ignores reports that arrive before
-            // `Join`.
+            // Force the status report to be resent. The operator ignored any report sent before the
+            // `Join` request.
             *lock(&last_report) = None;
             loop {
                 send_report()?;

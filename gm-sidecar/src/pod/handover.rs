@@ -1,5 +1,5 @@
-//! The Unix socket over which a pod's old member process hands over to the new one when the node
-//! agent is replaced.
+//! Sets up the Unix socket for handover between a pod's old and new member processes. A handover
+//! happens when the node agent is replaced.
 
 use runtime::shutdown::Trigger;
 use tokio::net::UnixListener;
@@ -9,13 +9,13 @@ use super::{PodEnvironment, PodError};
 use crate::config::Config;
 use crate::runner::{HandoverState, RunOptions};
 
-/// Name of the handover socket in the state directory, which only its owner can access.
+/// File name of the handover socket. It lives in the member's private state directory.
 const SOCKET_FILE: &str = "successor.sock";
 
 /// Sets up handover between member processes. Requires a tokio runtime.
 ///
-/// If a previous process is running, requests its state. Then listens for the next process, and
-/// triggers `shutdown` when one connects.
+/// First requests the state of the previous member process, if one is running. Then listens for a
+/// future replacement process. A connection from the replacement triggers `shutdown`.
 pub(super) fn set_up_handover(
     pod_env: &PodEnvironment,
     config: &Config,

@@ -51,7 +51,8 @@ pub struct OperatorClient {
     directory: PathBuf,
     mark: u32,
     trust: Arc<Mutex<OperatorTrust>>,
-    /// In node mode, the pod that this client represents. Requests then use the node agent's token.
+    /// The pod on whose behalf requests are sent. Set only in node mode, where the client uses the
+    /// node agent's token.
     on_node: Option<NodeModePod>,
     /// Endpoint address of the last connection attempt.
     address: watch::Sender<Option<SocketAddr>>,
@@ -91,8 +92,8 @@ impl OperatorClient {
         Self::new(directory, 0, OperatorTrust::default())
     }
 
-    /// Sets the pod that this client represents in node mode. Requests are authenticated with the
-    /// node agent's token.
+    /// Makes the client send requests on behalf of a pod. Used in node mode, where the client
+    /// authenticates with the node agent's token.
     pub fn on_behalf_of(self, on_node: Option<NodeModePod>) -> Self {
         Self { on_node, ..self }
     }
@@ -103,11 +104,11 @@ impl OperatorClient {
         lock(&self.trust).update_pins(ca_fingerprints)
     }
 
-    /// Returns a watch channel for the operator's address, which is `None` before the first
-    /// request.
+    /// Returns a watch channel for the operator's address. The value is `None` until the client
+    /// sends a request.
     ///
-    /// Reinstalling the operator changes the address. The caller must then update the firewall,
-    /// which accepts responses from only one address.
+    /// The address changes if the operator is reinstalled. The caller must then update the
+    /// firewall, which allows only one operator address.
     pub(super) fn watch_address(&self) -> watch::Receiver<Option<SocketAddr>> {
         self.address.subscribe()
     }
@@ -162,7 +163,8 @@ impl OperatorClient {
                 }
                 let body = read_body(response).await?;
                 let rejection = serde_json::from_slice::<RejectionBody>(&body);
-                // Also retry on 404, which a replica of an older release returns for this route.
+                // Retry if this operator replica is not the leader. Also retry on 404, because a
+                // replica of an older release lacks this endpoint.
                 if status != StatusCode::NOT_FOUND
                     && !rejection.is_ok_and(|it| it.reason == feed::NOT_LEADER_REASON)
                 {
@@ -285,7 +287,7 @@ fn build_tls_config(
     roots.retain(|certificate| trust.trusts_ca(certificate));
     if roots.is_empty() && !trust.ca_fingerprints.is_empty() {
         return Err(
-            "no CA in this bundle matches the operator CA pinned when the pod was created; if the operator was reinstalled, recreate the pod"
+            "no CA in this bundle matches the operator CA that was pinned at pod creation; if the operator was reinstalled, recreate the pod"
                 .into(),
         );
     }

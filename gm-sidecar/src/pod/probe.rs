@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use crate::control::client;
 
-/// How long the startup probe waits for the member to become ready. Waiting is cheaper than
-/// repeated failed probes, and avoids Kubernetes warning events.
+/// How long the startup probe waits for the member to become ready. Failing immediately would cause
+/// more probe runs and Kubernetes warning events.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Kind of kubelet probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Probe {
-    /// Wait up to four seconds until the member has keys and firewall rules and can receive, so
-    /// that other containers can start
+    /// Wait up to four seconds for the member's keys, firewall rules and receive path; the pod's
+    /// other containers start afterwards
     Startup,
     /// Like `startup`, but without waiting
     Ready,

@@ -1,8 +1,8 @@
-//! Pins the operator's identity and the pod's minimum protection settings.
+//! Pins the operator's identity, the protected interfaces and the failure mode.
 //!
-//! The pinned values come from environment variables, which the webhook injects and which cannot
-//! change during the pod's lifetime. The files in the enrolment directory are less trusted, because
-//! many accounts can edit their ConfigMap.
+//! The admission webhook injects these values as environment variables, so they are fixed for the
+//! pod's lifetime. The files in the enrolment directory are less trusted. They come from a
+//! ConfigMap that many accounts can edit.
 
 use std::path::Path;
 
@@ -23,9 +23,9 @@ pub struct OperatorTrust {
 }
 
 impl OperatorTrust {
-    /// Parses the values of [`pod_layout::OPERATOR_NAME`] and
-    /// [`pod_layout::OPERATOR_CA_FINGERPRINTS`]. Containers from older versions or custom manifests
-    /// set neither.
+    /// Parses the environment variables [`pod_layout::OPERATOR_NAME`] and
+    /// [`pod_layout::OPERATOR_CA_FINGERPRINTS`]. Both are optional, because older releases and
+    /// custom manifests do not set them.
     pub(super) fn new(
         name: Option<String>,
         ca_fingerprints: Option<&str>,
@@ -82,9 +82,8 @@ pub(super) fn load_saved_pins(state: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Adjusts `config` so that it protects at least what the container's environment variables
-/// require. Adds any missing protected interface, and keeps a fail-close pod from becoming
-/// fail-open.
+/// Prevents `config` from weakening the protection that the pod was created with. Restores any
+/// removed interface, and ignores a change from fail-close to fail-open.
 pub(super) fn enforce_minimum_protection(
     config: &mut Config,
     interfaces: &[String],

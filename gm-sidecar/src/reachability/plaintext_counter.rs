@@ -14,7 +14,8 @@ use crate::firewall::{
     remove_table, run_nft_list,
 };
 
-/// Name prefix of the counter tables, followed by the PID. No member's table has this prefix.
+/// Name prefix of the temporary nftables counter tables. The PID completes the name. A member's
+/// regular tables never use this prefix.
 const TABLE_PREFIX: &str = "getvpn-reach-";
 
 /// Temporary nftables table that counts a probe's plaintext packets. The table is removed on drop.
@@ -65,16 +66,16 @@ fn orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec<&str
     tables.filter(is_abandoned).collect()
 }
 
-/// Returns the counter rules. Outbound packets are counted after the `filter` priority (0), and
-/// inbound packets before any filtering.
+/// Renders the nftables rules that count plaintext probe packets. Outbound packets are counted
+/// after filtering (priority 0). Inbound packets are counted before filtering.
 fn render_ruleset(table: &str, probe: &ReachProbe, device: &str) -> String {
     let host = probe.target.ip();
     let (family, echo) = match host {
         IpAddr::V4(_) => ("ip", "icmp"),
         IpAddr::V6(_) => ("ip6", "icmpv6"),
     };
-    // Render the nftables match for one direction of the probe. Each argument is `sport` or
-    // `dport`.
+    // Render the nftables expression that matches probe packets in one direction. The closure's
+    // arguments are the keywords `sport` and `dport`.
     let flow = |remote_port_field: &str, local_port_field: &str| {
         let protocol = match probe.kind {
             ProbeKind::Tcp => "tcp",

@@ -29,12 +29,12 @@ const INTERFACES_READINESS_CHECK: &str = "interfaces";
 /// Name of the readiness check that fails if the routes cannot be installed.
 const ROUTES_READINESS_CHECK: &str = "routes";
 
-/// Maximum number of times the firewall rules are restored between two periodic checks. Stops a
-/// process that keeps changing them from starving the event loop.
+/// Limit on firewall reinstalls between two periodic firewall checks. Without it, a program that
+/// keeps changing the rules could starve the event loop.
 const MAX_RESTORES_PER_CHECK: u32 = 100;
 
-/// Maximum number of sample flows to keep for traffic whose source matches no permit rule. Each
-/// sample is logged once.
+/// Maximum number of unmatched flows to record and log. A flow is unmatched if a permit rule covers
+/// its destination but none covers its source. Each flow is logged once.
 const MAX_UNMATCHED_FLOW_SAMPLES: usize = 64;
 
 pub(super) struct PolicyEnforcer {
@@ -54,10 +54,10 @@ pub(super) struct PolicyEnforcer {
     /// Whether firewall settings, such as the IKE ports or the operator's address, changed since
     /// the rules were installed.
     pub(super) firewall_stale: bool,
-    /// Number of times the rules were restored since the last periodic check.
+    /// Number of times the firewall rules were restored since the last `verify_firewall` call.
     restore_count: u32,
-    /// Whether the last attempt to inspect the firewall or the host's NAT failed. If so, the next
-    /// periodic check compares all rules.
+    /// Whether the last verification of the firewall or NAT rules failed. If so, `verify_firewall`
+    /// runs a full check next time.
     unverified: bool,
     /// The addresses of the protected interfaces.
     addresses: Vec<IpAddr>,
@@ -65,8 +65,8 @@ pub(super) struct PolicyEnforcer {
     previous_counts: BTreeMap<String, u64>,
     /// Packet counts of the installed ruleset, as last read.
     current_counts: BTreeMap<String, u64>,
-    /// Sample `(source, destination)` pairs of traffic that the policy does not cover. The
-    /// destination matches a permit rule, but the source matches none.
+    /// Sample `(source, destination)` pairs of unmatched flows. A permit rule covers the
+    /// destination of such a flow, but no rule covers the source.
     unmatched: BTreeSet<(IpAddr, IpAddr)>,
     /// Hosts that sent protected traffic in plaintext.
     plaintext_sources: PlaintextSources,
@@ -77,7 +77,8 @@ pub(super) struct PolicyEnforcer {
 }
 
 impl PolicyEnforcer {
-    /// Creates the enforcer. The firewall rules for `plan` should already be installed.
+    /// Creates a `PolicyEnforcer`. `plan` is the initial traffic policy, whose firewall rules
+    /// should already be installed.
     pub(super) fn new(
         firewall: Firewall,
         plan: TrafficPlan,
@@ -106,15 +107,16 @@ impl PolicyEnforcer {
             device_gone: None,
         };
         if !enforcement.inspect_firewall() {
-            // Force a reinstall at the first update, because the firewall rules are missing or
-            // belong to a previous process.
+            // Force the next firewall update to reinstall the rules. The current rules are missing
+            // or were installed by a previous process.
             enforcement.installed_plan = None;
         }
         enforcement.sync_nat();
         enforcement
     }
 
-    /// Returns the firewall's status and its counters since start, as last read.
+    /// Builds a report of the firewall's status and cumulative packet counts. Uses cached counter
+    /// values.
     pub(super) fn report(&self, member: &GroupMember) -> FirewallReport {
         let counted = |include: fn(&str) -> bool| {
             let all = self.total_counts().into_iter();
@@ -162,7 +164,8 @@ impl PolicyEnforcer {
         counted
     }
 
-    /// Sets the local IKE ports that the firewall opens, effective with the next rule update.
+    /// Sets the local IKE ports to open in the firewall. The change applies at the next firewall
+    /// update.
     pub(super) fn set_ike_ports(&mut self, ike_ports: Vec<u16>) {
         if self.firewall.ike_ports != ike_ports {
             self.firewall.ike_ports = ike_ports;
@@ -170,8 +173,8 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Updates the key server ports that the firewall allows for packets with our fwmark. Does
-    /// nothing if the fwmark is allowed on all ports.
+    /// Updates the firewall's list of key server ports. The list restricts where packets with the
+    /// member's fwmark may go. Does nothing if the firewall has no such restriction.
     pub(super) fn set_key_servers(&mut self, key_servers: &[SocketAddr]) {
         let ports = key_servers.iter().map(SocketAddr::port).collect();
         if let Some(known) = &mut self.firewall.restrict_mark_to_ports
@@ -191,8 +194,8 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Returns whether the firewall update for a new policy can wait. It can if the installed rules
-    /// already block everything that the new policy blocks.
+    /// Returns whether the firewall update for a new policy can be deferred. Deferring is safe if
+    /// the installed rules are at least as strict as the new policy.
     pub(super) fn can_defer_update(&self, plan: &TrafficPlan) -> bool {
         let installed = self.installed_plan.as_ref();
         installed.is_some_and(|installed| installed.can_delay_switch_to(plan))
@@ -203,9 +206,11 @@ impl PolicyEnforcer {
         self.desired_plan.may_encrypt_more_than(plan)
     }
 
-    /// Reads the firewall counters. If they suggest that the firewall has recorded new source
-    /// addresses, also lists the whole nftables table. Returns `false` if it detects missing or
-    /// modified rules.
+    /// Reads the firewall counters. Returns `false` if the rules turn out to be missing or
+    /// modified.
+    ///
+    /// Some rules also record the source addresses of packets. If their counters changed, reads the
+    /// whole nftables table to get those addresses.
     pub(super) fn refresh_counters(&mut self) -> bool {
         let counted = match self.firewall.counters() {
             Ok(counted) => counted,
@@ -239,8 +244,8 @@ impl PolicyEnforcer {
                     .update(clock::now(), &snapshot.plaintext_sources);
                 match &self.listing {
                     Some(known) => *known == snapshot.rules,
-                    // Reject the listing as a baseline if it has the wrong number of rules. Another
-                    // process may have flushed the table after we installed it.
+                    // Treat the nftables table as modified if it has the wrong number of rules.
+                    // Another process may have flushed it right after installation.
                     None if snapshot.verdict_count
                         != self.firewall.verdict_count(&self.desired_plan) =>
                     {
@@ -260,7 +265,7 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Makes the member unready until a full check of the rules succeeds.
+    /// Marks the member as not ready until the firewall rules are verified again.
     fn report_verification_failure(&mut self, error: &dyn std::fmt::Display) {
         if !std::mem::replace(&mut self.unverified, true) {
             tracing::warn!(%error, "cannot verify the firewall rules");
@@ -284,8 +289,8 @@ impl PolicyEnforcer {
 
     /// Restores the firewall rules if another process changed them.
     ///
-    /// If the nftables table was deleted, reinstalls it immediately without inspecting it. Until
-    /// then, only the routes block plaintext.
+    /// A deleted nftables table is reinstalled immediately, without inspection. Speed matters,
+    /// because only the routes block plaintext while the table is missing.
     pub(super) fn restore_firewall(&mut self, change: Option<RulesetChange>) {
         if change != Some(RulesetChange::NatChainAdded) {
             if self.restore_count >= MAX_RESTORES_PER_CHECK {
@@ -298,8 +303,8 @@ impl PolicyEnforcer {
                 self.install_firewall();
             }
         }
-        // Recheck the host's NAT for every kind of event. An event that reports a change to our
-        // rules can also hide a new NAT chain.
+        // Always recheck the host's NAT rules. A NAT chain may have been added even if `change`
+        // reports something else.
         self.sync_nat();
     }
 
@@ -314,10 +319,10 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Reports the member as not ready if the protected interfaces carry no IP traffic.
+    /// Marks the member as not ready if the protected interfaces carry no IP traffic.
     ///
-    /// An upper device, such as a bridge, may have taken over the traffic. In that case, the
-    /// firewall is extended to the upper device to prevent leaks.
+    /// This happens, for example, when an interface is added to a bridge. The firewall then also
+    /// covers the bridge, to prevent leaks.
     pub(super) async fn verify_interfaces(&mut self, network: &Network) {
         let checked = network.stacked_interfaces().await.and_then(|mut stacked| {
             for stacked in &stacked {
@@ -340,8 +345,8 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Installs the firewall rules. This resets the counters, so call `refresh_counters` first. The
-    /// new rules are inspected when the kernel reports the nftables change.
+    /// Installs the firewall rules. This resets the packet counters, so call `refresh_counters`
+    /// first. Verification happens later, when the nftables change notification arrives.
     fn install_firewall(&mut self) {
         match self.firewall.install(&self.desired_plan) {
             Ok(()) => {
@@ -379,8 +384,8 @@ impl PolicyEnforcer {
         }
         if self.routes_applied && self.addresses != network.addresses() {
             self.addresses = network.addresses().to_vec();
-            // Reinstall the firewall rules, because the host's addresses changed. This clears the
-            // NAT addresses that the firewall has recorded.
+            // If the host uses NAT, schedule a firewall reinstall. The host's addresses changed, so
+            // the firewall must forget the NAT addresses that it learned.
             self.firewall_stale |= self.firewall.host_has_nat;
         }
         self.multicast.update();

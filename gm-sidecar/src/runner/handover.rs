@@ -23,10 +23,10 @@ use super::{Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
 use crate::network::RoutingIdsInUse;
 
-/// Timeout for the new process to register during a handover.
+/// Time allowed for the new member process to register during a handover.
 ///
-/// After the timeout, the new process takes over without keys. The old process must stop, because
-/// it no longer receives rekeys or evictions.
+/// After that, the new process takes over even without keys. The old process cannot keep running,
+/// because it no longer receives rekeys or evictions.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read timeout on the handover socket, for both processes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(40);
@@ -46,8 +46,8 @@ impl HandoverState {
     /// Requests a handover from the previous member process. `mark` is the fwmark of the ESP
     /// sockets.
     ///
-    /// If the existing TUN device has the wrong number of queues, waits for the previous process to
-    /// exit and returns `None`.
+    /// The old TUN device cannot be reused if its queue count differs from `queues`. This function
+    /// then waits for the previous process to exit and returns `None`.
     pub fn request(socket: &Path, mark: u32, queues: usize) -> io::Result<Option<Self>> {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
@@ -67,8 +67,8 @@ impl HandoverState {
     }
 }
 
-/// The outgoing side of a handover: the still running data path and the connection to the
-/// successor.
+/// A pending handover to a replacement process. The data path keeps running until the handover
+/// finishes.
 #[must_use]
 pub struct Handover {
     pub(super) successor: UnixStream,
@@ -77,10 +77,11 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Sends the TUN device and the ESP sockets to the new member process. Keeps handling packets
-    /// until that process takes over.
+    /// Sends the TUN device and the ESP sockets to the new member process. Keeps forwarding packets
+    /// until the new process takes over.
     ///
-    /// Close all other sockets first, because the new process binds the same addresses.
+    /// The caller must first close all other sockets, because the new process binds the same
+    /// addresses.
     pub fn finish(self) -> io::Result<()> {
         let mut successor = self.successor;
         successor.set_nonblocking(false)?;
@@ -96,7 +97,8 @@ impl Handover {
 }
 
 impl Runner {
-    /// Registers while the previous process still handles packets, then takes over the data path.
+    /// Registers with the key servers, then takes over the data path. The previous member process
+    /// forwards packets in the meantime.
     pub(super) async fn take_over(&mut self, predecessor: Predecessor) {
         let deadline = clock::now() + REGISTRATION_TIMEOUT;
         let has_keys = loop {

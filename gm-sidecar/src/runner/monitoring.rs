@@ -18,7 +18,8 @@ use crate::{await_or_pending, messages};
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ticks between polls of the firewall counters and the local source address.
 const POLL_INTERVAL_TICKS: u64 = 5;
-/// Number of ticks between full checks, which catch changes that produced no netlink event.
+/// Number of ticks between full checks of the firewall and routes. These checks catch changes that
+/// produced no netlink event.
 const FULL_CHECK_INTERVAL_TICKS: u64 = 300;
 
 /// Threshold for IV exhaustion. The member replaces its Sender-ID when any SA has fewer IVs left
@@ -42,7 +43,8 @@ pub(super) enum KernelEvent {
 }
 
 impl KernelEvents {
-    /// Subscribes to netlink events. Call this before the first check, so that no change is missed.
+    /// Subscribes to netlink events. Call this before reading the kernel's state, so that no change
+    /// is missed.
     pub(super) fn subscribe(member: &str) -> Self {
         let rules = RuleEvents::subscribe(member).inspect_err(|error| {
             tracing::warn!(%error, "cannot subscribe to nftables events; falling back to polling");
@@ -72,7 +74,8 @@ impl KernelEvents {
     }
 }
 
-/// Returns this thread's CPU time. On a busy host, wall time would overstate the cost of a check.
+/// Returns this thread's CPU time. Unlike wall-clock time, it is not inflated by other load on the
+/// host.
 fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
@@ -131,15 +134,15 @@ impl Runner {
             if full_check || !self.enforcement.routes_applied {
                 self.check_network().await;
             }
-            // Poll the address instead of reacting to events, because an address disappears briefly
-            // while it is renewed.
+            // Poll for a change of the local source address. Netlink events would cause false
+            // alarms, because an address disappears briefly during renewal.
             self.check_source_address().await;
         }
         self.process_packet_counters();
         self.latest.set(self.report());
     }
 
-    /// Looks up the source address for each group's key server, and reports the address to that
+    /// Looks up the local address used to reach each group's key server. Passes the result to the
     /// group's state machine.
     pub(super) async fn check_source_address(&mut self) {
         let from = self.config.local_interface.as_deref();

@@ -47,9 +47,13 @@ pub enum RunError {
     Endpoint(#[source] io::Error),
 }
 
-/// Installs the firewall rules for the time before a policy is known. Requires a tokio runtime.
-/// Errors: On a [`RunError`], any previous rules stay active. Without previous rules, a fail-close
-/// member's traffic is blocked.
+/// Installs the initial firewall rules, which apply until the member receives a policy. Requires a
+/// tokio runtime.
+///
+/// # Errors
+///
+/// On a [`RunError`], any previous rules stay active. If there are none, a fail-close member still
+/// blocks traffic.
 pub async fn install_initial_firewall(
     config: &Config,
 ) -> Result<(Firewall, TrafficPlan), RunError> {
@@ -73,8 +77,8 @@ pub async fn install_initial_firewall(
         }
         result?;
     } else if firewall.is_active()? {
-        // Keep the existing rules until a fail-open member is running, so that a failed start does
-        // not remove them.
+        // Keep the existing firewall rules for now. Installing the fail-open rules here would
+        // remove the protection even if startup then fails.
         check_interfaces(&config.interfaces).await?;
     } else {
         check_interfaces_and_install_firewall(&firewall, &plan).await?;
@@ -92,15 +96,20 @@ async fn block_with_routes(config: &Config, plan: &TrafficPlan) {
     };
     match closed.await {
         Ok(()) => tracing::warn!(
-            "cannot install the firewall rules; routes now block all traffic except allowed \
-             plaintext flows; start the member or run `gm-sidecar cleanup` to remove the routes"
+            "cannot install the firewall rules; fallback routes now block all traffic except \
+             allowed plaintext flows; start the member or run `gm-sidecar cleanup` to remove the \
+             routes"
         ),
         Err(error) => tracing::error!(%error, "no firewall rules are active"),
     }
 }
 
-/// Validates the interfaces and installs the rules for `plan`. Errors: Returns a [`RunError`]. If
-/// an interface cannot be protected, first calls [`ensure_fallback_rules`].
+/// Validates the protected interfaces, then installs the firewall rules.
+///
+/// # Errors
+///
+/// Returns a [`RunError`]. If an interface is unsuitable, calls [`ensure_fallback_rules`] before
+/// returning.
 pub(crate) async fn check_interfaces_and_install_firewall(
     firewall: &Firewall,
     plan: &TrafficPlan,
@@ -112,7 +121,8 @@ pub(crate) async fn check_interfaces_and_install_firewall(
     Ok(firewall.install(plan)?)
 }
 
-/// Installs fallback firewall rules from the readable parts of the invalid configuration at `path`.
+/// Installs fallback firewall rules when the configuration file is invalid. Uses whichever settings
+/// can still be parsed.
 pub async fn install_fallback_firewall(path: &Path) -> Result<(), RunError> {
     match FallbackRules::read(path) {
         Some(FallbackRules { firewall, plan }) => ensure_fallback_rules(&firewall, &plan).await,
@@ -125,11 +135,10 @@ pub async fn install_fallback_firewall(path: &Path) -> Result<(), RunError> {
     }
 }
 
-/// Ensures that firewall rules are active after a failed start.
+/// Ensures that some firewall rules are active after a failed start.
 ///
-/// Keeps existing rules, because they come from a working configuration. If there are none,
-/// installs the rules for `plan`. These cover every interface if the configured interfaces are
-/// invalid.
+/// Existing rules are kept, because they come from a working configuration. Otherwise, new rules
+/// are installed. If the configured interfaces are invalid, the new rules cover all interfaces.
 async fn ensure_fallback_rules(firewall: &Firewall, plan: &TrafficPlan) -> Result<(), RunError> {
     if firewall.is_active()? {
         tracing::warn!("cannot apply this configuration; the previous firewall rules stay active");
@@ -152,9 +161,12 @@ async fn ensure_fallback_rules(firewall: &Firewall, plan: &TrafficPlan) -> Resul
     Ok(())
 }
 
-/// Runs the member until shutdown. `firewall` must have the rules for `plan` installed. Returns the
-/// pending handover if a successor process connected. Errors: On a [`RunError`], the firewall rules
-/// stay active.
+/// Runs the member until shutdown. The initial firewall rules must already be installed. Returns a
+/// `Handover` if a replacement process is waiting to take over.
+///
+/// # Errors
+///
+/// On a [`RunError`], the firewall rules stay active.
 pub async fn run(
     config: Config,
     (firewall, plan): (Firewall, TrafficPlan),
@@ -257,8 +269,8 @@ pub async fn run(
         started: now,
         drop_log: DropLogLimiter::default(),
     };
-    // Notify systemd before registering. At boot the network waits for this unit, so no key server
-    // is reachable until then.
+    // Notify systemd now, without waiting for registration. At boot, networking starts only after
+    // this unit, so waiting would deadlock.
     runtime::notify::report_started(&runner.health);
     if let Some(predecessor) = predecessor {
         runner.take_over(predecessor).await;

@@ -1,8 +1,10 @@
-//! Deletes stale conntrack entries when a Service changes, so that their flows are DNATed again.
+//! Deletes stale conntrack entries when a Service changes, so that DNAT is applied again.
 //!
-//! NAT rules apply only to the first packet of a connection. An active UDP client would otherwise
-//! keep a removed endpoint, and a TCP client whose first SYN went to the node would never be
-//! translated. Established TCP connections are left to finish.
+//! NAT rules see only the first packet of a connection, which causes two problems. An active UDP
+//! flow keeps using a removed endpoint. A TCP connection attempt that predates the DNAT rule is
+//! never translated.
+//!
+//! Established TCP connections are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,9 +1,9 @@
 //! Records a pod's plaintext flows in nftables sets. Optionally rejects inbound flows from
 //! non-members.
 //!
-//! These chains run after the firewall, so they see only accepted packets. There is one set per
-//! direction and `ExposureReason`. Traffic from non-members therefore cannot fill the sets for
-//! flows between members.
+//! Recording happens after the firewall, so it covers only accepted packets. Each combination of
+//! direction and `ExposureReason` has its own set. Flows from non-members therefore cannot crowd
+//! out flows between members.
 
 use std::fmt::Write as _;
 use std::io;
@@ -45,7 +45,8 @@ fn flow_categories() -> impl Iterator<Item = (FlowDirection, ExposureReason)> {
         .flat_map(|reason| [(Inbound, reason), (Outbound, reason)])
 }
 
-/// Returns the name of a chain, which is also the name prefix of its sets.
+/// Returns the name of the nftables chain that records one category of plaintext flows. The chain's
+/// sets use this name as a prefix.
 fn chain_name(direction: FlowDirection, reason: ExposureReason) -> String {
     format!("{direction:?}_{reason:?}").to_lowercase()
 }
@@ -97,7 +98,8 @@ pub(super) fn render_chains(rules: &RuleInputs) -> String {
                 );
             }
         }
-        // Record an overflow. A packet reaches this rule if the nftables set for its flow is full.
+        // Add a final rule that records an overflow. Packets reach it only if the nftables set of
+        // flows is full.
         let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
     }
     let RuleInputs {
@@ -157,8 +159,8 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
         };
         let chain = chain_name(direction, reason);
         if selector.is_between_members() {
-            // Match only the protocol and ports. During a migration, packets between members lack
-            // the member-to-member fwmark.
+            // Match on protocol and ports, without the usual member-to-member fwmark. Plaintext
+            // packets lack that mark while a member is migrating to encryption.
             let version = family_keywords(selector.family()).1;
             let _ = writeln!(
                 members,
@@ -183,13 +185,14 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
     )
 }
 
-/// Returns whether a plaintext (bypass) selector is meant for replies. Such a selector restricts
-/// only the source port, which a client could choose freely.
+/// Returns whether a bypass selector is meant for a server's replies, meaning that it restricts
+/// only the source port. It must not exempt client packets, because a client can pick any source
+/// port.
 fn is_for_replies(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }
 
-/// Reader for the flow sets of a table. All returned times are seconds since the last packet.
+/// Reader for the plaintext flows recorded in nftables. It reports idle times in seconds.
 pub(super) struct FlowReader<'a> {
     pub(super) netlink: &'a mut SetElementClient,
     pub(super) table: &'a str,
@@ -222,8 +225,8 @@ impl FlowReader<'_> {
         Ok(flows)
     }
 
-    /// Returns the members that this pod communicated with during its migration to encryption,
-    /// before the `Bidirectional` step.
+    /// Returns the addresses of members that exchanged packets with this pod. They are recorded
+    /// only while the pod is migrating to encryption (before the `Bidirectional` step).
     pub(super) fn peers(&mut self) -> io::Result<Vec<IpAddr>> {
         Ok(self
             .read_both_families("peers")?

@@ -1,4 +1,5 @@
-//! Keeps the pod's [`Report`] for the operator up to date.
+//! Monitors the pod's plaintext flows and migration problems, and builds a [`Report`] for the
+//! operator.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,27 +20,30 @@ use crate::await_or_pending;
 use crate::netfilter::tcp_conntrack::TcpTuple;
 use crate::open_connections::{self, TcpSockets};
 
-/// Interval between probes, and between reports during a migration.
+/// Interval for probing other members during a migration to encryption. The report to the operator
+/// is refreshed at the same rate.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval for reading the recorded plaintext flows when no migration is in progress, in ticks. A
-/// new flow triggers a report to the operator.
+/// Number of ticks between reads of the recorded plaintext flows. A new flow triggers a report to
+/// the operator. During a migration to encryption, flows are read on every tick instead.
 const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
-/// Maximum time between two reports.
+/// Maximum interval between reports to the operator.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Monitor {
     probes: ProbeTracker,
-    /// Open connections to Services that the node still DNATs and whose endpoints are unknown.
+    /// Open Service connections whose NAT entries could not be moved from the node into the pod.
+    /// Their endpoints are unknown.
     not_adopted: Vec<TcpTuple>,
     observes_since: Option<Instant>,
-    /// The latest report and its creation time.
+    /// The latest report for the operator, and its creation time.
     report: Option<(Report, Instant)>,
 }
 
 impl Tables {
-    /// Returns the current report if it is newer than `last`, and updates `last`.
+    /// Returns the latest report for the operator, unless the caller has already seen it. `last`
+    /// tracks the creation time of the last report returned.
     pub(crate) fn poll_new_report(&self, last: &mut Option<Instant>) -> Option<Report> {
         let state = self.state();
         let (report, created_at) = state.monitor.report.as_ref()?;
@@ -127,8 +131,8 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Returns the lower of this pod's migration step and the peer's step. Returns `None` if the
-    /// peer is not a member.
+    /// Returns the migration step that applies between this pod and a peer. Whichever side is less
+    /// advanced determines the step. Returns `None` if the peer is not a member.
     fn effective_migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let mut active = self
             .roster_groups
@@ -145,7 +149,9 @@ impl State {
             .kernel
             .as_mut()
             .filter(|it| it.roster.is_current && it.roster.rules.is_some());
-        let kernel = kernel.ok_or_else(|| io::Error::other("the roster table is not installed"))?;
+        let kernel = kernel.ok_or_else(|| {
+            io::Error::other("the nftables table of member addresses is not installed")
+        })?;
         Ok(FlowReader {
             netlink: &mut kernel.writer,
             table: &kernel.roster.name,
@@ -172,8 +178,8 @@ impl State {
         }
     }
 
-    /// Returns the members to probe: those that the pod has exchanged packets with or has an open
-    /// connection to.
+    /// Returns the members to probe. A member qualifies if it has exchanged packets with this pod
+    /// or shares an open connection.
     fn peers(&mut self) -> io::Result<BTreeSet<IpAddr>> {
         if self.own_migration_step() == MigrationStep::Bidirectional {
             return Ok(BTreeSet::new());
@@ -195,8 +201,8 @@ impl State {
         Ok(peers)
     }
 
-    /// Asks the node agent to update the conntrack entries of the pod's open connections. Call this
-    /// after Services or migration steps change.
+    /// Asks the node agent to move the NAT entries of open connections into the pod. Call this
+    /// after a Service or a member's migration step changes.
     pub(super) fn take_over_node_nat(&mut self) {
         match self.try_take_over_node_nat() {
             Ok(not_adopted) => self.monitor.not_adopted = not_adopted,
@@ -236,8 +242,8 @@ impl State {
         }))
     }
 
-    /// Rebuilds the status report for the operator. If the flows and problems are unchanged, keeps
-    /// the old report for up to `REPORT_INTERVAL`, unless `force` is set.
+    /// Refreshes the report for the operator. An unchanged report is replaced only after
+    /// `REPORT_INTERVAL`, or if `force` is set.
     pub(super) fn update_report(&mut self, force: bool) {
         let now = clock::now();
         let report = match self.build_report(now) {

@@ -80,7 +80,7 @@ pub(super) fn send_hellos(addresses: &[IpAddr]) {
                 .as_ref()
                 .map(|it| it.send_to(&[], (*address, HELLO_PORT)));
             if !matches!(sent, Ok(Ok(_))) {
-                tracing::debug!(%address, ?sent, "cannot send a hello");
+                tracing::debug!(%address, ?sent, "cannot announce this pod's address to a member");
             }
         }
     }

@@ -1,11 +1,9 @@
-//! Sets an fwmark on packets to and from group members. The list of member addresses is called the
-//! roster.
+//! Keeps the members' addresses in nftables, and sets an fwmark on member-to-member packets.
 //!
-//! Routing and firewall rules match member-to-member traffic by [`MEMBER_TRAFFIC_MARK`] instead of
-//! by address. When a pod starts or stops, each member therefore updates only one nftables set
-//! element.
+//! Routing and firewall rules match [`MEMBER_TRAFFIC_MARK`] instead of individual addresses. When a
+//! pod starts or stops, only one nftables set element changes.
 //!
-//! A packet is not marked while the migration step of its sender or receiver allows plaintext.
+//! During a migration to encryption, packets that may still be plaintext get no mark.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -25,8 +23,8 @@ use crate::netfilter::elements::{Batch, SetElementClient};
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
 const MAX_LEARNED_ADDRESSES: usize = 16_384;
 
-/// Name of the nftables set of members that still send plaintext (migration step `InboundOnly`).
-/// `ACCEPTS_PLAINTEXT_SET` holds these members and those at `InboundOptional`.
+/// Name of the nftables set that lists members that still send plaintext (migration step
+/// `InboundOnly`). It is a subset of `ACCEPTS_PLAINTEXT_SET`, which also covers `InboundOptional`.
 const SENDS_PLAINTEXT_SET: &str = "sends_plain";
 const ACCEPTS_PLAINTEXT_SET: &str = "accepts_plain";
 
@@ -34,13 +32,14 @@ pub(super) fn table_name(member: &str) -> String {
     format!("getvpn_{member}_roster")
 }
 
-/// The nftables table that holds the addresses of the group members (the roster).
+/// The nftables table that holds the addresses of the group members.
 pub(super) struct RosterTable {
     pub(super) name: String,
-    /// Inputs of the installed rules. `None` if there is no table or a previous process installed
-    /// it.
+    /// Parameters of the table's nftables rules. `None` if the table is absent or was installed by
+    /// a previous process.
     pub(super) rules: Option<RuleInputs>,
-    /// Migration steps of the addresses that are not yet at `Bidirectional`.
+    /// Current step of each member that is still migrating to encryption, by address. Members at
+    /// the final step (`Bidirectional`) are omitted.
     pub(super) steps: BTreeMap<IpAddr, MigrationStep>,
     /// Whether the kernel's table matches this struct.
     pub(super) is_current: bool,
@@ -94,7 +93,7 @@ impl RosterTable {
     }
 
     /// Rewrites the nftables sets of member addresses. Also rewrites the chains if `self.rules` is
-    /// set. Keeps the addresses and flows that the kernel learned from traffic.
+    /// `Some`. Dynamic sets, which the kernel fills from traffic, keep their contents.
     fn install(&self, active: &[&GroupReplica]) -> Result<(), FirewallError> {
         let (table, seconds) = (&self.name, LEARNED_MEMBER_TIMEOUT.as_secs());
         let (mut sets, mut commands) = (flows::render_sets(), String::new());
@@ -150,11 +149,11 @@ fn update_migration_step_sets(
     }
 }
 
-/// Renders the nftables rules that mark member-to-member packets in one direction. Appends helper
-/// chains to `chains`.
+/// Renders the nftables rules that set the fwmark on member-to-member packets, for one direction.
+/// Appends helper chains to `chains`.
 ///
-/// `own_field` and `peer_field` are `saddr` or `daddr`. A packet stays unmarked if its source or
-/// destination is in `plaintext_set`.
+/// `own_field` is the keyword for this pod's address (`saddr` or `daddr`), and `peer_field` is the
+/// other one. No mark is set if either address is in `plaintext_set`.
 fn render_marking_rules(
     chains: &mut String,
     own_field: &str,
@@ -198,7 +197,8 @@ fn render_chains(
             format!("{ip} saddr @members_{version}"),
             format!("update @learned_{version} {{ {ip} saddr }}"),
         );
-        // Mark probes from other members, so that the NetworkPolicy rules accept them.
+        // Set the member-to-member fwmark on path probes from other members, so that the
+        // NetworkPolicy rules accept them.
         for field in ["saddr", "daddr"] {
             let _ = writeln!(
                 hellos,
@@ -209,8 +209,8 @@ fn render_chains(
         let _ = writeln!(members, "{is_member} accept");
         let _ = writeln!(learn, "{update}");
     }
-    // Do not learn addresses from packets that match a network-based rule, because their source may
-    // be a host behind a gateway.
+    // Do not record a packet's source as a member if the packet matches a subnet-based policy rule.
+    // The source could be an ordinary host behind a gateway.
     let mut by_networks = String::new();
     for selector in plan
         .protected_selectors()
@@ -221,9 +221,9 @@ fn render_chains(
     let mut marking = String::new();
     let outbound = render_marking_rules(&mut marking, "saddr", "daddr", SENDS_PLAINTEXT_SET);
     let inbound = render_marking_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAINTEXT_SET);
-    // Mark outbound packets in two chains. The `route` chain runs after Service DNAT. The `leaving`
-    // chain runs just before the firewall. It marks forwarded packets and restores marks that other
-    // rules overwrote.
+    // Set the fwmark on outbound packets twice. First, the chain named `route` sets it after
+    // Service DNAT. Then the chain named `leaving` sets it just before the firewall. The second
+    // chain covers forwarded packets and overwritten marks.
     format!(
         "{marking}chain outbound {{\n\
          meta mark {own_mark:#x} udp dport 4500 accept\nmeta mark {own_mark:#x} meta l4proto esp accept\n{outbound}}}\n\

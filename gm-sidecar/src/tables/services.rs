@@ -7,7 +7,8 @@
 //!
 //! Endpoint counts are rounded up to a power of two, with one chain per power. For example, a
 //! Service with five endpoints uses `pick_3`. That chain draws an index from 0 to 7, and retries if
-//! there is no such endpoint. After [`MAX_PICK_ATTEMPTS`] misses, it draws from 0 to 3.
+//! there is no such endpoint. After [`MAX_ENDPOINT_SELECTION_ATTEMPTS`] misses, it draws from 0
+//! to 3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -25,12 +26,13 @@ use crate::firewall::{
 };
 use crate::netfilter::elements::{Batch, Field, SetElementClient, Value};
 
-/// Maximum number of attempts to draw a valid random endpoint index. Each attempt succeeds more
-/// than half the time, so this limit skews load balancing by less than 0.1%.
+/// Maximum number of attempts to pick a random Service endpoint by rejection sampling. Each attempt
+/// succeeds more than half the time. Stopping at this limit therefore skews load balancing by less
+/// than 0.1%.
 const MAX_PICK_ATTEMPTS: usize = 10;
 
-/// Minimum endpoint capacity of the load-balancing chains, as a power of two. With room for 16
-/// endpoints, most Services can grow without new rules.
+/// Minimum number of endpoints per Service that the load-balancing rules support (log2). With room
+/// for 16 endpoints, most Services can scale up without a rule change.
 const MIN_ENDPOINT_CAPACITY_LOG2: u32 = 4;
 
 /// Kind of Service address: `(IP version, is_node_port)`. Each kind has its own nftables maps and
@@ -40,7 +42,7 @@ type TargetKind = (Family, bool);
 /// Inputs from which the Service table's rules are generated.
 #[derive(Clone, Default, PartialEq)]
 struct RuleInputs {
-    /// Endpoint capacity (log2) of the load-balancing chains for each kind of Service address.
+    /// Number of endpoints per Service that the rules support (log2), by kind of Service address.
     levels: BTreeMap<TargetKind, u32>,
     service_networks: BTreeSet<IpNet>,
 }
@@ -137,7 +139,8 @@ impl ServiceTable {
     fn update_addresses(&mut self, sources: &[&FeedState], batch: &mut Batch) {
         let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
         let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
-        // Let the node handle a Service's DNAT only if no group has a member among the endpoints.
+        // Collect the Service IPs whose DNAT is left to the node. A Service qualifies only if none
+        // of its endpoints is a member of any group.
         let passed = complete().take(1).flat_map(|it| &it.passed).copied();
         let passed = passed.filter(|address| complete().all(|it| it.passed.contains(address)));
         for (set, old, new) in [
@@ -237,8 +240,8 @@ impl RuleInputs {
                 "{ip} daddr {network} {ip} daddr != @passed_{version} meta mark != {mark:#x} counter drop"
             );
         }
-        // Drop packets to unknown Service IPs. The node may learn of a new Service before this
-        // member does, and would deliver its packets unencrypted.
+        // Drop packets to unknown Service IPs. The node may already know a new Service and would
+        // forward these packets unencrypted.
         if !self.service_networks.is_empty() {
             let _ = writeln!(
                 text,
@@ -263,7 +266,7 @@ fn endpoint_capacity_log2(endpoints: &[SocketAddr]) -> u32 {
     endpoints.len().next_power_of_two().ilog2()
 }
 
-/// Adds the nftables map updates that replace a Service port's endpoints to `batch`.
+/// Replaces the endpoints of a Service port. The nftables map changes are queued in `batch`.
 fn replace_endpoints(
     batch: &mut Batch,
     target: ServiceFrontend,

@@ -32,22 +32,23 @@ pub enum AuditEvent {
     QuorumLost,
     /// The Raft quorum is available again after [`Self::QuorumLost`].
     QuorumRestored {
-        /// Number of members that registered without a quorum and now re-register.
+        /// Number of members that registered during the quorum loss. They must now register again.
         members: usize,
     },
-    /// This host was suspended, or its wall clock jumped forward. The members' pseudotime may now
-    /// differ from this key server's.
+    /// This host was suspended, or its wall clock jumped forward. The key server and its members
+    /// may now disagree on the pseudotime (the anti-replay clock).
     Suspended {
-        /// Lower bound on the length of the suspension.
+        /// Lower bound on how long the host was suspended.
         duration: Duration,
     },
-    /// All keys of a group were replaced, because the stored state may have come from an old
-    /// snapshot.
+    /// All keys of a group were replaced as a precaution. The key server's state may have been
+    /// restored from an outdated snapshot.
     KeysReset { group: String },
-    /// This key server repeated an eviction that was missing from the other key servers' state.
+    /// This key server evicted a member again, because the other key servers had no record of the
+    /// first eviction.
     EvictionReapplied { group: String, identity: String },
-    /// A member's pseudotime is ahead of this key server's. A rekey follows to resynchronise all
-    /// members.
+    /// A member's pseudotime (the anti-replay clock) is ahead of the key server's pseudotime. A
+    /// rekey will resynchronise all members.
     MemberAhead {
         group: String,
         registration_id: u64,
@@ -82,8 +83,8 @@ pub enum AuditEvent {
         identity: Option<String>,
         reason: gdoi::responder::RejectReason,
     },
-    /// A member is leaving the group, as reported by the member or by an administrator. The member
-    /// is removed next.
+    /// A member is leaving the group and is about to be removed. Either the member or an
+    /// administrator reported the departure.
     Left {
         group: String,
         identity: String,
@@ -133,7 +134,7 @@ pub enum AuditEvent {
         /// Whether this key server process delivered the rekey.
         sent_by_self: bool,
     },
-    /// Planning a rekey failed and will be retried.
+    /// Building a rekey failed and will be retried.
     PlanFailed {
         group: String,
         error: crate::error::PlanError,
@@ -155,22 +156,24 @@ pub enum RejectionCause {
     /// The member identified its group by an address, a name or a string instead of a numeric ID
     /// (RFC 9838 §4.2).
     #[error(
-        "only numeric group IDs are supported: the member must identify its group by a key ID of four bytes"
+        "only numeric group IDs are supported: the member must identify its group with a four-byte ID_KEY_ID"
     )]
     NonNumericGroupId,
     /// The member's identity matches none of the policy's identity patterns.
-    #[error("the identity is not authorised for the group")]
+    #[error("the member's identity is not authorised for the group")]
     Identity,
     /// The member's address is not in the policy's networks.
-    #[error("the address is not authorised for the group")]
+    #[error("the member's IP address is not authorised for the group")]
     Address,
-    #[error("the identity was evicted from the group")]
+    #[error("the member's identity was evicted from the group")]
     Evicted,
     #[error("the group does not accept the IKE proposal used for the registration")]
     Proposal,
     /// The member used G-IKEv2 for a GDOI-only group, or GDOI for a group that does not enable
     /// GDOI.
-    #[error("the group does not admit the member's protocol; see registration.gdoi")]
+    #[error(
+        "the group does not allow the member's protocol (G-IKEv2 or GDOI); see registration.gdoi"
+    )]
     Protocol,
     #[error("the member does not support the group's algorithms")]
     Capabilities,
@@ -192,8 +195,8 @@ pub enum RejectionCause {
         "the group sends rekeys by unicast, which G-IKEv2 cannot signal to third-party members"
     )]
     RekeyTransport,
-    /// The rules of an SA need more than one pair of traffic selectors, which standard G-IKEv2
-    /// cannot signal to a third-party member (RFC 9838 §4.4.2).
+    /// An SA needs several pairs of traffic selectors. Standard G-IKEv2 allows only one pair, so a
+    /// third-party member cannot use the SA (RFC 9838 §4.4.2).
     #[error(
         "a security association has several Permit rules or port ranges, which G-IKEv2 cannot signal to third-party members"
     )]
@@ -202,7 +205,7 @@ pub enum RejectionCause {
     NoKeys,
     #[error("the member exceeded the registration rate limit")]
     RateLimited,
-    #[error("no quorum of key servers can be reached")]
+    #[error("cannot reach a quorum of key servers")]
     NoQuorum,
     /// The group's Sender-IDs are exhausted. The key server will shortly replace all keys, which
     /// makes the IDs reusable.
@@ -211,7 +214,7 @@ pub enum RejectionCause {
     /// The group has reached its maximum number of members.
     #[error("the group is full")]
     Full,
-    #[error("the registration was not committed in time")]
+    #[error("the registration was not committed to the Raft log in time")]
     TimedOut,
     #[error("failed to build the registration response")]
     Internal,

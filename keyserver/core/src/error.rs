@@ -23,7 +23,7 @@ pub enum CodecError {
     Trailing(usize),
 }
 
-/// An error while planning a rekey. The scheduler retries later.
+/// Error building a rekey. The scheduler retries later.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
     /// The group has no signing key or no keys yet.

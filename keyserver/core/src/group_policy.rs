@@ -23,7 +23,7 @@ pub(crate) const GIKEV2_PORT: u16 = 848;
 /// IP protocol number of UDP.
 const IPPROTO_UDP: u8 = 17;
 
-/// A traffic key with the context needed to build its GSA policy.
+/// A traffic key together with its SA and IP version.
 #[derive(Clone, Copy)]
 pub struct TrafficKeyEntry<'a> {
     /// The security association that the key belongs to.
@@ -33,8 +33,7 @@ pub struct TrafficKeyEntry<'a> {
     pub key: &'a TrafficKey,
 }
 
-/// Returns the traffic keys that a member needs at `time`. For each active SA, these are the
-/// current key and any keys that activate later.
+/// Returns the current and future traffic keys of every active SA, as of `time`.
 pub fn current_and_staged_keys(
     associations: &GroupSaTable,
     time: LogTime,
@@ -138,10 +137,10 @@ pub fn build_rekey_sa_policy(
 /// Inputs for building the group-wide policy of a GSA payload.
 #[derive(Clone, Copy)]
 pub struct GroupWideParams<'a> {
-    /// The group policy that takes effect with this GSA payload.
+    /// The group policy that the GSA payload announces.
     pub policy: &'a GroupPolicy,
     pub revision: u64,
-    /// Whether this GSA payload is sent by unicast or multicast, if it is part of a rekey.
+    /// Rekey transport (unicast or multicast). Relevant if the GSA payload is sent in a rekey.
     pub transport: &'a RekeyTransport,
     pub associations: &'a GroupSaTable,
     pub pseudotime_ms: u64,
@@ -149,7 +148,8 @@ pub struct GroupWideParams<'a> {
     pub assigns_sender_ids: bool,
     /// Whether the GSA payload includes the access list and the traffic direction.
     pub include_access_list: bool,
-    /// Public key of the next rekey signing key, while that key is being announced to members.
+    /// Public half of the next rekey signing key. Set only while that key is being announced to
+    /// members.
     pub next_signing_key: Option<&'a [u8]>,
 }
 

@@ -11,15 +11,16 @@ use serde::{Deserialize, Serialize};
 /// Private-use ID type (RFC 7296 §3.5) for a pseudo-identity that holds a certificate's expiry
 /// time.
 ///
-/// The pseudo-identity is stored with the certificate's real names, so that every key server
-/// release preserves it. No member can authenticate with this ID type.
+/// A pseudo-identity is metadata stored among a member's alternative names. Every key server
+/// release preserves those names. No member can authenticate with this ID type.
 const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
-/// Private-use ID type for a pseudo-identity that acts as a flag: the member registered over GDOI.
+/// Private-use IKE ID type that serves only as a flag. It records that the member registered over
+/// GDOI.
 const ID_TYPE_GDOI: u8 = 202;
 
-/// Private-use ID type for a pseudo-identity that acts as a flag: this G-IKEv2 member's credentials
-/// would also work for GDOI.
+/// Private-use IKE ID type that serves only as a flag. It records that a G-IKEv2 member's
+/// credentials would also work for GDOI.
 const ID_TYPE_GDOI_CAPABLE: u8 = 203;
 
 /// An authenticated IKE identity, compared by ID type and exact bytes. An FQDN is stored in lower
@@ -79,7 +80,7 @@ impl MemberIdentity {
         }
     }
 
-    /// Parses the `kind:value` format that [`Self::to_exact_string`] produces.
+    /// Parses the `kind:value` format that [`Self::to_lossless_string`] produces.
     ///
     /// Examples are `FQDN:m-1`, `KeyID:m-1`, `Address:192.0.2.1` and `DistinguishedName:0x30…`. A
     /// distinguished name is the DER certificate subject in hex.
@@ -101,7 +102,7 @@ impl MemberIdentity {
         Some(Self::new(&identification, None))
     }
 
-    /// Formats the identity losslessly, so that [`Self::parse_exact`] can parse it back.
+    /// Formats the identity so that [`Self::from_lossless_string`] can restore it exactly.
     pub fn to_exact_string(&self) -> String {
         match self.kind() {
             Some(kind @ IdentityKind::DistinguishedName) => {
@@ -130,7 +131,8 @@ impl MemberIdentity {
             .then(|| u64::from_be_bytes(bytes).saturating_mul(1_000))
     }
 
-    /// Creates the pseudo-identity that flags a member as registered over GDOI.
+    /// Creates a flag that says that a member registered over GDOI. The flag is encoded as an
+    /// identity.
     pub(crate) fn new_gdoi_flag() -> Self {
         Self {
             id_type: ID_TYPE_GDOI,
@@ -139,8 +141,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Creates the pseudo-identity that flags a member as GDOI-capable. Such a member might know
-    /// the GDOI KEK from an earlier GDOI registration.
+    /// Creates a flag that says that a member could also register over GDOI. The flag is encoded as
+    /// an identity. Such a member might know the GDOI KEK from an earlier registration.
     pub(crate) fn new_gdoi_capable_flag() -> Self {
         Self {
             id_type: ID_TYPE_GDOI_CAPABLE,
@@ -148,8 +150,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Returns the certificate's names, excluding `self`. Appends a pseudo-identity that holds the
-    /// certificate's expiry time.
+    /// Returns all identities in the certificate except this one. The last element is the
+    /// certificate's expiry time, encoded as an identity.
     pub(crate) fn other_certificate_names_and_expiry(
         &self,
         certificate: Option<&PeerCertificate>,

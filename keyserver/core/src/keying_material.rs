@@ -1,11 +1,10 @@
 //! Layout of a Rekey SA's keying material.
 //!
-//! The G-IKEv2 keys come first. In a group that enables GDOI, they are followed by the GDOI KEK and
-//! the previous GDOI KEK. The previous KEK is kept because members use it to acknowledge the rekey
-//! that replaced it.
+//! The G-IKEv2 keys come first. If GDOI is enabled, the current and previous GDOI KEKs follow. The
+//! previous KEK is needed because members acknowledge a KEK change with the old key.
 //!
-//! A GDOI KEK is independent of the other keys, so that a member excluded through G-IKEv2 cannot
-//! derive it.
+//! Each GDOI KEK is generated independently. An excluded member therefore cannot derive it from the
+//! G-IKEv2 keys.
 
 use crds::policy::GroupPolicy;
 use gikev2::crypto::aead::AeadAlgorithm;

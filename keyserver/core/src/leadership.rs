@@ -1,15 +1,16 @@
-//! Selects the preferred primary among the key servers. Raft elects the leader, and this module
-//! decides whether to request a leader transfer.
+//! Chooses which key server should be the primary (Raft leader). If Raft elects a different one,
+//! this module decides whether to transfer leadership.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-/// The primary's view of one key server in the Raft cluster.
+/// A key server in the Raft cluster, as seen by the current leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderCandidate {
     /// Raft node ID.
     pub node: u64,
-    /// Priority from 1 to 100. The key server with the highest priority is the preferred primary.
+    /// Priority from 1 to 100. The key server with the highest priority is preferred as Raft
+    /// leader.
     pub priority: u8,
     /// Tie-breaker for equal priorities: the highest address wins.
     pub address: IpAddr,
@@ -38,11 +39,11 @@ fn rank_voters(candidates: &[LeaderCandidate]) -> Vec<&LeaderCandidate> {
     voters
 }
 
-/// Decides whether this node, just elected leader, should transfer leadership to a more preferred
-/// key server.
+/// Decides whether a newly elected Raft leader should transfer leadership to a higher-ranked key
+/// server.
 ///
-/// If that key server's Raft log lags, the leader waits when `wait_for_preferred` is set.
-/// Otherwise, it considers the next candidate.
+/// A candidate is normally skipped if its Raft log is behind. With `wait_for_preferred`, the leader
+/// waits for it instead.
 pub fn decide_leader_transfer(
     candidates: &[LeaderCandidate],
     own_node: u64,
@@ -62,7 +63,7 @@ pub fn decide_leader_transfer(
     LeaderDecision::Keep
 }
 
-/// Returns the node that should become primary when this node steps down or shuts down.
+/// Returns the node that should become Raft leader when this node steps down or shuts down.
 pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option<u64> {
     let is_eligible =
         |candidate: &&LeaderCandidate| candidate.caught_up && candidate.node != own_node;

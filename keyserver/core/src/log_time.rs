@@ -1,10 +1,10 @@
-//! Replicated time: a millisecond timestamp that proposers write into Raft commands and that never
-//! decreases.
+//! Replicated time, the clock that all key servers share. Each Raft command carries a timestamp in
+//! milliseconds, and this time never decreases.
 //!
 //! [`LogTime`] is the only time available to the replicated state. [`LogClock`] is one key server's
-//! estimate of that time. The estimate is extrapolated from the last applied command with the
-//! monotonic clock, so a wall clock jump has no effect while the process runs. The wall clock is
-//! used once, at startup, to account for the time during which no key server ran.
+//! estimate of it. The estimate starts at the last applied command and advances with the monotonic
+//! clock. Wall-clock jumps therefore do not affect a running process. The wall clock is used at
+//! startup, to account for cluster downtime.
 
 use std::time::{Duration, Instant};
 
@@ -48,37 +48,38 @@ impl LogTime {
     }
 }
 
-/// Maximum time between two commands from the primary. An idle primary proposes a
-/// [`Tick`](crate::state::command::Action::Tick) at this interval.
+/// Maximum interval between Raft commands from the primary (Raft leader). When idle, the primary
+/// proposes a [`Tick`](crate::state::command::Action::Tick) to advance the replicated time.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Maximum plausible age of the primary's latest Raft command. The primary proposes a command at
-/// least every [`TICK_INTERVAL`].
+/// Maximum plausible age of the latest command from the Raft leader. The leader proposes a command
+/// at least once per [`TICK_COMMAND_INTERVAL`].
 const MAX_COMMAND_AGE_MS: u64 = 5_000;
 
 /// One key server's estimate of replicated time.
 ///
-/// The primary's clock is authoritative. A secondary takes the time from the primary's commands and
-/// extrapolates it with the monotonic clock. The secondary uses its own wall clock to account for
-/// its downtime, but only until the first command from the primary arrives.
+/// The primary (Raft leader) has the authoritative clock. A secondary takes the time from the
+/// primary's commands and advances it with the monotonic clock. After a restart, a secondary relies
+/// on its wall clock until the first such command arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
     anchor: LogTime,
     anchored_at: Instant,
-    /// Whether this secondary has set its clock from a Raft command of the current primary.
+    /// Whether this clock has been synchronised to the current primary (Raft leader).
     synced_to_primary: bool,
-    /// Whether the key server is still replaying its Raft log from disk. This phase ends when Raft
-    /// first reports a role.
+    /// Whether the key server is starting up and replaying its Raft log from disk. Startup ends
+    /// with the first role update from Raft.
     starting: bool,
-    /// Lower bound on replicated time, and the `Instant` at which it was computed. It is derived
-    /// from Raft command timestamps and ignores the local wall clock.
+    /// A lower bound on replicated time, paired with the `Instant` when the bound was computed. The
+    /// bound comes from Raft command timestamps and ignores the local wall clock.
     lower_bound: (LogTime, Instant),
 }
 
 impl LogClock {
-    /// Creates a clock that resumes from the last applied Raft command. `applied` and
-    /// `applied_unix_ms` are that command's replicated time and UNIX time. The clock advances by
-    /// the wall-clock time elapsed since the command.
+    /// Creates a clock that resumes from the last applied Raft command. Adds the wall-clock time
+    /// that has passed since that command.
+    ///
+    /// `applied` is the command's replicated time. `applied_unix_ms` is its wall-clock timestamp.
     pub fn new(now: Instant, unix_ms: u64, applied: LogTime, applied_unix_ms: u64) -> Self {
         let anchor = if applied == LogTime::ZERO {
             LogTime(unix_ms)
@@ -107,14 +108,14 @@ impl LogClock {
 
     /// Updates the clock from the timestamp of a newly applied Raft command.
     ///
-    /// `from_primary` means that a remote primary proposed the command. `age_ms` is the local
-    /// wall-clock time minus the proposer's wall-clock timestamp.
+    /// Set `from_primary` if another key server proposed the command as primary (Raft leader).
+    /// `age_ms` is the command's age according to the local wall clock.
     ///
-    /// `age_ms` is added for commands replayed at startup, and for the first command from a new
-    /// primary. In the second case, an implausible age is ignored. The clock then lags by at most
-    /// [`TICK_INTERVAL`] until the next command.
-    ///
-    /// Other commands never move the clock back, because a network partition may have delayed them.
+    /// * During log replay at startup, the clock is set to the timestamp plus the age.
+    /// * The same applies to the first command from a new primary, but an implausible age counts as
+    ///   zero. The clock then lags by at most [`TICK_COMMAND_INTERVAL`] until the next command.
+    /// * Any other command can only move the clock forward, because a network partition may have
+    ///   delayed it.
     pub fn update_from_command(
         &mut self,
         now: Instant,
@@ -124,8 +125,8 @@ impl LogClock {
     ) {
         let first_from_primary = from_primary && !self.synced_to_primary;
         self.anchor = if self.starting {
-            // Reset the clock for every replayed command, so that the newest command on disk
-            // determines the time. Earlier wall-clock jumps then have no effect.
+            // During log replay, let each command overwrite the clock. Only the newest command then
+            // matters, so wall-clock jumps between older commands have no effect.
             applied.plus_millis(age_ms.unwrap_or(0))
         } else if first_from_primary {
             applied.plus_millis(age_ms.filter(|age| *age <= MAX_COMMAND_AGE_MS).unwrap_or(0))
@@ -138,8 +139,8 @@ impl LogClock {
         self.lower_bound = (extrapolate(time, since, now).max(applied), now);
     }
 
-    /// Records that the primary changed or was lost. The clock keeps running, and resynchronises on
-    /// the first Raft command from a remote primary.
+    /// Records that the primary (Raft leader) changed or was lost. The clock keeps running. If
+    /// another key server becomes primary, its first command resynchronises the clock.
     pub fn handle_primary_change(&mut self) {
         self.synced_to_primary = false;
         self.starting = false;
@@ -151,13 +152,13 @@ impl LogClock {
         self.starting
     }
 
-    /// Returns whether this secondary's clock has been set from a command of the current primary.
+    /// Returns whether this clock has been synchronised to the current primary (Raft leader).
     pub fn is_synced_to_primary(&self) -> bool {
         self.synced_to_primary
     }
 
-    /// Synchronises the clock to the last applied Raft command. Call this only if the current
-    /// primary sent the command. A command replayed from disk does not qualify.
+    /// Synchronises the clock to the last applied Raft command. That command must have come from
+    /// the current primary (Raft leader), not from log replay.
     pub fn sync_to_primary(&mut self, now: Instant) {
         let (time, since) = self.lower_bound;
         self.anchor = extrapolate(time, since, now);
@@ -165,10 +166,11 @@ impl LogClock {
         self.synced_to_primary = true;
     }
 
-    /// Returns the time for a secondary key server to use in messages and Raft commands.
+    /// Returns the replicated time that a secondary (Raft follower) may put in messages and
+    /// commands.
     ///
-    /// The result is based on Raft command timestamps. This keeps a wrong local wall clock from
-    /// advancing the whole cluster's time.
+    /// The result comes from Raft command timestamps. A wrong local wall clock therefore cannot
+    /// advance the whole cluster's time.
     pub fn read_as_secondary(&self, now: Instant) -> LogTime {
         if self.synced_to_primary {
             self.read(now)

@@ -19,7 +19,7 @@ pub enum Outcome {
         replaced: Option<u64>,
     },
     Rekeyed {
-        /// Generation of the group after the rekey.
+        /// Value of the group's generation counter after the rekey.
         generation: u64,
         /// Per-group sequence number of the rekey, or `None` if no message is sent to members.
         number: Option<u64>,
@@ -45,7 +45,7 @@ pub enum CommandError {
     #[error("cannot change the ID of an existing group")]
     GroupIdImmutable,
     /// A different signing key with the same label already exists.
-    #[error("a different signing key is in use; to replace that key, approve the overwrite")]
+    #[error("a different signing key is in use; approve the overwrite to replace it")]
     SigningKeyConflict,
     /// The group has no keys yet, because it is waiting for its signing key.
     #[error("the group has no keys yet")]
@@ -57,10 +57,10 @@ pub enum CommandError {
     /// The key tree has no free leaf.
     #[error("the group is full")]
     GroupFull,
-    #[error("the identity was evicted from the group")]
+    #[error("the member's identity was evicted from the group")]
     Evicted,
     /// An SPI in the command is in use or was used before.
-    #[error("an SPI of the rekey is already allocated")]
+    #[error("the rekey uses an SPI that is already allocated")]
     SpiTaken,
     /// The command is malformed or inconsistent with the replicated state.
     #[error("the command is malformed or inconsistent with the replicated state")]

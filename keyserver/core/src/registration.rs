@@ -28,9 +28,11 @@ use crate::wire_policy;
 
 /// Checks whether an authenticated G-IKEv2 member may join the group.
 ///
-/// The final checks for eviction, free Sender-IDs and free key tree leaves run when the Raft
-/// command is applied. An error holds the cause for the audit log, and [`to_wire_rejection`] maps
-/// it to the response for the member.
+/// The registration can still fail when its Raft command is applied. That step rechecks eviction
+/// and needs free Sender-IDs and a free key tree leaf.
+///
+/// The error is meant for the audit log. [`to_wire_rejection`] converts it into the response to the
+/// member.
 pub fn authorise(
     group: &Group,
     identity: &MemberIdentity,
@@ -43,8 +45,8 @@ pub fn authorise(
     }
     let mut accepted = group.policy.registration.proposals.iter();
     if !accepted.any(|proposal| convert_ike_proposal(*proposal) == request.proposal) {
-        // Reject an IKE proposal that only another group on this key server accepts. Weaker
-        // algorithms of that group must not give access to this group.
+        // Reject the negotiated IKE proposal, because this group does not allow it. Another group
+        // on this key server may allow weaker algorithms, which must not give access here.
         return Err(RejectionCause::Proposal);
     }
     if let Some(capabilities) = &request.capabilities
@@ -96,8 +98,8 @@ fn check_access(
     address: IpAddr,
 ) -> Result<(), RejectionCause> {
     let authorization = &group.policy.authorization;
-    // Ignore the wildcard address pattern for members with a certificate, even if the certificate
-    // names an IP address. The wildcard is meant only for routers with a pre-shared key.
+    // Apply the identity pattern `Address:*` only to routers that use a pre-shared key. It must not
+    // match a member with a certificate, even if the certificate contains an IP address.
     let is_psk_wildcard = |pattern: &IdentityPattern| {
         group.policy.registration.gdoi.is_some()
             && (pattern.kind, pattern.value.as_str()) == (IdentityKind::Address, "*")
@@ -278,10 +280,11 @@ fn check_third_party_compatible(policy: &GroupPolicy) -> Result<(), RejectionCau
     }
 }
 
-/// Returns whether a member's capabilities (SAg, RFC 9838 §4.3) support the group's policy.
+/// Returns whether the member supports the group's algorithms, according to its SAg payload
+/// (RFC 9838 §4.3).
 ///
-/// Proposals are grouped by proposal number. At least one such set must support all data SA ciphers
-/// and the Rekey SA's algorithms.
+/// Proposals with the same number form a set. One set must cover both the ESP ciphers and the Rekey
+/// SA's algorithms.
 fn supports_policy(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
     let numbers: BTreeSet<u8> = capabilities.iter().map(|it| it.number).collect();
     numbers.into_iter().any(|number| {

@@ -91,11 +91,11 @@ pub struct KeyServer {
     /// Highest Raft log index that is known to be replicated to all reachable key servers.
     replicated_index: u64,
     applied_at: Instant,
-    /// Creation time of this key server's most recently applied Raft proposal. The other key
-    /// servers synchronise their clocks from these proposals.
+    /// Creation time of the last applied Raft command that this key server proposed. Other key
+    /// servers set their clocks from such commands.
     last_own_command_at: Instant,
-    /// Name of the key server that proposed the last applied command. Commands replayed before the
-    /// first role update are ignored.
+    /// Name of the key server that proposed the last applied Raft command. Not updated during log
+    /// replay at startup.
     last_proposer: Option<String>,
     proposals: ProposalQueue,
     registrations: LocalRegistrationState,
@@ -232,7 +232,8 @@ impl KeyServer {
         self.audit.pop_front()
     }
 
-    /// Returns when [`Self::handle_timeout`] must be called next, with the name of the timer.
+    /// Returns the deadline for the next call to [`Self::handle_timeout`], and the name of the
+    /// timer that expires then.
     pub fn poll_timeout(&self, now: Instant) -> Option<(Instant, &'static str)> {
         let is_primary = self.role == Role::Primary;
         let needs_tick = is_primary && !self.proposals.has_tick();
@@ -295,7 +296,7 @@ pub enum Role {
     /// This key server is the Raft leader. It plans and delivers rekeys.
     Primary,
     Secondary {
-        /// Name of the primary, if known.
+        /// Name of the primary (Raft leader), if known.
         primary: Option<String>,
     },
     /// No Raft leader is reachable, so nothing new can be committed. Members can still receive

@@ -31,8 +31,8 @@ pub(crate) fn decode<T: DeserializeOwned>(format: u8, bytes: &[u8]) -> Result<T,
     Ok(value)
 }
 
-/// Checks the version and decodes the leading value. Also returns the remaining bytes, to pass to
-/// [`decode_extension`] or [`ensure_consumed`].
+/// Checks the format version and decodes the first value. Also returns the remaining bytes. Pass
+/// those to [`decode_extension`] or [`ensure_no_trailing_bytes`].
 pub(crate) fn decode_prefix<T: DeserializeOwned>(
     format: u8,
     bytes: &[u8],

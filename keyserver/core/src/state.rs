@@ -32,8 +32,8 @@ use crate::state::command::{Action, Command, CommandKey, Rekey};
 /// Format version, stored in the first byte of a snapshot.
 const FORMAT_VERSION: u8 = 6;
 
-/// Maximum step of the cluster-wide clock per command: 30 days, in milliseconds. After a longer
-/// outage, the clock is behind real time. It is never ahead of real time.
+/// Maximum amount by which one Raft command can advance the cluster-wide clock: 30 days, in
+/// milliseconds. After a longer outage, the clock lags real time. It never leads real time.
 const MAX_TIME_STEP_MS: u64 = 30 * 86_400_000;
 
 /// The replicated state of a key server cluster.
@@ -163,8 +163,8 @@ impl State {
         outcome
     }
 
-    /// Removes expired traffic keys. Checks all groups if the cached earliest expiry time has
-    /// passed. Otherwise checks only the group that was just changed.
+    /// Removes expired traffic keys. Normally checks only the group that was just changed. Checks
+    /// all groups once the earliest known expiry time has passed.
     fn remove_expired_keys(&mut self, changed: Option<u32>) {
         let time = self.time;
         let cached = self.first_end.0.filter(|expiry| *expiry > time);

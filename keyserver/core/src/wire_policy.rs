@@ -24,8 +24,8 @@ pub fn build_data_sa_transforms(encryption: EspEncryption) -> [Transform; 2] {
         EspEncryption::ChaCha20Poly1305 => {
             Transform::encryption(EncryptionId::CHACHA20_POLY1305, None)
         }
-        // Return AES-CBC only for completeness. Groups with a CBC cipher are GDOI-only, so these
-        // transforms are never sent. No G-IKEv2 member would accept them.
+        // Map the CBC ciphers only to make the match exhaustive. These transforms are never sent,
+        // because CBC groups are GDOI-only. G-IKEv2 members would reject them.
         EspEncryption::Aes256CbcSha256 | EspEncryption::Aes256CbcSha1 => {
             Transform::encryption(EncryptionId::AES_CBC, Some(256))
         }
@@ -41,8 +41,8 @@ pub fn build_data_sa_transforms(encryption: EspEncryption) -> [Transform; 2] {
 
 /// Returns the source and destination traffic selectors of a data SA for one address family.
 ///
-/// A single Permit rule is converted directly. Several rules are merged into ranges that cover all
-/// of them. The access list carries the exact rules.
+/// The selectors are ranges that cover all of the SA's Permit rules. Members receive the exact
+/// rules separately, in the access list.
 pub fn build_traffic_selectors(
     policy: &SecurityAssociationPolicy,
     family: u8,
@@ -64,11 +64,11 @@ pub fn build_traffic_selectors(
     )
 }
 
-/// Returns whether the traffic selectors cover no more traffic than the Permit rules. See
+/// Returns whether an SA's traffic selectors match its Permit rules exactly. See
 /// [`build_traffic_selectors`].
 ///
-/// Wider selectors cause packet loss. A member without the access list encrypts everything that the
-/// selectors cover. Members with the list drop the packets that match no rule.
+/// Wider selectors cause packet loss. A sender that lacks the access list encrypts everything that
+/// the selectors cover. A receiver that has the list then drops the packets that match no rule.
 pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     [4, 6].into_iter().all(|family| {
         let mut permits = permit_rules(policy, family);
@@ -169,8 +169,8 @@ pub fn unspecified_address(family: u8) -> IpAddr {
     }
 }
 
-/// Returns the maximum age of a rekey that is still being sent, in milliseconds. This is twice the
-/// total retransmission time, because a new primary restarts the delivery.
+/// Returns the maximum age of a retransmitted rekey, in milliseconds. This is twice the total
+/// retransmission time, because delivery restarts after a key server failover.
 pub fn max_rekey_age_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
     let retransmissions = u32::from(policy.retransmit_attempts);
     let delivery_ms = match transport {

@@ -27,8 +27,8 @@ pub(super) async fn remove_peer(
     Path(name): Path<String>,
 ) -> ApiResult<()> {
     let mut links = runner.call(|_, links| links.clone()).await?;
-    // Wait until this node's Raft leadership is confirmed. The key server to remove may have only
-    // just handed over leadership.
+    // Wait until this node's Raft leadership is confirmed. It may have just taken over from the key
+    // server that is being removed.
     if links.raft.is_leader() {
         let confirmed = links
             .role
@@ -45,8 +45,8 @@ pub(super) async fn remove_peer(
         Err(error) => error,
     };
     let code = match &error {
-        // The leader cannot remove itself. Transfer leadership and redirect the client to the new
-        // primary.
+        // Transfer Raft leadership and redirect the client to the new leader, because a leader
+        // cannot remove itself.
         RemovalError::IsLeader(_) => {
             let next = links.transfer_leadership().await;
             let next = next.ok_or_else(leadership_transfer_error)?;

@@ -24,8 +24,8 @@ use crate::runner::RunnerHandle;
 
 const MAX_BODY_BYTES: usize = 4 << 20;
 
-/// Builds the admin API router. Only clients that `access` identifies as administrators may make
-/// changes or export keys.
+/// Builds the admin API router. The access rules determine which clients are administrators. Only
+/// administrators may make changes or export keys.
 pub fn build_router(runner: RunnerHandle, access: AccessRules) -> Router {
     let name = "{name}";
     let group_methods = put(put_group).get(get_group_status).delete(delete_group);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use runtime::https::{DEFAULT_IDLE_TIMEOUT, Endpoint};
 use tokio::net::TcpListener;
 
-/// Connection limits of the admin API. They can be low because requests are short and the wait for
-/// a Raft commit is bounded.
+/// Connection limits of the admin API. Low limits suffice, because requests are short and waits for
+/// Raft commits time out.
 pub const CONNECTION_LIMITS: Endpoint = Endpoint {
     name: "admin",
     max_connections: 64,

@@ -129,7 +129,8 @@ fn missing_signing_key_error(group: &str) -> ApiError {
     build_api_error(ErrorCode::GroupNotFound, message)
 }
 
-/// Returns the label with its numeric suffix incremented: `wan`, `wan-2`, `wan-3`.
+/// Returns the label for the next signing key by incrementing the numeric suffix: `wan`, `wan-2`,
+/// `wan-3`.
 fn next_label(current: &str) -> String {
     let numbered = current.rsplit_once('-').and_then(|(name, number)| {
         let number: u32 = number.parse().ok()?;

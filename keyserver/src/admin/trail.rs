@@ -1,5 +1,5 @@
-//! Audit logging and authorization for the admin API. Every request that can change state or export
-//! a key is logged, and is rejected if the client is read-only.
+//! Audit logging and authorization for the admin API. Requests that change state or export a key
+//! are logged. Read-only clients cannot make such requests.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::messages;
 /// Maximum number of characters of a client-supplied value in the audit log.
 const MAX_FIELD_CHARS: usize = 256;
 
-/// Response extension that holds the `object` field of the audit log, such as the name of the
-/// evicted member.
+/// The target of an admin request, such as an evicted member's name. Attached to the HTTP response,
+/// and logged as the audit log's `object` field.
 #[derive(Clone)]
 struct AuditObject(String);
 
@@ -38,7 +38,7 @@ pub(super) async fn authorize_and_audit(
     request: Request,
     next: Next,
 ) -> Response {
-    // Skip authorization and audit logging for GET and HEAD requests. Their responses never contain
+    // Skip authorization and audit logging for GET and HEAD requests, which never return secret
     // keys.
     if matches!(*request.method(), Method::GET | Method::HEAD) {
         return next.run(request).await;
@@ -68,8 +68,8 @@ pub(super) async fn authorize_and_audit(
     })
 }
 
-/// Returns the reason to deny write access, or `None` if the client is an administrator. A client
-/// without a parsable certificate subject is denied.
+/// Explains why a client has no write access. Returns `None` for an administrator. Access is denied
+/// if the client's certificate subject cannot be parsed.
 fn denial_reason(access: &AccessRules, subject: Option<&str>) -> Option<String> {
     let Some(subject) = subject else {
         return Some("the subject of the client's certificate cannot be read".to_owned());
@@ -112,7 +112,7 @@ fn log_request(
     );
 }
 
-/// Extracts the group name from a `METHOD /v1/groups/NAME` request line.
+/// Extracts the group name from an HTTP request line such as `PUT /v1/groups/NAME`.
 fn parse_group_name(request_line: &str) -> Option<&str> {
     let (_, group) = request_line.split_once(" /v1/groups/")?;
     group

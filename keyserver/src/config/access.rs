@@ -2,8 +2,8 @@
 
 use crds::identity::{IdentityKind, IdentityPattern};
 
-/// Certificate subject attribute that marks an admin API client as read-only. An entry in
-/// `admin.administrators` overrides it.
+/// Certificate subject attribute that marks an admin API client as read-only, unless
+/// `admin.administrators` lists the client.
 const READERS_OU: &str = "ou=readers";
 
 /// Access rules of the admin API. Each rule is a certificate subject pattern in RFC 4514 format.
@@ -13,8 +13,8 @@ pub struct AccessRules {
     /// attribute order.
     pub readers: Vec<String>,
     /// Certificate subject patterns of clients with write access. If the list is not empty, all
-    /// other clients are read-only. Case, spaces and attribute order are not normalized before
-    /// matching.
+    /// other clients are read-only. Subjects are matched as written, without normalizing case,
+    /// spaces or attribute order.
     pub administrators: Vec<String>,
 }
 
@@ -60,8 +60,8 @@ fn matches_ignoring_case_and_order(pattern: &str, subject: &str) -> bool {
     if expected.len() == actual.len() && expected.iter().all(is_present) {
         return true;
     }
-    // Also match the subject as one string, in both attribute orders, because a `*` may span
-    // several attributes.
+    // Also match against the whole certificate subject, because a `*` wildcard may span several
+    // attributes. Try the attributes in forward and reverse order.
     let forwards = actual.join(",");
     actual.reverse();
     let loose = expected.join(",");

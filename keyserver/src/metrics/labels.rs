@@ -68,7 +68,7 @@ pub struct ReasonLabel {
     pub reason: &'static str,
 }
 
-/// Reachability label of the voter count metric.
+/// Metric label that says whether Raft voters are reachable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct StateLabel {
     /// `reachable` or `unreachable`.

@@ -33,8 +33,8 @@ pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
         config.name,
         config.key_server_names()
     );
-    // Omit the free space if the data directory does not exist yet. The directory is created on
-    // first start.
+    // Report the free disk space only if the data directory exists. The key server creates the
+    // directory on its first start.
     if let Ok(space) = DiskSpace::for_directory(&config.data_directory) {
         summary.push_str(&format!("\ndataDirectory: {space}"));
     }
@@ -51,8 +51,8 @@ fn check_tls_files(config: &Config) -> Result<Option<String>, ProcessError> {
         tls::check_own_certificate(files, host_name(address))
             .map_err(|source| ProcessError::Tls { field, source })
     };
-    // Ignore warnings about the admin API's server certificate. The check uses the client CA
-    // bundle, but clients may verify the server with a different CA.
+    // Check the admin API's server certificate, but discard any warning. This check trusts the CAs
+    // for client certificates, whereas real clients may trust a different CA.
     verify("admin.tls", &config.admin.tls, &config.admin.address)?;
     let (files, address) = (
         &config.cooperative.tls,

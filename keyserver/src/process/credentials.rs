@@ -54,8 +54,8 @@ fn load_admin_tls(config: &Config) -> Result<rustls::ServerConfig, ProcessError>
     })
 }
 
-/// Inputs for updating the certificate metrics: the metrics handle and the configured renewal lead
-/// time.
+/// The metrics and the renewal setting that are needed to report certificate expiry and renewal
+/// times.
 pub(super) struct CertificateMetrics {
     pub(super) metrics: Metrics,
     /// Current value of [`Config::certificate_renew_before_seconds`].
@@ -64,7 +64,8 @@ pub(super) struct CertificateMetrics {
 
 /// A set of credential files that is watched for changes.
 struct CredentialSource {
-    /// Value of the `use` metric label and log field.
+    /// Purpose of the credentials: `cooperative` (Raft), `admin` or `ike`. Reported as `use` in
+    /// metrics and logs.
     purpose: &'static str,
     certificate: Option<PathBuf>,
     watched: FileWatcher,
@@ -82,8 +83,8 @@ impl CredentialSource {
         }
     }
 
-    /// Calls `load` if the files changed or the last attempt failed. Retrying is needed because a
-    /// certificate and its key may not be written at the same time.
+    /// Reloads the credentials if their files changed. Also retries a failed reload, because the
+    /// certificate and key files can be updated at different times.
     fn reload<T>(
         &mut self,
         certificate_metrics: &CertificateMetrics,
@@ -135,7 +136,7 @@ impl CredentialSource {
     }
 }
 
-/// Watchers for all credential files. Create them before calling [`Credentials::load`].
+/// Watchers for all credential files. Create the watchers before calling [`Credentials::load`].
 pub(super) struct CredentialSources {
     cooperative: CredentialSource,
     admin: CredentialSource,

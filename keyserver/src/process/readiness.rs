@@ -1,5 +1,4 @@
-//! Readiness check: reports whether this key server can serve registrations, and the reason if it
-//! cannot.
+//! Reports whether this key server is ready to serve registrations, and if not, why.
 
 use runtime::health::Health;
 use tokio::sync::watch;

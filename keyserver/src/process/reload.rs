@@ -10,9 +10,10 @@ use crate::config::{Config, Environment};
 use crate::raft::ConfiguredKeyServers;
 use crate::shared::send_if_changed;
 
-/// Reloads the configuration file whenever it changes, and publishes the key server list and the
-/// certificate renewal setting. Other settings take effect on restart. An invalid file is logged
-/// and ignored.
+/// Reloads the configuration file whenever it changes. An invalid file is logged and ignored.
+///
+/// The key server list and the certificate renewal setting take effect immediately. Other settings
+/// require a restart.
 pub(super) async fn watch_config(
     path: PathBuf,
     environment: Environment,

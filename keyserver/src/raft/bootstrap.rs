@@ -1,8 +1,8 @@
 //! One-time bootstrap of the Raft cluster.
 //!
-//! The first key server in the configuration bootstraps the cluster. Before that, every peer must
-//! report that it has no state and that its configuration lists the same server first. An empty
-//! local data directory alone does not prove that no cluster exists.
+//! The first key server in the configuration bootstraps the cluster. An empty data directory does
+//! not prove that no cluster exists, so it first queries its peers. All peers must have no state,
+//! and must agree on which key server is listed first.
 //!
 //! If a cluster already exists, a key server with an empty data directory asks to join and waits.
 
@@ -89,8 +89,8 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// Decides whether this key server should bootstrap the cluster, based on the status that each peer
-/// reported. Called only while the local Raft log is empty.
+/// Decides from the peers' status reports whether this key server bootstraps the Raft cluster.
+/// Called only while the local Raft log is empty.
 fn decide_bootstrap<'a>(
     own_name: &str,
     bootstrap_node: &str,

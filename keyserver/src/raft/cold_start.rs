@@ -1,9 +1,8 @@
-//! Delays elections after startup, until this key server has compared Raft logs with its peers
-//! (ADR 16).
+//! Delays elections after startup until this key server has compared its Raft log with its peers'
+//! logs (ADR 16).
 //!
-//! Suppose that two of three key servers are restored from snapshots. They form a majority, so
-//! without the delay they could elect a leader. Entries that only the third key server still holds
-//! would then be lost.
+//! Suppose that two of three key servers are restored from snapshots. Without the delay, these two
+//! could elect a leader. The third key server's newer entries would then be lost.
 
 use std::time::Duration;
 
@@ -28,12 +27,13 @@ struct PreVoteSummary {
     /// Whether any voter has a newer Raft log than this node.
     voter_ahead: bool,
     voter_silent: bool,
-    /// Whether any voter or learner failed to respond, or has a newer Raft log than this node.
+    /// Whether another node might have a newer Raft log. True if any voter or learner reported a
+    /// newer log or did not respond.
     may_diverge: bool,
 }
 
-/// Keeps elections disabled after startup until no other voter can have a newer Raft log, or until
-/// the wait times out. Returns once a leader is known.
+/// Disables elections after startup while another voter might have a newer Raft log. A timeout
+/// limits this delay. The function returns once a leader is known.
 pub(super) async fn delay_elections_after_startup<A: Application>(handle: RaftHandle<A>) {
     let RaftHandle { raft, timing, .. } = &handle;
     let started = runtime::clock::now();
@@ -70,8 +70,8 @@ async fn collect_pre_votes<A: Application>(
 ) -> PreVoteSummary {
     let own_id = handle.store.node_id();
     let membership = handle.membership();
-    // Send the pre-vote with the maximum term. A peer then rejects it only if the peer has a newer
-    // log or a leader.
+    // Use the maximum term, so that no peer rejects the pre-vote because of its term. A rejection
+    // then means that the peer has a newer log or already follows a leader.
     let request =
         || PeerRequest::PreVote(VoteRequest::new(Vote::new(u64::MAX, own_id), last_log_id));
     let (mut survey, mut votes) = (PreVoteSummary::default(), 1);
@@ -99,11 +99,11 @@ async fn collect_pre_votes<A: Application>(
     survey
 }
 
-/// Raises the Raft term to the current Unix time in seconds. This value exceeds any term that a
-/// snapshot restore may have erased from this node.
+/// Raises the Raft term to the current Unix time in seconds.
 ///
-/// New entries then never reuse the term and index of a different entry on another key server.
-/// Conflicting logs therefore stay detectable.
+/// A snapshot restore may have rolled back this node's term. The new term exceeds all earlier
+/// terms, so new entries never reuse an existing term and index. Raft can then still detect
+/// conflicting logs.
 async fn raise_term<A: Application>(handle: &RaftHandle<A>, last_log_id: Option<LogId>) -> bool {
     let current = handle.raft.metrics().borrow_watched().current_term;
     let term = runtime::clock::since_epoch().as_secs();

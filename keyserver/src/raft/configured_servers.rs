@@ -40,11 +40,10 @@ impl ConfiguredKeyServers {
             .any(|member| member.name == name)
     }
 
-    /// Returns whether a key server with this name and Raft address is allowed to join. It must be
-    /// in the configuration or in this node's StatefulSet.
+    /// Returns whether a key server with this name and Raft address may join the cluster.
     ///
-    /// The second case covers a scale-up, in which new replicas start before all key servers have
-    /// the new configuration.
+    /// Configured key servers may join. Other pods of this node's StatefulSet may also join,
+    /// because a scale-up starts them before the new configuration reaches every key server.
     pub fn allows_peer(&self, name: &str, address: &str) -> bool {
         self.contains(name)
             || name == self.local_node.name

@@ -44,7 +44,7 @@ pub struct ConsensusSettings {
     pub configured_servers: watch::Receiver<ConfiguredKeyServers>,
     /// Listen address for Raft connections.
     pub listen: SocketAddr,
-    /// The current rekey signing keys in this node's replicated state.
+    /// Fingerprints of the current rekey signing keys in this node's replicated state.
     pub signing_keys: watch::Receiver<SigningKeyFingerprints>,
     /// Current TLS configuration for incoming connections.
     pub server_tls: watch::Receiver<Arc<ServerConfig>>,
@@ -201,8 +201,8 @@ fn build_openraft_config(timing: &Timing) -> Result<Config, ConsensusError> {
         // Pause the leader's heartbeats when it loses its quorum. A majority that is still
         // connected can then elect a new leader.
         quorum_loss_probe_interval: Some(election_maximum.saturating_mul(2)),
-        // Resend missing entries to a key server that was restored from a snapshot. Its state is
-        // not trusted as up to date until it has caught up.
+        // Allow a follower's log to shrink, which happens after a snapshot restore. The leader
+        // resends the missing entries. The follower counts as stale until it has caught up.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

@@ -1,5 +1,5 @@
-//! Records which voters in the last election had up-to-date state (ADR 16). Such a voter is called
-//! a witness.
+//! Records which voters in the last Raft election could confirm that their state was not rolled
+//! back (ADR 16). The code calls these voters witnesses.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ pub struct VoteTracker(pub(super) watch::Sender<Election>);
 #[derive(Default)]
 pub(super) struct Election {
     pub(super) term: u64,
-    /// For each voter, whether it granted its vote and is known to have up-to-date state. An entry
-    /// is added when the vote request completes or fails.
+    /// The result of each finished vote request, keyed by voter. `true` means that the voter
+    /// granted its vote and has up-to-date state.
     pub(super) voters: BTreeMap<NodeId, bool>,
     /// ID and term of the previous leader, if it transferred leadership to this node. A leader
     /// replicates its whole log before a transfer.

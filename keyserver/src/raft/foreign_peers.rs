@@ -1,8 +1,8 @@
 //! Tracks rejected key servers. A key server is rejected if it is missing from the configuration or
 //! belongs to another Raft cluster.
 //!
-//! The second case occurs when a key server starts from another group's volume or from a restored
-//! backup. Its rekey signing key then differs from this cluster's key.
+//! Starting a key server from another group's volume or from a restored backup puts it in another
+//! cluster. The two clusters then have different rekey signing keys.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -26,7 +26,7 @@ pub struct ForeignPeer {
     /// ID of the peer's Raft cluster. `None` if the peer was rejected for not being in the
     /// configuration.
     pub incarnation: Option<RaftClusterId>,
-    /// The rekey signing keys in the peer's state.
+    /// Fingerprints of the peer's rekey signing keys.
     pub signing_keys: SigningKeyFingerprints,
 }
 

@@ -62,12 +62,14 @@ pub struct RaftHandle<A: Application> {
     /// Sender and time of the last message received from a leader.
     pub leader_contact: watch::Receiver<Option<LeaderContact>>,
     pub configured_servers: watch::Receiver<ConfiguredKeyServers>,
-    /// Key servers that were rejected because they belong to another cluster or are not configured.
+    /// Recently rejected key servers. Each belongs to another Raft cluster or is missing from the
+    /// configuration.
     pub foreign_peers: Arc<ForeignPeers>,
-    /// Human-readable reason why this key server has no primary, if known.
+    /// Human-readable reason why this key server is still waiting for a primary (Raft leader), if
+    /// known.
     pub wait_reason: watch::Sender<Option<String>>,
-    /// Whether the leader's log conflicts with an entry that this node has committed. If so, this
-    /// node must discard its log.
+    /// Whether the local Raft log must be discarded, because a committed entry conflicts with the
+    /// leader's log.
     pub diverged: watch::Sender<bool>,
     pub(super) application: A,
     pub(super) witnesses: VoteTracker,

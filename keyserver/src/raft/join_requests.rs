@@ -13,8 +13,8 @@ use crate::raft_types::{KeyServerNode, RaftClusterId};
 
 /// How long a join request is kept. A joining key server repeats its request about twice a second.
 const REQUEST_TTL: Duration = Duration::from_secs(10);
-/// How long this key server remembers that a Raft cluster exists, counted from the cluster's last
-/// message. A running primary sends messages continuously.
+/// Time without messages after which this key server forgets an existing Raft cluster. A running
+/// leader sends messages continuously.
 const EXISTING_CLUSTER_TTL: Duration = Duration::from_secs(300);
 /// Maximum number of join requests kept. A cluster has at most eight key servers.
 const MAX_REQUESTS: usize = 16;
@@ -27,10 +27,10 @@ pub(crate) struct JoinRequests {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Time of the last request and name of the sender, by Raft address.
+    /// The latest join request from each Raft address, as `(arrival time, key server name)`.
     requests: BTreeMap<String, (Instant, String)>,
-    /// Time and cluster ID of the last message from an existing Raft cluster. Recorded only while
-    /// this key server's data directory is empty.
+    /// The latest contact from an existing Raft cluster, as `(time, cluster ID)`. Recorded only
+    /// while this key server's data directory is empty.
     existing_cluster: Option<(Instant, RaftClusterId)>,
 }
 
@@ -63,8 +63,8 @@ impl JoinRequests {
 
     /// Returns the ID of the Raft cluster that recently contacted this key server, if any.
     ///
-    /// The record expires. Otherwise it would block a new bootstrap after all of the old cluster's
-    /// volumes were deleted.
+    /// Older contacts are ignored. A new cluster can therefore be bootstrapped after the old
+    /// cluster's volumes are deleted.
     pub(crate) fn existing_cluster(&self, now: Instant) -> Option<RaftClusterId> {
         let (at, incarnation) = lock(&self.inner).existing_cluster?;
         (now.saturating_duration_since(at) < EXISTING_CLUSTER_TTL).then_some(incarnation)

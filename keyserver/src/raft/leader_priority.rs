@@ -1,8 +1,8 @@
-//! Transfers leadership to the key server with the highest priority after every election.
+//! Transfers leadership to the highest-priority key server after every election.
 //!
-//! Raft elects the first up-to-date candidate regardless of priority. The winner therefore checks
-//! its peers and transfers leadership if a peer is preferred. A key server that returns later does
-//! not preempt the leader.
+//! Raft ignores priorities and elects the first up-to-date candidate. The new leader therefore
+//! looks for a peer with a higher priority. A peer that comes online later does not preempt the
+//! leader.
 
 use std::time::Duration;
 
@@ -15,14 +15,13 @@ use crate::raft_types::{KeyServerNode, Metrics, replication_lag, responded_withi
 
 /// Maximum replication lag for a node to take over leadership, in log entries.
 const MAX_CANDIDATE_LAG: u64 = 10;
-/// Startup grace period, as a multiple of the maximum election timeout. During this period, the
-/// first leader waits for a key server with a higher priority. Key servers that start together may
-/// come up seconds apart.
+/// Time that the first Raft leader waits for a higher-priority key server, as a multiple of the
+/// maximum election timeout. Key servers that start together may come up seconds apart.
 const STARTUP_GRACE_PERIOD_FACTOR: u32 = 5;
 
-/// Builds the list of leadership candidates from the leader's `metrics`. A node that has not
-/// responded within `timeout` does not count as caught up. Returns an empty list if this node is
-/// not the leader.
+/// Lists the candidates for a leadership transfer, based on the Raft metrics. A node counts as
+/// lagging if it has not responded within `timeout`. Returns an empty list if this node is not the
+/// leader.
 pub(super) fn list_leader_candidates(metrics: &Metrics, timeout: Duration) -> Vec<LeaderCandidate> {
     if metrics.replication.is_none() || metrics.heartbeat.is_none() {
         return Vec::new();
@@ -68,8 +67,8 @@ pub(super) async fn enforce_leader_priority<A: Application>(handle: RaftHandle<A
     }
 }
 
-/// Transfers leadership to a higher-priority key server, if one becomes available within a grace
-/// period. Stops once this node is no longer the leader for `term`.
+/// Waits a limited time for a higher-priority key server, and transfers Raft leadership to it.
+/// Returns early if this node loses leadership or the term changes.
 async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term: u64) {
     let RaftHandle { raft, timing, .. } = handle;
     // Identify the previous leader from its last message. This is `None` if no leader has contacted
@@ -77,8 +76,8 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
     let last_contact = *handle.leader_contact.borrow();
     let elected_at = runtime::clock::now();
     let grace_period = match last_contact {
-        // Keep the leadership if the previous leader sent a message just before the election. In
-        // that case it handed over deliberately.
+        // Stay leader if the previous leader was still sending messages just before the election.
+        // That indicates a deliberate leadership transfer.
         Some(contact) if elected_at.duration_since(contact.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
         None => timing.election_maximum * STARTUP_GRACE_PERIOD_FACTOR,
@@ -109,8 +108,8 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
                 let _ = raft.trigger().transfer_leader(node).await;
                 return;
             }
-            // Wake periodically, because the grace period can expire without a change in the Raft
-            // metrics.
+            // Wait for new Raft metrics, but with a timeout. The deadline for transferring
+            // leadership can pass without any metrics change.
             LeaderDecision::Wait => {
                 let _ = tokio::time::timeout(timing.heartbeat, metrics.changed()).await;
             }

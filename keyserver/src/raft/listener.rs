@@ -23,30 +23,31 @@ use crate::{certificates, messages};
 
 /// Maximum number of authenticated connections.
 ///
-/// At the limit, a new client displaces one connection of a busier IP address. Busier means that
-/// the address has more open connections than the client's address.
+/// At the limit, the listener looks for an IP address with more connections than the new client
+/// has. It closes one of those connections to make room.
 const MAX_CONNECTIONS: usize = 128;
 /// Maximum number of concurrent TLS handshakes.
 ///
-/// At the limit, a new handshake aborts a pending one. It never displaces an authenticated
-/// connection, because any host can start a handshake.
+/// At the limit, the listener aborts a pending handshake to make room. Authenticated connections
+/// have a separate limit, so that unauthenticated hosts cannot displace them.
 const MAX_PENDING_HANDSHAKES: usize = 64;
-/// Memory limit for partially received frames, across all connections.
+/// Memory limit for partially received Raft frames, across all connections.
 ///
-/// Above the limit, the listener finds the IP address that uses the most memory and drops that
-/// address's largest frame.
+/// Above the limit, the listener picks the client IP address with the most buffered data. It drops
+/// the largest frame from that address.
 const MAX_BUFFERED_BYTES: usize = 2 * frame::MAX_FRAME_LEN;
 const MAX_REQUESTS_PER_CONNECTION: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Error logged when a peer presents a client-only certificate, such as an administrator's.
+/// Error message for a peer certificate that allows only TLS client authentication, such as an
+/// administrator certificate.
 const CLIENT_ONLY_CERTIFICATE_ERROR: &str = "the peer's certificate is client-only; a key server's certificate needs the serverAuth extended key usage";
 
 /// A connection whose peer has authenticated as a key server of this group.
 struct AuthenticatedStream {
     stream: TlsStream<TcpStream>,
     peer: SocketAddr,
-    /// Watch channel for the TLS configuration. It reports any change made after this connection's
-    /// handshake began.
+    /// Watch channel that reports changes to the TLS configuration since the start of the
+    /// handshake.
     tls: watch::Receiver<Arc<ServerConfig>>,
 }
 
@@ -120,7 +121,8 @@ fn spawn_connection<A: Application>(
         return;
     }
     let usage = Arc::<ConnectionUsage>::default();
-    // Mark the connection as active so that it is not evicted while idle between requests.
+    // Mark the connection as busy, so that the connection limiter does not close it between
+    // requests.
     usage.mark_busy();
     let permit = ConnectionPermit {
         limiter: limiter.clone(),
@@ -158,9 +160,8 @@ async fn accept_tls_connection<A: Application>(
     let acceptor = TlsAcceptor::from(tls.borrow_and_update().clone());
     configure_socket(&stream);
     let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        // Require the `serverAuth` key usage, which administrator certificates lack. Raft access
-        // would let an administrator write the group's keys, and administrators must not know these
-        // keys.
+        // Reject administrator certificates, which lack the `serverAuth` key usage. Administrators
+        // must not know the group's keys, but Raft access would let them set these keys.
         Ok(Ok(stream))
             if certificates::allows_server_auth(stream.get_ref().1.peer_certificates()) =>
         {
@@ -252,13 +253,11 @@ async fn serve_connection<A: Application>(
     }
 }
 
-/// Waits until it is time to close a connection. That is the earliest of three times: the end of
-/// `lifetime`, the expiry of the peer's certificate, and `grace_period` after the local credentials
-/// change.
+/// Waits until a connection must be closed. This happens when `lifetime` ends or the peer's
+/// certificate expires. It also happens `grace_period` after the local credentials change.
 ///
 /// `request_renewal` asks the peer to reconnect. It runs well before `lifetime` ends, or as soon as
-/// the local credentials change. It does not run for an expiring peer certificate, because a peer
-/// with a new certificate reconnects by itself.
+/// the local credentials change. A peer with a new certificate reconnects without being asked.
 async fn wait_for_connection_expiry<T>(
     lifetime: Duration,
     grace_period: Duration,
@@ -268,16 +267,16 @@ async fn wait_for_connection_expiry<T>(
 ) {
     tokio::pin!(request_renewal);
     let started = runtime::clock::now();
-    // Renew between 50% and 75% of the lifetime. Renewing early lets pending requests finish on a
-    // slow network or busy host, and the jitter spreads renewals out.
+    // Renew the connection at a random point between 50% and 75% of its lifetime. The margin lets
+    // pending requests finish on a slow network or busy host. The jitter spreads out renewals.
     let jitter = u32::from(runtime::entropy::bytes::<1>()[0]);
     let renewal = started + lifetime / 2 + lifetime / 4 * jitter / 256;
     let mut deadline = certificate_expiry.min(started + lifetime);
     let (mut due, mut requested) = (false, false);
     loop {
         tokio::select! {
-            // On a busy host several branches can be ready at once. Poll in order so that renewal
-            // is requested before the connection closes.
+            // Poll the branches in order, so that the peer is asked to reconnect before the
+            // connection closes. On a busy host, several branches can be ready at once.
             biased;
             () = wait_for_new_credentials(credentials) => {
                 deadline = deadline.min(runtime::clock::now() + grace_period);

@@ -107,8 +107,8 @@ impl<A: Application> MembershipManager<A> {
         false
     }
 
-    /// Updates the details that this node sends about itself when it probes its peers. If
-    /// `wants_to_join` is set, each probe also asks to join the cluster.
+    /// Updates the node information that this key server includes in its peer probes. If
+    /// `wants_to_join` is set, each probe is also a request to join the Raft cluster.
     pub(super) fn update_advertised_node_info(&self, wants_to_join: bool) {
         self.handle
             .peers
@@ -143,8 +143,8 @@ impl<A: Application> MembershipManager<A> {
             let removed: BTreeSet<&str> = iter_removed_nodes(&membership)
                 .map(|retired| retired.name.as_str())
                 .collect();
-            // Skip join requests from removed key servers, unless the configuration lists those
-            // servers.
+            // Ignore a join request from a removed key server, unless that server is in the
+            // configuration.
             let recent = self
                 .handle
                 .join_requests
@@ -174,7 +174,8 @@ impl<A: Application> MembershipManager<A> {
         .await
     }
 
-    /// Probes the peers to determine why there is no primary, and publishes the reason.
+    /// Probes the peers to determine why there is no primary (Raft leader), and publishes the
+    /// reason.
     async fn diagnose_missing_primary(&self) {
         let addresses = self.peer_addresses(false);
         let responses = self.probe_peers(&addresses).await;
@@ -191,8 +192,9 @@ impl<A: Application> MembershipManager<A> {
                 Ok(_) => {}
             }
         }
-        // Report the peers that did not respond. If all responded, report nothing: an election is
-        // in progress, or this key server is catching up.
+        // Report the unresponsive peers as the reason for the missing Raft leader. If all peers
+        // responded, report no reason. An election is then in progress, or this key server is
+        // catching up.
         self.set_wait_reason(
             (!silent.is_empty()).then(|| format!("no answer from {}", silent.join(", "))),
         );
@@ -228,8 +230,8 @@ impl<A: Application> MembershipManager<A> {
         false
     }
 
-    /// Returns whether a peer is allowed in the Raft cluster. Existing nodes are allowed until an
-    /// administrator removes them. New nodes must be allowed by the configuration.
+    /// Returns whether a peer may be part of the Raft cluster. An existing node may stay until an
+    /// administrator removes it. A new node may join only if the configuration allows it.
     fn is_allowed_member(&self, membership: &Membership, hello: &HelloResponse) -> bool {
         let known = |(id, node): (&NodeId, &KeyServerNode)| {
             *id == hello.node_id || node.name == hello.node.name
@@ -241,7 +243,8 @@ impl<A: Application> MembershipManager<A> {
                 .allows_peer(&node.name, &node.raft_address)
     }
 
-    /// Performs one step of the oldest pending removal. Returns whether more work remains.
+    /// Works on the oldest request to remove a key server, making at most one Raft membership
+    /// change. Returns whether more work remains.
     async fn advance_removal(&mut self, view: &ClusterView) -> bool {
         let Some(mut removal) = self.pending_removals.pop_front() else {
             return false;
@@ -348,8 +351,8 @@ impl<A: Application> MembershipManager<A> {
                 .await
             }
         };
-        // Only log a failure, which can happen when leadership is lost. The next leader works out
-        // the required change again.
+        // Log a failed membership change and continue. If this node lost leadership, the next
+        // leader plans the change again.
         if let Err(error) = &result {
             tracing::info!(%error, "Raft membership change failed; retrying");
         }
@@ -357,8 +360,8 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// Builds node metadata updates that store the list of removed nodes on the leader and clear it on
-/// all other nodes.
+/// Builds the Raft node metadata for storing the list of removed nodes. The leader's metadata gets
+/// the list. All other copies are cleared.
 fn build_removed_nodes_update(
     view: &ClusterView,
     retired: Vec<RemovedNode>,

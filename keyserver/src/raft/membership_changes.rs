@@ -46,8 +46,8 @@ impl ClusterView {
 
     /// Returns all nodes that an administrator removed, oldest first.
     fn removed_nodes(&self) -> Vec<RemovedNode> {
-        // Merge all lists of removed nodes. Start with this node's list, because it is the most
-        // complete and is already ordered.
+        // Collect the removed nodes from every node's metadata. Start with the local node, whose
+        // list is the most complete and is already ordered.
         let own = self.nodes.get(&self.own_id).into_iter();
         let others = self.nodes.iter().filter(|(id, _)| **id != self.own_id);
         let mut all: Vec<RemovedNode> = Vec::new();
@@ -103,8 +103,8 @@ pub enum MembershipStep {
     SetVoters(BTreeSet<NodeId>),
     /// Update a node's metadata, such as its addresses and priority.
     UpdateNode(NodeId, KeyServerNode),
-    /// Store the list of removed nodes in the leader's Raft metadata. Clear the list in the
-    /// metadata of all other nodes.
+    /// Record which nodes an administrator has removed. The list is stored in the leader's node
+    /// metadata, and all other copies are cleared.
     Retire(Vec<RemovedNode>),
 }
 
@@ -177,8 +177,8 @@ pub fn next_removal_step(
     Ok(Some(MembershipStep::Remove(id)))
 }
 
-/// Chooses a new voter set without the named key server. The set has an odd size and always
-/// includes the leader. Reachable voters are preferred.
+/// Chooses new Raft voters, excluding the named key server. The number of voters is odd, and the
+/// leader is always included. Reachable nodes are preferred.
 fn choose_voters_excluding(
     view: &ClusterView,
     responding: &BTreeSet<NodeId>,
@@ -208,8 +208,8 @@ fn choose_voters_excluding(
     voters
 }
 
-/// Returns the change that moves the list of removed nodes into the leader's Raft metadata. A list
-/// in another node's metadata would be lost if that node were removed.
+/// Plans a membership change that moves the list of removed nodes to the leader's node metadata.
+/// Any other node might itself be removed, which would lose the list.
 fn plan_removed_nodes_update(view: &ClusterView) -> Option<MembershipStep> {
     view.nodes
         .iter()
@@ -233,8 +233,8 @@ fn plan_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<Member
             .filter(|id| *id != hello.node_id)
             .collect();
         if previous_ids.iter().any(|id| responding.contains(id)) {
-            // Skip this node if another live node has the same name. That indicates a
-            // misconfiguration, not a node that returned after losing its volume.
+            // Skip a peer if another live node has the same name. This is a misconfiguration. A
+            // name may only be reused after the old node has lost its volume.
             continue;
         }
         if !view.nodes.contains_key(&hello.node_id) {
@@ -267,8 +267,8 @@ fn plan_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<Member
 fn plan_node_update(view: &ClusterView) -> Option<MembershipStep> {
     view.responses.iter().find_map(|hello| {
         let known = view.nodes.get(&hello.node_id)?;
-        // Update the node's metadata if it changed. A new Raft address is safe to store, because
-        // the node has just responded there.
+        // Update the node's metadata if it changed. This includes a new Raft address, because the
+        // node has just responded at that address.
         (!known.eq_ignoring_removed_nodes(&hello.node) && known.name == hello.node.name).then(
             || {
                 let node = KeyServerNode {

@@ -17,7 +17,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// An error proposing a command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// No primary was found; the command was not proposed.
+    /// No primary (Raft leader) was found, so the command was not proposed.
     #[error("there is no primary: no majority of the key servers can be reached")]
     NoPrimary,
     /// The command may have been committed or may still be committed. Retry only if the command has
@@ -82,8 +82,8 @@ impl<A: Application> RaftHandle<A> {
         }
     }
 
-    /// Proposes a command on behalf of a secondary. Fails with `NotLeader` until this node is ready
-    /// to act as the primary.
+    /// Proposes a command on behalf of a follower. Fails with `NotLeader` unless this node is the
+    /// Raft leader and is ready to accept commands.
     pub(super) async fn propose_locally_if_primary(
         &self,
         command: CommandBytes,

@@ -5,12 +5,10 @@ use tokio::sync::oneshot;
 /// An error removing a key server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RemovalError {
-    /// Only the leader can remove key servers.
+    /// This key server is not the primary (Raft leader), so it cannot remove key servers.
     #[error("this key server is not the primary")]
     NotPrimary,
-    #[error(
-        "there is no key server {0:?} in the group; the key server status lists the valid names"
-    )]
+    #[error("there is no key server {0:?} in the group; check the names in the key server status")]
     NotFound(String),
     /// The leader cannot remove itself.
     #[error("key server {0:?} is the leader and must transfer leadership before it can be removed")]

@@ -19,13 +19,14 @@ pub enum Role {
         term: u64,
         /// The applied Raft log index at the time this node became primary.
         index: u64,
-        /// Whether enough up-to-date voters confirmed that this node has every committed entry. If
-        /// not, a snapshot restore may have lost entries.
+        /// Whether enough voters confirmed that this leader has every committed entry. If `false`,
+        /// a snapshot restore may have rolled back the log.
         witnessed: bool,
     },
-    /// A non-primary key server, which serves members from the committed state.
+    /// A key server that is not the primary (Raft leader). It serves group members from the
+    /// committed state.
     Replica {
-        /// The current primary, or `None` if no message from a primary has arrived recently.
+        /// The current primary (Raft leader), or `None` if no leader has been heard from recently.
         primary: Option<KeyServerNode>,
     },
 }

@@ -54,9 +54,9 @@ pub(super) async fn watch_role<A: Application>(
                     confirmed = Some((term, index, witnessed));
                 }
             }
-            // Keep reporting the primary role for twice the leader lease, so that a busy host is
-            // not mistaken for a lost quorum. This is safe, because Raft itself rejects proposals
-            // once the lease expires.
+            // Stay primary (Raft leader) for two lease periods after a majority last responded. The
+            // margin keeps a busy host from looking like a lost quorum. It is safe, because Raft
+            // rejects proposals once the lease expires.
             let acknowledged = metrics.borrow_watched().last_quorum_acked;
             let has_lease =
                 is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
@@ -73,11 +73,11 @@ pub(super) async fn watch_role<A: Application>(
             }
         } else {
             confirmed = None;
-            // Wait for Raft recovery, because the applied state may be older than it was before the
-            // restart.
+            // Wait for Raft to recover after a restart. Until then, the state machine may lack
+            // entries that it had already applied.
             //
-            // Skip the wait if the log is empty. Do not use `is_initialized` for this check: it
-            // updates the Raft metrics, which would make this loop spin.
+            // Skip the wait if the log is empty. Do not test that with `is_initialized`, which
+            // updates the Raft metrics and would make this loop spin.
             if !recovered && !empty {
                 recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
             }
@@ -93,8 +93,8 @@ pub(super) async fn watch_role<A: Application>(
         };
         recovered |= confirmed.is_some();
         role_tx.send_if_modified(|current| update_role(current, role));
-        // Also wake periodically, because the lease can expire without a change in the Raft
-        // metrics.
+        // Wait for new Raft metrics or a timer. The timer is needed because the leader lease can
+        // expire without any metrics change.
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { return; },
             () = tokio::time::sleep(lease / 4) => {}

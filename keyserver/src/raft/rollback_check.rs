@@ -1,12 +1,11 @@
-//! Checks that a new leader has every committed entry (ADR 16).
+//! Checks that a new Raft leader has every committed entry (ADR 16).
 //!
-//! Raft guarantees this only if no voter's disk was rolled back. A voter that can rule out a
-//! rollback of its own state is called a witness. The leader has every committed entry if every
-//! possible majority contains a witness.
+//! Raft guarantees this only if no voter's disk was rolled back. A witness is a voter that knows
+//! that its own state was not rolled back. The check passes if every possible majority contains a
+//! witness.
 //!
-//! A key server that has just started cannot rule out a rollback. It still votes, but omits its
-//! last log ID from the vote response to show that it is not a witness. Raft does not need this
-//! field.
+//! A key server that has just started is not a witness, but it still votes. It signals this by
+//! omitting the last log ID from its vote response. Raft does not need that field.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +21,8 @@ use super::transport::{PeerRequest, PeerResponse, TrafficClass};
 use crate::raft_types::{NodeId, StoredMembership, Vote};
 
 impl<A: Application> RaftHandle<A> {
-    /// Returns whether enough up-to-date voters elected this node in `term` to rule out a state
-    /// rollback. Waits briefly for late votes.
+    /// Returns whether this node's election in `term` rules out a state rollback. That requires
+    /// enough votes from nodes with up-to-date state. Waits briefly for late votes.
     pub(super) async fn is_elected_by_up_to_date_voters(&self, term: u64) -> bool {
         let voters = self.voter_sets();
         let own_id = self.store.node_id();
@@ -46,15 +45,15 @@ impl<A: Application> RaftHandle<A> {
         matches!(decided, Ok(Ok(election)) if enough(&election))
     }
 
-    /// Returns whether enough up-to-date voters still follow this leader. Called when the leader
-    /// loses and regains its majority within one term.
+    /// Returns whether enough voters with up-to-date state still accept this node as the leader.
+    /// Called when the leader regains its majority in the same term.
     ///
-    /// The voters may have elected another leader in the meantime. A voter that was restored from a
+    /// Another leader may have been elected in the meantime. A voter that was restored from a
     /// snapshot might not remember that election.
     pub(super) async fn is_followed_by_up_to_date_voters(&self, term: u64) -> bool {
         let own_id = self.store.node_id();
-        // Send a vote request only to read each peer's current vote. A follower rejects the request
-        // and changes no state.
+        // Query each peer's current vote by sending a vote request. This has no side effects,
+        // because a follower rejects the request.
         let request = || PeerRequest::Vote(VoteRequest::new(Vote::new(term, own_id), None));
         let responses = self.broadcast(&self.membership(), request).await;
         let witnesses = responses.into_iter().filter_map(|(id, response)| {

@@ -64,8 +64,8 @@ impl<A: Application> RaftService<A> {
         }
     }
 
-    /// Records a rejected key server and its cluster ID. Returns `true` if that key server is new
-    /// or reports a different cluster ID than before.
+    /// Records that a key server was rejected. Returns `true` if it was not rejected recently or if
+    /// its cluster ID has changed.
     fn record_foreign_peer(
         &self,
         foreign: &AdvertisedNodeInfo,
@@ -104,8 +104,8 @@ impl<A: Application> RaftService<A> {
         }
     }
 
-    /// Adds one request and its response to the sender's traffic counters. The sizes are in bytes.
-    /// Ignores senders that are not in the Raft cluster.
+    /// Records the sizes of a Raft request and its response in the peer's traffic counters, in
+    /// bytes. Ignores peers outside the Raft cluster.
     pub(super) fn record_traffic(&self, sender: NodeId, received: usize, sent: usize) {
         let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -222,12 +222,11 @@ impl<A: Application> RaftService<A> {
         })
     }
 
-    /// Returns whether the leader's log conflicts with an entry that this node has committed. A
-    /// conflict is an entry with the same index but a later term. Requests from outdated leaders
-    /// are ignored.
+    /// Returns whether an append request conflicts with a locally committed entry. A conflicting
+    /// entry has the same index but a later term. Requests from outdated leaders never count as
+    /// conflicts.
     ///
-    /// A conflict is possible only if the leader was elected by key servers that were restored from
-    /// snapshots.
+    /// A conflict can occur only if the leader's voters were restored from snapshots.
     fn conflicts_with_committed_log(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let Some(committed) = self.handle.store.committed_log_id() else {
             return false;

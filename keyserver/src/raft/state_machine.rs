@@ -46,12 +46,12 @@ pub trait Application: Clone + Send + Sync + 'static {
         command: &CommandBytes,
     ) -> impl Future<Output = Result<OutcomeBytes, ApplicationError>> + Send;
 
-    /// Returns whether the local state is known to be up to date. This is the case once this
-    /// process has synchronised with a working primary.
+    /// Returns whether the local state is known to be up to date. This requires a synchronisation
+    /// with a working primary (Raft leader) since startup.
     fn is_current(&self) -> bool;
 
-    /// Returns whether the application is the primary for `term` and accepts commands forwarded by
-    /// secondaries.
+    /// Returns whether this key server is the Raft leader in `term` and accepts commands from
+    /// followers.
     fn accepts_commands(&self, term: u64) -> bool;
 
     /// Serializes the replicated state as of the last applied command.

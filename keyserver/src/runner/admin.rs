@@ -22,7 +22,7 @@ pub struct RunnerHandle {
 
 type ChangeResult = Result<AdminResponse, ErrorBody>;
 
-/// Response channels of admin changes that are waiting for a Raft commit.
+/// Response channels for the admin requests that are waiting for a Raft commit.
 pub(super) type PendingChanges = BTreeMap<AdminTicket, oneshot::Sender<ChangeResult>>;
 
 impl RunnerHandle {
@@ -48,7 +48,7 @@ impl RunnerHandle {
         response.await.map_err(|_| shutting_down_error())
     }
 
-    /// Submits a change and waits until it is committed or rejected.
+    /// Submits an admin request and waits until it is committed or rejected.
     pub(crate) async fn submit(&self, request: AdminRequest) -> ChangeResult {
         let committed = self.call(|runner, handle| runner.start_admin_request(handle, request));
         committed.await?.await.map_err(|_| shutting_down_error())?
@@ -64,8 +64,8 @@ fn shutting_down_error() -> ErrorBody {
 }
 
 impl RaftHandle {
-    /// Returns the primary's admin address, or `None` if the primary is unknown or is this key
-    /// server.
+    /// Returns the admin API address of the primary (Raft leader). Returns `None` if no primary is
+    /// known or this key server is the primary.
     pub(crate) fn primary_admin_address(&self) -> Option<String> {
         match &*self.role.borrow() {
             Role::Replica {
@@ -75,7 +75,7 @@ impl RaftHandle {
         }
     }
 
-    /// Fails with a not-primary error unless this key server is the primary.
+    /// Returns a `NotPrimary` error unless this key server is the primary (Raft leader).
     pub(crate) fn check_primary(&self) -> Result<(), ErrorBody> {
         if matches!(*self.role.borrow(), Role::Primary { .. }) {
             return Ok(());

@@ -14,17 +14,19 @@ use crate::raft_types::{CommandBytes, OutcomeBytes, SnapshotBytes};
 /// were sent.
 pub type StateMachineCall = Box<dyn FnOnce(&mut KeyServer) + Send>;
 
-/// Status flags that the event loop publishes, so that Raft can read them without blocking.
+/// The status of the replicated state machine. The event loop publishes it so that Raft can read it
+/// without blocking.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ApplicationStatus {
     /// Whether the local state is known to be up to date. See [`KeyServer::is_state_up_to_date`].
     pub(super) current: bool,
-    /// The Raft term in which this key server is the primary and accepts forwarded commands, if it
-    /// currently does. See [`KeyServer::accepts_commands`].
+    /// The Raft term in which this key server, as leader, accepts forwarded commands. `None` if it
+    /// does not accept them. See [`KeyServer::accepts_forwarded_commands`].
     pub(super) accepting_term: Option<u64>,
 }
 
-/// Raft application that forwards each operation to the event loop and waits for the result.
+/// Adapter between Raft and the event loop. It forwards each state machine operation to the loop
+/// and waits for the result.
 #[derive(Clone)]
 pub struct RunnerApplication {
     sender: mpsc::Sender<StateMachineCall>,

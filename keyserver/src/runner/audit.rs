@@ -38,11 +38,13 @@ pub(super) struct AuditLog {
     metrics: Metrics,
     /// Arrival time of each registration's first datagram, by member address.
     registrations: StartTimes<SocketAddr>,
-    /// Proposal times of registrations that are waiting for a Raft commit.
+    /// The time at which each uncommitted registration was proposed to Raft.
     registrations_proposed: StartTimes<SocketAddr>,
-    /// Proposal times of rekeys that are waiting for a Raft commit, by group and Message ID.
+    /// The time at which each uncommitted rekey was proposed to Raft, keyed by group name and
+    /// Message ID.
     rekeys_proposed: StartTimes<(String, u32)>,
-    /// Commit times of rekeys that are being delivered, by group and Message ID.
+    /// The commit time of each rekey that is still being delivered, keyed by group name and Message
+    /// ID.
     rekeys: StartTimes<(String, u32), CommittedRekey>,
     /// Rate limiter for log messages about authentication failures, which can be numerous. The
     /// metrics count every failure.
@@ -66,7 +68,7 @@ impl AuditLog {
         self.registrations.start(now, remote, ());
     }
 
-    /// Records when an action was proposed to Raft, to measure the commit latency.
+    /// Records the time at which an action was proposed to Raft. Used to measure commit latency.
     pub(super) fn record_proposal(&mut self, now: Instant, action: &Action, core: &KeyServer) {
         match action {
             Action::Register(register) => {
@@ -82,7 +84,8 @@ impl AuditLog {
         }
     }
 
-    /// Records `event`. Returns a request if the event requires a new signing key.
+    /// Logs an audit event and updates metrics and traces. If a group needs a signing key, returns
+    /// a request to generate one.
     pub(super) fn record(&mut self, now: Instant, event: AuditEvent) -> Option<SigningKeyRequest> {
         let message = messages::message_for_audit_event(&event);
         match event {
@@ -240,8 +243,8 @@ impl AuditLog {
                 } else {
                     RekeyResult::SilentMembers
                 };
-                // Count a rekey only on the key server that created it. The other key servers see
-                // the same event through the Raft log and would count it again.
+                // Count the rekey only if this key server sent it. All key servers see this event
+                // through the Raft log, so it would otherwise be counted several times.
                 if own {
                     self.metrics.count_rekey(result);
                 }
@@ -338,8 +341,8 @@ impl AuditLog {
             .registrations_proposed
             .finish(remote)
             .map(|(at, ())| at);
-        // Start the span at the Raft proposal if no start time was recorded. This happens when a
-        // member reuses its IKE SA to register for another group.
+        // Start the trace span at the Raft proposal if the registration has no recorded start time.
+        // There is none when a member reuses its IKE SA for another group.
         let started = started.or(proposed).unwrap_or(now);
         traces::record("registration", started, |span| {
             span.set_attribute("getvpn.remote", remote.to_string());
@@ -360,8 +363,8 @@ impl AuditLog {
         silent: u32,
         result: RekeyResult,
     ) {
-        // A rekey that was committed before this process started has no start time, so skip its
-        // trace.
+        // Skip the trace if the rekey's start time is unknown. This happens if the rekey was
+        // committed before this process started.
         let Some((committed, rekey)) = self.rekeys.finish(&key) else {
             return;
         };

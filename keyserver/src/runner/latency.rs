@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 const MAX_ENTRIES: usize = 4096;
 /// Age at which the start time of an unfinished operation may be discarded.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// Minimum interval between scans for expired start times, once the map of start times is full.
+/// Minimum interval between cleanups of a full `StartTimes` map.
 ///
 /// An attacker can fill the map by spoofing source addresses. Without this limit, every datagram
-/// would then trigger a full scan.
+/// would then trigger a scan for expired entries.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bounded map of start times for operations that may never finish.

@@ -8,8 +8,8 @@ use super::RunnerApplication;
 use crate::raft::state_machine::Raft;
 use crate::raft_types::{Metrics, responded_within};
 
-/// Timeout for a peer's heartbeat responses. After this timeout, the leader no longer waits for the
-/// peer to replicate the log.
+/// Time without a heartbeat response after which a peer counts as unreachable. The Raft leader does
+/// not wait for replication to such a peer.
 const PEER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits until every reachable key server has replicated the log up to `index`, then returns
@@ -33,8 +33,8 @@ pub(super) async fn wait_until_replicated(
 }
 
 fn is_replicated(metrics: &Metrics, index: u64) -> bool {
-    // Return `false` if there are no replication metrics. This node is then not the leader and
-    // delivers no rekeys.
+    // Return `false` if this node is not the Raft leader. Only the leader has replication metrics
+    // and delivers rekeys.
     let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {
         return false;
     };

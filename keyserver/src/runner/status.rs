@@ -28,8 +28,8 @@ pub(super) fn read_term_and_unapplied_count(raft: &Raft<RunnerApplication>) -> (
     (metrics.current_term, last_index.saturating_sub(applied))
 }
 
-/// Returns the numbers of voters as `(reachable, unreachable)`, or `None` if this key server is not
-/// the primary.
+/// Counts the Raft voters as `(reachable, unreachable)`. Returns `None` if this key server is not
+/// the primary (Raft leader).
 pub(super) fn voter_counts(handle: &RaftHandle) -> Option<(usize, usize)> {
     if !matches!(*handle.role.borrow(), Role::Primary { .. }) {
         return None;
@@ -136,11 +136,10 @@ impl Runner {
     }
 }
 
-/// Lists the recently rejected key servers. Also lists Raft nodes that are missing from the
-/// configuration.
+/// Lists recently rejected key servers, and Raft nodes that are missing from the configuration.
 ///
-/// The caller passes in the membership, because the caller has already borrowed the Raft metrics. A
-/// second borrow would deadlock with a concurrent metrics update.
+/// The Raft membership is a parameter because the caller already holds a read lock on the Raft
+/// metrics. Locking them again could deadlock with a concurrent update.
 fn list_rejected_peers(
     core: &KeyServer,
     handle: &RaftHandle,
@@ -169,9 +168,9 @@ fn list_rejected_peers(
     rejected.chain(unconfigured).collect()
 }
 
-/// Describes why a key server was rejected: it is not in the configuration, or it belongs to
-/// another Raft cluster. For another cluster, also lists the groups whose signing keys differ from
-/// the local keys.
+/// Explains why a key server was rejected. It is either missing from the configuration or part of
+/// another Raft cluster. In the latter case, the text also lists each group whose signing key
+/// differs between the clusters.
 fn describe_rejection(foreign_peer: &ForeignPeer, own: &SigningKeyFingerprints) -> String {
     let Some(incarnation) = foreign_peer.incarnation else {
         return "the configuration names no such key server".to_owned();

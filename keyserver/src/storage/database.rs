@@ -163,9 +163,9 @@ impl StoreFile {
     fn write(&self, changes: &[Change]) -> Result<(), DbError> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
-        // Enable redb's quick repair, which turns on two-phase commit. A crash then never leaves
-        // the active commit record half written. As a result, redb reports a checksum error as
-        // corruption and does not silently roll back to an older state.
+        // Enable redb's quick repair to get two-phase commit, so that a crash cannot leave a commit
+        // half written. redb then reports a checksum error as corruption. Otherwise it would
+        // silently roll back to an older state.
         transaction.set_quick_repair(true);
         {
             let mut log = transaction.open_table(LOG_TABLE)?;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::error::StorageError;
 
-/// The error of a database operation: either a redb error or a `StorageError`.
+/// An error from a database operation. Wraps either a redb error or a `StorageError`.
 pub(super) enum DbError {
     Redb(redb::Error),
     Storage(StorageError),

@@ -14,7 +14,7 @@ use crate::raft_types::RaftClusterId;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     #[error(
-        "{}: the data directory is in use by process {holder}; stop that process, or give this one its own dataDirectory",
+        "{}: the data directory is in use by process {holder}; stop that process, or give this key server its own dataDirectory",
         path.display()
     )]
     Locked {
@@ -29,7 +29,7 @@ pub enum StorageError {
         /// Description of the check that the file failed.
         what: String,
     },
-    #[error("{}: written in format {found}, but this version supports formats up to {known}; run a newer version or restore a backup", path.display())]
+    #[error("{}: the store was written in format {found}, but this key server version supports formats up to {known}; run a newer version or restore a backup", path.display())]
     NewerFormat {
         path: PathBuf,
         /// Format version found in the file.
@@ -42,7 +42,7 @@ pub enum StorageError {
         path: PathBuf,
         /// ID of the key that the store is encrypted with.
         sealed_under: String,
-        /// Identifier of the configured key.
+        /// ID of the encryption key in `sealingKeyFile`.
         given: String,
     },
     /// The store belongs to a different Raft cluster.
@@ -66,7 +66,7 @@ pub enum StorageError {
         /// The I/O error message.
         cause: String,
     },
-    /// The device failed to read or to make data durable.
+    /// A disk read, write or sync failed.
     #[error("{}: input/output error while {action}: {cause}; exiting because the state on disk is unknown", path.display())]
     Disk {
         path: PathBuf,

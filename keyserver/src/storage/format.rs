@@ -11,7 +11,7 @@ pub const FORMAT_VERSION: u32 = 2;
 const MAGIC: &[u8; 8] = b"GETVPNKS";
 const HEADER_LENGTH: usize = 8 + 4 + 8 + 1 + 16 + 8 + 8;
 
-/// Table that holds the store header, both in plaintext and as an encrypted copy.
+/// Table that holds two copies of the store header: one in plaintext and one encrypted.
 pub(super) const HEADER_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("header");
 /// Table of encrypted Raft log entries, keyed by log index.
 pub(super) const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -26,8 +26,8 @@ pub(super) const SEALED_HEADER_RECORD: &str = "sealed";
 pub(super) const VOTE_RECORD: &str = "vote";
 pub(super) const COMMITTED_RECORD: &str = "committed";
 pub(super) const PURGED_RECORD: &str = "purged";
-/// Name of the record that lists evicted members. The list is saved when the Raft log is discarded,
-/// so that no eviction is lost. Older releases ignore this record.
+/// Name of the database record that preserves the list of evicted members when the Raft log is
+/// discarded. Older releases ignore this record.
 pub(super) const EVICTIONS_RECORD: &str = "evictions";
 pub(super) const SNAPSHOT_META_RECORD: &str = "meta";
 pub(super) const SNAPSHOT_DATA_RECORD: &str = "data";

@@ -43,8 +43,8 @@ impl DirectoryLock {
                 return Err(file_setup_error(&path, "lock the file", &error));
             }
         }
-        // Write this process's PID to the lock file, so that another process can report who holds
-        // the lock. Ignore errors, because the database reports a full disk with a better message.
+        // Write this process's PID to the lock file, so that other processes can name the lock
+        // holder. Ignore write errors. If the disk is full, the database reports that more clearly.
         let _ = file
             .rewind()
             .and_then(|()| file.set_len(0))
@@ -55,8 +55,8 @@ impl DirectoryLock {
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Unlock explicitly, because closing the file may not release the lock. If another thread
-        // is spawning a child process, the child briefly shares the file descriptor.
+        // Unlock explicitly, because closing the file might not release the lock. A child process
+        // that another thread is spawning briefly shares the file descriptor.
         let _ = self.file.unlock();
     }
 }

@@ -10,8 +10,8 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use super::store::Store;
 use crate::raft_types::{Entry, LogId, Types, Vote};
 
-/// Maximum number of entries that `limited_get_log_entries` returns. That method always returns at
-/// least one entry.
+/// Maximum number of Raft log entries per call to `limited_get_log_entries`. A call always returns
+/// at least one entry.
 const MAX_ENTRIES_PER_READ: u64 = 256;
 
 impl RaftLogReader<Types> for Store {

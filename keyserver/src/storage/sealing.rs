@@ -1,13 +1,13 @@
 //! Encryption at rest for all stored records.
 //!
-//! Each record is encrypted with AES-256-GCM and its own data key. The data key is derived with
-//! HMAC-SHA-256 from the master key (the sealing key) and a random 32-byte salt.
+//! Each record is encrypted with AES-256-GCM, using a unique data key. HMAC-SHA-256 derives that
+//! key from the master key (`SealingKey`) and a random 32-byte salt.
 //!
-//! Each data key is used once, so the nonce can be constant. Even a rewritten log or a rolled-back
-//! volume never repeats a (key, nonce) pair.
+//! Each data key is used once, so the nonce can be constant. No (key, nonce) pair repeats, even if
+//! the log is rewritten or the volume is rolled back.
 //!
-//! The associated data holds the table name, the record's database key and the node ID, so records
-//! cannot be swapped.
+//! The associated data holds the table name, the record's database key and the node ID. This
+//! prevents records from being swapped.
 
 use std::path::Path;
 
@@ -35,7 +35,7 @@ pub struct SealingKey {
 /// An error decrypting a record. The record is corrupt, was swapped with another record, or was
 /// encrypted with a different key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the record failed authentication")]
+#[error("the encrypted storage record failed authentication")]
 pub struct DecryptError;
 
 impl SealingKey {
@@ -46,8 +46,10 @@ impl SealingKey {
         }
     }
 
-    /// Reads a key of 64 hexadecimal digits from `path`, ignoring surrounding whitespace. A
-    /// returned [`StorageError::SealingKey`] never contains the file's contents.
+    /// Reads the store's master key from a file of 64 hexadecimal digits. Surrounding whitespace is
+    /// ignored.
+    ///
+    /// Fails with [`StorageError::SealingKey`], which never includes the file's contents.
     pub fn from_file(path: &Path) -> Result<Self, StorageError> {
         let key_error = |what: String| StorageError::SealingKey {
             path: path.to_owned(),
@@ -134,8 +136,8 @@ impl SealingKey {
     }
 }
 
-/// Computes the checksum of the store's plaintext header: the first 8 bytes of its SHA-256 digest.
-/// The checksum helps to distinguish a corrupt store from an unrelated file.
+/// Computes the checksum of the store's plaintext header, as SHA-256 truncated to 8 bytes. The
+/// checksum helps to tell a corrupt store from an unrelated file.
 pub(super) fn compute_header_checksum(bytes: &[u8]) -> [u8; 8] {
     let digest = digest::digest(&digest::SHA256, bytes);
     let mut out = [0; 8];

@@ -49,11 +49,12 @@ struct CachedState {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Log entries that are readable but not yet durable, keyed by log index. Each entry is tagged
-    /// with the sequence number of its `append` call.
+    /// Raft log entries that are not yet on disk, keyed by log index. Each entry is paired with a
+    /// number that identifies the `append` call that added it.
     pending: BTreeMap<u64, (u64, Entry)>,
     append_sequence: u64,
-    /// Last log ID of the newest snapshot that this process has queued for writing.
+    /// The last log ID in the most recently saved snapshot, which may still be queued for writing.
+    /// `None` until this process saves a snapshot.
     snapshot: Option<LogId>,
     /// Bytes of log entries appended since this process last stored a snapshot.
     bytes_since_snapshot: usize,
@@ -146,10 +147,10 @@ impl Store {
         self.shared.file.read_snapshot()
     }
 
-    /// Durably replaces the stored snapshot. Does nothing if the given snapshot is older.
+    /// Durably replaces the stored snapshot, unless the stored one is newer.
     ///
-    /// The primary can send a newer snapshot while this node is still building its own. The log is
-    /// then purged up to the newer snapshot, so the local snapshot must be ignored.
+    /// The Raft leader can send a newer snapshot while this node is building one. The log is then
+    /// purged up to the leader's snapshot, so the older local snapshot must not overwrite it.
     pub async fn save_snapshot(
         &self,
         meta: &SnapshotMeta,
@@ -180,19 +181,20 @@ impl Store {
         self.lock_cache().last
     }
 
-    /// Discards the log and the snapshot, and stores `evictions` in the same transaction. The node
-    /// identity and the vote are kept.
+    /// Discards the Raft log and the snapshot, but keeps the node identity and the vote. Saves the
+    /// given member evictions in the same transaction.
     ///
     /// Stop Raft before calling this, and reopen the store afterwards.
     pub(crate) async fn discard_log(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
-        // Issue an empty write first, to flush the committed log ID that the writer thread has
-        // buffered. Otherwise that ID would be stored in the transaction that discards the log.
+        // Flush the writer thread with an empty write. The thread buffers the ID of the last
+        // committed entry. That ID must not be written by the transaction that discards the log.
         self.write(Vec::new()).await?;
         let changes = vec![Change::DiscardLog, self.encode_evictions_record(evictions)?];
         self.write(changes).await
     }
 
-    /// Returns the member evictions that were loaded from disk when the store was opened.
+    /// Returns the member evictions that were saved when the Raft log was discarded. They are read
+    /// once, when the store is opened.
     pub(crate) fn saved_evictions(&self) -> &[Eviction] {
         &self.shared.evictions
     }
@@ -323,8 +325,8 @@ impl Store {
 
     /// Reads the log entries with indexes `first..=last`. Indexes outside the log are skipped.
     pub(super) fn read_entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
-        // Read the unflushed entries from memory first, then read the file. This order misses
-        // nothing, because an entry leaves memory only after it is in the file.
+        // Read unflushed log entries from memory before reading the file. No entry can be missed,
+        // because entries stay in memory until they are written.
         let (first, last, mut recent) = {
             let cache = self.lock_cache();
             let Some(newest) = cache.last.map(|id| id.index()) else {
@@ -391,8 +393,8 @@ impl Store {
     }
 
     fn send_to_writer(&self, operation: Operation) {
-        // Ignore a send error, which occurs only if the writer thread has panicked. The caller then
-        // sees a closed response channel.
+        // Ignore a send error, which means that the writer thread has panicked. The caller notices
+        // the failure when its response channel closes.
         if let Some(queue) = &self.shared.queue {
             let _ = queue.send(operation);
         }
@@ -407,8 +409,8 @@ impl Drop for StoreInner {
     fn drop(&mut self) {
         drop(self.queue.take());
         if let Some(thread) = self.thread.take() {
-            // Ignore a panic of the writer thread. Callers have already seen a write error or a
-            // closed channel.
+            // Wait for the writer thread, and ignore the result. If the thread panicked, callers
+            // have already seen their writes fail.
             let _ = thread.join();
         }
     }

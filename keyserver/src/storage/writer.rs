@@ -1,11 +1,11 @@
-//! The store's single writer thread.
+//! The thread that performs all writes to the Raft store.
 //!
 //! The thread batches queued operations into one durable transaction (group commit), then
 //! acknowledges them. Votes, log entries, truncations and snapshots are therefore written in order,
 //! with one sync per batch.
 //!
-//! A failed write leaves the file in an unknown state. The thread then stops writing and returns
-//! the same error for every later operation.
+//! A failed write leaves the database file in an unknown state. The thread then stops writing and
+//! returns the same error for every later operation.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvError, Sender, TryRecvError};
@@ -21,23 +21,24 @@ use crate::raft_types::Types;
 
 const MAX_WRITES_PER_BATCH: usize = 64;
 
-/// The notification to deliver once a write is durable.
+/// How to notify the caller when a write has been synced to disk.
 pub(super) enum Completion {
-    /// The two callbacks of a log append. The first notifies openraft of the flush. The second
-    /// removes the flushed entries from the cache of the [store](super::store).
+    /// Callbacks to run after Raft log entries are flushed to disk. The first notifies openraft.
+    /// The second removes the entries from the [store](super::store)'s cache.
     Appended(IOFlushed<Types>, Box<dyn FnOnce() + Send>),
     /// The response channel of a waiting caller.
     Reply(oneshot::Sender<Result<(), StorageError>>),
 }
 
-/// A request to the writer.
+/// A request to the storage writer thread.
 pub(super) enum Operation {
     /// Writes `changes` durably, then signals `done`.
     Write {
         changes: Vec<Change>,
         done: Completion,
     },
-    /// Buffers the committed log ID, which is persisted with the next write or at shutdown.
+    /// The ID of the last committed Raft log entry. It is buffered until the next write or until
+    /// shutdown.
     Committed(Zeroizing<Vec<u8>>),
 }
 

@@ -21,7 +21,7 @@ const fn map_command(
     }
 }
 
-/// Equivalents of the Cisco GET VPN commands, ordered by purpose.
+/// Cisco GET VPN commands and their getvpn equivalents, grouped by topic.
 pub const COMMAND_EQUIVALENTS: &[CommandEquivalent] = &[
     map_command(
         "show crypto gdoi",

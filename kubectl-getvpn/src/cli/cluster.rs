@@ -41,16 +41,16 @@ pub struct NamespaceArgs {
 pub struct ProtectArgs {
     #[command(flatten)]
     pub targets: NamespaceArgs,
-    /// Group to join, created if it does not exist; by default `cluster` in the operator's
-    /// namespace
+    /// Group to join. It is created if it does not exist. The default is the group named `cluster`
+    /// in the operator's namespace
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub group: Option<GroupName>,
-    /// Where encryption runs: in sidecars or in node agents. Defaults to node agents if they are
+    /// Whether sidecars or node agents encrypt the traffic. Defaults to node agents if they are
     /// installed
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
-    /// Seconds to monitor the encrypted traffic before starting to drop unencrypted packets; sets
-    /// the group's `migration.holdSeconds`
+    /// Seconds to monitor the encrypted traffic. After this time, unencrypted packets are dropped.
+    /// Sets the group's `migration.holdSeconds`
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub hold_seconds: Option<u16>,
     /// Check the prerequisites, print the resources, and change nothing
@@ -68,14 +68,14 @@ pub enum ClusterCommand {
     /// Undo `protect` for the given namespaces. Workloads restart if they have sidecars
     #[command(after_help = "Example:\n  kubectl getvpn unprotect namespace data")]
     Unprotect(NamespaceArgs),
-    /// Show the progress of a group's migration to encryption, including rollout waves, current
-    /// steps and blockers; exit code 3 after a failure
+    /// Show the progress of a group's migration to encryption. Lists the rollout waves, the current
+    /// steps and any blockers. Exit code 3 if the migration failed
     #[command(after_help = "Example:\n  kubectl getvpn migration -n shop")]
     Migration {
         /// Group name; optional if the namespace defines or belongs to only one group
         #[arg(value_parser = object_reference::parse_group)]
         group: Option<String>,
-        /// Retry the migration wherever it was rolled back
+        /// Retry the parts of the migration that were rolled back
         #[arg(long)]
         retry: bool,
     },
@@ -84,8 +84,8 @@ pub enum ClusterCommand {
         after_help = "Examples:\n  kubectl getvpn exposure -A\n  kubectl getvpn exposure -n shop --if-strict"
     )]
     Exposure {
-        /// List only the flows that the setting `outsiders: Deny` would block. Also print
-        /// exceptions to allow these flows
+        /// List only the flows that would be blocked if traffic with non-members were denied
+        /// (`outsiders: Deny`). Also print exceptions to allow these flows
         #[arg(long)]
         if_strict: bool,
     },
@@ -104,8 +104,8 @@ pub enum ClusterCommand {
     Groups {
         #[command(flatten)]
         listing: ListArgs,
-        /// Format `-o json` and `-o yaml` output as an array with all fields, as the other list
-        /// commands do
+        /// With `-o json` or `-o yaml`, print an array that includes all fields. This matches the
+        /// other list commands
         #[arg(long)]
         array: bool,
     },
@@ -148,8 +148,8 @@ pub enum ClusterCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Evict a member and rekey the group. The member gets no new keys and cannot register until it
-    /// is admitted again. Exit code 3 if no other member acknowledges the rekey
+    /// Evict a member and rekey the group. The member gets no new keys and cannot register until
+    /// you run `admit`. Exit code 3 if none of the remaining members acknowledges the rekey
     #[command(after_help = "Example:\n  kubectl getvpn evict wan FQDN:web-0.shop.member.getvpn")]
     Evict {
         /// Group name
@@ -168,7 +168,7 @@ pub enum ClusterCommand {
         /// Member identity, as listed by `members --evicted`
         member: String,
     },
-    /// Re-register a member with all its groups, as `clear crypto gdoi` does on a router. With
+    /// Make a member register again with all its groups, like Cisco's `clear crypto gdoi`. With
     /// `--group`, re-register every pod of a group
     #[command(
         after_help = "A member keeps its keys until it has new ones, and continues to use them if no key server responds.\n\nThe pods of a group register a few at a time; exit code 1 if any pod fails. Gateways and VMs are not included.\nOn each of them, run as root:\n  gm-sidecar reregister --config /etc/getvpn/gm.yaml\n\nExamples:\n  kubectl getvpn reregister web-0\n  kubectl getvpn reregister web-0 --fresh          discards the keys first, and fails closed until registered\n  kubectl getvpn reregister --group wan --dry-run  lists the pods, and changes nothing\n  kubectl getvpn reregister --group wan"
@@ -184,18 +184,18 @@ pub enum ClusterCommand {
         /// Only list the pods that would re-register
         #[arg(long)]
         dry_run: bool,
-        /// Discard keys and policy first. The member acts as if it had never registered until
-        /// registration succeeds
+        /// Discard keys and policy before registering. Until registration succeeds, the member acts
+        /// as if it had never registered
         #[arg(long, conflicts_with = "group")]
         fresh: bool,
     },
-    /// Show what a member encrypts and with which keys, as `show crypto gdoi gm` does
+    /// Show a member's encryption policy and keys, as `show crypto gdoi gm` does
     EncryptStatus {
         /// Pod with a sidecar, as NAME or `pod/NAME`. For a workload such as `deployment/NAME`, one
         /// pod is chosen
         pod: String,
     },
-    /// Test whether members of a group reach each other, and whether their traffic is encrypted
+    /// Test connectivity between a group's members, and verify that their traffic is encrypted
     #[command(
         after_help = "Sidecars send probes that the rules encrypt, preferring TCP, then UDP, then ICMP. Only encrypted responses count.\nThe probing sidecar also watches its pod's interfaces for unencrypted probes and responses. The exit code is 3 if a\nresponse is missing or an unencrypted packet is seen. Other member traffic is shown but does not affect the result.\nTraffic that bypasses the members, for example on a mirror port, is not detected.\n\nOne member of each namespace also connects to the TCP ports of Services whose endpoints are all members."
     )]
@@ -203,14 +203,15 @@ pub enum ClusterCommand {
         /// Group name; optional if the namespace defines or belongs to only one group
         #[arg(value_parser = object_reference::parse_group)]
         group: Option<String>,
-        /// Maximum number of members to test. Members are picked from each namespace in turn
+        /// Maximum number of members to test. Members are picked round-robin across namespaces
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(2..=64))]
         members: u16,
     },
-    /// Find problems in a namespace and suggest fixes. Also checks other namespaces in the same
-    /// groups. Exit code 3 if there are problems
+    /// Find problems in a namespace and suggest fixes. Also checks namespaces that share a group
+    /// with it. Exit code 3 if there are problems
     Diagnose,
-    /// For each existing NetworkPolicy, print a companion policy that allows encrypted packets
+    /// For each existing NetworkPolicy, print an additional NetworkPolicy that allows encrypted
+    /// packets
     #[command(
         visible_alias = "netpol",
         after_help = "Each generated policy selects the member pods of the original policy, and allows UDP port 4500, registration and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
@@ -315,8 +316,8 @@ pub enum MemberCommand {
         #[arg(value_parser = object_reference::parse_group_member)]
         name: String,
     },
-    /// Request or renew the certificate of a gateway or VM. Run this command on the gateway or VM
-    /// itself, where the private key stays
+    /// Request or renew the certificate of a gateway or VM. Run this command on the gateway or VM.
+    /// The private key never leaves that machine
     #[command(
         after_help = "Writes chain.pem and trust.pem, and generates member.key if it is missing. Run it again, for example once a day, to\nrenew the certificate. A running member reloads it automatically.\n\nExample:\n  kubectl getvpn member certificate branch-gateway"
     )]

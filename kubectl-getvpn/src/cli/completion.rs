@@ -19,9 +19,9 @@ const SHELL_DIRECTIVE_NO_FILE_COMPLETION: u8 = 4;
 /// The tool that completions are generated for.
 #[derive(Clone, Copy, Debug)]
 pub enum CompletionTarget {
-    /// Completion of `kubectl getvpn` by kubectl.
+    /// kubectl's tab completion for the `kubectl getvpn` plugin.
     Kubectl,
-    /// Completion of the `kubectl-getvpn` executable by a shell.
+    /// A shell's tab completion for the `kubectl-getvpn` executable.
     Shell(Shell),
 }
 
@@ -60,20 +60,22 @@ pub enum ObjectKind {
 /// Completion candidates for the last word of a command line.
 #[derive(Debug)]
 pub struct Candidates {
-    /// One output line per statically known candidate.
+    /// Completions that are known without querying the cluster, one per output line.
     lines: Vec<String>,
-    /// The part of the word typed so far.
+    /// The incomplete word that the user is typing.
     prefix: String,
     /// Whether the shell should also complete file names.
     complete_files: bool,
     /// The kind of object whose names must be fetched from the cluster, if any.
     pub object_kind: Option<ObjectKind>,
-    /// Options typed so far, as (long name, value) pairs. They determine which cluster to query.
+    /// Command-line options typed so far, as (long name, value) pairs. These options select the
+    /// cluster to query.
     pub options: Vec<(String, String)>,
 }
 
 impl Candidates {
-    /// Formats the candidates for kubectl, adding the `names` fetched from the cluster.
+    /// Formats the completions for kubectl. `names` holds additional completions that were fetched
+    /// from the cluster.
     pub fn render(mut self, names: Vec<String>) -> String {
         self.lines.extend(names);
         self.lines.retain(|line| line.starts_with(&self.prefix));
@@ -132,7 +134,8 @@ pub fn find_candidates(mut root: Command, words: &[String]) -> Candidates {
     let mut lines: Vec<String> = Vec::new();
     let (argument, prefix) = match last.split_once('=') {
         _ if pending_option.is_some() => (pending_option, last),
-        // Complete only the value; the shell restores the `--option=` prefix.
+        // For `--option=value`, complete only the value. The shell adds the `--option=` prefix
+        // back.
         Some((name, value)) if name.starts_with('-') => (find_option(command, name), value),
         _ if last.starts_with('-') => {
             for option in command.get_arguments().filter(|it| !it.is_hide_set()) {

@@ -54,8 +54,8 @@ async fn find_address_owner(connection: &Connection, address: IpAddr) -> Option<
     Some(format!("node {}", node.name_any()))
 }
 
-/// Replaces each backtick-quoted address in `message` with its pod name, if the user's permissions
-/// allow the lookup.
+/// Replaces each backtick-quoted pod IP in `message` with the pod's name. An address is left
+/// unchanged if the lookup fails or is forbidden.
 pub async fn resolve_pod_names(connection: &Connection, message: &str) -> String {
     let mut parts = Vec::new();
     for part in message.split('`') {
@@ -68,8 +68,8 @@ pub async fn resolve_pod_names(connection: &Connection, message: &str) -> String
     parts.join("`")
 }
 
-/// Resolves the source addresses of dropped packets to pod or node names. Each `lastOffenders`
-/// entry in the members' status JSON gets a `sourceName` field.
+/// Looks up which pods or nodes sent the packets that members dropped. Adds the result as
+/// `sourceName` to each `lastOffenders` entry in the status JSON.
 pub async fn resolve_offender_names(
     connection: &Connection,
     states: impl IntoIterator<Item = &mut Value>,
@@ -116,7 +116,7 @@ pub async fn list_services(connection: &Connection) -> Result<Vec<ServiceCandida
     ))
 }
 
-/// Returns the location (node) of a pod, which determines the Service endpoints that the pod uses.
+/// Returns the node that a pod runs on. The node determines which Service endpoints the pod uses.
 pub fn pod_location(pod: &Pod) -> PodLocation {
     let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
     PodLocation {

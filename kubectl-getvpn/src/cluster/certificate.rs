@@ -53,8 +53,8 @@ pub async fn request_or_renew(
             "the response must contain both a member certificate and a CA certificate".to_owned(),
         )
     })?;
-    // Write the CA bundle before the certificate chain. A running member can reload at any time and
-    // must find a usable pair of files.
+    // Write the CA bundle before the certificate chain. A running member can reload both files at
+    // any time, so they must always be usable together.
     write_atomically(&directory.join(GROUP_TRUST_FILE), trust)?;
     write_atomically(&directory.join(CHAIN_FILE), chain)?;
     Ok(message)

@@ -1,9 +1,8 @@
 //! Tests that members can reach each other and that their traffic is encrypted.
 //!
-//! Each member's sidecar probes all other members, using a flow that the group's rules encrypt. A
-//! probe succeeds only if the response arrives as ESP. Other traffic between the two members
-//! therefore cannot affect the result. Kernel counters in the pods record any probe or response
-//! that is sent in plaintext.
+//! Each member's sidecar probes all other members. The probes use a protocol and ports that the
+//! group encrypts. A probe succeeds only if its response arrives as ESP, so unrelated traffic
+//! cannot affect the result. Kernel counters in the pods detect any plaintext probe or response.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -63,10 +62,11 @@ struct ProbeOutcome {
 }
 
 impl ProbeOutcome {
-    /// Merges the result of the reverse UDP probe into this result.
+    /// Combines the results of a UDP probe in both directions. `self` is the forward direction and
+    /// `other` is the reverse.
     ///
-    /// Only the forward probe determines success. The larger plaintext packet count is kept,
-    /// because both ends can see the same packet.
+    /// Only the forward direction determines success. The result takes the larger plaintext packet
+    /// count instead of the sum, because both pods can count the same packet.
     fn merge_reverse_probe(self, other: Self) -> Self {
         let error = self.error.map(|error| match other.error {
             Some(other) => format!("{error}; {other}"),
@@ -97,7 +97,8 @@ pub struct CounterDelta {
 /// Computes the counter increases between two status snapshots of a member.
 pub fn compute_counter_delta(pod: &str, before: &Value, after: &Value) -> CounterDelta {
     let count = |value: &Value| value.as_u64().unwrap_or(0);
-    // Compute how much each counter in the JSON object at `pointer` grew. Omit unchanged counters.
+    // Compute the increase of each counter, and omit unchanged counters. `pointer` is the JSON
+    // pointer to a map of counters.
     let increases = |pointer: &str| -> BTreeMap<String, u64> {
         let earlier = before.pointer(pointer).unwrap_or(&Value::Null);
         let now = after.pointer(pointer).and_then(Value::as_object);
@@ -134,8 +135,8 @@ pub fn count_plaintext_packets(probes: &[Probe]) -> u64 {
     probes.iter().filter_map(|probe| probe.unencrypted).sum()
 }
 
-/// Sends a probe with the addresses, protocol and ports of `flow`, and waits for the response. The
-/// target is another member or a Service's TCP port.
+/// Sends a probe from a member and waits for the response. `flow` gives the probe's addresses,
+/// protocol and ports. The target is another member or a Service's TCP port.
 pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<Flow>) -> Probe {
     let mut probe = Probe {
         from: from.to_owned(),
@@ -150,8 +151,8 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
     };
     let forward = exec_probe_in_pod(connection, from, flow);
     let outcome = if flow.protocol == UDP {
-        // Send UDP probes from both ends at the same time, because the kernel sends no UDP reply on
-        // its own.
+        // Send UDP probes from both pods at the same time. Unlike TCP and ICMP probes, they get no
+        // reply from the kernel.
         let (outcome, reverse) =
             tokio::join!(forward, exec_probe_in_pod(connection, to, flow.reversed()));
         outcome.merge_reverse_probe(reverse)

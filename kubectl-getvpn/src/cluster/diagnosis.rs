@@ -1,4 +1,4 @@
-//! Finds problems in a [`Snapshot`] of a namespace and suggests remedies. Performs no I/O.
+//! Finds problems in a [`NamespaceSnapshot`] and suggests remedies. Performs no I/O.
 
 mod conditions;
 mod finding;
@@ -45,10 +45,10 @@ pub fn diagnose(snapshot: &Snapshot) -> Vec<Finding> {
     sort_by_urgency(findings)
 }
 
-/// Returns the findings about one group, its GroupMembers and its key servers.
+/// Diagnoses one group, including its GroupMembers and key servers.
 ///
-/// `row` is the group's JSON. It must come from calling [`super::resources::fetch_group_rows`] with
-/// the group's name.
+/// `row` is the group as JSON. To get it, call [`super::resources::fetch_group_rows`] with the
+/// group's name.
 pub fn diagnose_group(row: &Value, key_servers: Vec<Value>) -> Vec<Finding> {
     let (group, mut findings) = (Resource::parse(row.clone()), Vec::new());
     conditions::check_group_members(group.name(), row, &mut findings);

@@ -1,5 +1,5 @@
-//! Collects additional inputs for `diagnose`: whether an operator manages each namespace, and which
-//! pods have no sidecar.
+//! Collects additional inputs for the `diagnose` command, such as the operator's health and the
+//! pods without a sidecar.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +19,11 @@ use super::system_dump::OPERATOR_SELECTOR;
 /// The namespace in which the operator is installed by default.
 const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 
-/// Adds non-member pods, pod template labels, pod creation failures and operator problems to each
-/// namespace's snapshot.
+/// Completes the diagnostic snapshot of each namespace. Adds non-member pods, pod template labels,
+/// pod creation failures and operator problems.
 ///
-/// Returns a note for the user if RBAC hides both the operator's pods and its Leases. Fails on any
-/// other error while listing pods or Leases.
+/// Returns a message for the user if RBAC hides both the operator's pods and its Leases. Fails on
+/// any other error while listing pods or Leases.
 pub async fn extend_snapshots(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, Snapshot>,
@@ -173,11 +173,11 @@ async fn find_pod_creation_failures(
     found
 }
 
-/// Lists the operator's objects in all namespaces. If RBAC forbids this, searches only
+/// Searches all namespaces for the operator's pods or Leases. If RBAC forbids this, searches only
 /// `getvpn-system`.
 ///
-/// Returns `None` if the second search is forbidden or finds nothing, because the operator could be
-/// installed elsewhere.
+/// Returns `None` if `getvpn-system` is also forbidden or has no match. The operator could then be
+/// in another namespace.
 async fn list_operator_objects<K: NamespacedResource>(
     connection: &Connection,
     params: &ListParams,

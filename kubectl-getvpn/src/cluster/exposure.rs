@@ -1,5 +1,5 @@
-//! Resolves the peers of unencrypted flows to names, and generates the bypass entries that would
-//! allow those flows.
+//! Maps the remote addresses of unencrypted flows to pod, Service and node names. Also generates
+//! bypass entries to allow these flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,7 +35,8 @@ const WORKLOAD_LABEL_KEYS: [&str; 8] = [
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Peer {
     name: String,
-    /// The peer's namespace and workload labels, if the peer is a pod with such labels.
+    /// The namespace and labels that select the peer's workload. `None` unless the peer is a pod
+    /// with workload labels.
     selector: Option<(String, Labels)>,
 }
 

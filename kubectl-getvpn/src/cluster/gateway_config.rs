@@ -28,7 +28,8 @@ pub fn external_ips(service: &Service) -> Vec<String> {
         .collect()
 }
 
-/// Returns the key servers' external IPs with the registration port. Falls back to the cluster IP.
+/// Returns the key servers' socket addresses for registration. Uses the Service's external IPs, or
+/// its cluster IP if there are none.
 pub fn key_server_addresses(service: &Service) -> Vec<SocketAddr> {
     let spec = service.spec.as_ref();
     let port = spec
@@ -82,8 +83,8 @@ pub fn build_config(
         key_server_identities: vec![member_configuration::key_server_identity(host, namespace)],
         authentication,
         plaintext_flows: transit.clone(),
-        // Omit the peer and rekey source addresses, because nothing on a gateway or VM would keep
-        // them up to date. See `omitted_settings`.
+        // Omit the lists of member and key server pod addresses, because a gateway or VM cannot
+        // keep them up to date. See `describe_omitted_settings`.
         peer_addresses: None,
         rekey_sources: None,
     };
@@ -96,8 +97,8 @@ pub fn build_config(
     })
 }
 
-/// Returns the bypass flows that let a gateway forward other members' registration traffic. The
-/// flows apply even before the gateway has registered.
+/// Returns the flows that exempt registration traffic from encryption on a gateway. Other members
+/// can then reach the key servers through the gateway, even before the gateway has registered.
 fn registration_bypass_flows(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
     let environment = MemberEnvironment {
         key_servers: key_servers.to_vec(),
@@ -106,10 +107,10 @@ fn registration_bypass_flows(member: &GroupMember, key_servers: &[SocketAddr]) -
     preset_flows(member, &environment)
 }
 
-/// Returns a hint for each setting that the user must add to the generated configuration file.
+/// Returns instructions for completing the generated configuration file by hand.
 ///
-/// These settings are omitted because they list pod addresses, which a gateway or VM cannot keep up
-/// to date.
+/// The file omits settings that list pod addresses, because a gateway or VM cannot keep such lists
+/// up to date.
 pub fn omitted_settings(group: &GetVpnGroup) -> Vec<&'static str> {
     let head_end_replication =
         group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;

@@ -21,8 +21,8 @@ use super::error::{ClusterError, is_forbidden};
 use super::member;
 use super::port_forward::{PortForward, forward_port};
 
-/// Timeout for the TCP connect and, separately, the TLS handshake. Allows for tunnelling through
-/// the API server.
+/// Timeout for connecting to a key server. It applies separately to the TCP and TLS handshakes, and
+/// allows for the latency of port forwarding.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct KeyServerClient {
@@ -100,8 +100,8 @@ impl KeyServerClients {
         futures::future::join_all(requests).await
     }
 
-    /// Sends a request to each key server in turn until one handles it. Only the primary handles
-    /// writes.
+    /// Tries a request on each key server until one accepts it. Only the primary (Raft leader)
+    /// accepts writes.
     ///
     /// Returns the first non-retryable error, or the last error if all key servers fail.
     pub async fn request<T>(
@@ -124,22 +124,21 @@ impl KeyServerClients {
 pub fn require_managed_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
     match group.spec.external_key_servers {
         Some(_) => Err(ClusterError::Usage(format!(
-            "GetVpnGroup `{}` has `externalKeyServers`: query those key servers for the group's rules, keys and members",
+            "GetVpnGroup `{}` has `externalKeyServers`, which this command does not support; query those key servers for the group's rules, keys and members",
             group.name_any()
         ))),
         None => Ok(()),
     }
 }
 
-/// Returns the name of the group that owns the key servers. This is the group named in
-/// `keyServersFrom` if that field is set, and otherwise the given group.
+/// Returns the name of the group whose key servers serve `group`. A group has its own key servers
+/// unless `keyServersFrom` names another group.
 pub fn host_group_name(group: &GetVpnGroup) -> String {
     let from = group.spec.key_servers_from.as_ref();
     from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }
 
-/// Lists a group's key server pods, including pods that are not running. `host` names the group
-/// that owns the key servers.
+/// Lists the key server pods of the group named `owner`. Includes pods that are not running.
 pub async fn list_pods(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterError> {
     let selector = labels::for_key_server_pods(host).into_iter().collect();
     let listed = pods

@@ -1,4 +1,5 @@
-//! Queries a pod's member by running `gm-sidecar` in the pod's sidecar or in its node agent.
+//! Queries member pods by executing `gm-sidecar` commands. A command runs either in the pod's
+//! sidecar or in the node agent.
 
 use crds::node_member;
 use crds::pod::{self, PROGRAM};
@@ -38,8 +39,8 @@ pub fn has_running_member(object: &Pod) -> bool {
     })
 }
 
-/// Returns an object's name in the form that [`exec`] accepts: `NAME`, or `NAMESPACE/NAME` outside
-/// the connection's namespace.
+/// Returns `NAME` for an object in the current namespace, and `NAMESPACE/NAME` otherwise. [`exec`]
+/// accepts both forms.
 pub fn relative_name(connection: &Connection, object: &impl ResourceExt) -> String {
     match object.namespace().filter(|it| *it != connection.namespace) {
         Some(namespace) => format!("{namespace}/{}", object.name_any()),
@@ -52,8 +53,8 @@ fn control_socket_path() -> String {
     format!("{}/{}", pod::STATE_DIRECTORY, pod::CONTROL_SOCKET_FILE)
 }
 
-/// Runs `gm-sidecar reregister` for a pod. With `fresh`, the member first discards its keys and
-/// policy.
+/// Runs `gm-sidecar reregister` for a member pod. If `fresh` is set, the member first discards its
+/// keys and policy.
 pub async fn reregister(
     connection: &Connection,
     name: &str,
@@ -68,7 +69,7 @@ pub async fn reregister(
     Ok(())
 }
 
-/// Returns a member's state from `gm-sidecar status --output json`.
+/// Fetches a member's status report by running `gm-sidecar status --output json`.
 pub async fn fetch_state(connection: &Connection, name: &str) -> Result<Value, ClusterError> {
     let socket = control_socket_path();
     let command = [PROGRAM, "status", "--socket", &socket, "--output", "json"];
@@ -76,10 +77,10 @@ pub async fn fetch_state(connection: &Connection, name: &str) -> Result<Value, C
     serde_json::from_str(&text).map_err(|error| member_error(connection, name, error.to_string()))
 }
 
-/// Runs a `gm-sidecar` command for a pod and returns its stdout. `command` starts with the binary's
-/// path.
+/// Runs a `gm-sidecar` command for a member pod and returns the command's stdout. `command[0]` is
+/// the path of the executable.
 ///
-/// If the command fails, returns [`ClusterError::Member`] with its stderr.
+/// On failure, returns a [`ClusterError::Member`] that contains the command's stderr.
 pub async fn exec(
     connection: &Connection,
     name: &str,
@@ -108,7 +109,8 @@ pub async fn exec(
     .await
 }
 
-/// Returns the namespace and name of the agent pod on a pod's node.
+/// Finds the node agent that runs on the same node as the given pod. Returns the agent's namespace
+/// and pod name.
 pub async fn find_node_agent(
     connection: &Connection,
     object: &Pod,
@@ -123,9 +125,7 @@ pub async fn find_node_agent(
         .api_for_listing::<Pod>()
         .list(&params)
         .await;
-    let agents = agents.map_err(ClusterError::wrap_api_error(
-        "find the agent of the pod's node",
-    ))?;
+    let agents = agents.map_err(ClusterError::wrap_api_error("find the pod's node agent"))?;
     let not_terminating = |agent: &&Pod| agent.metadata.deletion_timestamp.is_none();
     let agent = agents.iter().find(not_terminating).ok_or_else(|| {
         let message = format!("there is no agent on node {node} to run this pod's member");

@@ -95,8 +95,8 @@ pub async fn not_found_error<K: NamespacedResource>(
     fallback_hint: &str,
 ) -> ClusterError {
     let (kind, current_namespace) = (K::kind(&()), &connection.namespace);
-    // Search all namespaces for a name to suggest. If that fails, search only the current namespace
-    // and ignore errors.
+    // List objects in all namespaces to build a "did you mean" hint. If listing fails, try only the
+    // current namespace and ignore further errors.
     let cluster_wide = Api::<K>::all(connection.client.clone());
     let found = match cluster_wide.list_metadata(parameters).await {
         Ok(found) => found.items,
@@ -129,8 +129,10 @@ pub async fn not_found_error<K: NamespacedResource>(
     ))
 }
 
-/// Fetches an object by name. `noun` names the object's kind in error messages. A not-found error
-/// suggests a similar name, or else shows `fallback_hint`.
+/// Fetches an object by name. `noun` is the object's kind, for error messages.
+///
+/// If the object does not exist, the error suggests a similar name. If no name is similar, the
+/// error shows `fallback_hint`.
 pub async fn get_object<K: NamespacedResource>(
     connection: &Connection,
     noun: &str,
@@ -161,7 +163,7 @@ pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, 
             let fallback_hint = "`kubectl get pods -A` lists all pods";
             Err(not_found_error::<Pod>(connection, name, &getvpn_pods, fallback_hint).await)
         }
-        // Use the name unchecked if reading the pod is forbidden. The user might still have `exec`
+        // Assume that the pod exists if RBAC forbids reading it. The user might still have `exec`
         // permission.
         Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
         Err(error) => Err(ClusterError::wrap_api_error(format!("read pod {name}"))(

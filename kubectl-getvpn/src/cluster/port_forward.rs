@@ -37,8 +37,8 @@ pub async fn forward_port(
         while let Ok((mut local_stream, _)) = listener.accept().await {
             let (pods, pod) = (pods.clone(), pod.clone());
             connections.spawn(async move {
-                // Close the local connection if port forwarding fails. The code that opened the
-                // connection then reports an error.
+                // Close the local connection if port forwarding fails. The local client then
+                // reports the error.
                 let Ok(mut forwarder) = pods.portforward(&pod, &[port]).await else {
                     return;
                 };

@@ -1,4 +1,5 @@
-//! Finds a flow between two members that their group encrypts, for use as a connectivity probe.
+//! Chooses the protocol and ports of a connectivity probe, so that the group's policy encrypts the
+//! probe.
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
@@ -99,8 +100,8 @@ fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
     is_permitted(&flow) && is_permitted(&flow.reversed())
 }
 
-/// Returns the policy that applies between two members. Their local bypass entries come first, then
-/// the group rules that match their addresses.
+/// Returns the effective policy for traffic between two members. The members' bypass entries come
+/// first. The group rules that match the members' addresses follow.
 ///
 /// Returns `None` if one of the members never encrypts outbound traffic.
 fn effective_policy(
@@ -137,10 +138,11 @@ fn effective_policy(
     Some(merged)
 }
 
-/// Returns the ports to try for a probe.
+/// Returns candidate ports for a connectivity probe.
 ///
-/// The rules' port ranges divide the port space into intervals, so one port per interval (the last)
-/// is enough. High ports come first, because low ports are privileged and often in use.
+/// The policy's port ranges divide all ports into intervals. Ports in one interval match the same
+/// rules, so testing the highest is enough. High ports come first, because low ports are privileged
+/// and often in use.
 fn candidate_ports(policy: &GroupPolicy, port_ranges: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
     let mut ports: Vec<u16> = policy
         .rules()

@@ -17,12 +17,12 @@ use super::error::ClusterError;
 const OPERATOR_LABEL_SELECTOR: &str = "app.kubernetes.io/name=getvpn";
 const OPERATOR_DEPLOYMENT: &str = "getvpn-operator";
 
-/// Where a pod's encryption runs: in a sidecar or on the node.
+/// The component that encrypts a pod's traffic: a sidecar or the node agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Placement {
-    /// Run the member as a sidecar in the pod
+    /// Encrypt traffic in a sidecar container in each pod
     Sidecar,
-    /// Run the member on the pod's node
+    /// Encrypt traffic in the node agent on each node
     Node,
 }
 
@@ -45,8 +45,8 @@ pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namesp
         .ok_or_else(missing)
 }
 
-/// Determines which group and member placement the `protect` command will use. Fails with a usage
-/// error that lists every missing prerequisite.
+/// Resolves the settings of the `protect` command: the group to join, and whether to use sidecars
+/// or node agents. Fails with a usage error that lists every missing prerequisite.
 pub async fn build_plan(
     connection: &Connection,
     namespaces: &[String],

@@ -106,11 +106,11 @@ pub async fn list_groups(
     }
 }
 
-/// Returns one table row per group, with its `Ready` status and the number of Sender-IDs still
-/// available.
+/// Returns one table row per group. A row includes the `Ready` status and the number of unused
+/// Sender-IDs.
 ///
-/// If `name` is given, the row's `groupMembers` field holds the GroupMembers' conditions. If they
-/// cannot be read, `groupMembersError` holds the error.
+/// If `name` is given, the row also has a `groupMembers` field with the GroupMembers' status
+/// conditions. If listing the GroupMembers fails, `groupMembersError` holds the error.
 pub async fn fetch_group_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -138,7 +138,8 @@ pub async fn fetch_group_rows(
         .collect())
 }
 
-/// Removes the computed and server-populated fields that `kubectl apply` would reject.
+/// Makes a group's JSON suitable for `kubectl apply`. Removes the fields that this plugin or the
+/// API server added.
 pub fn strip_for_apply(group: &mut Value) {
     const COMPUTED_FIELDS: [&str; 4] = [
         "ready",
@@ -159,8 +160,8 @@ pub fn strip_for_apply(group: &mut Value) {
     remove_fields(group, "/metadata/annotations", &[LAST_APPLIED_ANNOTATION]);
 }
 
-/// Wraps `rows` in a Kubernetes `List`. An object that was requested by name is returned unwrapped,
-/// as in `kubectl get`.
+/// Wraps `rows` in a Kubernetes `List`. If the user requested one object by name, returns just that
+/// object, as `kubectl get` does.
 pub fn to_object_or_list(rows: &[Value], named: bool) -> Value {
     match rows {
         [one] if named => one.clone(),
@@ -175,10 +176,10 @@ pub(super) fn remove_fields(object: &mut Value, pointer: &str, names: &[&str]) {
     }
 }
 
-/// Fetches the status conditions of a group's GroupMembers.
+/// Fetches the status conditions of each GroupMember in a group.
 ///
-/// GroupMembers in other namespaces are named `NAMESPACE/NAME`. If access to such a namespace is
-/// forbidden, prints a note and skips the namespace.
+/// GroupMembers outside the current namespace are named `NAMESPACE/NAME`. If RBAC forbids access to
+/// their namespace, it is skipped with a note on stderr.
 async fn fetch_group_member_conditions(
     connection: &Connection,
     group: &GetVpnGroup,
@@ -211,10 +212,10 @@ async fn fetch_group_member_conditions(
     Ok(reports.into())
 }
 
-/// Returns one table row per registered member.
+/// Returns one table row per registered member. Fails if [`list_groups`] fails.
 ///
-/// Fails if [`list_groups`] fails. If `name` is given, also fails when no key server responds.
-/// Without `name`, each unreachable group gets a row with the error.
+/// If `name` selects one group, fails when none of its key servers responds. If all groups are
+/// listed, an unreachable group produces an error row instead.
 pub async fn fetch_member_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -250,8 +251,8 @@ pub async fn fetch_traffic_key_rows(
     .await
 }
 
-/// Runs `query` against each group's key servers and converts the results to table rows. Each row
-/// includes the group's name. `extend_row` adds computed fields.
+/// Queries each group's key servers and returns the results as table rows. Each row includes the
+/// group's name. The `extend_row` callback can add more fields.
 async fn query_rows<T: Serialize>(
     connection: &Connection,
     name: Option<&str>,
@@ -292,9 +293,11 @@ async fn query_rows<T: Serialize>(
     Ok(rows)
 }
 
-/// Lists a group's member pods, each paired with its GroupMember. Searches all namespaces that use
-/// the group. If access to an additional namespace is forbidden, prints a note and skips that
-/// namespace.
+/// Lists a group's member pods across all namespaces that use the group. Each pod is paired with
+/// its GroupMember.
+///
+/// The current namespace must be readable. Other namespaces that RBAC forbids are skipped with a
+/// note on stderr.
 pub async fn list_member_pods(
     connection: &Connection,
     group: &GetVpnGroup,

@@ -1,7 +1,7 @@
-//! Tracks the replication of a generated or imported signing key to a group's key servers.
+//! Tracks which key servers have received a new signing key, whether generated or imported.
 //!
-//! The key is a single Raft log entry, so each key server applies it atomically. A key server that
-//! is offline receives the key when it rejoins.
+//! The key is a single Raft log entry, so each key server applies it atomically. An offline key
+//! server receives the key when it rejoins.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +14,8 @@ use super::error::ClusterError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SigningKeyState {
     Active,
-    /// The key server has the new key but does not sign with it yet. It waits until every member
-    /// has the public key.
+    /// The key server has the new signing key. Signing with this key starts once every member has
+    /// the public key.
     Staged,
     /// The key has not been replicated to this key server yet.
     Missing,
@@ -40,13 +40,12 @@ impl fmt::Display for SigningKeyState {
     }
 }
 
-/// Returns the state of a signing key on each key server, keyed by server name. `fingerprint`
-/// identifies the key.
+/// Returns a map from key server name to the state of one signing key. `fingerprint` identifies the
+/// key.
 ///
 /// `responses` comes from
-/// [`KeyServerClients::fetch_statuses`](super::key_servers::KeyServerClients::fetch_statuses).
-/// Stopped key servers are included too. Their names come from the peer lists of the running
-/// servers.
+/// [`KeyServerClients::fetch_statuses`](super::key_servers::KeyServerClients::fetch_statuses). The
+/// map also includes stopped key servers that a running server lists as Raft peers.
 pub fn key_states_by_server(
     group: &str,
     fingerprint: &str,

@@ -70,8 +70,8 @@ impl<W: Write> SystemDump<W> {
         self.add_text(&format!("{name}.yaml"), &text)
     }
 
-    /// Adds `objects` to the archive as YAML. If reading them failed, adds the error as a text
-    /// file, so that they do not appear to be missing.
+    /// Adds `objects` to the support bundle as YAML. If `objects` is an error, adds a text file
+    /// with the error to explain the missing data.
     pub fn add_objects_or_error(
         &mut self,
         name: &str,
@@ -147,7 +147,7 @@ pub fn redact_private_keys(text: &str) -> String {
             continue;
         }
         redacted.push_str(REDACTED_PLACEHOLDER);
-        // If the END line is missing, redact the rest of the text.
+        // Skip past the PEM `-----END` line. If that line is missing, redact the rest of the text.
         rest = body
             .split_once("-----END ")
             .and_then(|(_, end)| end.split_once("-----"))

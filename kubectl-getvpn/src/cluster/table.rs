@@ -104,8 +104,8 @@ pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> St
     }
 }
 
-/// Returns a row's `-o name` line: `KIND.GROUP/NAME` for a Kubernetes object, or else the row's
-/// name, identity or SPI.
+/// Formats a row for `-o name` output. A Kubernetes object becomes `KIND.GROUP/NAME`. Other rows
+/// show their name, identity or SPI.
 fn format_name_line(object: &Value) -> Option<String> {
     if let (Some(kind), Some(version)) = (object["kind"].as_str(), object["apiVersion"].as_str()) {
         let group = version.split_once('/').map(|(group, _)| group);

@@ -140,8 +140,8 @@ impl Session {
                 dry_run,
             } => match pod {
                 Some(pod) => self.reregister_pod(&pod, fresh, dry_run).await,
-                // Re-register the whole group if no pod is given. clap ensures that `--group` is
-                // set in this case.
+                // Re-register the whole group if no pod is given. The argument parser then requires
+                // `--group`.
                 None => {
                     self.reregister_group(&group.unwrap_or_default(), dry_run)
                         .await
@@ -191,10 +191,12 @@ impl Session {
         ))
     }
 
-    /// Returns the namespace and name of the group to use when the user names none.
+    /// Chooses a group if the command line specifies no group. Returns the group's namespace and
+    /// name.
     ///
-    /// The selected namespaces must contain exactly one group. If they contain none, their
-    /// GroupMembers must refer to exactly one group elsewhere.
+    /// The candidates are the groups defined in the selected namespaces. If no group is defined
+    /// there, the candidates are the groups that GroupMembers refer to. Fails unless there is
+    /// exactly one candidate.
     async fn default_group(&self) -> Result<(String, String), ClusterError> {
         let connection = &self.connection;
         let groups = resources::list_groups(connection, None).await?;
@@ -312,8 +314,8 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Returns the key server addresses for members outside the cluster. `host` names the group
-    /// that owns the key servers.
+    /// Returns the key server addresses that gateways and VMs use for registration. `owner` is the
+    /// name of the group that owns the key servers.
     async fn registration_addresses(&self, host: &str) -> Result<Vec<SocketAddr>, ClusterError> {
         let name = names::registration_service_name(host);
         let service = self.connection.namespaced_api::<Service>().get(&name).await;
@@ -334,12 +336,12 @@ impl Session {
             object_reference::get_object(connection, "GroupMember", name, fallback_hint).await?;
         if member.spec.pod_selector.is_some() {
             return Err(CommandError::usage_error(format!(
-                "GroupMember `{name}` selects pods, whose sidecars are configured automatically; for a gateway, create a GroupMember without `podSelector`"
+                "cannot generate a configuration file: GroupMember `{name}` selects pods, whose sidecars are configured automatically; for a gateway, create a GroupMember without `podSelector`"
             )));
         }
         if is_cross_namespace(&member) {
             return Err(CommandError::usage_error(format!(
-                "GroupMember `{name}` refers to a group in another namespace; for a gateway or VM, create the GroupMember in the group's namespace"
+                "cannot generate a configuration file: GroupMember `{name}` refers to a group in another namespace; for a gateway or VM, create the GroupMember in the group's namespace"
             )));
         }
         let group = &resources::get_group(connection, &member.spec.group_ref.name).await?;
@@ -372,7 +374,7 @@ async fn wait_for_rekey_acks(
     let mut delivery = started.await?;
     while delivery.is_pending() {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // Ignore key servers that do not respond; they contribute no acknowledgements.
+        // Collect the rekey acknowledgement counts. Skip key servers that do not respond.
         for (_, status) in servers.fetch_statuses().await {
             status
                 .iter()

@@ -123,8 +123,8 @@ fn write_router_files(
         let rollback_name = format!("{}.back.cfg", router.name);
         file(&rollback_name, &[router.rollback.render(key)])?;
         for address in &router.addresses {
-            // Hex-encode the key a second time for the key servers, because routers use the hex
-            // string itself as an ASCII pre-shared key.
+            // Hex-encode the pre-shared key again for the key servers' key file. Routers treat the
+            // key's hex digits as ASCII text, and key servers need the same bytes.
             entries.extend([
                 format!("- identity: {{ type: Address, value: {address} }}\n  key: \"").into(),
                 encode_hex(key.unwrap_or_default().as_bytes()),

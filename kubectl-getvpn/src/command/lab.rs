@@ -45,8 +45,8 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             keep,
         } => {
             let name = name.map(|name| name.parse::<LabName>()).transpose()?;
-            // Become root now, because this works only while the process is single-threaded. Ignore
-            // a failure here: `up` reports it after validating the input files.
+            // Become root now, while the process is still single-threaded. Ignore a failure here,
+            // because `bring_up` reports it after validating the input files.
             let _ = preflight::become_root();
             let mut progress = Progress::on_stderr();
             interrupt::install_signal_handlers()?;
@@ -188,7 +188,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
     }
 }
 
-/// Opens the lab named by `--name`, or else the only running lab.
+/// Loads the test lab named by `--name`. Without that flag, loads the only running lab.
 fn open_lab(selector: &LabSelector) -> Result<Lab, LabError> {
     preflight::become_root()?;
     if let Some(name) = &selector.name {
@@ -210,8 +210,8 @@ fn no_lab_message() -> &'static str {
     }
 }
 
-/// Returns the only lab in `labs`, or `None` if the list is empty. Fails if there are several.
-/// `options` lists the flags to suggest in that error.
+/// Returns the only lab in `labs`, or `None` if the list is empty. If there are several labs, fails
+/// with an error that suggests the flags in `options`.
 fn select_only_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
@@ -273,7 +273,9 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
         lab.node_or_host(node)?.namespace.clone()
     };
     let Some((name, arguments)) = program.split_first() else {
-        return Err(LabError::Usage("specify a command to run".to_owned()));
+        return Err(LabError::Usage(
+            "`lab exec` needs a command to run; specify it after `--`".to_owned(),
+        ));
     };
     let status = namespace::command(&namespace, name)
         .args(arguments)

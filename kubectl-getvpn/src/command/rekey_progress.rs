@@ -1,5 +1,5 @@
-//! Reports how many members acknowledged a rekey or an eviction. A Raft commit alone does not show
-//! that any member received the new keys.
+//! Reports how many members acknowledged a rekey, including the rekey after an eviction. Committing
+//! a rekey to the Raft log does not prove that members received the keys.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -21,8 +21,8 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct RekeyProgress {
     group: String,
     accepted: RekeyAccepted,
-    /// Number of members that never acknowledge: third-party members, or all members if rekeys use
-    /// multicast.
+    /// Number of members that do not acknowledge rekeys. These are the third-party members, or all
+    /// members if rekeys use multicast.
     non_acking: u32,
     confirmed: u32,
     deadline: Instant,
@@ -57,8 +57,8 @@ impl RekeyProgress {
         let mut groups = server.groups.iter();
         let group =
             groups.find(|it| it.name == self.group && it.generation >= self.accepted.generation);
-        // Ignore the first of the two rekeys that an eviction causes. Only the second replaces the
-        // traffic keys.
+        // Ignore a rekey with the reason `Eviction`. An eviction causes two rekeys, and only the
+        // second one replaces the traffic keys.
         let rekey = group.and_then(|it| it.last_rekey.as_ref());
         let Some(rekey) = rekey.filter(|it| it.reason != "Eviction") else {
             return;

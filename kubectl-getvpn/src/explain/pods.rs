@@ -1,4 +1,4 @@
-//! Explains a packet between two endpoints whose groups are known.
+//! Explains how a packet between two pods or hosts is handled, given their group memberships.
 
 use crds::policy::{Action, Direction, GroupPolicy};
 use crds::v1alpha1::{GroupMember, MigrationStep};
@@ -26,10 +26,10 @@ impl PacketEndpoint {
             .any(|(member, _)| GroupKey::from_member(member) == group)
     }
 
-    /// Returns this endpoint's groups, with their policies adapted to traffic with `peer`.
+    /// Returns the policies of this endpoint's groups, as they apply to traffic with `peer`.
     ///
-    /// If `peer` is in a group, that group's `between: Members` rules match any address. Otherwise
-    /// those rules are removed.
+    /// A `between: Members` rule applies only if `peer` is in the same group. If so, the rule is
+    /// widened to match any address. Otherwise the rule is removed.
     fn groups_for_peer(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
         let mut groups = self.groups.clone();
         for (member, policy) in &mut groups {

@@ -30,8 +30,8 @@ fn protocol_name(protocol: u8) -> String {
     )
 }
 
-/// The packet that the user asks about. The protocol and ports are optional. If a rule depends on
-/// an omitted value, the match is reported as conditional.
+/// The packet to look up for the `explain` command. The protocol and ports are optional. If a rule
+/// depends on an omitted value, the result states the condition for a match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PacketQuery {
     pub(crate) source: IpAddr,

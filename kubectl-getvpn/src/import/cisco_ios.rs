@@ -2,13 +2,14 @@
 //! GroupMember resources. This module does no I/O.
 //!
 //! [`convert()`] parses the `show running-config` output of key servers and group members, and
-//! returns the resources as YAML. The output always passes API server validation. A [`Note`]
+//! returns the resources as YAML. The output always passes API server validation. An [`ImportNote`]
 //! reports each inexact conversion and anything that the operator would reject.
 //!
 //! If a setting has no exact equivalent, the importer errs on the side of encrypting more traffic.
 //!
 //! In IOS crypto map ACLs and fail-close ACLs, `permit` blocks plaintext and `deny` allows
-//! plaintext. getvpn uses different terms for this.
+//! plaintext. getvpn lists the allowed plaintext flows in `bypass` and `failClosed.allowClear`
+//! instead.
 //!
 //! [`convert_for_routers`] produces groups that the existing routers can join. It also generates
 //! the IOS commands to migrate the routers.
@@ -76,7 +77,7 @@ impl Import {
         text
     }
 
-    /// Returns the key server policy of each group that passes validation.
+    /// Builds the policy of each valid group, in the format that key servers use.
     pub fn policies(&self) -> Vec<GroupPolicy> {
         let Ok(all) = crds::load("result", &self.to_yaml()) else {
             return Vec::new();

@@ -33,8 +33,8 @@ impl Node {
         Self::List(nodes.into_iter().collect())
     }
 
-    /// Appends a field to a mapping created with [`Node::mapping`]. Other node types are returned
-    /// unchanged.
+    /// Appends a field to a mapping created with [`YamlNode::new_mapping`]. Other node types are
+    /// returned unchanged.
     pub(crate) fn with_field(mut self, name: &'static str, node: impl Into<Self>) -> Self {
         if let Self::Mapping(fields) = &mut self {
             fields.push((name, node.into()));
@@ -126,8 +126,8 @@ fn quote_if_needed(text: &str) -> String {
     format!("\"{}\"", escaped.collect::<String>())
 }
 
-/// Replaces everything except printable ASCII, because YAML comments cannot contain arbitrary
-/// characters.
+/// Makes `text` safe for a YAML comment. An ellipsis becomes `...`, and any other character outside
+/// printable ASCII becomes `?`.
 pub(crate) fn to_printable_ascii(text: &str) -> String {
     text.replace('…', "...")
         .chars()

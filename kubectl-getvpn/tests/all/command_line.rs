@@ -257,7 +257,7 @@ fn invalid_resources_are_rejected_with_object_and_cause() {
     let (code, errors) = run_lab_up(member_alone);
     assert_eq!(code, 2, "{errors}");
     assert!(
-        errors.contains("there is no GetVpnGroup in this file"),
+        errors.contains("there is no GetVpnGroup in the manifests"),
         "{errors}"
     );
 }

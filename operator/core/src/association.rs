@@ -132,8 +132,8 @@ fn push_rejection(updates: &mut Vec<ConditionUpdate>, rejection: &Rejection, mes
         reason,
         message.clone(),
     ));
-    // Set the `Stalled` condition only for an invalid reference. Other rejections can resolve
-    // themselves when another object is created or changed.
+    // Set the `Stalled` condition only if the SecurityAssociation has an invalid reference. Other
+    // problems can disappear when another object is created or changed.
     if rejection.is_invalid_reference() {
         updates.push(ConditionUpdate::new(
             CONDITION_STALLED,

@@ -1,5 +1,5 @@
-//! Resolves a GroupMember's `bypassPods` field, which selects the pods that the member talks to
-//! without encryption.
+//! Resolves a GroupMember's `bypassPods` field. The field selects peer pods whose traffic is exempt
+//! from encryption.
 //!
 //! The label selectors are resolved to pod addresses. The addresses then become `bypass` entries in
 //! the member's configuration.
@@ -13,8 +13,8 @@ use kube::core::SelectorExt;
 use crate::labels;
 pub use crate::labels::Labels;
 
-/// Maximum number of networks that one flow expands to. Each network becomes a kernel rule in the
-/// pod.
+/// Maximum number of CIDRs that one `bypassPods` entry can resolve to. Each CIDR needs a kernel
+/// rule in the member pod.
 pub(crate) const MAX_NETWORKS_PER_FLOW: usize = 256;
 
 /// An API server query for pods in one namespace.
@@ -53,7 +53,8 @@ pub fn build_pod_queries<'a>(
     }
 }
 
-/// Converts `flow` to a `Flow` with the same protocol and ports that matches any address.
+/// Converts a `bypassPods` entry to a `Flow` that matches any address. The protocol and ports are
+/// preserved.
 pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
     Flow {
         name: flow.name.clone(),

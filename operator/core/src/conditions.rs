@@ -44,7 +44,8 @@ impl From<bool> for ConditionStatus {
     }
 }
 
-/// The new value of a condition, without its transition time and generation.
+/// The desired value of a status condition. `lastTransitionTime` and `observedGeneration` are
+/// filled in later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionUpdate {
     /// The condition type, such as [`CONDITION_READY`].
@@ -118,8 +119,8 @@ pub fn find<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Returns a condition if it just changed and now has the given `status`. A new reason also counts
-/// as a change. `kind` is the condition type.
+/// Returns the condition of type `kind` if it changed between `before` and `after`. A change of
+/// status or reason counts. Returns `None` unless the new status equals `status`.
 pub fn find_transition<'a>(
     before: &[Condition],
     after: &'a [Condition],

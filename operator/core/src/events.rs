@@ -15,7 +15,7 @@ pub enum EventReason {
     PolicyRejected,
     /// The group's first primary key server was elected.
     PrimaryElected,
-    /// A different key server became the primary.
+    /// A different key server became the primary (Raft leader).
     PrimaryMoved,
     /// The key servers lost their Raft quorum.
     QuorumLost,

@@ -1,5 +1,4 @@
-//! Expands a SecurityAssociation rule into policy rules: the rule itself and its mirror for the
-//! reverse direction.
+//! Expands a SecurityAssociation rule into policy rules for the forward and reverse directions.
 
 use crds::policy::{MEMBERS, Rule};
 use crds::v1alpha1::{Between, Mirror, Protocol, TrafficRule};
@@ -7,8 +6,8 @@ use ipnet::IpNet;
 
 use crate::flow::{self, ValueError};
 
-/// Name suffix of mirror rules. User-defined names cannot contain a dot, so mirror names cannot
-/// collide.
+/// Name suffix of a generated reverse-direction rule. User-defined rule names cannot contain a dot,
+/// so the names never collide.
 const MIRROR_SUFFIX: &str = ".mirror";
 
 /// Converts a SecurityAssociation rule to policy rules. Adds a rule for the reverse direction if

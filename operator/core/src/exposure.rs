@@ -10,11 +10,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::group_member::pods::owning_workload;
 
-/// Minimum interval between status updates that change only timestamps.
+/// Minimum interval between status updates if nothing but the timestamps has changed.
 const TIMESTAMP_REFRESH_INTERVAL_SECONDS: i64 = 50;
 
-/// Aggregates the pods' reports of unencrypted flows into one status. Each report comes with its
-/// age. Returns `None` if there are no reports.
+/// Builds the status that lists a GroupMember's unencrypted flows. `pods` yields each pod with its
+/// latest flow report and that report's age. Returns `None` if no pod has reported.
 pub fn build_status<'a>(
     pods: impl IntoIterator<Item = (&'a Pod, Option<(&'a Report, Duration)>)>,
     previous: Option<&ExposureStatus>,

@@ -1,6 +1,7 @@
-//! The operator's side of the feed ([`crds::feed`]), a stream of cluster state updates for a
-//! group's members. The stream carries member addresses and Services. It also tells a new pod when
-//! it can start.
+//! Streams cluster state updates from the operator to a group's members. See [`crds::feed`] for the
+//! protocol.
+//!
+//! The updates contain member addresses and Services. They also tell a new pod when it can start.
 
 mod topic;
 
@@ -38,8 +39,8 @@ pub struct ClusterState {
 pub struct NamespaceState {
     pub pods: Vec<PublishedMemberPod>,
     pub services: Vec<FeedService>,
-    /// Version number of the pod list, used to skip work while the list is unchanged. With `None`,
-    /// the list is always reprocessed.
+    /// Version number of `pods`. The pod list is reprocessed only if this number has changed or is
+    /// `None`.
     pub revision: Option<u64>,
 }
 
@@ -53,10 +54,10 @@ pub struct PublishedMemberPod {
     pub node: String,
     /// The pod IPs. Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
-    /// The pod's groups, as pairs of `NAMESPACE/NAME` and the pod's migration step.
+    /// The pod's groups, as pairs of group (`NAMESPACE/NAME`) and the pod's migration step.
     ///
-    /// A group is listed even if it does not allow the pod's namespace. When access is revoked, the
-    /// pod therefore loses connectivity instead of receiving unencrypted packets.
+    /// A group stays in this list even if it revokes access for the pod's namespace. Other members
+    /// then keep encrypting, so the pod loses connectivity instead of receiving plaintext.
     pub groups: Vec<(String, MigrationStep)>,
     pub host_ports: Vec<(String, PortMapping)>,
 }
@@ -93,8 +94,8 @@ impl PublishedMemberPod {
     }
 }
 
-/// Returns the pod's `hostPort` mappings for the node's addresses. Ignores a mapping whose `hostIP`
-/// is not a node address, because the pod's author can set any value.
+/// Returns the pod's `hostPort` mappings. Ignores a mapping if its `hostIP` does not belong to the
+/// pod's node, because a pod spec can claim any address.
 fn host_ports(pod: &Pod) -> Vec<(String, PortMapping)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
     let declared = containers(pod).flat_map(|it| &it.ports).flatten();
@@ -131,8 +132,8 @@ fn host_ports(pod: &Pod) -> Vec<(String, PortMapping)> {
 }
 
 impl ClusterState {
-    /// Builds the cluster state to publish to one group's members. The Service ports are returned
-    /// separately.
+    /// Selects the cluster state that one group's members need. Returns this state and the Service
+    /// port mappings.
     ///
     /// `members` holds the IP addresses of the group's pods. `participants` holds the namespaces
     /// that use the group.

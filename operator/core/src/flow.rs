@@ -4,8 +4,8 @@ use crds::member_config::{FlowEntry, Ports, Protocol as IpProtocol};
 use crds::v1alpha1::{Cidr, Flow, PortRange, Protocol};
 use ipnet::IpNet;
 
-/// An invalid CIDR or port range. In a cluster, the API server rejects such values. The caller adds
-/// the field name to the error message.
+/// An error for an invalid CIDR or port range. The caller adds the field name to the message. In a
+/// cluster, the API server rejects such values first.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
     #[error("`{0}` must be a CIDR without host bits, for example '10.0.0.0/8'")]

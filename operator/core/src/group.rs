@@ -1,7 +1,8 @@
 //! Validates a group together with its SecurityAssociations.
 //!
-//! Admission rules cannot enforce limits that span objects. In a conflict the older object wins.
-//! The newer object is rejected with a documented reason, and all other objects are unaffected.
+//! This module enforces limits that span several objects, which admission rules cannot do. If two
+//! objects conflict, the newer one is rejected with a documented reason. All other objects are
+//! unaffected.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +19,8 @@ use crate::warnings::{AssociationRules, policy_warnings};
 
 /// Maximum number of user-defined permit rules across all SecurityAssociations of a group.
 pub const MAX_PERMIT_RULES: usize = 100;
-/// Maximum number of IPsec SAs in a group. A symmetric permit rule uses two SAs, and a mirrored
-/// rule uses four.
+/// Maximum number of IPsec SAs in a group. A permit rule uses two SAs, or four if it needs a
+/// separate rule for the reverse direction.
 pub const MAX_SECURITY_ASSOCIATIONS: usize = 200;
 
 /// A group with its accepted SecurityAssociations.
@@ -34,10 +35,11 @@ pub struct ValidatedGroup<'a> {
     pub warnings: Vec<(String, String)>,
 }
 
-/// A SecurityAssociation with its rules expanded to include the mirror rules.
+/// A SecurityAssociation together with its policy rules, including the generated reverse-direction
+/// rules.
 struct ExpandedAssociation<'a> {
     association: &'a SecurityAssociation,
-    /// The policy rules generated from each rule in the spec.
+    /// The generated policy rules, with one inner list per entry of `spec.rules`.
     rules: Vec<Vec<Rule>>,
 }
 
@@ -49,14 +51,14 @@ struct LimitUsage {
     entries: usize,
 }
 
-/// Validates a group and the SecurityAssociations that reference it.
+/// Validates a group and its SecurityAssociations.
 ///
-/// If two objects conflict, the older one wins. Objects loaded from files have no creation
-/// timestamp, so the one listed first wins.
+/// If two SecurityAssociations conflict, the older one wins. Objects loaded from files have no
+/// creation time, so the one listed first wins.
 ///
 /// # Errors
-/// Returns the rejections that invalidate the whole group. Rejections of individual objects are in
-/// [`ValidatedGroup::rejections`].
+/// Fails only if the whole group is invalid. Otherwise [`ValidatedGroup::rejections`] lists the
+/// rejected SecurityAssociations.
 pub fn validate<'a>(
     group: &'a GetVpnGroup,
     associations: impl IntoIterator<Item = &'a SecurityAssociation>,
@@ -117,8 +119,8 @@ fn reject_key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     Some(group.reject(field, Reason::InvalidValue, message))
 }
 
-/// Returns whether an object refers to `group`. `metadata` belongs to the referring object, and
-/// `name` is the group name in the reference.
+/// Returns whether an object references `group`. `metadata` is the object's metadata, and `name` is
+/// the object's `groupRef.name`.
 pub(crate) fn references_group(metadata: &ObjectMeta, name: &str, group: &GetVpnGroup) -> bool {
     group.metadata.name.as_deref() == Some(name) && in_same_namespace(metadata, &group.metadata)
 }
@@ -129,7 +131,7 @@ pub(crate) fn in_same_namespace(left: &ObjectMeta, right: &ObjectMeta) -> bool {
 }
 
 /// Returns a sort key that orders objects by creation time, then by name. Returns `None` for
-/// objects loaded from files, which therefore keep their order.
+/// objects loaded from files, which have no creation time. A stable sort keeps those in order.
 pub(crate) fn creation_order_key(metadata: &ObjectMeta) -> Option<(impl Ord + use<>, String)> {
     let created = metadata.creation_timestamp.clone()?;
     Some((created.0, name_or_empty(metadata)))
@@ -139,8 +141,8 @@ pub(crate) fn name_or_empty(metadata: &ObjectMeta) -> String {
     metadata.name.clone().unwrap_or_default()
 }
 
-/// Validates `association` against the previously accepted SecurityAssociations. Returns the
-/// association with its rules expanded, and the updated rule and SA counts.
+/// Validates `association` against the SecurityAssociations accepted so far. Returns the generated
+/// policy rules and the group's new totals of rules and SAs.
 fn validate_association<'a>(
     group: &GetVpnGroup,
     association: &'a SecurityAssociation,
@@ -245,8 +247,9 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
     Ok(())
 }
 
-/// Rejects each SecurityAssociation whose permit rules can never match. Adds the others to
-/// `validated`, preserving their order. Records a warning for each shadowed rule.
+/// Rejects a SecurityAssociation if earlier deny rules shadow all of its permit rules. Adds the
+/// remaining SecurityAssociations to `validated` in order. Records a warning for each shadowed
+/// rule.
 fn reject_shadowed_associations<'a>(
     validated: &mut ValidatedGroup<'a>,
     accepted: BTreeMap<i32, ExpandedAssociation<'a>>,

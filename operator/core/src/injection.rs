@@ -1,8 +1,8 @@
 //! Sidecar injection for the mutating admission webhook.
 //!
-//! [`decide_injection`] inspects the raw pod JSON from the API server and the objects in the pod's
-//! namespace. Changes are JSON Patch `add` operations, so unknown fields are preserved. A pod that
-//! already has its sidecar is not modified. The same pod always yields the same patch.
+//! [`decide_injection`] takes the raw pod JSON and the namespace's getvpn resources. It produces
+//! only JSON Patch `add` operations, which preserves unknown fields. The patch is deterministic. A
+//! pod that already has a sidecar is not modified.
 
 mod conflict;
 mod memberships;
@@ -32,12 +32,12 @@ pub use sidecar::{
 };
 pub use status_condition::{InjectionInputs, build_injection_allowed_condition, can_inject_pods};
 
-/// Manifests of the ValidatingAdmissionPolicies and their bindings. The policies validate API
-/// requests that do not reach the injection webhook.
+/// Manifests of the ValidatingAdmissionPolicies and their bindings. The policies check API requests
+/// that the injection webhook never sees.
 pub const ADMISSION_POLICIES: &str = include_str!("injection/admission_policies.yaml");
 
-/// Names of the two MutatingWebhookConfigurations. They apply to namespaces labelled
-/// `getvpn.dev/injection=enabled` and `getvpn.dev/injection=protect`, respectively.
+/// Names of the two MutatingWebhookConfigurations. The first matches namespaces labelled
+/// `getvpn.dev/injection=enabled`. The second matches `getvpn.dev/injection=protect`.
 pub const WEBHOOK_CONFIGURATIONS: [&str; 2] = ["getvpn-injection", "getvpn-protection"];
 
 /// Error message for `placement: Node` when node agents are not installed.
@@ -47,8 +47,8 @@ const NO_NODE_AGENT_MESSAGE: &str =
 /// URL path of the pod mutation webhook.
 pub const WEBHOOK_PATH: &str = "/mutate-pods";
 
-/// URL path of the webhook for namespaces labelled [`labels::INJECTION_PROTECT`]. The separate path
-/// tells the webhook which label the namespace has, so it need not watch namespaces.
+/// URL path of the webhook for namespaces labelled [`labels::INJECTION_PROTECT`]. The webhook
+/// infers the namespace label from this path, which avoids a watch on namespaces.
 pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 
 /// An index of one namespace's GroupMembers, groups and SecurityAssociations. It avoids a full scan
@@ -74,8 +74,8 @@ impl<'a> ResourceIndex<'a> {
         catalog.with_groups(groups, associations)
     }
 
-    /// Adds groups and their SecurityAssociations to the index. The caller must check that the
-    /// groups allow members from the indexed namespace.
+    /// Adds groups and their SecurityAssociations to this namespace's index. The caller must check
+    /// that each group accepts members from this namespace.
     pub fn with_groups(
         mut self,
         groups: &'a [impl Borrow<GetVpnGroup>],
@@ -89,13 +89,14 @@ impl<'a> ResourceIndex<'a> {
         self
     }
 
-    /// Returns the group that a GroupMember references, if the group exists and allows the
-    /// GroupMember.
+    /// Returns the group that `member` references. Returns `None` if the group does not exist or
+    /// does not permit the reference.
     pub fn group_of(&self, member: &GroupMember) -> Option<&'a GetVpnGroup> {
         self.resolve_group(member).ok()
     }
 
-    /// Like [`Self::group_of`], but returns the reason on failure.
+    /// Returns the group that `member` references. Fails if the group does not exist or does not
+    /// permit the reference.
     pub fn resolve_group(&self, member: &GroupMember) -> Result<&'a GetVpnGroup, Conflict> {
         let key = GroupKey::from_member(member);
         let groups: &BTreeMap<GroupKey<'_>, &'a GetVpnGroup> = &self.groups;
@@ -120,14 +121,15 @@ impl<'a> ResourceIndex<'a> {
 pub enum Decision {
     /// No GroupMember selects the pod, or the pod opted out.
     NotSelected,
-    /// The pod already has its sidecar.
+    /// The pod has already been injected and needs no patch.
     AlreadyInjected,
     /// The pod is admitted with an injection patch.
     Inject(Injection),
     /// The pod is admitted with a warning and gets no sidecar.
     Skip {
         notice: InjectionFailure,
-        /// A patch that marks the skipped pod, so that the GroupMember's status can count it.
+        /// A patch that labels the pod as uninjectable. The GroupMember status counts pods with
+        /// that label.
         patch: Vec<AddOperation>,
     },
     /// The pod is denied admission.
@@ -155,7 +157,7 @@ pub struct InjectionFailure {
     pub members: Vec<String>,
 }
 
-/// The reason why a pod was not injected. Used as a metric label and an Event reason.
+/// The reason why sidecar injection failed. It appears in metric labels and Kubernetes Events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InjectionFailureReason {
     /// The pod has `hostNetwork: true`, so it shares its network namespace with the node.
@@ -170,11 +172,10 @@ pub enum InjectionFailureReason {
     UnknownGroupMember,
     /// A GroupMember references a group that does not exist.
     GroupNotFound,
-    /// A GroupMember references a group in another namespace, and the group does not allow the
-    /// reference.
+    /// A GroupMember makes a cross-namespace reference that the target group does not permit.
     NotAllowed,
-    /// The namespace is labelled `getvpn.dev/injection=protect`, but the default GroupMember has
-    /// not been created yet.
+    /// The namespace is labelled `getvpn.dev/injection=protect`, but the operator has not yet
+    /// created the namespace's default GroupMember.
     NotProtected,
     /// The pod's GroupMembers have conflicting settings.
     ConflictingMembers,
@@ -208,8 +209,9 @@ impl InjectionFailureReason {
     }
 }
 
-/// Runs [`decide_injection`] for a namespace labelled `getvpn.dev/injection=protect`. Until the
-/// default GroupMember exists, also rejects pods that no GroupMember selects.
+/// Runs [`decide_injection`] for a namespace labelled `getvpn.dev/injection=protect`. The operator
+/// creates a default GroupMember in such a namespace. Until then, a pod is rejected unless another
+/// GroupMember selects it.
 pub fn decide_injection_in_protected_namespace(
     pod: &Value,
     catalog: &ResourceIndex<'_>,
@@ -327,7 +329,8 @@ pub fn decide_injection(
     }
 }
 
-/// Returns `Decision::Inject` with `patch`, or `Decision::AlreadyInjected` if the patch is empty.
+/// Returns `InjectionDecision::Inject` with `patch`, or `InjectionDecision::AlreadyInjected` if the
+/// patch is empty.
 fn decision_from_patch(patch: Vec<AddOperation>, members: &[&GroupMember]) -> Decision {
     if patch.is_empty() {
         return Decision::AlreadyInjected;
@@ -339,8 +342,8 @@ fn decision_from_patch(patch: Vec<AddOperation>, members: &[&GroupMember]) -> De
     })
 }
 
-/// Returns the decision for a pod that cannot have a sidecar: a mirror, host-network or Windows
-/// pod.
+/// Skips or rejects pods that cannot have a sidecar: static pods, host-network pods and Windows
+/// pods. Returns `None` for all other pods.
 fn decide_unsupported_pod(
     pod: &Value,
     annotations: &BTreeMap<String, String>,
@@ -431,8 +434,8 @@ pub fn injected_version(pod: &ObjectMeta) -> Option<String> {
     Some(record.get("version")?.as_str()?.to_owned())
 }
 
-/// Builds the value of the injection annotation: the GroupMember names, a hash of the injected
-/// content, and the operator version.
+/// Builds the value of the `getvpn.dev/injected` annotation. It records the GroupMember names, a
+/// hash of the injected content, and the operator version.
 fn format_injection_annotation(members: &[String], content: &Value, version: &str) -> String {
     // Format the JSON by hand to keep the field order fixed.
     format!(

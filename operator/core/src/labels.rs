@@ -34,8 +34,8 @@ pub const NAMESPACE_INJECTION_LABEL: &str = "getvpn.dev/injection";
 /// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection.
 pub const INJECTION_ENABLED: &str = "enabled";
 
-/// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection and also adds the namespace to
-/// the default group.
+/// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection and makes the namespace's pods
+/// members of the default GetVpnGroup.
 pub const INJECTION_PROTECT: &str = "protect";
 
 /// Label of a namespace: the level that Pod Security Admission enforces.
@@ -59,7 +59,8 @@ pub const SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION: &str =
 /// Pod annotation with the comma-separated names of the pod's GroupMembers.
 pub const GROUP_MEMBERS_ANNOTATION: &str = "getvpn.dev/group-members";
 
-/// Annotation on a GetVpnGroup or GroupMember. Changing its value retries a rolled-back migration.
+/// Annotation for retrying a migration to encryption after a rollback. Users change its value on
+/// the GetVpnGroup or GroupMember.
 pub const RETRY_REQUESTED_AT_ANNOTATION: &str = "getvpn.dev/retry-requested-at";
 
 /// Annotation that pauses reconciliation of a resource when set to `paused`.
@@ -68,8 +69,8 @@ pub const RECONCILE_ANNOTATION: &str = "getvpn.dev/reconcile";
 /// The [`RECONCILE_ANNOTATION`] value that pauses reconciliation.
 pub const RECONCILE_PAUSED: &str = "paused";
 
-/// GroupMember annotation for gateways and VMs. Users set it to [`NO_MANAGEMENT_ACCESS`] to accept
-/// that the machine is unreachable until it first registers with a key server.
+/// GroupMember annotation that silences the lockout warning when set to [`NO_MANAGEMENT_ACCESS`].
+/// The warning says that a gateway or VM blocks SSH and HTTPS until its first registration.
 pub const MANAGEMENT_ACCESS_ANNOTATION: &str = "getvpn.dev/management-access";
 
 /// The [`MANAGEMENT_ACCESS_ANNOTATION`] value that suppresses the warning about blocked SSH and

@@ -15,8 +15,8 @@ use crate::lists::sorted_unique;
 const NAT_TRAVERSAL_PORT: u16 = 4500;
 const DNS_PORT: u16 = 53;
 
-/// The addresses and ports needed to expand presets (named encryption exemptions such as
-/// `KubeletProbes`). A gateway sets only `key_servers`. A test lab leaves all fields empty.
+/// The addresses and ports needed to expand presets. A preset is a named exemption from encryption,
+/// such as `KubeletProbes`. Gateways set only `key_servers`, and test labs set no fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberEnvironment {
     /// Addresses of the pod's node, which are the sources of kubelet probes.
@@ -24,30 +24,30 @@ pub struct MemberEnvironment {
     /// TCP ports of the containers' probes. If empty, no probe traffic is allowed.
     pub probe_ports: Vec<u16>,
     /// Traffic from nodes that stays unencrypted, as computed by
-    /// [`crate::services::node_port_flows`].
+    /// [`crate::services::build_node_port_bypass_flows`].
     pub node_port_flows: Vec<Flow>,
     /// Addresses of the cluster's DNS servers.
     pub dns_servers: Vec<IpAddr>,
     /// Addresses and port of the Kubernetes API server.
     pub api_servers: Vec<(IpAddr, u16)>,
-    /// Key server addresses for forwarding other members' registration traffic. A key server may be
-    /// in the network behind this gateway or outside it. Empty if this member does not forward
-    /// traffic.
+    /// The key servers that other members reach through this gateway. They can be on either side of
+    /// the gateway. Empty if this member does not forward traffic.
     pub key_servers: Vec<SocketAddr>,
     /// The NetworkPolicy rules for the pod, or `None` if getvpn does not enforce NetworkPolicies
     /// for this pod.
     pub network_policies: Option<NetworkPolicies>,
 }
 
-/// Returns the flows that may pass unencrypted before registration, with presets expanded. Returns
-/// no flows for `FailOpen`, which blocks nothing.
+/// Returns the flows that a fail-closed member allows unencrypted before it registers. Includes the
+/// flows from `failClosed.presets`. Returns nothing for `FailOpen`, which blocks no traffic.
 pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
     let spec = &member.spec;
     if spec.failure_mode == FailureMode::FailOpen {
         return Vec::new();
     }
     let fail_closed = spec.fail_closed.clone().unwrap_or_default();
-    // Put the `bypass` flows first, to match the rule order used after registration.
+    // Put the `bypass` flows first, so that the rule order is the same before and after
+    // registration.
     let mut flows = match fail_closed.local_bypass {
         LocalBypass::Include => spec.bypass.clone(),
         LocalBypass::Exclude => Vec::new(),
@@ -63,7 +63,7 @@ pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironme
 /// In a pod, these flows stay unencrypted even after registration, regardless of the group policy.
 /// The kubelet, DNS servers and the API server are never group members.
 pub fn preset_flows(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
-    // Sort the presets, so that their order in the spec does not affect the result.
+    // Sort `failClosed.presets`, so that reordering that list does not change the configuration.
     sorted_unique(member.spec.fail_closed.clone().unwrap_or_default().presets)
         .into_iter()
         .flat_map(|preset| expand_preset(preset, environment))
@@ -96,8 +96,8 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
         destination_ports: ports(remote_ports),
     };
     match preset {
-        // Describe the pod's response to the kubelet, because flows are written in the outbound
-        // direction. The inbound probe matches the same flow in reverse.
+        // Match the pod's responses to kubelet probes. A flow describes outbound packets and
+        // implicitly allows the reverse direction.
         Preset::KubeletProbes if environment.probe_ports.is_empty() => Vec::new(),
         Preset::KubeletProbes => {
             let nodes = environment.node_addresses.iter().enumerate();
@@ -126,9 +126,9 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
                 .map(|(index, (server, port))| flow(index, Protocol::Tcp, Some(*server), &[*port]))
                 .collect()
         }
-        // Add two outbound flows per key server, because its location is unknown. One allows
-        // requests to a key server outside this gateway. The other allows responses from a key
-        // server behind this gateway.
+        // Add two outbound flows per key server, because the server may be on either side of this
+        // gateway. The first flow allows requests to a remote key server. The second allows
+        // responses from a local key server.
         Preset::RegistrationTransit => {
             let servers = environment.key_servers.iter();
             let sides = servers.flat_map(|server| [(server, false), (server, true)]);
@@ -151,12 +151,12 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
     }
 }
 
-/// Returns the destination port for registering through the key servers' Service. This is 4500, or
-/// the regular port `registration` if NAT traversal is disabled.
+/// Returns the UDP port that members use on the key servers' Service. This is 4500, or `ike_port`
+/// if NAT traversal is disabled.
 ///
-/// A Service applies NAT, so IKE on the regular port would switch to 4500 mid-exchange. Session
-/// affinity is per port, so the member could then reach a different key server. Starting on 4500
-/// avoids the switch.
+/// A Service applies NAT, which makes IKE switch to port 4500 mid-exchange. Session affinity is per
+/// port, so the switch could move the member to another key server. Starting on port 4500 avoids
+/// the switch.
 pub fn service_port(registration: u16, nat_traversal: NatTraversal) -> u16 {
     match nat_traversal {
         NatTraversal::Auto | NatTraversal::Required => NAT_TRAVERSAL_PORT,

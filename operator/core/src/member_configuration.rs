@@ -1,14 +1,14 @@
-//! Builds a member pod's configuration from the Kubernetes objects that apply to the pod. Members
-//! outside Kubernetes use the same format.
+//! Builds a member pod's configuration from Kubernetes objects. Members outside Kubernetes use the
+//! same format.
 //!
-//! The GroupMember's presets exempt this traffic from encryption, both before and after
-//! registration:
+//! A GroupMember's `failClosed.presets` can exempt three kinds of traffic from encryption:
 //!
 //! * kubelet probes from the pod's node to the declared ports
 //! * DNS to port 53 of the name servers
-//! * traffic to the API server's addresses
+//! * traffic to the API server
 //!
-//! Other traffic passes unencrypted only if a GroupMember or the group allows it.
+//! These exemptions apply before and after registration. Other traffic stays unencrypted only if a
+//! GroupMember or the group allows it.
 
 mod common;
 
@@ -118,8 +118,8 @@ pub fn build_pod_config(
             );
         }
     }
-    // Add the pod-wide bypass flows to the first group only. The member concatenates the bypass
-    // lists of all its groups.
+    // Add the pod's encryption exemptions to the first group only. The member merges the `bypass`
+    // lists of all groups, so one copy is enough.
     let mut pod_flows = sidecar_probes;
     for membership in memberships {
         extend_unique(
@@ -127,8 +127,8 @@ pub fn build_pod_config(
             &preset_flows(&membership.member, environment),
         );
     }
-    // Exempt NodePort traffic only if every GroupMember has the `KubeletProbes` preset. Without
-    // that preset, the pod must accept no unencrypted traffic from nodes.
+    // Allow unencrypted NodePort traffic only if every GroupMember also allows kubelet probes.
+    // Omitting `KubeletProbes` means that the pod must reject plaintext from nodes.
     if memberships
         .iter()
         .all(|it| allows_kubelet_probes(&it.member))
@@ -142,8 +142,8 @@ pub fn build_pod_config(
         })
         .collect::<Result<Vec<_>, ConfigNotReady>>()?;
     let host_name = fqdn_identity(pod.name, pod.namespace);
-    // If any group identifies members by certificate subject, the subject becomes the member's
-    // default identity.
+    // Use the certificate subject as the member's default IKE identity if any group identifies
+    // members by subject.
     let by_subject = memberships
         .iter()
         .find(|membership| membership.group.spec.uses_subject_identity());
@@ -152,8 +152,8 @@ pub fn build_pod_config(
         |membership| identity(membership.group, pod.name, pod.namespace),
     );
     if identity != host_name {
-        // A subject identity requires a certificate, so groups with a pre-shared key use the
-        // member's FQDN instead.
+        // Use the FQDN as the IKE identity in groups with a pre-shared key. The default identity is
+        // a certificate subject, which requires certificate authentication.
         for (group, membership) in groups.iter_mut().zip(memberships) {
             let uses_psk =
                 membership.group.spec.authentication.mode == AuthenticationMode::PreSharedKey;
@@ -179,8 +179,8 @@ pub fn build_pod_config(
             listen: SocketAddr::new(unspecified, pod_layout::METRICS_PORT),
         }),
         allow_clear: to_config_entries(&plaintext_flows)?,
-        // Do not add the bypass flows a second time. They are already in `allow_clear` for each
-        // GroupMember with `localBypass: Include`.
+        // Use `Exclude` to avoid duplicates. `allow_clear` already contains the `bypass` flows of
+        // each GroupMember with `localBypass: Include`.
         local_bypass: LocalBypass::Exclude,
         ike: IkeConfig {
             port: if memberships.iter().any(is_external) {
@@ -197,8 +197,9 @@ pub fn build_pod_config(
     let origins = memberships.iter().filter_map(|membership| {
         let uid_of = |group: &GetVpnGroup| group.metadata.uid.clone();
         let mut origin = vec![uid_of(membership.group), uid_of(membership.host)];
-        // Hash the number of Raft state losses only if it is nonzero. Older operators did not hash
-        // this counter, and a changed hash would reset members during an upgrade.
+        // Add the count of Raft state losses to the hash only if the count is nonzero. This keeps
+        // the hash compatible with older operators. Members reset their state when the hash
+        // changes.
         let key_servers = membership.host.status.as_ref();
         let key_servers = key_servers.and_then(|status| status.key_servers.as_ref());
         let lost = key_servers.map_or(0, |key_servers| key_servers.formations_lost);
@@ -221,11 +222,11 @@ pub fn build_pod_config(
     })
 }
 
-/// Returns flows that let the kubelet reach the sidecar's readiness probe. Empty if the
-/// `KubeletProbes` preset already allows this.
+/// Builds the flows that allow the kubelet's readiness probe of the sidecar. Returns nothing if
+/// `failClosed.presets` already includes `KubeletProbes`.
 ///
-/// The flows are needed if the preset is removed from a running pod. Probes are immutable, so the
-/// pod would otherwise never become ready again.
+/// A user may remove `KubeletProbes` while the pod is running. The pod keeps its HTTP probe, so
+/// without these flows it would never become ready again.
 fn sidecar_probe_flows(
     memberships: &[Membership<'_>],
     environment: &MemberEnvironment,
@@ -291,11 +292,11 @@ fn multicast_receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
     sorted_unique(others.copied())
 }
 
-/// Returns the key server addresses in the order in which the member tries them.
+/// Returns the key server addresses in order of preference.
 ///
-/// The GroupMember's order takes precedence over the group's. Unlisted key servers follow by
-/// ordinal, and the Service comes last. For each key server, an address in the pod's own IP family
-/// is preferred.
+/// The GroupMember's `keyServerOrder` overrides the group's default order. Unlisted key servers
+/// follow, sorted by pod ordinal. The registration Service comes last. Addresses in the pod's IP
+/// family are preferred.
 fn ordered_key_servers(
     pod: PodIdentity<'_>,
     primary: &IpAddr,

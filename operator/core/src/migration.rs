@@ -30,11 +30,11 @@ const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
 /// that names the affected members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MigrationBlockers {
-    /// Set if some members may not have applied the current step yet.
+    /// A status message if some members have not confirmed the current migration step.
     pub not_applied: Option<String>,
-    /// Set if advancing to the next step would drop traffic.
+    /// A status message if the next migration step would drop traffic.
     pub not_ready: Option<String>,
-    /// Set if some members lose traffic when they encrypt.
+    /// A status message if encryption is causing packet loss for some members.
     pub failure: Option<String>,
 }
 
@@ -98,8 +98,8 @@ impl MigrationPlanner<'_> {
         if current.failure.is_some() {
             return self.build_status_for_step(step, Some(from));
         }
-        // Wait until all members have applied the current step, except when leaving `Strict`. That
-        // change only re-allows traffic from non-members, so it needs no coordination.
+        // Wait until all members have applied the current migration step. Skip the wait when
+        // leaving `Strict`, because unblocking non-members needs no coordination.
         if let Some(reason) = blockers
             .not_applied
             .filter(|_| step != Strict || goal == Strict)

@@ -104,8 +104,8 @@ pub fn member_subject(identity: &str, namespace: &str, group: &str) -> String {
     )
 }
 
-/// Extracts the lowercase member name from an identity reported by a key server (`KIND:VALUE`). If
-/// the value is a subject built by [`member_subject`], returns its common name.
+/// Extracts the lowercase member name from an IKE identity of the form `KIND:VALUE`. For a
+/// certificate subject from [`member_subject`], the name is the CN.
 pub fn member_name_from_identity(listed: &str, namespace: &str, group: &str) -> String {
     let value = listed.split_once(':').map_or(listed, |(_, value)| value);
     let empty_subject = member_subject("", namespace, group);

@@ -27,11 +27,10 @@ pub struct GroupValidation<'a> {
     /// The group that owns the key servers: `group` itself, or the group that `keyServersFrom`
     /// references. `None` with `externalKeyServers`.
     pub host: Option<&'a GetVpnGroup>,
-    /// The validated group, or the reasons why the group was rejected.
+    /// The validated group, or the validation errors.
     ///
     /// Always `Err` for a group with `externalKeyServers`, because the operator builds no policy
-    /// for such a group. The error then lists one rejection per SecurityAssociation, so it may be
-    /// empty.
+    /// for such a group. The list then has one error per SecurityAssociation and may be empty.
     pub outcome: Result<ValidatedGroup<'a>, Vec<Rejection>>,
     /// The accepted GroupMembers.
     pub members: Vec<&'a GroupMember>,
@@ -42,8 +41,8 @@ pub struct GroupValidation<'a> {
 pub struct ValidationReport<'a> {
     /// Every group, in the order given.
     pub groups: Vec<GroupValidation<'a>>,
-    /// Rejections of SecurityAssociations and GroupMembers that reference a missing or incompatible
-    /// group.
+    /// Validation errors for SecurityAssociations and GroupMembers whose group is missing or
+    /// incompatible.
     pub ungrouped_rejections: Vec<Rejection>,
 }
 
@@ -90,8 +89,8 @@ pub fn validate<'a>(
     validate_with_shared_groups(groups, associations, members, &[] as &[GetVpnGroup])
 }
 
-/// Validates one namespace's objects, like [`validate`]. GroupMembers may also reference the groups
-/// in `shared`, which other namespaces share with this one.
+/// Runs [`validate_resources`] with support for cross-namespace references. `shared` lists the
+/// groups from other namespaces that the GroupMembers may reference.
 pub fn validate_with_shared_groups<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],

@@ -39,8 +39,8 @@ pub struct NetworkPolicyPodInfo<'a> {
     pub namespace: &'a Labels,
 }
 
-/// Computes a pod's allowed ingress and egress from the NetworkPolicies in its namespace. `local`
-/// is the pod. `members` lists the member pods that peer selectors can match.
+/// Computes a pod's allowed ingress and egress from the NetworkPolicies in the pod's namespace.
+/// `local` is the pod to evaluate, and `members` lists its possible peers.
 pub fn allowed_traffic<'a>(
     local: NetworkPolicyPodInfo<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
@@ -77,7 +77,7 @@ pub fn allowed_traffic<'a>(
     allowed
 }
 
-/// Returns whether the member pods in `namespace` are needed to evaluate `policy` for `pod`.
+/// Returns whether `policy` applies to `pod` and has rules that depend on the pods in `namespace`.
 pub fn depends_on_namespace(
     pod: &Pod,
     policy: &NetworkPolicy,
@@ -90,8 +90,8 @@ pub fn depends_on_namespace(
     let Some(spec) = policy.spec.as_ref().filter(applies) else {
         return false;
     };
-    // Skip the NetworkPolicies that getvpn generates. Their peer selectors match only key servers
-    // and the operator.
+    // Skip the NetworkPolicies that getvpn generates. Their only peers are key servers and the
+    // operator, which are not members.
     if transport::is_getvpn_policy(policy) {
         return false;
     }
@@ -107,8 +107,8 @@ pub fn depends_on_namespace(
         })
 }
 
-/// Returns whether a NetworkPolicy peer can match pods in the namespace with this name and these
-/// labels. A peer without a `namespaceSelector` matches only the local pod's namespace.
+/// Returns whether `peer` can match pods in a namespace. `name` and `labels` describe that
+/// namespace. Without a `namespaceSelector`, a peer matches only the local pod's namespace.
 fn selects_namespace(
     local: &Pod,
     peer: &NetworkPolicyPeer,
@@ -126,7 +126,7 @@ fn is_named_port(port: &NetworkPolicyPort) -> bool {
     matches!(port.port, Some(IntOrString::String(_)))
 }
 
-/// Returns whether a policy restricts ingress and egress, in that order.
+/// Returns `(restricts_ingress, restricts_egress)` for a NetworkPolicy.
 fn policy_types(spec: &NetworkPolicySpec) -> (bool, bool) {
     match &spec.policy_types {
         Some(types) if !types.is_empty() => {
@@ -146,7 +146,7 @@ fn selector_matches(selector: Option<&LabelSelector>, object_labels: &Labels) ->
     let Some(selector) = selector else {
         return true;
     };
-    // A selector with an unknown operator matches nothing.
+    // Treat the selector as matching nothing if `matchExpressions` has an unknown operator.
     Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(object_labels))
 }
 
@@ -159,7 +159,7 @@ struct PolicyContext<'a> {
 impl PolicyContext<'_> {
     fn resolve_ingress_rule(&self, rule: &NetworkPolicyIngressRule) -> Vec<Allowed> {
         let rule_ports = rule.ports.as_deref().unwrap_or_default();
-        // For ingress, named ports resolve against the local pod.
+        // Look up named ports in the local pod, which is the destination of ingress traffic.
         let Some(ports) = resolve_ports(rule_ports, Some(self.local.pod)) else {
             return Vec::new();
         };

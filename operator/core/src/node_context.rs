@@ -12,8 +12,8 @@ use crate::labels;
 use crate::lists::sorted_unique;
 use crate::services::{PodLocation, SERVICE_NAME_LABEL, port_number, resolve_port};
 
-/// Node annotations in which CNI plugins publish the node's address on the pod network. Kubelet
-/// probes come from that address.
+/// CNI-specific Node annotations that hold the node's IP address on the pod network. Kubelet probes
+/// come from that address.
 const CNI_ADDRESS_ANNOTATIONS: [&str; 7] = [
     "network.cilium.io/ipv4-cilium-host",
     "network.cilium.io/ipv6-cilium-host",
@@ -24,8 +24,8 @@ const CNI_ADDRESS_ANNOTATIONS: [&str; 7] = [
     "projectcalico.org/IPv6WireguardInterfaceAddr",
 ];
 
-/// The OVN-Kubernetes Node annotation that maps network names to the node's pod subnets. The
-/// kubelet sends from the second address of the `default` subnet.
+/// The OVN-Kubernetes annotation that lists a node's pod subnets by network name. Kubelet probes
+/// come from the second host address in the `default` network's subnet.
 const OVN_SUBNETS_ANNOTATION: &str = "k8s.ovn.org/node-subnets";
 
 /// An annotation that Flannel sets on every node.
@@ -52,8 +52,8 @@ fn status_addresses(node: &Node) -> Vec<IpAddr> {
     sorted_unique(own.filter_map(|address| address.address.parse().ok()))
 }
 
-/// Parses the comma-separated next-hop addresses that a pod reports. Skips link-local, broadcast,
-/// multicast, loopback and unspecified addresses, which cannot be node addresses.
+/// Parses a pod's comma-separated list of next-hop addresses. Skips addresses that cannot belong to
+/// a node: link-local, broadcast, multicast, loopback and unspecified.
 pub fn parse_next_hops(listed: &str) -> Vec<IpAddr> {
     let can_be_node = |address: &IpAddr| {
         let link_local = match address {
@@ -73,9 +73,9 @@ pub fn parse_next_hops(listed: &str) -> Vec<IpAddr> {
 /// * the node's own addresses
 /// * the first host address of each pod CIDR (the pod bridge)
 /// * the addresses in CNI annotations
-/// * the probed pod's next hops, which the node uses as source addresses towards that pod
+/// * the next hops in the pod's routing table
 ///
-/// Pod addresses, as identified by `is_pod`, are excluded.
+/// Omits an address if `is_pod` returns true for it.
 pub fn kubelet_probe_source_addresses(
     node: &Node,
     next_hops: &[IpAddr],
@@ -198,8 +198,8 @@ pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
         .filter_map(|config| config.nameservers.as_ref())
         .flatten()
         .filter_map(|address| address.parse().ok());
-    // Add no servers for `dnsPolicy: Default`, which uses the node's DNS servers. The operator does
-    // not know those servers, and they are usually not pods.
+    // Skip the cluster DNS servers if `dnsPolicy` is `None` or `Default`. `Default` uses the node's
+    // resolvers, which are unknown to the operator and usually not pods.
     let uses_cluster_dns = !matches!(spec.dns_policy.as_deref(), Some("None" | "Default"));
     sorted_unique(configured.chain(cluster.iter().copied().filter(|_| uses_cluster_dns)))
 }

@@ -67,8 +67,8 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
         .iter()
         .map(|association| build_sa_policy(validated, association))
         .collect::<Result<Vec<_>, _>>()?;
-    // A rekey must never be encrypted with the traffic keys that it delivers, so the first rule
-    // exempts the rekey address.
+    // Exempt the multicast rekey address from ESP in the first rule. A rekey must never be
+    // encrypted with the traffic keys that it delivers.
     if let (RekeyTransport::Multicast { address, .. }, Some(first)) =
         (&rekey.transport, associations.first_mut())
     {
@@ -100,10 +100,11 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
     Ok(policy)
 }
 
-/// Builds the group policy like [`build`], but denies certificates that the operator issued for
-/// other groups.
+/// Builds the group policy like [`build`], and also denies operator-issued certificates of other
+/// groups.
 ///
-/// This is needed when groups share key servers, because the key servers trust every group's CA.
+/// Shared key servers trust the CAs of all their groups. Without this restriction, one group's
+/// certificate could authorize access to another group.
 pub fn build_for_cluster(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let mut policy = build(validated)?;
     authorization::restrict_to_own_certificates(validated.group, &mut policy.authorization);
@@ -113,7 +114,7 @@ pub fn build_for_cluster(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, 
 /// A summary of a policy for the group's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicySummary {
-    /// Number of permit rules, including mirror rules.
+    /// Number of permit rules, including the generated reverse-direction rules.
     pub permit_rules: usize,
     /// Number of IPsec SAs on each member: one per direction for each permit rule.
     pub security_associations: usize,

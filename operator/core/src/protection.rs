@@ -21,12 +21,12 @@ use crate::sharing::{self, GroupKey};
 /// The name of the default group, which is in the operator's namespace.
 pub const DEFAULT_GROUP_NAME: &str = "cluster";
 
-/// The name of the GroupMember in each protected namespace.
+/// Name of the GroupMember that getvpn creates to encrypt a whole namespace.
 pub const DEFAULT_GROUP_MEMBER_NAME: &str = "protected";
 
-/// Label on the resources created by `kubectl getvpn protect`, or by the operator for a namespace
-/// labelled `protect`. Namespaces are added to a group's `allowedNamespaces` automatically only if
-/// the group has this label.
+/// Label on the resources that getvpn creates to encrypt whole namespaces. Both
+/// `kubectl getvpn protect` and the operator set it. getvpn edits a group's `allowedNamespaces`
+/// only if the group has this label.
 pub const CREATED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
 
 const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
@@ -65,8 +65,8 @@ pub fn has_dns_label_chars(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(is_valid)
 }
 
-/// The settings for encrypting whole namespaces: which group to join, and whether to use sidecars
-/// or node agents.
+/// The settings for making all pods in a namespace group members. They specify the group, and
+/// whether pods use sidecars or node agents.
 #[derive(Debug)]
 pub struct NamespaceProtection {
     pub group: GroupName,
@@ -137,8 +137,8 @@ impl NamespaceProtection {
         managed_namespace_names(self.existing.as_ref()?)
     }
 
-    /// Returns the merge patch that makes the existing group allow `namespaces`, or `None` if no
-    /// patch is needed.
+    /// Builds a merge patch that adds `namespaces` to the existing group's `allowedNamespaces`.
+    /// Returns `None` if no patch is needed.
     pub fn build_allow_namespaces_patch(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
         let (group, listed) = (self.existing.as_ref()?, self.managed_namespaces()?);
         let names = &listed | namespaces;
@@ -153,8 +153,8 @@ impl NamespaceProtection {
         json!({ "from": "Selector", "names": names, "placement": self.placement })
     }
 
-    /// Returns a new GetVpnGroup and its SecurityAssociation. The group ID is derived from
-    /// `random`.
+    /// Builds the manifests for a new GetVpnGroup and its SecurityAssociation. `random` supplies
+    /// random bytes for the group ID.
     pub fn build_group_manifests(
         &self,
         namespaces: &BTreeSet<String>,
@@ -171,8 +171,8 @@ impl NamespaceProtection {
         let association = json!({
             "groupRef": { "name": name },
             "order": 100,
-            // Use the maximum SA lifetime in kilobytes. With the default, the whole group would
-            // rekey each time one pod has sent 4.6 GB.
+            // Set the SA's traffic volume limit to the maximum. The default limit would rekey the
+            // whole group whenever one pod has sent 4.6 GB.
             "lifetimeKilobytes": u32::MAX,
             "rules": [{ "name": "members", "action": "Permit", "between": "Members" }],
         });
@@ -229,8 +229,9 @@ pub fn managed_namespace_names(group: &GetVpnGroup) -> Option<BTreeSet<String>> 
     (takes_names && is_created_by_protect(&group.metadata)).then(|| names.cloned().collect())
 }
 
-/// Builds the merge patch that removes `namespace` from the group's `allowedNamespaces.names`.
-/// Returns `None` if [`managed_namespace_names`] does not include the namespace.
+/// Builds a merge patch that removes `namespace` from the group's `allowedNamespaces.names`.
+/// Returns `None` if the namespace is not listed or getvpn does not manage the list (see
+/// [`managed_namespace_names`]).
 pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
     let mut names = managed_namespace_names(group)?;
     names.take(namespace)?;
@@ -252,8 +253,8 @@ fn allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value {
     })
 }
 
-/// Builds a NetworkPolicy that allows the encrypted packets that `policy` would block. The new
-/// object is owned by `policy`, so both are deleted together.
+/// Builds a companion NetworkPolicy for `policy` that allows getvpn's encrypted packets. An owner
+/// reference makes Kubernetes delete the companion together with `policy`.
 pub fn build_owned_vpn_traffic_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let mut transport = build_vpn_traffic_policy(policy)?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());

@@ -7,14 +7,15 @@ pub use crate::injection::WEBHOOK_CONFIGURATIONS;
 /// The scope in which an RBAC rule applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// Every watched namespace. The rule is in one Role per namespace, or in a ClusterRole if all
-    /// namespaces are watched.
+    /// The namespaces that the operator watches. Each gets a Role. An operator that watches all
+    /// namespaces gets a ClusterRole instead.
     Watched,
     /// The operator's own namespace. The rule is always in a Role.
     Own,
     /// The whole cluster. The rule is always in a ClusterRole.
     Cluster,
-    /// The whole cluster. The rule is omitted if the operator watches only some namespaces.
+    /// The whole cluster, but only if the operator watches all namespaces. Otherwise the permission
+    /// is not granted.
     AllNamespaces,
 }
 
@@ -47,8 +48,8 @@ pub const SERVING_SECRET: &str = "getvpn-operator-serving";
 pub const RULES: &[Rule] = &[
     // Permissions on the custom resources.
     Rule {
-        // Grant this cluster-wide, so that the operator can always remove GetVpnGroup finalizers.
-        // When a namespace is deleted, a Role may be deleted before the GetVpnGroups.
+        // Grant this permission cluster-wide, so that the operator can always remove GetVpnGroup
+        // finalizers. Namespace deletion could remove a Role while finalizers remain.
         scope: Scope::Cluster,
         group: "getvpn.dev",
         resources: &["getvpngroups"],
@@ -174,7 +175,7 @@ pub const RULES: &[Rule] = &[
         verbs: &["create", "patch"],
         reason: "emits Events for users",
     },
-    // Permissions for serving members.
+    // Permissions for configuring group members and issuing their certificates.
     Rule {
         scope: Scope::Watched,
         group: "discovery.k8s.io",

@@ -88,13 +88,13 @@ impl<'a> SelectorIndex<'a> {
         for member in members {
             let name = member.metadata.name.as_deref().unwrap_or_default();
             index.by_name.insert(name, member);
-            // Index each GroupMember by its rarest label, because many selectors share an
-            // application-wide label.
+            // Index each GroupMember under the least common label in its selector. This keeps the
+            // index buckets small when many selectors share a label.
             let pairs = labels(&member).map(|(label, value)| (label.as_str(), value.as_str()));
             match pairs.min_by_key(|label| count.get(label)) {
                 Some(label) => index.by_label.entry(label).or_default().push(member),
-                // As usual in Kubernetes, an empty selector matches all pods and an absent selector
-                // matches none.
+                // Treat an empty selector as matching all pods, as Kubernetes does. An absent
+                // selector matches no pod.
                 None if member.spec.pod_selector.is_some() => index.match_all.push(member),
                 None => {}
             }
@@ -153,8 +153,8 @@ impl<'a> SelectorIndex<'a> {
     }
 }
 
-/// Builds a group's `status.podSelectors` from its GroupMembers, up to a size limit. A
-/// ValidatingAdmissionPolicy matches pods against these selectors.
+/// Collects the pod selectors of a group's GroupMembers for `status.podSelectors`. The number of
+/// selectors is capped. A ValidatingAdmissionPolicy matches pods against them.
 pub fn pod_selectors<'a>(
     members: impl IntoIterator<Item = &'a GroupMember>,
     group: &str,

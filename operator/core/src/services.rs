@@ -1,8 +1,8 @@
-//! Selects the Services for which members perform DNAT themselves, and finds the Service endpoints.
+//! Finds the Services and endpoints that members need to perform DNAT in place of kube-proxy.
 //!
-//! [`find_services_for_dnat`] scans each namespace once. [`build_feed_services`] converts the
-//! result for the update stream that members subscribe to. [`resolve_for_pod_location`] converts
-//! the result for a single member that runs an older release.
+//! [`find_services_for_dnat`] scans each namespace once. [`build_streamed_services`] prepares the
+//! result for streaming to members. Members that run an older release get a per-pod table from
+//! [`build_pod_dnat_table`] instead.
 
 mod node_ports;
 mod ports;
@@ -65,10 +65,10 @@ pub struct ServiceCandidate {
 }
 
 impl ServiceCandidate {
-    /// Returns a copy of the Service without `externalIPs`, for use by pods in other namespaces.
+    /// Returns a copy of the Service without `externalIPs`, for pods in other namespaces.
     ///
-    /// `externalIPs` accepts any address, so a Service's author could otherwise hijack traffic in
-    /// those namespaces.
+    /// A user can put any address in `externalIPs`. Keeping the field would let that user hijack
+    /// other namespaces' traffic.
     pub fn for_other_namespaces(&self) -> Self {
         let mut service = self.clone();
         let external = std::mem::take(&mut service.external_addresses);
@@ -82,21 +82,20 @@ struct CandidatePort {
     protocol: ServiceProtocol,
     port: u16,
     node_port: Option<u16>,
-    /// The endpoints behind this Service port. The `frontends` field of `feed::Port` is unused here
-    /// and stays empty.
+    /// The endpoints behind this Service port. `PortMapping::frontends` is left empty.
     backends: feed::PortMapping,
 }
 
-/// Finds the Services in one namespace for which members perform DNAT. A Service qualifies in any
-/// of these cases:
+/// Finds a namespace's Services that members must DNAT themselves. A Service qualifies in any of
+/// these cases:
 ///
 /// * An endpoint is a member pod.
 /// * The Service's selector matches a member pod.
-/// * A GroupMember's selector guarantees that all future endpoints will be member pods.
-/// * A Service address or any endpoint is in `networks`, the CIDRs of the groups' rules.
+/// * A GroupMember selects every pod that the Service could select.
+/// * A Service address or endpoint is in `networks`, the CIDRs of the traffic rules.
 ///
-/// The last three cases can apply to a Service without endpoints. Members must not leave DNAT for
-/// such a Service to the node, because the node may learn of a new endpoint first.
+/// A Service can qualify before it has endpoints. Otherwise kube-proxy could forward traffic to a
+/// new endpoint that members do not know yet.
 pub fn find_services_for_dnat(
     services: &[&Service],
     slices: &[&EndpointSlice],
@@ -151,8 +150,8 @@ fn endpoint_addresses(slices: &[&EndpointSlice]) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Returns whether the operator created the Service for key servers. Traffic to key servers
-/// bypasses all rules.
+/// Returns whether `service` is an operator-managed key server Service. The group's encryption
+/// rules never apply to key server traffic.
 fn is_key_server_service(service: &Service) -> bool {
     labels::contains_all(labels::get_all(&service.metadata), &labels::for_operator())
 }
@@ -223,8 +222,8 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
         .iter()
         .filter_map(|status| status.load_balancer.as_ref()?.ingress.as_ref())
         .flatten()
-        // With `ipMode: Proxy`, all traffic must pass through the load balancer, so members must
-        // not translate its address.
+        // Skip load balancer IPs with `ipMode: Proxy`. That traffic must reach the load balancer,
+        // so members must not DNAT it.
         .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
         .filter_map(|ingress| ingress.ip.as_ref());
     let external = spec.external_ips.iter().flatten();
@@ -261,8 +260,8 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<Candidat
         let slice_endpoints = slice.endpoints.iter();
         endpoints.extend(slice_endpoints.flat_map(|endpoint| parse_endpoint(endpoint, target)));
     }
-    // An endpoint can briefly appear in two slices. Keep one entry, which is ready if either slice
-    // reports it as ready.
+    // Deduplicate the endpoints, preferring ready entries. An endpoint can briefly appear in two
+    // EndpointSlices.
     endpoints.sort();
     endpoints.dedup_by_key(|endpoint| endpoint.address);
     Some(CandidatePort {
@@ -278,8 +277,8 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<Candidat
 
 fn parse_endpoint(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoint> {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
-    // In the EndpointSlice API, an unset `ready` means true, and an unset `serving` defaults to
-    // `ready`.
+    // Apply the EndpointSlice API defaults: `ready` defaults to true, and `serving` defaults to the
+    // value of `ready`.
     let ready = conditions.ready.unwrap_or(true);
     let serving = conditions.serving.unwrap_or(ready);
     let state = if ready {
@@ -324,10 +323,10 @@ pub(crate) fn port_number(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
-/// Builds a pod's Service DNAT table, choosing endpoints by the pod's node and zone.
+/// Builds a pod's Service DNAT table. Chooses endpoints by the pod's node and zone.
 ///
-/// `node_translated` lists Service addresses whose DNAT is left to the node. Those Services are
-/// omitted unless they target member pods.
+/// Omits Services with an address in `node_translated`, so that the node performs their DNAT.
+/// Services backed by member pods are never omitted.
 pub fn resolve_for_pod_location(
     candidates: &[ServiceCandidate],
     location: &PodLocation,
@@ -388,7 +387,7 @@ fn select_endpoints(
         .collect()
 }
 
-/// Resolves a numeric or named port. Names are looked up in `probe_and_hook_ports`.
+/// Resolves a numeric or named port. Names are looked up in `container_ports`.
 pub(crate) fn resolve_port(port: &IntOrString, container_ports: &[ContainerPort]) -> Option<u16> {
     match port {
         IntOrString::Int(number) => port_number(*number),

@@ -31,7 +31,7 @@ impl<'a> GroupKey<'a> {
         }
     }
 
-    /// Returns the key of the group that `member` references.
+    /// Returns the namespace and name of the group that `member` references.
     pub fn from_member(member: &'a GroupMember) -> Self {
         let reference = &member.spec.group_ref;
         let named = reference.namespace.as_deref();
@@ -41,7 +41,7 @@ impl<'a> GroupKey<'a> {
         }
     }
 
-    /// Returns the key of the group that `association` references.
+    /// Returns the namespace and name of the group that `association` references.
     pub fn from_association(association: &'a SecurityAssociation) -> Self {
         Self {
             namespace: namespace(&association.metadata),
@@ -79,8 +79,7 @@ pub fn is_cross_namespace(member: &GroupMember) -> bool {
     GroupKey::from_member(member).namespace != namespace(&member.metadata)
 }
 
-/// Returns whether the GroupMember's `groupRef` has the given name and points to the GroupMember's
-/// own namespace.
+/// Returns whether `member` references the named group in the GroupMember's own namespace.
 pub fn references_local_group(member: &GroupMember, name: &str) -> bool {
     member.spec.group_ref.name == name && !is_cross_namespace(member)
 }
@@ -92,8 +91,8 @@ pub fn was_shared(group: &GetVpnGroup) -> bool {
     group.spec.allowed_namespaces.is_some() || status.is_some_and(|it| it.namespaces.is_some())
 }
 
-/// Returns whether the operator's internal CA issues the group's certificates. Such certificates
-/// always contain the member's namespace.
+/// Returns whether the group uses certificates from the operator's built-in CA. Such a certificate
+/// always includes the member's namespace.
 pub(crate) fn has_internal_certificates(group: &GetVpnGroup) -> bool {
     let authentication = &group.spec.authentication;
     let source = authentication.certificate.as_ref();
@@ -106,15 +105,16 @@ fn effective_allowed_namespaces(group: &GetVpnGroup) -> Option<&AllowedNamespace
     allowed.filter(|it| it.from != NamespacesFrom::Same && has_internal_certificates(group))
 }
 
-/// Returns whether pods of `namespace`, which has these labels, may join the group.
+/// Returns whether pods in `namespace` may join the group. `labels` holds the namespace's labels.
 pub fn allows_namespace(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
     allows_namespace_with_matcher(group, namespace, |selector| {
         crate::labels::selector(selector).matches(labels)
     })
 }
 
-/// Like [`allows_namespace`], but assumes that the group's namespace selector matches. Used for
-/// manifest files, where namespace labels are unknown.
+/// Returns whether pods in `namespace` could join the group, assuming that the group's namespace
+/// selector matches. Replaces [`allows_namespace`] for manifest files, where namespace labels are
+/// unknown.
 pub(crate) fn could_allow_namespace(group: &GetVpnGroup, namespace: &str) -> bool {
     allows_namespace_with_matcher(group, namespace, |_| true)
 }
@@ -132,8 +132,8 @@ fn allows_namespace_with_matcher(
         })
 }
 
-/// Returns the namespaces whose members the key servers must accept, or `None` for no restriction.
-/// `known` lists all namespaces with their labels.
+/// Returns the namespaces that may join the group, or `None` if there is no restriction. `known`
+/// lists the cluster's namespaces with their labels.
 pub fn authorized_namespaces<'a>(
     group: &GetVpnGroup,
     known: impl IntoIterator<Item = (&'a str, &'a Labels)>,
@@ -161,8 +161,8 @@ pub fn requires_node_agent(group: &GetVpnGroup, namespace: &str) -> bool {
 
 /// Validates a GroupMember's reference to a group in another namespace.
 ///
-/// `group` is `None` if the group does not exist or does not allow the GroupMember's namespace.
-/// Both cases return the same error, so that users cannot discover groups in other namespaces.
+/// Pass `None` for `group` if the group is missing or does not allow the GroupMember's namespace.
+/// The error is the same in both cases, so users cannot discover groups in other namespaces.
 pub(crate) fn check_cross_namespace_ref<'a>(
     member: &GroupMember,
     group: Option<&'a GetVpnGroup>,

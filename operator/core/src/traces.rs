@@ -10,14 +10,14 @@ const CA_FILE: &str = "ca.crt";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceCollector {
     pub endpoint: String,
-    /// Name of the ConfigMap whose `ca.crt` holds the trace collector's CA bundle. Each pod reads
-    /// it from the pod's own namespace. If `None`, the public root CAs are trusted.
+    /// Name of the ConfigMap with the trace collector's CA bundle (`ca.crt`). The ConfigMap must be
+    /// in the pod's namespace. If unset, pods trust the public root CAs.
     pub ca_config_map: Option<String>,
 }
 
 impl TraceCollector {
-    /// Returns the environment variables that set the collector's endpoint and identify the sending
-    /// pod. `namespace` and `pod` may reference earlier variables as `$(NAME)`.
+    /// Builds the OpenTelemetry environment variables for a pod. They set the collector endpoint
+    /// and identify the pod. Both arguments may use Kubernetes `$(NAME)` variable references.
     pub(crate) fn env_vars(&self, namespace: &str, pod: &str) -> Vec<(&'static str, String)> {
         let mut variables = vec![
             ("OTEL_EXPORTER_OTLP_ENDPOINT", self.endpoint.clone()),
@@ -32,8 +32,9 @@ impl TraceCollector {
         variables
     }
 
-    /// Returns the volume with the collector's CA bundle and its mount path, if a bundle is
-    /// configured. The volume is optional, so pods start even without the ConfigMap.
+    /// Builds the volume for the trace collector's CA bundle, if a bundle is configured. Returns
+    /// the volume and its mount path. The volume is optional, so a missing ConfigMap does not block
+    /// pod startup.
     pub(crate) fn ca_volume(&self, name: &str) -> Option<(Volume, &'static str)> {
         let ca_config_map = self.ca_config_map.as_ref()?;
         let volume = Volume {

@@ -33,7 +33,7 @@ impl FromStr for Version {
     }
 }
 
-/// The version string that a member or key server reported, which may be unparsable.
+/// The software version reported by a member or key server. The string is not validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReportedVersion<'a> {
     pub name: &'a str,

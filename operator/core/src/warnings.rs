@@ -25,7 +25,7 @@ const NOT_PUBLIC_V4: [([u8; 4], u8); 12] = [
     ([240, 0, 0, 0], 4),
 ];
 
-/// Non-public IPv6 networks, each given as its first two 16-bit groups and prefix length.
+/// Non-public IPv6 networks, as `(first 32 bits, prefix length)`.
 const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
     ([0xfc00, 0], 7),
     ([0xfe80, 0], 10),
@@ -37,7 +37,8 @@ const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
 /// permit rules.
 const MIN_RULES_TO_AGGREGATE: usize = 4;
 
-/// The rules of one accepted SecurityAssociation, including mirror rules.
+/// The traffic rules of one accepted SecurityAssociation, including the generated reverse-direction
+/// rules.
 pub(crate) struct AssociationRules {
     pub(crate) name: String,
     /// The SecurityAssociation's traffic rules, in the order in which they are evaluated.
@@ -74,7 +75,8 @@ fn public_address_warning(rule: &Rule) -> Option<String> {
     let public = [rule.source, rule.destination]
         .into_iter()
         .find(|network| !is_private(network))?;
-    // Skip generated mirror rules, which cover the same networks as their originals.
+    // Skip generated reverse-direction rules, whose names contain a dot. They would repeat the
+    // warning for the original rule.
     (!rule.name.contains('.') && !rule.is_between_members()).then(|| {
         format!(
             "rule `{}` covers public addresses (`{public}`): encrypted packets show the addresses of hosts, so send them \
@@ -97,8 +99,8 @@ fn is_private(network: &IpNet) -> bool {
     }
 }
 
-/// Warns if no permit rule covers the reverse direction of `rule`. Multicast rules are exempt,
-/// because a multicast address is never a source.
+/// Warns if no permit rule matches the return traffic of `rule`. Skips multicast rules, because a
+/// multicast address is never a source.
 fn missing_mirror_warning(rule: &Rule, permits: &[Rule]) -> Option<String> {
     let reverse = Rule {
         source: rule.destination,

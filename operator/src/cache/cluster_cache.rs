@@ -37,8 +37,8 @@ pub struct ClusterCache {
     pub network_policies: WatchStore<NetworkPolicy>,
     /// All Nodes. They provide the source addresses of kubelet probes.
     pub nodes: WatchStore<Node>,
-    /// CertificateSigningRequests from gateways and VMs. The operator can become ready before this
-    /// watch has synced, because only CSR signing needs it.
+    /// CertificateSigningRequests from gateways and VMs. Only the CSR signer uses this watch, so
+    /// operator readiness does not wait for it.
     pub certificate_requests: WatchStore<CertificateSigningRequest>,
     /// Namespace metadata; `None` if the operator is limited to specific namespaces and therefore
     /// cannot read Namespaces.
@@ -49,7 +49,7 @@ pub struct ClusterCache {
 /// such an object.
 #[derive(Clone)]
 pub struct OwnedObjects {
-    /// The key server ConfigMaps and the enrolment ConfigMaps.
+    /// The ConfigMaps for key server configuration and for certificate enrolment.
     pub config_maps: WatchStore<PartialObjectMeta<ConfigMap>>,
     pub services: WatchStore<PartialObjectMeta<Service>>,
     pub service_accounts: WatchStore<PartialObjectMeta<ServiceAccount>>,
@@ -111,8 +111,8 @@ impl ClusterCache {
             && self.owned.network_policies.is_namespace_synced(namespace)
     }
 
-    /// Waits until the watches have completed their initial list. Skips namespaces where the
-    /// operator lacks the `list` permission.
+    /// Waits until all watch caches have synced. Skips namespaces in which the operator lacks the
+    /// RBAC `list` permission.
     pub async fn wait_until_synced(&self) {
         self.groups.wait_until_synced().await;
         self.associations.wait_until_synced().await;

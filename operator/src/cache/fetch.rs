@@ -1,4 +1,5 @@
-//! Reads the inputs for `operator-core` from the watch caches or the API server.
+//! Reads the Kubernetes objects that the reconcile logic needs, from the watch caches or the API
+//! server.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,7 +23,7 @@ use crate::cache::sharing;
 use crate::error::{ApiContext as _, Error};
 use crate::k8s::kube_requests::{self, NamespacedResource};
 
-/// Name for a PersistentVolumeClaim in error messages.
+/// The term that error messages use for a PersistentVolumeClaim.
 pub(crate) const CLAIM_DISPLAY_NAME: &str = "volume claim";
 
 /// The GetVpnGroups, SecurityAssociations and GroupMembers of one namespace. Objects that are being
@@ -32,10 +33,10 @@ pub struct NamespaceResources {
     pub groups: Vec<Arc<GetVpnGroup>>,
     pub associations: Vec<Arc<SecurityAssociation>>,
     pub members: Vec<Arc<GroupMember>>,
-    /// The groups that this namespace's GroupMembers reference in other namespaces. A group is
-    /// included only if it allows this namespace.
+    /// Groups from other namespaces that local GroupMembers reference. Omits groups whose
+    /// `allowedNamespaces` excludes this namespace.
     pub shared_groups: Vec<Arc<GetVpnGroup>>,
-    /// The SecurityAssociations of `shared_groups`.
+    /// The SecurityAssociations of the referenced groups in other namespaces.
     pub shared_associations: Vec<Arc<SecurityAssociation>>,
 }
 
@@ -173,8 +174,8 @@ pub async fn fetch_volume_claims(
     Ok(views)
 }
 
-/// Checks that no unrelated PVC has a name that the group's key servers need. `ordinals` is the
-/// range of StatefulSet pod ordinals to check.
+/// Checks that the key servers' PVC names are not taken by unrelated PVCs. `ordinals` is the range
+/// of pod ordinals to check.
 ///
 /// # Errors
 /// Returns [`Error::NameConflict`] with the unrelated PVCs. Also fails if an API request fails.
@@ -209,7 +210,8 @@ pub async fn check_claim_ownership(
     }
 }
 
-/// Infers a group's key server count from its PVCs, as the highest ordinal plus one.
+/// Infers the number of key servers from a group's PVCs. The result is the highest pod ordinal plus
+/// one.
 ///
 /// Ignores PVCs that are being deleted. If `created_before` is set, counts only PVCs created before
 /// that time.

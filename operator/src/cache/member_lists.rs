@@ -22,7 +22,8 @@ impl MemberLists {
     /// Stores a group's member list. Pass `None` to clear the list if no key server could be
     /// queried.
     ///
-    /// Returns true if a member joined, left, or started or stopped missing rekeys.
+    /// Returns true if a member joined or left. Also returns true if the set of members with missed
+    /// rekeys changed.
     pub fn update(&self, namespace: &str, group: &str, rows: Option<Arc<MemberRows>>) -> bool {
         let key = (namespace.to_owned(), group.to_owned());
         let mut all = self.rows.write().unwrap_or_else(PoisonError::into_inner);

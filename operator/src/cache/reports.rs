@@ -11,8 +11,8 @@ use tokio::sync::broadcast;
 
 /// Maximum age of a member's status report.
 ///
-/// A member reports every minute to an arbitrary operator replica. Once a report reaches the leader
-/// replica, the interval grows to five minutes.
+/// A member sends a report every minute, and any operator replica may receive it. After reaching
+/// the elected leader, the member reports only every five minutes.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]
@@ -47,9 +47,10 @@ impl MemberReports {
         }
     }
 
-    /// Notifies subscribers that the pod with this namespace and name has reported a change.
+    /// Notifies subscribers that a pod's status report has changed. `pod` is `(namespace, name)`.
     pub fn notify(&self, pod: (String, String)) {
-        // Ignore send errors, because only the leader subscribes.
+        // Ignore the error for a channel without receivers. Only the operator's leader replica has
+        // subscribers.
         let _ = self.changed.send(pod);
     }
 

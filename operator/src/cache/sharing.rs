@@ -75,8 +75,9 @@ pub(crate) fn allowed_members(cache: &ClusterCache, group: &GetVpnGroup) -> Vec<
     members
 }
 
-/// Returns the namespaces that participate in a group. The group's own namespace always does.
-/// Another namespace must be allowed by the group and contain one of the group's GroupMembers.
+/// Returns the namespaces that participate in a group, always including the group's own namespace.
+/// Any other namespace participates if it is in `allowedNamespaces` and has a GroupMember for the
+/// group.
 pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTreeSet<String> {
     let key = GroupKey::from_group(group);
     let mut namespaces = BTreeSet::new();
@@ -91,8 +92,7 @@ pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTr
     namespaces
 }
 
-/// Returns the namespaces from which members may register with the group, or `None` if there is no
-/// restriction.
+/// Returns the namespaces that may join the group, or `None` if there is no restriction.
 pub(crate) fn authorized_namespaces(
     cache: &ClusterCache,
     group: &GetVpnGroup,

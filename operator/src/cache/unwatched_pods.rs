@@ -15,11 +15,11 @@ use tokio::sync::OnceCell;
 
 use crate::error::{ApiContext as _, Error};
 
-/// How long a namespace's pod list is cached. One group change can reconcile a thousand
-/// GroupMembers, which then share a single list request.
+/// Lifetime of a cached pod list. A change to one group can trigger a thousand GroupMember
+/// reconciles. The cache lets them share one API request.
 const CACHE_TTL: Duration = Duration::from_secs(2);
-/// The longer cache TTL for a pod list with no active pods. Used only if a watch invalidates the
-/// cache whenever a new pod appears.
+/// Lifetime of a cached pod list that has no active pods. This long lifetime applies only if a pod
+/// watch invalidates the cache on pod creation.
 const EMPTY_POD_LIST_TTL: Duration = Duration::from_secs(120);
 
 /// Field selector that matches pods that have not finished ([`PodListing::active`]).
@@ -48,8 +48,8 @@ pub struct UnwatchedPods(Arc<Mutex<HashMap<String, CacheSlot>>>);
 impl UnwatchedPods {
     /// Lists the pods in `namespace` that lack the `getvpn.dev/role` label.
     ///
-    /// Set `is_watched` if a pod watch calls [`Self::invalidate`] for new pods. An empty result is
-    /// then cached for longer.
+    /// Set `is_watched` if a watch calls [`Self::invalidate`] whenever a pod is created. This
+    /// allows caching an empty list for longer.
     pub async fn list_in_namespace(
         &self,
         client: &Client,
@@ -104,8 +104,8 @@ async fn list_pods_without_role(
     let parameters = ListParams::default()
         .labels(&format!("!{}", labels::ROLE_LABEL))
         .fields(fields)
-        // Let the API server answer from its watch cache, because pods are listed often. The next
-        // list soon corrects a stale result.
+        // Allow a stale response from the API server's watch cache to reduce load. Pods are listed
+        // often, so stale data is soon replaced.
         .match_any();
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let pods = api.list_metadata(&parameters).await;

@@ -31,8 +31,8 @@ pub struct ValidationResults<'a> {
 self_cell! {
     /// A cached copy of a namespace's resources and their validation results.
     ///
-    /// The resources' `status` may be stale. Only the status fields in [`ValidationDependencies`]
-    /// invalidate the cache.
+    /// The cached `status` fields may be stale. A status change invalidates the cache only if
+    /// [`ValidationDependencies`] tracks the changed field.
     pub struct ValidatedNamespace {
         owner: NamespaceResources,
         #[covariant]
@@ -85,19 +85,19 @@ struct CacheEntry {
     validated: Arc<ValidatedNamespace>,
 }
 
-/// The status fields and cross-namespace resources that a cached validation result depends on. They
-/// are compared separately, because the namespace's change counters do not cover them.
+/// An extra cache key for a namespace's validation results. It covers the relevant status fields
+/// and groups in other namespaces. The main key tracks neither.
 #[derive(PartialEq, Eq)]
 struct ValidationDependencies {
-    /// How many times key servers lost their Raft state and formed a new cluster, summed over the
-    /// namespace's groups.
+    /// Total number of Raft state losses in this namespace's groups. Each loss forced the key
+    /// servers to form a new Raft cluster.
     state_losses: i64,
     /// Number of GroupMembers that represent gateways.
     gateways: usize,
     /// Migration progress as `(current step, starting step)`, keyed by GroupMember name.
     steps: BTreeMap<Option<String>, (MigrationStep, Option<MigrationStep>)>,
-    /// The groups that other namespaces share with this one, as `(NAMESPACE/NAME, change counter)`.
-    /// The counter covers the GetVpnGroups and SecurityAssociations in the group's namespace.
+    /// The referenced groups from other namespaces, as `(NAMESPACE/NAME, revision)`. The revision
+    /// increases whenever a GetVpnGroup or SecurityAssociation changes in that namespace.
     shared: Vec<(String, u64)>,
 }
 

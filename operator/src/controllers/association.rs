@@ -15,10 +15,11 @@ use crate::error::Error;
 use crate::group_pods;
 use crate::status::{self, now};
 
-/// Interval between periodic reconciles. They catch up on status updates that were skipped because
-/// of a stale watch cache.
+/// Interval between periodic reconciles. A stale watch cache can cause a missed status update,
+/// which the next periodic reconcile repairs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Requeue interval while the association waits for outdated member pods to restart.
+/// Requeue interval while some member pods are too old to support the SecurityAssociation's rules.
+/// Restarting those pods upgrades them.
 const POD_RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn reconcile(

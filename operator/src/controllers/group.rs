@@ -155,8 +155,8 @@ impl Reconciliation<'_> {
         self.migration = migration::current_migration_status(self.group, policy.as_deref());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
             networks::apply_step_to_policy(policy.to_mut(), migration.step);
-            // Refetch the member list during a migration, which needs up-to-date rekey
-            // acknowledgements.
+            // Invalidate the cached member list during a migration. The migration needs to know
+            // which members have acknowledged the latest rekey.
             group_state
                 .last_member_listing
                 .take_if(|_| migration.from.is_some());
@@ -186,7 +186,8 @@ impl Reconciliation<'_> {
         if let Some(message) = self.transient_error {
             return Err(Error::Transient(message));
         }
-        // Also return an error for permanent failures, so that the reconcile metrics count them.
+        // Return an error even though a retry cannot help, so that the reconcile metrics count the
+        // failure.
         let stalled = self.failure.map(|failure| failure.message);
         if let Some(message) = stalled.or(synced.policy_rejection) {
             return Err(Error::Stalled(message));
@@ -246,8 +247,8 @@ impl Reconciliation<'_> {
             .map_err(KeyServerSetError::Failed)
         } else {
             let (guests, _) = find_groups_sharing_key_servers(host, &objects.groups);
-            // Identify the groups that share these key servers by `spec`, because `status` may be
-            // stale.
+            // Rely only on the `spec` of the other groups that share these key servers. Their
+            // cached `status` may be stale.
             let (state, group) = (self.state, self.group);
             key_server_set::reconcile(state, group, &guests, self.paused, &mut set, group_state)
                 .await
@@ -263,8 +264,8 @@ impl Reconciliation<'_> {
         set
     }
 
-    /// Marks the group `Stalled` if a name collision blocks the enrolment ConfigMap. Injected pods
-    /// need that ConfigMap to reach the operator.
+    /// Marks the group `Stalled` if an unrelated ConfigMap has the name of the enrolment ConfigMap.
+    /// The enrolment ConfigMap tells sidecars how to reach the operator.
     fn check_enrolment_config_map(&mut self) {
         let (applier, namespace) = (&self.state.applier, self.namespace);
         let injected = || ca_bundle::enrolment_namespaces(&self.state.context);
@@ -283,8 +284,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Returns the group policy to send to the key servers. If `admitted` is set, the policy
-    /// authorizes only members from those namespaces.
+    /// Returns the group policy to send to the key servers. `allowed_namespaces` optionally
+    /// restricts which namespaces may join the group.
     fn resolve_desired_policy<'a>(
         &mut self,
         results: &'a ValidationResults<'_>,

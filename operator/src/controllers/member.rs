@@ -63,8 +63,8 @@ pub(super) async fn reconcile(
     let validated = context.validations.for_namespace(cache, &member_namespace);
     let results = validated.borrow_dependent();
     let rejection = results.validation.rejection("GroupMember", &name);
-    // Look up the group only if it allows this namespace. The GroupMember's status must not reveal
-    // anything about a group that the namespace cannot use.
+    // Treat the group as missing if it does not allow this namespace. This keeps the GroupMember's
+    // status from leaking information about the group.
     let group = results.catalog.group_of(&object).map(GroupKey::from_group);
     let group_object = group.and_then(|key| sharing::find_group(cache, key));
     let members = &results.catalog.members;
@@ -80,8 +80,9 @@ pub(super) async fn reconcile(
         .iter()
         .filter_map(|pod| {
             let mut view = MemberPod::new(pod)?;
-            // Without a member list, trust the pod's readiness only if the pod was created as a
-            // member of this group. The readiness probe does not cover groups joined later.
+            // If the key servers' member list is unavailable, also require this GroupMember's label
+            // on the pod. The readiness probe covers only groups that the pod joined at creation,
+            // and the label identifies those groups.
             view.ready &= registered.is_some() || has_membership_label(pod, &name);
             if view.on_node
                 && view
@@ -148,7 +149,8 @@ pub(super) async fn reconcile(
         Some(accepted) => accepted.next_migration_status(&without_sidecar).await?,
         None => object.migration().cloned(),
     };
-    // Let running pods join only after keys are available and the first migration step is stored.
+    // Delay adding running pods to the group until the key servers can provide keys. During a
+    // migration, also wait until the GroupMember's status records the first step.
     let has_step = migration.is_none() || object.migration().is_some();
     let is_served = accepted.is_some() && registered.is_some() && has_step;
     if has_node_placement(&object) && is_served && can_inject_pods(&injection) {
@@ -216,10 +218,10 @@ pub(super) async fn reconcile(
     })))
 }
 
-/// Returns sample pods that help explain why the GroupMember selects no active pod.
+/// Picks sample pods for diagnosing a selector that matches no active pod.
 ///
-/// If any pod matches the selector, even a terminated one, returns only that pod. Otherwise returns
-/// up to `MAX_SAMPLED_PODS` pods of the namespace.
+/// Returns a single matching pod if there is one, even if it has terminated. Otherwise returns up
+/// to `MAX_SAMPLED_PODS` pods from the namespace.
 fn sample_pods(
     member: &GroupMember,
     other_pods: &PodListing,

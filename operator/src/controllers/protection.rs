@@ -32,8 +32,8 @@ use crate::k8s::watch_store::{WatchEvent, change_filter, wait_for_change};
 use crate::messages::NOT_PROTECTED;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between periodic reconciles. Polling is needed because StorageClasses are not watched,
-/// and a missing one may be added later.
+/// Interval between periodic reconciles. The operator does not watch StorageClasses, so it must
+/// poll to notice a new StorageClass.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Adds each namespace labelled `getvpn.dev/injection=protect` to the default group, creating the
@@ -158,8 +158,8 @@ async fn protect_namespace(
     }
     patch_group(context, plan.build_allow_namespaces_patch(&names)).await?;
     match create::<GroupMember>(context, plan.build_group_member_manifest(&name)).await {
-        // Ignore "already exists". The previous reconcile created the GroupMember, but the cache
-        // does not show it yet.
+        // Ignore a 409 (AlreadyExists) error. The previous reconcile created the GroupMember, and
+        // the cache is stale.
         Err(Error::Kubernetes {
             source: kube::Error::Api(status),
             ..
@@ -168,8 +168,8 @@ async fn protect_namespace(
     }
 }
 
-/// Removes a deleted namespace from `allowedNamespaces`, so that a new namespace with the same name
-/// does not inherit access to the group.
+/// Removes a deleted namespace from the default group's `allowedNamespaces`. Otherwise a recreated
+/// namespace would inherit access to the group.
 async fn disallow_namespace(context: &Context, namespace: &str) -> Result<(), Error> {
     let group = context
         .cache
@@ -213,8 +213,8 @@ async fn create<K: NamespacedResource + Serialize>(
 /// in a protected namespace.
 pub(super) async fn reconcile_transport_policies(context: Context, applier: Applier) {
     let cache = &context.cache;
-    // Open the ESP port only if members enforce the NetworkPolicies themselves. Otherwise any
-    // encrypted traffic would bypass the policies.
+    // Add NetworkPolicies that admit ESP only if getvpn enforces the user's NetworkPolicies itself.
+    // Otherwise all encrypted traffic would bypass the user's policies.
     let needs_policies = |member: &GroupMember| {
         protection::is_created_by_protect(&member.metadata)
             && member.spec.network_policies == NetworkPolicyMode::Enforce

@@ -62,18 +62,19 @@ impl<K: StaticResource> WorkQueue<K> {
     }
 }
 
-/// Minimum time for which pod changes are batched. A group's members are recounted once per batch.
+/// Minimum delay before a group's member count is updated. Pod changes during the delay are
+/// batched.
 const MIN_RECOUNT_DELAY: Duration = Duration::from_millis(500);
 
-/// Delay before group members are recounted, per watched pod.
+/// Per-pod factor of the delay between member count updates.
 ///
-/// A recount visits every pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
+/// Counting visits every watched pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
 const RECOUNT_DELAY_PER_POD: Duration = Duration::from_millis(4);
 
 /// The namespaces and names of objects.
 type NamespacedNames = BTreeSet<(String, String)>;
 
-/// The GroupMembers whose pods have changed, and their groups.
+/// The GroupMembers and groups whose pod counts need updating.
 #[derive(Default)]
 pub(super) struct PendingRecounts {
     pending: Mutex<(NamespacedNames, NamespacedNames)>,
@@ -81,7 +82,7 @@ pub(super) struct PendingRecounts {
 }
 
 impl PendingRecounts {
-    /// Schedules a recount of the pods of `member` and of its group.
+    /// Schedules a pod count update for a GroupMember and for its group.
     pub(super) fn schedule(&self, member: &GroupMember) {
         let (members, groups) = &mut *lock(&self.pending);
         let group = GroupKey::from_member(member);
@@ -101,8 +102,9 @@ pub(super) struct WorkQueues {
 }
 
 impl WorkQueues {
-    /// Enqueues the pending recounts in batches. Never returns. `pod_count` returns the total
-    /// number of watched pods.
+    /// Enqueues GroupMembers and groups with outdated pod counts, in batches. Never returns.
+    ///
+    /// `pod_count` returns the total number of watched pods.
     pub(super) async fn run_member_recount_loop(&self, pod_count: impl Fn() -> usize) {
         loop {
             self.recounts.notify.notified().await;

@@ -42,15 +42,16 @@ pub(super) struct CachedGroupState {
     pub(super) uid: String,
     /// Time when the group's Secrets were last reconciled.
     pub(super) secrets_checked_at: Option<Instant>,
-    /// Fingerprint of the inputs from which the Secrets were last reconciled.
+    /// Hash of the inputs to the last Secret reconcile.
     pub(super) secrets_fingerprint: String,
-    /// StatefulSet UID and storage size from the last successful check of the PVC sizes.
+    /// The StatefulSet UID and storage size, recorded when the PVC sizes were last verified.
     pub(super) verified_storage: Option<(String, String)>,
-    /// Time since which the key servers have had no primary.
+    /// Time at which the key servers were first seen without a primary (Raft leader).
     pub(super) leaderless_since: Option<Instant>,
     /// Revision number and fingerprint of the key servers' active policy.
     pub(super) active_policy: Option<(u64, String)>,
-    /// Time, member count and key generation of the last member listing.
+    /// Time at which the member list was last fetched, with the member count and key generation at
+    /// that time.
     pub(super) last_member_listing: Option<(Instant, u32, u64)>,
     /// The evicted members, as last listed by the key servers.
     pub(super) evicted: Option<EvictedStatus>,

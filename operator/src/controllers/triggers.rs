@@ -98,8 +98,8 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
     });
 }
 
-/// Enqueues the SecurityAssociations and GroupMembers of certain groups in `namespace`.
-/// `matches_group` selects the groups by name.
+/// Enqueues the SecurityAssociations and GroupMembers that reference a matching group. A group
+/// matches if it is in `namespace` and `matches_group` accepts its name.
 fn enqueue_dependents(
     queues: &WorkQueues,
     cache: &ClusterCache,
@@ -131,8 +131,8 @@ fn enqueue_objects_affected_by_pod(queues: &WorkQueues, cache: &ClusterCache, po
             .members
             .push_all(all.filter(|it| has_node_placement(it)));
     }
-    // Enqueue every GroupMember in the namespace. A pod that was left out of its groups has no
-    // labels that name its GroupMembers.
+    // If injection failed for the pod, enqueue every GroupMember in its namespace. The pod's labels
+    // do not show which GroupMembers select it.
     if role == Some(labels::ROLE_UNINJECTABLE) {
         queues
             .members
@@ -161,8 +161,8 @@ struct TriggerSpawner<'a> {
 }
 
 impl TriggerSpawner<'_> {
-    /// Calls `handler` when a user resource changes or is deleted. Status updates come from the
-    /// operator itself and are ignored.
+    /// Calls `handler` when a user-managed object changes or is deleted. Ignores status updates,
+    /// which the operator writes itself.
     fn watch_user_resource<K: StaticResource>(
         &mut self,
         objects: &WatchStore<K>,
@@ -176,7 +176,8 @@ impl TriggerSpawner<'_> {
         });
     }
 
-    /// Enqueues the owning group whenever one of the operator's own objects changes.
+    /// Watches objects that the operator created. When an object changes, enqueues the group that
+    /// owns it.
     fn watch_owned_objects<K: StaticResource>(&mut self, objects: &WatchStore<K>) {
         self.spawn_listener(objects.subscribe(), |queues, _, event| {
             let meta = event.object().meta();

@@ -47,11 +47,11 @@ impl BypassPodWatches {
         bypass_pods
     }
 
-    /// Resolves each `bypassPods` entry of a GroupMember to pod IP addresses, preserving the order.
-    /// Returns `None` until all watches have synced.
+    /// Resolves a GroupMember's `bypassPods` entries to IP addresses, one list per entry, in order.
+    /// Returns `None` until all pod watches have synced.
     ///
-    /// For a host-network pod, the result also includes the node's addresses, looked up with
-    /// `node_addresses`.
+    /// A host-network pod also contributes its node's addresses. The `node_addresses` callback
+    /// looks them up.
     pub(super) fn peer_addresses(
         &self,
         context: &Context,
@@ -132,8 +132,8 @@ impl SelectorWatch {
     }
 }
 
-/// Wakes the long polls in all subscribed namespaces whenever the watched pods change. Also wakes
-/// them once after the initial sync.
+/// Wakes members' configuration long polls after the initial sync and whenever a watched pod
+/// changes. `subscribers` lists the namespaces to notify.
 async fn notify_subscribers(
     pods: WatchStore<Pod>,
     subscribers: Arc<Mutex<BTreeSet<String>>>,
@@ -177,7 +177,7 @@ async fn maintain_watches(
     }
 }
 
-/// Waits for the next event and drains any further events. A lagged receiver counts as an event.
+/// Waits for an event, then drains the channel. Also returns if the receiver has lagged.
 async fn wait_for_event<T: Clone>(receiver: &mut Receiver<T>) {
     if matches!(receiver.recv().await, Err(RecvError::Closed)) {
         // Wait forever. The channel closes only when the process is shutting down.
@@ -186,7 +186,8 @@ async fn wait_for_event<T: Clone>(receiver: &mut Receiver<T>) {
     while receiver.try_recv().is_ok() {}
 }
 
-/// Returns all pod queries, each with the namespaces of the GroupMembers that need it.
+/// Collects the pod selectors from all `bypassPods` entries. Maps each selector to the namespaces
+/// that use it.
 fn desired_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
     let mut desired: BTreeMap<PodQuery, BTreeSet<String>> = BTreeMap::new();
     let members = context.cache.members.all();
@@ -212,8 +213,9 @@ fn desired_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
     desired
 }
 
-/// Returns the namespaces whose pods the operator may read, with their labels, or `None` before the
-/// initial list. If the operator is limited to specific namespaces, only their names are known.
+/// Returns the name and labels of each watched namespace, or `None` until the cache has synced.
+///
+/// If `watchNamespaces` is set, the operator knows only the names.
 fn readable_namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
     let Some(namespaces) = &context.cache.namespaces else {
         let names = context.arguments.watch_namespaces.iter();

@@ -18,7 +18,7 @@ use super::tokens::{self, ReviewLimiter};
 use super::{EnrolmentError, EnrolmentState};
 use crate::context::Context;
 
-/// Keys under which a TokenReview returns the claims of a bound token.
+/// Keys in a TokenReview's `user.extra` map. They hold the claims of a bound service account token.
 const POD_NAME_CLAIM: &str = "authentication.kubernetes.io/pod-name";
 const POD_UID_CLAIM: &str = "authentication.kubernetes.io/pod-uid";
 const NODE_NAME_CLAIM: &str = "authentication.kubernetes.io/node-name";
@@ -33,7 +33,7 @@ pub(super) struct Caller {
     pub(super) next_hops: Vec<IpAddr>,
     /// Whether the pod's sidecar or node agent can enforce NetworkPolicies.
     pub(super) enforces_network_policies: bool,
-    /// Whether the pod learns about Services from the operator's update stream.
+    /// Whether the pod receives Service updates through the feed (the operator's update stream).
     pub(super) follows_feed: bool,
 }
 
@@ -58,8 +58,8 @@ impl Caller {
                 let key = pod_from_token_claims(&user)
                     .ok_or_else(|| invalid_token_error("the token is not bound to a pod"))?;
                 let pod = find_pod(context, &key).await?;
-                // Accept only pods that have a sidecar. A valid token is not enough: any pod can
-                // obtain one, and enrolment gives access to the group's keys.
+                // Reject pods that use a node agent or have no sidecar. Any pod can obtain a valid
+                // token, so a token alone must not give access to the group's keys.
                 if uses_node_agent(&pod) {
                     return Err(not_node_agent_error());
                 }
@@ -119,7 +119,7 @@ async fn authenticate_user(
 
 /// An authenticated client of the operator's update stream: a node agent or a sidecar.
 pub(super) enum AuthenticatedSubscriber {
-    /// The agent of the node with this name.
+    /// A node agent, identified by its node name.
     Agent(String),
     Sidecar(Caller),
 }
@@ -155,8 +155,8 @@ fn not_node_agent_error() -> EnrolmentError {
     EnrolmentError::forbidden("NotItsNode", message)
 }
 
-/// Looks up the pod that a node agent names in a request header. Fails unless this agent handles
-/// the pod's encryption.
+/// Looks up the pod named in a node agent's request header. Fails unless that agent encrypts the
+/// pod's traffic.
 async fn resolve_pod_for_agent(
     context: &Context,
     user: &UserInfo,

@@ -35,7 +35,7 @@ pub(super) const API_SERVER_SERVICE: (&str, &str) = ("default", "kubernetes");
 pub(super) enum ChangeScope {
     /// Everything in a namespace.
     Namespace(String),
-    /// Everything in a namespace except member pods and endpoints, which change all the time.
+    /// The slow-changing objects in a namespace: everything except member pods and EndpointSlices.
     Settings(String),
     /// One pod, by its UID.
     Pod(String),
@@ -43,7 +43,8 @@ pub(super) enum ChangeScope {
     Address(IpAddr),
 }
 
-/// Notifies waiting requests of changes in their scopes. Clones share the same state.
+/// A notifier that wakes long-poll requests when a subscribed object changes. Clones share the same
+/// state.
 #[derive(Clone, Default)]
 pub struct ChangeNotifier {
     state: Arc<Mutex<NotifierState>>,
@@ -54,19 +55,19 @@ struct NotifierState {
     /// Total number of changes in all scopes, used as a sequence number.
     sequence: u64,
     scopes: HashMap<ChangeScope, ScopeState>,
-    /// Channel that forwards every change to the task that streams cluster updates to members.
+    /// Channel that reports every change to the feed task. That task streams pod and Service
+    /// updates to members.
     feed_sender: Option<broadcast::Sender<Option<String>>>,
 }
 
 struct ScopeState {
-    /// Sequence number of the last change to this set of objects.
+    /// Sequence number of the latest change in this `ChangeScope`.
     last_change: watch::Sender<u64>,
-    /// Cached list of the namespace's Services that may need DNAT, and the value of `last_change`
-    /// when the list was built.
+    /// Cache of the Services that may need DNAT, tagged with the `last_change` value at build time.
     services: Option<(u64, Arc<[ServiceCandidate]>)>,
 }
 
-/// One long-poll request's subscription to object changes.
+/// A subscription that wakes one long-poll request when objects change.
 pub(super) struct ChangeSubscription {
     changes: ChangeNotifier,
     receivers: HashMap<ChangeScope, watch::Receiver<u64>>,
@@ -146,10 +147,11 @@ impl ChangeNotifier {
         }
     }
 
-    /// Returns the Services for which members in `namespace` may have to perform DNAT.
+    /// Returns the Services in `namespace` that may need DNAT before encryption. Calls `find` on a
+    /// cache miss.
     ///
-    /// `find` computes the list. While a long poll is subscribed to the namespace, the list is
-    /// cached until the namespace's next change.
+    /// The list is cached only while the namespace has a subscriber. Any change in the namespace
+    /// invalidates the cache.
     pub(super) fn cached_services(
         &self,
         namespace: &str,
@@ -190,7 +192,7 @@ impl ChangeNotifier {
     fn notify(&self, namespace: Option<&str>, extra_scopes: impl IntoIterator<Item = ChangeScope>) {
         let mut state = self.lock_state();
         if let Some(all) = &state.feed_sender {
-            // Ignore send errors, because only the leader has a receiver.
+            // Ignore send errors. The channel has a receiver only on the leader replica.
             let _ = all.send(namespace.map(str::to_owned));
         }
         state.sequence = state.sequence.wrapping_add(1);
@@ -237,7 +239,8 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
     );
     let member_hash =
         |member: &GroupMember| watch_store::hash((spec_hash(member), is_gateway(member)));
-    // Also notify the group's namespace, because all members of the group subscribe to it.
+    // When a GroupMember changes, notify both its own namespace and its group's namespace. All
+    // members of a group subscribe to the group's namespace.
     spawn_namespace_notifier(
         &cache.members,
         cache,
@@ -315,10 +318,10 @@ fn settings_scope<K: StaticResource>(object: &K) -> Vec<ChangeScope> {
     Vec::from_iter(object.meta().namespace.clone().map(ChangeScope::Settings))
 }
 
-/// Returns the subscription scopes to notify when `pod` changes.
+/// Returns the `ChangeScope`s affected by a change to `pod`.
 ///
-/// A key server pod maps to `ChangeScope::Settings`, because member configurations contain the key
-/// server addresses.
+/// A change to a key server pod counts as a settings change, because member configurations list the
+/// key server addresses.
 fn pod_scopes(pod: &Pod) -> Vec<ChangeScope> {
     if labels::role(&pod.metadata) == Some(labels::ROLE_KEY_SERVER) {
         return settings_scope(pod);
@@ -357,8 +360,8 @@ pub(super) fn pod_change_filter() -> impl FnMut(&WatchEvent<Pod>) -> bool + Send
 
 /// Spawns a task that turns watch events into change notifications.
 ///
-/// `is_relevant` filters the events. `scopes` maps the changed object to the subscription scopes to
-/// notify.
+/// The `is_relevant` callback filters the events. The `scopes` callback returns the `ChangeScope`s
+/// that an object affects.
 fn spawn_scope_notifier<K: StaticResource>(
     objects: &WatchStore<K>,
     changes: &ChangeNotifier,
@@ -408,7 +411,8 @@ fn spawn_namespace_notifier<K: StaticResource>(
     ));
 }
 
-/// Returns the object's namespace, plus every namespace that uses a group defined there.
+/// Returns the object's namespace and all dependent namespaces. A dependent namespace has a
+/// GroupMember whose group is in the object's namespace.
 fn own_and_dependent_namespaces<K: StaticResource>(
     cache: &ClusterCache,
     object: &K,

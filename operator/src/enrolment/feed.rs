@@ -27,15 +27,15 @@ use crate::cache::sharing;
 use crate::context::Context;
 use namespaces::NamespaceReader;
 
-/// Minimum interval between two updates streamed to members. The first change after an idle period
-/// is published immediately.
+/// Minimum interval between batches of pod and Service updates. The first change after an idle
+/// period is sent to members immediately.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval for listing ServiceCIDRs. They rarely change, so they are polled instead of watched.
 const SERVICE_CIDR_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Capacity of the shared queue of incoming subscriber messages. If a message does not fit, its
-/// sender is disconnected.
+/// Capacity of the queue that receives messages from all subscribers. A subscriber is disconnected
+/// if it sends while the queue is full.
 const EVENT_QUEUE_CAPACITY: usize = 1 << 16;
 
 enum StreamEvent {
@@ -76,7 +76,7 @@ impl FeedHandle {
         server.run(events, changes.subscribe()).await;
     }
 
-    /// Returns whether this replica is the leader.
+    /// Returns whether this replica streams updates to members. Only the leader does.
     pub(super) fn is_serving(&self) -> bool {
         lock(&self.0)
             .events
@@ -96,7 +96,7 @@ impl FeedHandle {
     }
 }
 
-/// Handles `POST /v1/feed`.
+/// Handles `POST /v1/feed`. Upgrades the connection to a stream of pod and Service updates.
 pub(super) async fn subscribe(
     State(enrolment): State<EnrolmentState>,
     mut request: HttpRequest,
@@ -130,8 +130,8 @@ pub(super) async fn subscribe(
             subscriber,
             sender,
         };
-        // Ignore a send error, which means that this replica is no longer the leader. The failed
-        // send drops `sender`, which closes the stream.
+        // Ignore a send error, which occurs after this replica loses leadership. Dropping the
+        // unsent event closes the subscriber's stream.
         let _ = events.send((id, subscribe)).await;
         let result = json_lines::run_stream(
             TokioIo::new(stream),
@@ -140,7 +140,7 @@ pub(super) async fn subscribe(
             IDLE_TIMEOUT,
             |request| {
                 let queued = events.try_send((id, StreamEvent::Request(request)));
-                queued.map_err(|_| std::io::Error::other("cannot queue the subscriber's request: the operator leader is overloaded or has stopped"))
+                queued.map_err(|_| std::io::Error::other("cannot queue a request from an update stream: the operator's leader replica is overloaded or has stopped"))
             },
         )
         .await;
@@ -303,8 +303,8 @@ impl FeedServer {
             self.reader.update(&self.context, &mut self.cluster, name);
         }
         let mut topics = lock(&self.context.topics);
-        // Publish updates for each group. For a deleted group, end the subscriptions without a
-        // final update, so that its members keep their current state.
+        // Publish each group's updates. If a group was deleted, close its streams without a final
+        // update. Its members then keep their current state.
         topics.retain(|group, topic| {
             let participants = participating_namespaces(&self.context, group);
             participants
@@ -338,8 +338,8 @@ impl FeedServer {
     }
 
     async fn list_service_networks(&mut self) {
-        // Publish no Service CIDRs if `watchNamespaces` is set. Members then know only some of the
-        // Services, so they must not drop packets to unknown cluster IPs.
+        // Skip the Service CIDRs if `watchNamespaces` is set. Members drop packets to unknown
+        // addresses in those CIDRs, which would break Services in unwatched namespaces.
         if !self.context.arguments.watch_namespaces.is_empty() {
             return;
         }

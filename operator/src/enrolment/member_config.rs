@@ -77,7 +77,7 @@ pub(super) fn build_and_subscribe(
     subscription.subscribe(ChangeScope::Settings(namespace.to_owned()));
     if !cache.is_namespace_synced(namespace) {
         return Err(EnrolmentError::service_unavailable(
-            "the operator lacks permission to list objects in this namespace",
+            "the operator lacks permission to list objects in the pod's namespace",
         ));
     }
     let pod: &Pod = &caller.pod;
@@ -119,8 +119,8 @@ pub(super) fn build_and_subscribe(
             subscription.subscribe(ChangeScope::Namespace(name.clone()));
         }
     }
-    // Watch every address that is looked up. Traffic from a node address may bypass encryption, and
-    // that bypass must end if a member pod acquires the address.
+    // Subscribe to each IP address that is checked against the pod cache. Traffic from a node
+    // address may bypass encryption. The bypass must end if a member pod is assigned that address.
     let shared = RefCell::new(&mut *subscription);
     let is_pod_ip = |address| {
         shared.borrow_mut().subscribe(ChangeScope::Address(address));
@@ -289,7 +289,8 @@ fn find_members_selecting_pod<'a>(
     Err(EnrolmentError::forbidden("NotSelected", message))
 }
 
-/// Returns the group of `member` and the group that hosts its key servers.
+/// Returns two groups: the GroupMember's own group, and the group that provides the key servers
+/// (`keyServersFrom`). They can be the same.
 fn resolve_group_and_key_server_owner<'a>(
     cache: &ClusterCache,
     catalog: &ResourceIndex<'a>,

@@ -1,4 +1,4 @@
-//! NetworkPolicies for members that enforce them.
+//! Resolves Kubernetes NetworkPolicies into rules that a sidecar or node agent enforces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,11 +19,11 @@ use crate::cache::sharing::namespace_labels;
 
 /// Computes the traffic that NetworkPolicies allow for the calling pod.
 ///
-/// Returns `None` if no GroupMember of the pod enables enforcement, or if the pod's getvpn version
-/// does not support enforcement.
+/// Returns `None` unless one of the pod's GroupMembers enables NetworkPolicy enforcement. Also
+/// returns `None` if the pod's getvpn version lacks this feature.
 ///
-/// The `namespaces` callback lists the pod's namespace and all other namespaces in the pod's
-/// groups.
+/// The `namespaces` callback returns the pod's namespace and every namespace that participates in
+/// the pod's groups.
 pub(super) fn resolve_for_pod<'a>(
     cache: &ClusterCache,
     caller: &Caller,

@@ -53,7 +53,8 @@ pub(super) async fn poll_changes(
 
 /// Computes which pods on `node` must start or stop encrypting.
 ///
-/// Also removes deleted pods from `running`, to avoid querying the API server for them again.
+/// `running` is the node agent's pod list. Deleted pods are removed from this list, so that they
+/// are not fetched again.
 async fn changes_for_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> Changes {
     let all = context
         .cache
@@ -107,9 +108,10 @@ fn is_member_on_node(pod: &Pod, node: &str) -> bool {
     is_on_node(pod, node) && uses_node_agent(pod)
 }
 
-/// Returns whether the node agent must stop encrypting for a pod that is still on its node.
+/// Returns whether a pod is still on `node` but no longer uses the node agent.
 ///
-/// `current` is the latest Pod object. Its name and UID must match `pod`.
+/// `current` is the latest Pod object. Returns `false` if that object has a different name or UID
+/// than `pod`.
 fn should_stop_encrypting(current: &Pod, pod: &PodName, node: &str) -> bool {
     pod_name(current) == *pod && is_on_node(current, node) && !is_member_on_node(current, node)
 }

@@ -71,8 +71,8 @@ pub(super) fn resolve_environment(
         probe_ports: probe_ports(pod),
         dns_servers: name_servers(pod, &context.cluster_addresses.name_servers),
         api_servers: sorted_unique(api_servers),
-        // Leave the list empty. Only gateways forward other members' registration traffic to the
-        // key servers.
+        // List no key servers for a pod. Only a gateway needs this list, to forward registrations
+        // from other members.
         key_servers: Vec::new(),
         node_port_flows: Vec::new(),
         network_policies: None,
@@ -80,9 +80,9 @@ pub(super) fn resolve_environment(
     (environment, location)
 }
 
-/// Returns the source addresses that a node uses to reach a pod.
+/// Returns the source addresses of traffic from a node to a pod.
 ///
-/// `name` identifies the node. `location` and `next_hops` describe the pod.
+/// `name` is the name of the sending node. `location` and `next_hops` belong to the receiving pod.
 pub(super) fn source_addresses_of_node(
     cache: &ClusterCache,
     location: &PodLocation,
@@ -97,8 +97,8 @@ pub(super) fn source_addresses_of_node(
         return Vec::new();
     };
     let mut sources = node_source_addresses(&node, is_pod_ip);
-    // Some CNI plugins give each node the first addresses of its pod CIDR. Keep those addresses
-    // only if the pod's next hop shows that this plugin does.
+    // Exclude the first addresses of the node's pod CIDR, unless the CNI plugin assigns them to the
+    // node. To detect such a plugin, check whether the pod uses such an address as its next hop.
     if !first_pod_cidr_addresses(&own_node).any(|it| next_hops.contains(&it)) {
         sources.retain(|it| first_pod_cidr_addresses(&node).all(|first| first != *it));
     }

@@ -27,7 +27,7 @@ const REGISTERING_REASON: &str = "Registering";
 /// be repeated early.
 const MAX_TRACKED_PODS: usize = 4096;
 
-/// Rate-limited publisher of Events on pods. Clones share the same state.
+/// A rate-limited publisher of Kubernetes Events about pods. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct PodEventPublisher {
     problems: Arc<Mutex<BTreeMap<PodName, PodProblem>>>,

@@ -21,7 +21,7 @@ use super::EnrolmentError;
 const MAX_CONCURRENT_REVIEWS: usize = 16;
 /// Timeout of a TokenReview, including queueing. It is shorter than the member's request timeout.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
-/// Tolerance in the token expiry check, in case the operator's clock is ahead of the API server's.
+/// Clock skew allowed between the operator and the API server when checking token expiry.
 const CLOCK_SKEW_LEEWAY: Duration = Duration::from_secs(600);
 
 /// Time for which the TokenReview result of a node agent is cached. An agent sends the same token
@@ -57,8 +57,8 @@ impl Default for ReviewLimiter {
 }
 
 impl ReviewLimiter {
-    /// Runs `review` once a permit is available. Fails with a retryable error after
-    /// `REVIEW_TIMEOUT`.
+    /// Runs a TokenReview within the concurrency limit. Fails with a retryable error after
+    /// `TOKEN_REVIEW_TIMEOUT`.
     pub(super) async fn run<T>(
         &self,
         review: impl Future<Output = T>,
@@ -75,9 +75,10 @@ impl ReviewLimiter {
     }
 }
 
-/// Rejects a token that is not a JWT (RFC 7519), has the wrong audience, or has expired at `now`
-/// (time since the Unix epoch). The claims are not verified, so a token that passes still needs a
-/// TokenReview.
+/// Checks that a token is an unexpired JWT (RFC 7519) with the right audience. `now` is the time
+/// since the Unix epoch.
+///
+/// This function does not verify the signature, so the caller must still run a TokenReview.
 pub(super) fn precheck(token: &str, now: Duration) -> Result<(), String> {
     let claims = decode_claims(token).ok_or("the token is not a service account token")?;
     let audience = &claims["aud"];
@@ -103,7 +104,8 @@ fn decode_claims(token: &str) -> Option<Value> {
     if parts.next().is_some() {
         return None;
     }
-    // Convert base64url to padded standard base64 (RFC 4648), which `ByteString` expects.
+    // Convert base64url to standard base64 with padding (RFC 4648). The `ByteString` decoder
+    // accepts only that form.
     let standard = claims.replace('-', "+").replace('_', "/");
     let width = standard.len().next_multiple_of(4);
     let padded = Value::String(format!("{standard:=<width$}"));

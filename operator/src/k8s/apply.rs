@@ -1,10 +1,10 @@
-//! Server-side apply for objects that the operator owns. Up-to-date objects are skipped.
+//! Server-side apply for objects that the operator owns.
 //!
-//! Every apply goes through [`Applier::apply_if_changed`]. It creates missing objects. It updates
-//! an existing object only if the operator owns it (see [`ownership`]).
+//! [`Applier::apply_if_changed`] performs every apply. It creates missing objects and skips
+//! up-to-date objects. It updates only objects that the operator owns (see [`ownership`]).
 //!
-//! Each request carries the expected UID and resource version. The API server therefore rejects the
-//! write if the object was replaced after the ownership check.
+//! Each update carries the expected UID and resource version. The update therefore fails if the
+//! object was replaced after the ownership check.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -25,13 +25,11 @@ use crate::k8s::kube_requests::NamespacedResource;
 use crate::k8s::watch_store::WatchStore;
 use crate::metrics::{Metrics, ResourceKindLabel};
 
-/// A `resourceVersion` that turns a server-side apply into a create-only request.
+/// A `resourceVersion` that makes a server-side apply create-only. Every stored object has a higher
+/// version, so the apply fails if the object exists.
 ///
-/// No stored object has this version, so the apply fails if the object exists. (The storage
-/// revision is already higher when the first object is written.)
-///
-/// A plain `create` is not used, because it registers the operator as an `Update` field manager.
-/// Later applies could then not remove those fields.
+/// A plain `create` would assign the object's fields to an `Update` field manager. Later applies
+/// could not remove such fields.
 const CREATE_ONLY_VERSION: &str = "1";
 /// Maximum number of apply attempts when another client modifies the object concurrently.
 const MAX_APPLY_ATTEMPTS: usize = 5;
@@ -53,7 +51,7 @@ struct ObjectKey {
     name: String,
 }
 
-/// Fingerprint of the last applied manifest, and the object version that resulted.
+/// A record of the last server-side apply: the manifest's hash and the resulting object version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LastAppliedManifest {
     fingerprint: String,
@@ -83,8 +81,8 @@ impl Applier {
 
     /// Writes `object` with server-side apply. Returns whether a request was sent.
     ///
-    /// Skips the request if neither the manifest nor the live object has changed since the last
-    /// apply. `existing` is the live object's cached metadata.
+    /// Skips the request if both the manifest and the live object are unchanged since the last
+    /// apply. `existing` is the cached metadata of the live object.
     ///
     /// Fails with [`Error::NameConflict`] if an unrelated object has the same name. Also fails if
     /// the API server rejects the request.
@@ -168,14 +166,14 @@ impl Applier {
                     self.record_apply(key, result.meta());
                     return Ok(result);
                 }
-                // The object was created, replaced or modified concurrently. Fetch its metadata
-                // again and retry.
+                // On a conflict, fetch the metadata again and retry. Another client has created,
+                // replaced or modified the object.
                 Err(kube::Error::Api(status)) if status.code == 409 => {
                     existing = fetch_metadata(&api, key).await.api_context(operation)?;
                 }
-                // Retry without changing the owner references, because some clusters require delete
-                // permission for that change. An object restored from a backup still works with its
-                // old owners.
+                // On a 403, retry with the existing owner references. Some clusters require delete
+                // permission to change them. Stale owner references, such as after a backup
+                // restore, do not stop the object from working.
                 Err(kube::Error::Api(status))
                     if status.code == 403
                         && !keep_owners
@@ -232,8 +230,8 @@ pub fn check_ownership(
     )]))
 }
 
-/// Moves name conflicts from `result` into `conflicts`, so that reconciliation can continue with
-/// the unaffected objects. Other errors are passed through.
+/// Adds any name conflicts in `result` to `conflicts` and returns `Ok`, so that the reconcile
+/// continues. Returns other errors unchanged.
 pub fn collect_conflicts(
     conflicts: &mut Vec<ConflictingObject>,
     result: Result<(), Error>,
@@ -247,8 +245,8 @@ pub fn collect_conflicts(
     }
 }
 
-/// Fetches the object's current metadata. The operator's RBAC role allows `get` but not `list` for
-/// Secrets, and `list` but not `get` for the other kinds.
+/// Fetches an object's current metadata. Uses `get` for Secrets and `list` for other kinds, because
+/// the operator's RBAC role allows only those reads.
 async fn fetch_metadata<K: NamespacedResource>(
     api: &Api<K>,
     key: &ObjectKey,

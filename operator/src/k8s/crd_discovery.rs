@@ -1,16 +1,16 @@
 //! Waits until the API server's admission plugins have discovered the GroupMember CRD.
 //!
-//! The plugins refresh their discovery data every 30 seconds. Before that refresh, they reject all
-//! pods in namespaces that enable injection. They also reject owner references to GetVpnGroups. The
-//! operator delays its readiness, so that `helm install --wait` returns only when pods can be
+//! The plugins look for new CRDs every 30 seconds. Until they find the getvpn CRDs, they reject all
+//! pods in injection-enabled namespaces. They also reject owner references to GetVpnGroups. The
+//! operator stays unready during this time, so `helm install --wait` returns only when pods can be
 //! created.
 //!
-//! As a probe, the operator creates a Lease in dry-run mode. An admission policy in the Helm chart
-//! matches this Lease and takes GroupMembers as parameters. The probe therefore fails until the CRD
-//! is discovered.
+//! To test for discovery, the operator creates a Lease in dry-run mode. The Lease triggers an
+//! admission policy from the Helm chart. That policy takes GroupMembers as parameters, so it fails
+//! until the CRD is discovered.
 //!
-//! A probe reaches only one API server, and each server refreshes on its own schedule. With several
-//! API servers, the operator waits for the full interval instead.
+//! This test reaches only one API server. If the cluster has several, the operator waits for the
+//! whole 30-second interval instead.
 
 use std::time::Duration;
 
@@ -23,21 +23,21 @@ use kube::{Api, Client};
 use operator_core::key_server::build::owner_reference;
 use operator_core::rbac;
 
-/// Time after which every API server has discovered a new CRD: the 30-second refresh interval, plus
-/// a margin for serving and listing the resource.
+/// Maximum time for an API server to discover a new CRD. Discovery runs every 30 seconds. The
+/// remainder allows for serving and listing the new resource.
 const MAX_DISCOVERY_DELAY: Duration = Duration::from_secs(35);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive probes that must succeed.
+/// Number of consecutive dry-run requests that must succeed before the CRD counts as discovered.
 ///
-/// A new admission policy takes about a second to become active. The first probe may succeed only
-/// because the policy is not active yet.
+/// The first success can be a false positive. The admission policy under test takes about a second
+/// to become active.
 const REQUIRED_PROBE_SUCCESSES: u32 = 2;
 /// Name of the Lease that is created in dry-run mode to test CRD discovery. An admission policy in
 /// the Helm chart matches this name.
 const PROBE_LEASE_NAME: &str = "getvpn-definitions";
 
-/// Waits until the API server's admission plugins know the GroupMember CRD. Stops waiting once the
-/// CRD is older than `MAX_DISCOVERY_DELAY`.
+/// Waits until the API server's admission plugins have discovered the GroupMember CRD. Assumes
+/// discovery once the CRD is older than `MAX_DISCOVERY_DELAY`.
 ///
 /// `namespace` is the operator's namespace.
 pub async fn wait_until_discovered(client: &Client, namespace: &str) {
@@ -57,8 +57,8 @@ pub async fn wait_until_discovered(client: &Client, namespace: &str) {
                     }
                 }
             }
-            // Skip the wait if a custom RBAC role forbids reading the CRD. At worst, pod creation
-            // fails briefly and is retried.
+            // Stop waiting if RBAC forbids reading the CRD, as a custom role might. At worst, pod
+            // creation fails briefly and is retried.
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 tracing::debug!("no permission to read the GroupMember CRD");
                 return;
@@ -69,8 +69,8 @@ pub async fn wait_until_discovered(client: &Client, namespace: &str) {
     }
 }
 
-/// Returns whether the admission plugins have discovered GroupMember and GetVpnGroup, using a
-/// dry-run create. Returns `false` unless the cluster has exactly one API server.
+/// Sends a dry-run request to test whether the admission plugins have discovered the GroupMember
+/// and GetVpnGroup CRDs. Returns `false` unless the cluster has exactly one API server.
 async fn probe_admission(client: &Client, namespace: &str) -> bool {
     if !has_single_api_server(client).await {
         return false;
@@ -112,7 +112,7 @@ async fn has_single_api_server(client: &Client) -> bool {
     endpoints.flat_map(|endpoint| &endpoint.addresses).count() == 1
 }
 
-/// Returns when the CRD became `Established`, as a duration since the Unix epoch.
+/// Returns the time at which the CRD became `Established`, measured from the Unix epoch.
 fn established_at(crd: &CustomResourceDefinition) -> Option<Duration> {
     let conditions = crd.status.as_ref()?.conditions.as_ref()?;
     let established = conditions
@@ -122,7 +122,7 @@ fn established_at(crd: &CustomResourceDefinition) -> Option<Duration> {
     u64::try_from(since).ok().map(Duration::from_secs)
 }
 
-/// Returns how much longer API servers may need to discover the CRD. The result never exceeds
+/// Returns the remaining time to wait for CRD discovery. The result is at most
 /// `MAX_DISCOVERY_DELAY`, even with clock skew.
 fn remaining_wait(established: Duration, now: Duration) -> Duration {
     MAX_DISCOVERY_DELAY.saturating_sub(now.saturating_sub(established))

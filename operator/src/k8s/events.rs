@@ -46,8 +46,8 @@ impl EventPublisher {
         self.publish(object, message, action, note).await;
     }
 
-    /// Publishes an Event on `object` for a message that was already logged. A failure is only
-    /// logged, because nothing depends on Events.
+    /// Publishes `message` as a Kubernetes Event on `object`, without logging the message. Events
+    /// are best effort, so API errors only cause a warning.
     pub async fn publish(
         &self,
         object: &impl StaticResource,
@@ -65,8 +65,8 @@ impl EventPublisher {
             note: Some(truncate_event_note(note)),
             secondary: None,
         };
-        // Include the object's resource version in the reference. The recorder ignores the `note`
-        // text when it deduplicates Events, so a new note could otherwise be lost.
+        // Add the resource version to the object reference, so that a changed object gets a new
+        // Event. The kube-rs recorder would otherwise merge Events that differ only in their text.
         let mut reference = object.object_ref(&());
         reference.resource_version = object.meta().resource_version.clone();
         if let Err(error) = self.recorder.publish(&event, &reference).await {

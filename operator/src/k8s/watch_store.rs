@@ -59,8 +59,8 @@ pub(crate) async fn wait_for_change<K: Clone>(
     }
 }
 
-/// Calls `handler` with each received value, or with `None` if the receiver lagged. Returns when
-/// the channel closes.
+/// Calls `handler` with each received value until the channel closes. Passes `None` if the receiver
+/// lagged.
 pub(crate) async fn for_each_event<T: Clone>(
     mut receiver: broadcast::Receiver<T>,
     mut handler: impl FnMut(Option<T>),
@@ -87,8 +87,8 @@ pub(crate) fn change_filter<K: StaticResource, M: PartialEq + Clone + Send>(
                 let fingerprint = fingerprint(object);
                 previous.insert(name, fingerprint.clone()) != Some(fingerprint)
             }
-            // Accept every deletion, even if the filter has never seen the object. The object may
-            // be older than the filter.
+            // Report every deletion as a change, even for an unknown object. The object may have
+            // been created before filtering started.
             WatchEvent::Deleted(_) => {
                 previous.remove(&name);
                 true
@@ -102,29 +102,30 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// Counts of object changes per namespace, and of full relists. Status-only updates are not
-/// counted.
+/// Change counters of a watch cache: one per namespace, and one for full relists. Status-only
+/// updates are not counted.
 #[derive(Default)]
 struct ChangeCounters {
     by_namespace: HashMap<String, u64>,
     relists: u64,
 }
 
-/// The result of each watch's initial list, by namespace: `true` on success. Pending lists have no
-/// entry.
+/// Map from a watched namespace to whether its initial list request succeeded. There is no entry
+/// while the request is pending.
 ///
-/// Listing can fail in a terminating namespace, where the operator's Role may already be deleted.
+/// The request can fail in a terminating namespace, because the operator's Role may already be
+/// deleted.
 type SyncState = BTreeMap<Option<String>, bool>;
 
-/// The cached objects of one kind across all watched scopes. Clones share the cache.
+/// A cache of all watched objects of one kind. Clones share the cache.
 #[derive(Clone)]
 pub struct WatchStore<K: StaticResource> {
     scopes: Arc<BTreeMap<Option<String>, Store<K>>>,
     events: broadcast::Sender<WatchEvent<K>>,
     changes: Arc<Mutex<ChangeCounters>>,
     index: Arc<Mutex<Index<K>>>,
-    /// The result of each watch's initial list. This replaces `Store::wait_until_ready`, which
-    /// wakes only one of several waiters.
+    /// Initial sync state of each watch. kube-rs's `Store::wait_until_ready` is unsuitable here,
+    /// because it wakes only one waiter.
     sync_state: watch::Receiver<SyncState>,
 }
 
@@ -146,7 +147,7 @@ impl<K: StaticResource> WatchStore<K> {
         self.by_index(&IndexKey::Namespace(namespace.to_owned()))
     }
 
-    /// Returns the objects with the index key `key`, sorted by namespace and name.
+    /// Returns the objects that are indexed under `key`, sorted by namespace and name.
     pub fn by_index(&self, key: &IndexKey) -> Vec<Arc<K>> {
         lock(&self.index).get(key)
     }
@@ -156,10 +157,10 @@ impl<K: StaticResource> WatchStore<K> {
         self.stores().map(Store::len).sum()
     }
 
-    /// Returns a counter of object changes in `namespace`. Status updates are not counted.
+    /// Returns a counter that increases when an object in `namespace` changes. Status updates are
+    /// not counted.
     ///
-    /// Read the counter first and the objects second. The objects are then at least as new as the
-    /// counter.
+    /// Call this before reading the objects, so that a concurrent change is not missed.
     pub fn change_count(&self, namespace: &str) -> u64 {
         let changes = lock(&self.changes);
         changes.relists
@@ -201,7 +202,8 @@ impl<K: StaticResource> WatchStore<K> {
         }
     }
 
-    /// Returns whether every watch's initial list request has succeeded or been rejected.
+    /// Returns whether all watches have finished their initial sync. A rejected list request counts
+    /// as finished.
     pub fn has_synced(&self) -> bool {
         self.sync_state.borrow().len() >= self.scopes.len()
     }
@@ -214,8 +216,7 @@ impl<K: StaticResource> WatchStore<K> {
         synced.any(|(scope, _)| scope.as_ref().is_none_or(|scope| scope == namespace))
     }
 
-    /// Returns the namespaces that have their own watch. The result is empty if the watch is
-    /// cluster-wide.
+    /// Returns the watched namespaces. The result is empty for a cluster-wide watch.
     pub fn namespaces(&self) -> impl Iterator<Item = &str> {
         self.scopes.keys().filter_map(Option::as_deref)
     }
@@ -236,7 +237,7 @@ pub fn watch<K: NamespacedResource>(
     watch_indexed(client, scopes, config, |_| Vec::new(), tasks)
 }
 
-/// Like [`watch()`], with additional index keys for [`WatchStore::by_index`].
+/// Starts watches like [`watch()`], and also indexes the objects for [`WatchStore::list_by_index`].
 pub(crate) fn watch_indexed<K: NamespacedResource>(
     client: &Client,
     scopes: &[Option<String>],
@@ -349,14 +350,14 @@ async fn run_reflector<K: StaticResource>(
         };
         let before = affected();
         {
-            // Hold the index lock during the update, so that a reader who sees the change in the
-            // store also finds it in the index.
+            // Hold the index lock while updating the store, so that readers never see a stale
+            // index.
             let mut index = lock(&index);
             writer.apply_watcher_event(&event);
             index.replace(&before, &affected());
         }
         lock(&changes).count_event(&event, before.first().map(AsRef::as_ref));
-        // Ignore send errors, because a replica that is not the leader may have no subscribers.
+        // Broadcast the event and ignore send errors. A non-leader replica may have no subscribers.
         match event {
             Event::Apply(object) => drop(events.send(WatchEvent::Applied(Arc::new(object)))),
             Event::Delete(object) => drop(events.send(WatchEvent::Deleted(Arc::new(object)))),
@@ -400,8 +401,8 @@ impl ChangeCounters {
     }
 }
 
-/// Returns whether two versions of an object differ only in their status, which does not affect the
-/// generation.
+/// Returns whether two versions of an object differ only in their status. Detects spec changes
+/// through `metadata.generation`.
 fn is_status_only_change<K: Resource<DynamicType = ()>>(left: &K, right: &K) -> bool {
     let (left, right) = (left.meta(), right.meta());
     left.generation.is_some()

@@ -16,7 +16,8 @@ use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
 use crate::status::now;
 
-/// Returns the node of a pod that has the readiness gate, is scheduled, and is not terminating.
+/// Returns the pod's node name if the pod has getvpn's readiness gate. Returns `None` for an
+/// unscheduled, finished or terminating pod.
 fn node_of_pod_with_readiness_gate(pod: &Pod) -> Option<&String> {
     let spec = pod
         .spec
@@ -34,7 +35,7 @@ fn readiness_gate_status(pod: &Pod) -> Option<bool> {
     found.map(|it| it.status == "True")
 }
 
-/// Sets the readiness gate condition of a pod that does not have it yet.
+/// Sets a pod's readiness gate condition if the condition is missing.
 pub(super) async fn set_initial_condition(context: &Context, pod: &Pod) -> Result<(), Error> {
     match node_of_pod_with_readiness_gate(pod).filter(|_| readiness_gate_status(pod).is_none()) {
         Some(node) => {
@@ -49,15 +50,15 @@ pub(super) async fn set_initial_condition(context: &Context, pod: &Pod) -> Resul
     }
 }
 
-/// Returns whether the gate keeps the pod from becoming ready.
+/// Returns whether getvpn's readiness gate is keeping the pod unready.
 pub(super) fn is_closed(pod: &Pod) -> bool {
     node_of_pod_with_readiness_gate(pod).is_some() && readiness_gate_status(pod) != Some(true)
 }
 
-/// Updates the readiness gate condition of every pod that has the gate.
+/// Updates getvpn's readiness gate condition on all pods that declare the gate.
 ///
-/// The condition is true if the pod's node agent is running. It is also true if the pod is leaving
-/// its groups and no longer needs an agent.
+/// The condition is true if the pod's node agent is running. It is also true for a pod that is
+/// leaving its groups, which needs no agent.
 pub(super) async fn update_all_pod_conditions(context: &Context) -> Result<(), Error> {
     let running = nodes_with_running_agent(context);
     let mut outcome = Ok(());

@@ -31,7 +31,8 @@ pub(crate) async fn add_pods_to_groups(
     if names.is_empty() {
         return Ok(names);
     }
-    // Leave the operator's TLS identity empty. The node agent reads it from its own files.
+    // Omit the operator's TLS identity from the template. The node agent reads that identity from
+    // local files.
     let template =
         crate::webhook::build_injection_template(&context.arguments, OperatorIdentity::default());
     let nodes = nodes_with_ready_agent(context);
@@ -56,8 +57,8 @@ pub(crate) async fn add_pods_to_groups(
 pub(super) async fn remove_opted_out_pods(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        // Remove the pod from its groups only after its readiness gate condition is true. The
-        // operator stops watching the pod afterwards and could no longer set the condition.
+        // Remove a pod from its groups only after its readiness gate passes. The operator does not
+        // watch removed pods, so the pod would otherwise stay unready.
         if let Some(patch) =
             injection::build_group_leave_patch(&pod).filter(|_| !readiness_gate::is_closed(&pod))
         {
@@ -81,11 +82,11 @@ pub(crate) fn has_node_placement(member: &GroupMember) -> bool {
     member.spec.placement == MemberPlacement::Node
 }
 
-/// Watches pods that belong to no group, and enqueues the GroupMembers that select them. Only
-/// GroupMembers with `placement: Node` are enqueued.
+/// Watches non-member pods, so that node agents can add them to groups. Never returns.
 ///
-/// `enqueue` receives the GroupMember's namespace and name. The pods are not cached, because a
-/// cluster may have many. This function never returns.
+/// When a pod changes, calls `enqueue` for each matching GroupMember with `placement: Node`. The
+/// arguments are the GroupMember's namespace and name. The pods are not cached, because a cluster
+/// may have many.
 pub(crate) async fn watch_non_member_pods(context: Context, enqueue: impl Fn(&str, &str)) {
     let pods: Api<PartialObjectMeta<Pod>> = Api::all(context.client.clone());
     let without_role = watcher::Config::default().labels(&format!("!{}", labels::ROLE_LABEL));

@@ -27,8 +27,8 @@ use crate::pki::serving::ServingTls;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Polling interval while a namespace's cache is not synced or a name conflict exists. No watch
-/// event fires when these are resolved.
+/// Shorter resync interval, used while a namespace is unsynced or a ConfigMap name is taken. No
+/// watch event signals the end of either problem.
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Field manager for `caBundle`, the only field of the webhook configuration that the operator
 /// writes.
@@ -41,15 +41,15 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
     let backoff = Backoff::default();
     loop {
         let pem = ca_bundle.borrow_and_update().clone();
-        // Check for unsynced namespaces before publishing, not after. Otherwise a namespace that
-        // syncs in between could be skipped without an early retry.
+        // Record first whether any namespace is unsynced. Publishing skips such a namespace, so a
+        // fast retry is needed even if it syncs meanwhile.
         let pending = has_unsynced_namespaces(&context);
         let errors = publish(&context, &applier, &pem).await;
         for error in &errors {
             tracing::warn!(%error, "cannot publish the operator's endpoints in every namespace; retrying");
         }
-        // Also use the short polling interval after a name conflict. No watch event fires when the
-        // conflict is resolved.
+        // Also retry soon if an unrelated object has taken the ConfigMap's name. No watch event
+        // signals the end of this conflict.
         let is_name_conflict = |error: &Error| matches!(error, Error::NameConflict(_));
         let pending = pending || errors.iter().any(is_name_conflict);
         let delay = next_delay(&backoff, errors.is_empty(), pending);
@@ -70,8 +70,8 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
 
 /// Returns the delay before the CA bundle is published again.
 ///
-/// The backoff never exceeds the regular interval. One namespace that keeps failing therefore
-/// cannot delay updates to the others.
+/// The error backoff is capped at the resync interval, so one failing namespace cannot delay other
+/// namespaces.
 fn next_delay(backoff: &Backoff, published: bool, pending: bool) -> Duration {
     let max_delay = if pending {
         FAST_RESYNC_INTERVAL
@@ -134,7 +134,7 @@ async fn patch_webhook_ca_bundle(
         .get_opt(name)
         .await
         .api_context(|| format!("read MutatingWebhookConfiguration {name}"))?;
-    // The chart was installed without the webhook configuration, so there is nothing to patch.
+    // Skip a missing webhook configuration. The Helm chart can be installed without it.
     let Some(found) = found else { return Ok(()) };
     let desired = ByteString(ca_bundle.as_bytes().to_vec());
     let webhooks = found.webhooks.unwrap_or_default();
@@ -222,8 +222,7 @@ pub(crate) fn enrolment_namespaces(context: &Context) -> Vec<String> {
 
 fn injection_namespaces(context: &Context) -> Vec<String> {
     let Some(namespaces) = &context.cache.namespaces else {
-        // Fall back to all watched namespaces whose cache is synced, because the operator cannot
-        // read namespace labels.
+        // Without access to namespace labels, return every watched namespace that has synced.
         let mut watched = context.arguments.watch_namespaces.clone();
         watched.retain(|namespace| context.cache.is_namespace_synced(namespace));
         return watched;

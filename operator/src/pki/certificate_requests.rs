@@ -1,9 +1,9 @@
-//! Issues certificates to members outside of pods by handling every `CertificateSigningRequest`
-//! (CSR) for the getvpn signer ([`crds::signer`]).
+//! Issues certificates to gateways and VMs. Handles every `CertificateSigningRequest` (CSR) for the
+//! getvpn signer ([`crds::signer`]).
 //!
-//! The API server records the requesting user in each CSR. The operator authorizes that user with a
-//! SubjectAccessReview, so cluster RBAC controls issuance. The decision is recorded in the CSR, in
-//! an Event on the GroupMember, in the log and in the metrics.
+//! Each CSR names the requesting user. The operator authorizes that user with a
+//! SubjectAccessReview, so cluster RBAC controls issuance. The decision appears in the CSR, a
+//! GroupMember Event, the log and the metrics.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ async fn handle_csr(
     };
     let scopes = &context.arguments.watch_namespaces;
     if !scopes.is_empty() && !scopes.contains(&requested.namespace) {
-        // This operator does not watch the namespace, so leave the CSR to another installation.
+        // Skip a CSR for an unwatched namespace. Another operator installation may handle it.
         return Ok(());
     }
     let member: Option<GroupMember> =
@@ -145,7 +145,8 @@ async fn handle_csr(
         .await
     {
         Ok(issued) => {
-            // Reserve the identity for the gateway, so that a pod with the same name cannot enrol.
+            // Record that this GroupMember has a gateway certificate. A pod with the same name is
+            // then unable to enrol under that identity.
             lock(&context.certified_gateways).extend(member.as_ref().and_then(ResourceExt::uid));
             on_issued(&requested.namespace, &requested.member);
             reply.issue(&identity, &issued).await
@@ -211,7 +212,7 @@ async fn is_authorized(
     Ok(response.status.is_some_and(|status| status.allowed))
 }
 
-/// Writes the decision on one CSR.
+/// A helper that approves or rejects one CertificateSigningRequest.
 struct CsrResponder<'a> {
     context: &'a Context,
     request: &'a CertificateSigningRequest,
@@ -242,7 +243,8 @@ impl CsrResponder<'_> {
     }
 
     async fn reject(&self, rejection: &CsrDenial) -> Result<(), Error> {
-        // An approved CSR can no longer be denied, so mark it as failed instead.
+        // Mark an already approved CSR as `Failed`. Kubernetes does not allow `Denied` after
+        // approval.
         let approved = has_condition(self.request, "Approved");
         let verdict = if approved { "Failed" } else { "Denied" };
         self.add_condition(verdict, rejection.reason, &rejection.message)

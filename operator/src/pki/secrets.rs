@@ -1,5 +1,5 @@
-//! Reconciles the Secrets of a group's key servers. They are read by name, and written when their
-//! content is missing or due for renewal.
+//! Reconciles the Secrets of a group's key servers. Each Secret is fetched by name. It is written
+//! if its content is missing or due for renewal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,10 +51,11 @@ impl SecretReconciler {
         }
     }
 
-    /// Creates or renews the key servers' Secrets. Issues the read-only client certificate only if
-    /// `supports_readers` is set.
+    /// Creates or renews the key servers' Secrets. If `supports_readers` is set, also issues a
+    /// read-only admin API certificate.
     ///
-    /// Returns any name conflicts with unrelated Secrets. Those Secrets are not modified.
+    /// Returns a list of name conflicts. An unrelated Secret with a conflicting name is never
+    /// modified.
     ///
     /// Fails if an API request fails, a user-provided Secret is invalid, or the volume encryption
     /// key is lost.
@@ -138,8 +139,7 @@ impl SecretReconciler {
         Ok(found.and_then(|found| found.resource_version))
     }
 
-    /// Reconciles the Secret with the IKE credentials that key servers use to authenticate to
-    /// members.
+    /// Reconciles the Secret that holds the key servers' IKE credentials.
     async fn ensure_ike_secret(&self, inputs: &KeyServerInputs, ca: &Ca) -> Result<(), Error> {
         let namespace = &inputs.namespace;
         let pre_shared_keys = match &inputs.pre_shared_keys {
@@ -154,11 +154,11 @@ impl SecretReconciler {
         let existing = secret.as_ref().map(|secret| &secret.metadata);
         let keys = pre_shared_keys.as_ref().map(|keys| keys.as_str());
         let object = if let Some(certificate) = &inputs.certificate {
-            // Build the trust bundle. The groups' CAs verify members in pods. The user's CAs verify
-            // all other members.
+            // Build the trust bundle for verifying members. The groups' CAs cover pods, and
+            // user-provided CAs cover all other members.
             //
-            // Issue a key server certificate even if the user supplies one. Key servers that
-            // started earlier still use the operator-issued certificate.
+            // Then issue a key server certificate, even if the user provides one. Running key
+            // servers may still use the operator-issued certificate.
             let mut trust = match certificate {
                 IkeCertificateSource::Internal => String::new(),
                 IkeCertificateSource::Secret(user_secret) => {
@@ -168,7 +168,8 @@ impl SecretReconciler {
                 }
             };
             for group in &inputs.trusted_groups {
-                // Create the CAs here if the group is new and has not been reconciled yet.
+                // Create the group's CAs if they are missing. A new group may not have been
+                // reconciled yet.
                 let group_cas = self.ca_store.get_or_create(namespace, group).await?;
                 trust.push_str(group_cas.ike.certificate());
             }
@@ -254,8 +255,8 @@ impl SecretReconciler {
                     self.sync_sealing_key_owner(inputs, &existing.metadata)
                         .await
                 }
-                // A manually restored Secret may lack the operator's labels. Use it unchanged if it
-                // contains a well-formed key.
+                // Accept a Secret that the operator does not own if it holds a valid key. A
+                // manually restored Secret may lack the operator's labels.
                 Err(_)
                     if secret_string(&existing, SEALING_KEY_FILE)
                         .is_some_and(|key| is_valid_sealing_key(&key)) =>
@@ -275,7 +276,7 @@ impl SecretReconciler {
             };
             if found.is_some_and(holds_state) {
                 return Err(Error::Irreplaceable(format!(
-                    "Secret `{name}` with the volume sealing key is missing, but volume `{claim}` still exists: restore the Secret, or delete the volumes of all key servers to start over"
+                    "Secret `{name}` with the volume encryption key is missing, but volume `{claim}` still exists: restore the Secret, or delete the volumes of all key servers to start over"
                 )));
             }
         }
@@ -286,15 +287,16 @@ impl SecretReconciler {
             field_manager: Some(operator_core::labels::FIELD_MANAGER.to_owned()),
             ..PostParams::default()
         };
-        // Fail if another client has just created this Secret. The next reconcile checks whether it
-        // contains a usable key.
+        // Use `create`, which fails if another client has just created the Secret. The next
+        // reconcile then validates the key in that Secret.
         let created = api.create(&parameters, &secret).await.map(drop);
         created.api_context(|| format!("create Secret {namespace}/{name}"))
     }
 
-    /// Updates the sealing key's owner references to match the volume retention policy, which may
-    /// have changed since the key was created. Retained volumes cannot be decrypted without the
-    /// key.
+    /// Updates the owner references of the volume encryption key's Secret to match the current
+    /// volume retention policy.
+    ///
+    /// If the volumes are retained, the key must be retained too.
     async fn sync_sealing_key_owner(
         &self,
         inputs: &KeyServerInputs,
@@ -381,7 +383,7 @@ impl SecretReconciler {
     }
 }
 
-/// Returns whether `text` is a well-formed sealing key: 64 hex digits.
+/// Returns whether `text` is a valid sealing key (volume encryption key): 64 hex digits.
 fn is_valid_sealing_key(text: &str) -> bool {
     let digits = text.trim();
     digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())

@@ -1,11 +1,11 @@
 //! TLS serving certificates of the webhook and the enrolment endpoint.
 //!
-//! Both use one CA, stored in a Secret in the operator's namespace. Each replica issues its own
-//! certificate, keeps it only in memory, and renews it long before it expires.
+//! Both endpoints share one CA. A Secret in the operator's namespace stores this CA. Each replica
+//! issues its own certificate, keeps it only in memory, and renews it early.
 //!
-//! Members pin the CA by the fingerprint that the webhook injects into their pods. To allow
-//! rotation, the next CA is generated in advance and pinned too. It replaces the current CA when
-//! that CA's Secret is deleted.
+//! The webhook injects the CA's fingerprint into pods, and members pin that fingerprint. Members
+//! also pin a standby CA, called the next CA. Deleting the current CA's Secret rotates to the next
+//! CA.
 
 mod ca_secrets;
 
@@ -45,12 +45,11 @@ pub struct ServingTls {
     pub ca_bundle: watch::Receiver<Arc<str>>,
     /// The DNS name and CA fingerprints that members use to verify the enrolment endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
-    /// Whether `--restrict-groups` applies by default. It is `false` if the operator was first
-    /// installed before that feature existed.
+    /// Default value of `--restrict-groups`. It is `false` for installations that predate the flag.
     pub is_restricted: bool,
 }
 
-/// The TLS configurations and identity built from one read of the CA Secrets.
+/// A snapshot of the operator's TLS server configurations, CA bundle and identity.
 struct ServingCredentials {
     enrolment_tls: Arc<ServerConfig>,
     webhook_tls: Arc<ServerConfig>,

@@ -32,8 +32,7 @@ pub(super) struct UncachedNamespaceReader {
     namespaces: Arc<Mutex<HashMap<String, SharedListResult>>>,
 }
 
-/// A namespace's latest list result, shared between callers. The mutex makes concurrent callers
-/// wait their turn.
+/// The latest result of listing a namespace's resources. The mutex serializes concurrent callers.
 type SharedListResult = Arc<AsyncMutex<Option<LatestListResult>>>;
 
 /// The start time and result of the latest list request for a namespace.
@@ -67,9 +66,10 @@ impl UncachedNamespaceReader {
         Ok(remaining.map(|remaining| listed.items.len() + remaining))
     }
 
-    /// Fetches a namespace's resources from the API server. The data is never older than this call.
+    /// Fetches a namespace's getvpn resources from the API server. Reuses a concurrent request only
+    /// if it started after this call.
     ///
-    /// `add_shared` extends the result with groups that other namespaces share.
+    /// The `add_shared` callback adds shared groups from other namespaces.
     pub(super) async fn fetch(
         &self,
         namespace: &str,
@@ -117,7 +117,7 @@ async fn with_timeout<T>(
     request: impl Future<Output = Result<T, impl ToString>>,
 ) -> Result<T, String> {
     let response = tokio::time::timeout(LIST_TIMEOUT, request).await;
-    let response = response.map_err(|_| "the API request timed out")?;
+    let response = response.map_err(|_| "the list request to the API server timed out")?;
     response.map_err(|error| error.to_string())
 }
 

@@ -7,17 +7,16 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// Maximum number of JSON values retained from one review. Even the largest pod that etcd accepts
-/// has fewer relevant values.
+/// Maximum number of JSON values to keep when parsing an AdmissionReview. Even the largest pod that
+/// etcd accepts stays below this limit.
 const MAX_JSON_VALUES: usize = 20_000;
 
-/// A filter that says which parts of a JSON value to keep.
+/// A mask that selects which parts of a JSON value to keep.
 ///
-/// Scalars are always kept. An array or object becomes empty if the filter selects none of its
-/// children.
+/// Scalars are kept as they are. Arrays and objects keep only their selected children.
 enum FieldMask {
     Shallow,
-    /// Keeps all entries of an object.
+    /// Keeps all key-value pairs of a JSON object. Nested arrays and objects are emptied.
     Entries,
     /// Keeps only the listed fields of an object.
     Fields(&'static [(&'static str, FieldMask)]),

@@ -15,7 +15,7 @@ pub(super) struct Block<'a> {
     pub(super) label: &'a str,
     /// The 1-based line number of the block's BEGIN marker.
     pub(super) line: usize,
-    /// Whether the block's headers mark it as encrypted (RFC 1421 §4.6.1.1).
+    /// Whether the PEM headers declare encrypted content (RFC 1421 §4.6.1.1).
     pub(super) encrypted: bool,
     base64: Vec<&'a str>,
 }
@@ -60,8 +60,8 @@ pub(super) fn parse_all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
     open.map_or(Ok(blocks), |block| Err(block.unterminated_error()))
 }
 
-/// Returns whether `text` looks like a PEM label: short and uppercase. Other text could be secret
-/// and is never quoted in errors.
+/// Returns whether `text` is short and uppercase, like a PEM label. Error messages quote only such
+/// text, to avoid leaking secrets.
 fn is_label(text: &str) -> bool {
     let allowed = |byte: u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'.' | b' ');
     text.len() <= 40 && text.bytes().all(allowed)
@@ -77,8 +77,7 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Splits `text` at the next BEGIN or END marker into the text before, the marker, and the text
-/// after.
+/// Splits `text` at the first `-----BEGIN` or `-----END`. Returns `(before, delimiter, after)`.
 fn split_at_marker(text: &str) -> Option<(&str, &'static str, &str)> {
     let markers = [BEGIN, END].into_iter();
     let found = markers.filter_map(|marker| Some((text.find(marker)?, marker)));
@@ -90,8 +89,8 @@ fn split_at_marker(text: &str) -> Option<(&str, &'static str, &str)> {
     ))
 }
 
-/// Adds a line of text to the PEM block being parsed. If no block is open, only checks that the
-/// text is not a malformed BEGIN line.
+/// Appends a line to the current PEM block. Text outside a block is ignored, except that a
+/// malformed BEGIN line is an error.
 fn append_text<'a>(
     open: Option<&mut Block<'a>>,
     text: &'a str,
@@ -131,8 +130,8 @@ impl Block<'_> {
 
     /// Decodes the block's base64 content to DER.
     pub(super) fn decode_der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
-        // Use the constant-time base64 decoder of `rustls_pki_types`. It supports only some labels,
-        // so wrap the data as a `PRIVATE KEY`.
+        // Wrap the base64 data in a `PRIVATE KEY` block to reuse the constant-time decoder in
+        // `rustls_pki_types`. That decoder accepts only certain PEM labels.
         let (begin, end) = (
             "-----BEGIN PRIVATE KEY-----\n",
             "\n-----END PRIVATE KEY-----",

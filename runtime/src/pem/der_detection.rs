@@ -17,7 +17,8 @@ impl DerKind {
         const SEQUENCE: u8 = 0x30;
         let content = element_content(bytes).filter(|_| bytes.first() == Some(&SEQUENCE))?;
         Some(match content {
-            // The first element is a version INTEGER: 3 for PKCS#12, and 0 or 1 for private keys.
+            // Classify the file by its leading version INTEGER: 3 for PKCS#12, and 0 or 1 for
+            // private keys.
             [2, 1, 3, ..] => Self::Pkcs12,
             [2, 1, 0 | 1, ..] => Self::PrivateKey,
             _ => Self::Other,

@@ -12,15 +12,15 @@ use tokio::task::AbortHandle;
 /// buffers, especially during a TLS handshake.
 const MAX_PENDING_CONNECTIONS: usize = 1024;
 
-/// A tracker that enforces one endpoint's connection and buffer limits. At most 1024 connections
-/// may be idle or still sending a request.
+/// A limiter for an endpoint's connection count and buffer memory. It also allows at most 1024
+/// connections without a complete request.
 pub struct ConnectionLimiter {
     max_connections: usize,
     max_bytes: usize,
     buffered_bytes: AtomicUsize,
     connections: Mutex<Vec<TrackedConnection>>,
-    /// Connection count that triggers the next scan of `connections`. Below this count, new
-    /// connections are admitted immediately.
+    /// Connection count at which closed connections are pruned and the limits are rechecked. Below
+    /// this count, new connections are admitted immediately.
     rescan_threshold: AtomicUsize,
 }
 
@@ -90,8 +90,8 @@ impl ConnectionLimiter {
         let limit = self
             .max_connections
             .min(connections.len() + MAX_PENDING_CONNECTIONS.saturating_sub(pending));
-        // Schedule the next scan for when the connection count has grown by 1/16. Closed
-        // connections hold memory until a scan removes them.
+        // Prune again after the connection count grows by 1/16. Closed connections use memory until
+        // they are pruned.
         self.rescan_threshold.store(
             limit.min(connections.len() + connections.len() / 16),
             Ordering::Relaxed,
@@ -99,13 +99,13 @@ impl ConnectionLimiter {
         if connections.len() < limit {
             return AdmitOutcome::Admitted;
         }
-        // First try to evict a connection that is idle or still sending a request. Find the client
-        // address with the most such connections, and take its oldest.
+        // Prefer to evict a connection that has no complete request. Choose the client with the
+        // most such connections, then that client's oldest connection.
         let victim =
             pick_eviction_candidate(&connections, |entry| usize::from(!entry.usage.is_busy()))
                 .or_else(|| {
-                    // Otherwise abort an in-flight request, but only if its client has at least two
-                    // connections more than the new client.
+                    // If all connections are busy, evict from the client with the most connections.
+                    // That client must have at least two more connections than the new client.
                     let source_count = connections
                         .iter()
                         .filter(|entry| entry.source == source)
@@ -138,9 +138,9 @@ impl ConnectionLimiter {
 
     /// Reserves buffer space for incoming request data.
     ///
-    /// If the total exceeds the limit, finds the client address that buffers the most and evicts
-    /// its largest request. Returns `false` if the caller's own request would be evicted. The
-    /// caller must then fail that request.
+    /// If the buffer limit is exceeded, the client with the most buffered bytes loses its largest
+    /// request. Returns `false` if that is the current request. The caller must then abort the
+    /// request.
     pub fn reserve_bytes(&self, usage: &Arc<ConnectionUsage>, bytes: usize) -> bool {
         usage.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut total = self.buffered_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -186,7 +186,7 @@ impl ConnectionLimiter {
     }
 }
 
-/// The limiter's decision on a new connection.
+/// The result of checking a new connection against the connection limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmitOutcome {
     Admitted,
@@ -195,11 +195,11 @@ pub enum AdmitOutcome {
     Rejected,
 }
 
-/// Picks a connection to evict and returns its index.
+/// Picks a connection to evict and returns its index in `connections`.
 ///
-/// Sums `weight` per client address and takes the address with the highest sum. Picks that
-/// address's oldest connection, ignoring connections with zero weight. If addresses tie, the oldest
-/// connection is picked.
+/// The `weight` callback scores each connection. The client address with the highest total score
+/// loses its oldest connection. Ties go to the older connection. Connections that score zero are
+/// never picked.
 fn pick_eviction_candidate(
     connections: &[TrackedConnection],
     weight: impl Fn(&TrackedConnection) -> usize,
@@ -213,7 +213,8 @@ fn pick_eviction_candidate(
         .enumerate()
         .filter(|(_, it)| weight(it) > 0);
     candidates
-        // `max_by_key` returns the last maximum, so reverse the order to get the oldest connection.
+        // Iterate in reverse, so that the oldest connection wins a tie. `max_by_key` returns the
+        // last maximum.
         .rev()
         .max_by_key(|(_, entry)| totals.get(&entry.source).copied())
         .map(|(entry, _)| entry)

@@ -66,8 +66,8 @@ impl Format {
 
 /// Converts OpenMetrics text to the classic Prometheus text format.
 ///
-/// Sample lines are unchanged. In `# HELP` and `# TYPE` lines, counter names gain a `_total` suffix
-/// and `info` metrics become gauges. `# EOF` is dropped.
+/// Only metadata lines change. Counter names gain a `_total` suffix, `info` metrics become gauges,
+/// and `# EOF` is dropped.
 fn convert_to_classic(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = "";

@@ -8,7 +8,7 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 /// The hardening measures that were applied successfully.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hardening {
-    /// No core dump is written and no unprivileged process may attach.
+    /// Whether core dumps and unprivileged `ptrace` are disabled.
     pub undumpable: bool,
     /// Whether all current and future pages are locked against swapping. Requires an unlimited
     /// `memlock` limit.
@@ -29,17 +29,16 @@ pub fn apply() -> Hardening {
     }
 }
 
-/// Locks the process's memory against swapping, and returns whether that succeeded. Future mappings
-/// are included, because keys are allocated later.
+/// Locks the process's memory to prevent swapping. Returns whether locking succeeded. Also locks
+/// future mappings, because keys are allocated later.
 ///
-/// Memory is locked only if `RLIMIT_MEMLOCK` can be made unlimited. A finite limit counts every
-/// mapping at its full size, so a later allocation could fail.
+/// Skips locking unless `RLIMIT_MEMLOCK` can be set to unlimited. Each mapping counts in full
+/// against a finite limit, so later allocations could fail.
 ///
-/// `CAP_IPC_LOCK` is not a substitute. Members drop their capabilities, but they keep a raised
-/// limit.
+/// `CAP_IPC_LOCK` would bypass the limit, but a group member process drops its capabilities later.
 fn lock_memory() -> bool {
-    // Lock pages on first access. Otherwise all stacks and allocator reserves would become
-    // resident.
+    // Lock pages on first access (`MCL_ONFAULT`). Otherwise unused stack and heap pages would
+    // become resident.
     let on_fault = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).is_ok()
         && mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | on_fault).is_ok()

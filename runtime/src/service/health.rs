@@ -1,5 +1,5 @@
-//! Readiness tracking with named blockers. A process is ready when it has no blockers. Otherwise
-//! the readiness response lists them.
+//! Readiness and liveness tracking. Any component can block readiness. A failed readiness probe
+//! lists the blocking components.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,13 +1,14 @@
-//! An HTTP/1.1 server that limits the connections, time and memory that a client can consume.
+//! An HTTP/1.1 server that limits each client's connections, time and memory. All endpoints use
+//! this server.
 //!
-//! All endpoints use the same rules. Request headers and bodies each have a deadline.
+//! Request headers and bodies each have a deadline.
 //!
-//! At the connection limit, the server evicts a connection that is idle or still sending a request.
-//! It picks the client address with the most such connections. If every connection is busy, the
-//! address with the most connections loses one, provided the new client has fewer.
+//! At the connection limit, the server evicts a connection that has no complete request. It targets
+//! the client address with the most such connections. If all connections are busy, it targets the
+//! address with the most connections overall. That address must have more connections than the new
+//! client.
 //!
-//! The total of buffered request bytes is also limited. The address that buffers the most is
-//! evicted first.
+//! Buffer memory is also limited. The address with the most buffered bytes is evicted first.
 
 mod request_body;
 #[cfg(test)]
@@ -35,14 +36,15 @@ use crate::clock;
 use crate::connection_limiter::{AdmitOutcome, ConnectionLimiter, ConnectionUsage};
 use crate::shutdown::Shutdown;
 
-/// Default timeout for receiving request headers. It suits clients that do not keep idle
-/// connections open.
+/// Default idle timeout of a connection, including the time to receive request headers. It suits
+/// clients without connection pooling.
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of the request headers in bytes, and size of the buffer for reading bodies.
+/// Maximum size of the request headers, in bytes. The read buffer for request bodies has the same
+/// size.
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Maximum number of request bytes that an endpoint buffers across all connections.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
-/// Grace period for the final request after a connection reaches its maximum age.
+/// Time allowed for the last request on a connection that has exceeded `max_connection_age`.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long shutdown waits for in-flight requests to finish.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -57,12 +59,12 @@ pub struct Endpoint {
     pub name: &'static str,
     /// Maximum number of concurrent connections.
     ///
-    /// At the limit, the server evicts a connection that is idle or still sending a request.
-    /// Failing that, it evicts one from a client that has more connections than the new client.
-    /// Failing that too, it closes the new connection.
+    /// At the limit, the server first tries to evict a connection that has no complete request.
+    /// Next it tries to evict from a client with more connections than the new client. If neither
+    /// works, it closes the new connection.
     pub max_connections: usize,
-    /// Maximum idle time before the first request or between requests. Clients must drop pooled
-    /// connections sooner, because a request sent just as the server closes is lost.
+    /// Idle timeout of a connection. Clients must use a shorter timeout for pooled connections.
+    /// Otherwise a request can race with the server's close and be lost.
     pub idle_timeout: Duration,
     /// Maximum age of a connection. After this age, the next response carries `Connection: close`.
     pub max_connection_age: Duration,
@@ -84,7 +86,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Creates a caller without a client certificate.
+    /// Creates the record of a client that presented no TLS certificate.
     pub(crate) const fn unauthenticated(address: SocketAddr) -> Self {
         Self {
             address,
@@ -93,8 +95,10 @@ impl Caller {
     }
 }
 
-/// Serves `router` until shutdown, then lets in-flight requests finish. `handshake` wraps each
-/// accepted connection, for example in TLS, and identifies the caller.
+/// Serves `router` until shutdown, then lets in-flight requests finish.
+///
+/// The `handshake` callback runs for each accepted connection. It can set up TLS, and it returns
+/// the client's identity.
 pub(crate) async fn serve<S, F>(
     endpoint: Endpoint,
     listener: TcpListener,
@@ -138,8 +142,8 @@ pub(crate) async fn serve<S, F>(
                 continue;
             }
         }
-        // Disable Nagle's algorithm, so that small messages on upgraded connections are not
-        // delayed. This fails only if the peer has disconnected.
+        // Disable Nagle's algorithm, which would delay small messages after an HTTP upgrade. Ignore
+        // errors, which occur only if the peer has disconnected.
         let _ = stream.set_nodelay(true);
         let usage = Arc::<ConnectionUsage>::default();
         let handshake = handshake(stream, peer);
@@ -161,7 +165,8 @@ pub(crate) async fn serve<S, F>(
         limiter.register(peer.ip(), usage, task);
     }
     let finished = async { while tasks.join_next().await.is_some() {} };
-    // Wait for in-flight requests. Any that outlast the grace period are aborted on return.
+    // Give in-flight requests a grace period to finish. Dropping `tasks` then aborts the remaining
+    // requests.
     let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, finished).await;
 }
 

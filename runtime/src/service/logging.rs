@@ -70,7 +70,7 @@ pub fn init(binary_name: &'static str, arguments: &LogArguments) -> Result<(), L
         LogFormat::Json => builder.json().flatten_event(true).finish().try_init(),
     };
     installed.map_err(|error| LogError(format!("logging is already initialized: {error}")))?;
-    // Log a trace export error and continue. Aborting startup would leave a member without its
+    // Continue without tracing if its setup fails. A group member must still start and install its
     // firewall rules.
     if let Err(error) = traces::init(binary_name, arguments.trace_collector_url()) {
         tracing::warn!(error, "cannot send traces");

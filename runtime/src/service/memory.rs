@@ -1,9 +1,8 @@
-//! An allocator that zeroes memory when it is freed.
+//! An allocator that zeroes freed memory.
 //!
-//! Types that hold secrets zeroize themselves, but copies can remain elsewhere, such as in a
-//! buffer's old allocation after it grows or in a TLS library's plaintext buffers. With
-//! [`ZeroizingAllocator`] as the global allocator, those copies are erased too. The cost is one
-//! write per freed byte.
+//! Secret types zeroize themselves, but stray copies can remain. Examples are reallocated buffers
+//! and a TLS library's plaintext buffers. Installing [`ZeroizingAllocator`] as the global allocator
+//! erases those copies too. The cost is one write per freed byte.
 
 #![allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe code")]
 
@@ -42,10 +41,9 @@ unsafe impl GlobalAlloc for ZeroizingAllocator {
     }
 }
 
-/// Zeroes 256 KiB of this thread's stack below the caller's frame.
+/// Zeroes 256 KiB of unused stack below the caller's frame.
 ///
-/// Earlier calls may have left copies of keys there, through moved values or inside cipher
-/// libraries.
+/// Moves and cipher libraries can leave copies of keys in old stack frames.
 pub fn erase_stack() {
     zeroize::zeroize_stack::<{ 256 * 1024 }>();
 }

@@ -19,7 +19,7 @@ pub enum Severity {
     /// A failure that requires action from an administrator.
     Error,
     Warning,
-    /// A change of state.
+    /// A normal state change.
     Info,
     /// A frequent event, logged only at debug level.
     Debug,

@@ -11,8 +11,8 @@ use tokio::net::UnixDatagram;
 
 use crate::health::Health;
 
-/// Sends `READY=1` to systemd. Afterwards, sends a `STATUS=` update whenever the process's
-/// readiness state changes. Must be called inside a tokio runtime.
+/// Sends `READY=1` to systemd, then a `STATUS=` update on every readiness change. Must be called
+/// inside a tokio runtime.
 pub fn report_started(health: &Health) {
     let Some(socket_path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;

@@ -24,15 +24,15 @@ impl Trigger {
 }
 
 impl Shutdown {
-    /// Creates a shutdown handle without OS signal handlers. Only the returned [`Trigger`] can
-    /// start the shutdown.
+    /// Creates a shutdown handle without OS signal handlers. Only the returned [`ShutdownTrigger`]
+    /// can start the shutdown.
     pub fn without_signal_handlers() -> (Trigger, Self) {
         let (sender, receiver) = watch::channel(false);
         (Trigger { sender }, Self { receiver })
     }
 
-    /// Creates a shutdown handle that reacts to SIGTERM and SIGINT. The returned [`Trigger`] can
-    /// also start the shutdown.
+    /// Creates a shutdown handle that reacts to SIGTERM and SIGINT. The returned
+    /// [`ShutdownTrigger`] can also start the shutdown.
     ///
     /// Must be called inside a tokio runtime. Fails if the signal handlers cannot be installed.
     pub fn on_signals() -> std::io::Result<(Trigger, Self)> {
@@ -57,8 +57,8 @@ impl Shutdown {
 
     /// Waits until shutdown is requested. Cancel-safe.
     pub async fn wait(&mut self) {
-        // An error means that all triggers were dropped, so shutdown can never be requested. Wait
-        // forever.
+        // Wait forever if the channel is closed. With no sender left, shutdown can never be
+        // requested.
         if self
             .receiver
             .wait_for(|requested| *requested)

@@ -36,13 +36,13 @@ impl ClockSnapshot {
         }
     }
 
-    /// Estimates how long the machine was suspended since the snapshot in `earlier`.
+    /// Estimates how long the machine was suspended between `earlier` and this snapshot.
     ///
-    /// The monotonic clock stops during suspension. The estimate is how far it fell behind the wall
-    /// clock or the boot clock.
+    /// The monotonic clock stops during suspension, so it falls behind the other two clocks. The
+    /// estimate is the larger of the two gaps.
     ///
-    /// The boot clock reveals system sleep. The wall clock reveals that a VM was saved or migrated,
-    /// once the VM's time is corrected. Setting the time forward by hand looks the same.
+    /// The boot clock reveals system sleep. The wall clock reveals a VM save or migration, after
+    /// the VM corrects its time. A manual forward clock change is also counted as a suspension.
     pub fn suspended_since(&self, earlier: &Self) -> Duration {
         let monotonic_elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
         let wall = self.wall.saturating_sub(earlier.wall);

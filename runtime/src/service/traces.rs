@@ -1,11 +1,10 @@
 //! Optional OpenTelemetry tracing, exported with OTLP over HTTP.
 //!
-//! A span is created only after its operation has finished, using the start time already kept for
-//! metrics. Operations that never finish, such as abandoned registrations, therefore leave no state
-//! behind.
+//! Spans are recorded retroactively, when an operation finishes. They reuse the start time kept for
+//! metrics. An unfinished operation, such as an abandoned registration, therefore leaks no state.
 //!
-//! The exporter thread starts with the first span. It does not inherit privileges that the process
-//! dropped earlier. One-shot commands never start the thread.
+//! The exporter thread starts lazily with the first span, so it does not retain the process's
+//! startup privileges. One-shot commands never start the thread.
 
 mod collector;
 
@@ -30,8 +29,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The process-wide tracing state; unset if tracing is disabled.
 static GLOBAL_TRACES: OnceLock<Traces> = OnceLock::new();
 
-/// Records a span for an operation that began at `started` and has just finished. `describe` adds
-/// attributes, and is not called if tracing is disabled.
+/// Records a trace span from `started` until now. The `describe` callback adds the span's
+/// attributes. Does nothing if tracing is disabled.
 pub fn record(name: &'static str, started: Instant, describe: impl FnOnce(&Span<'_>)) {
     if let Some(traces) = GLOBAL_TRACES.get() {
         traces.record(name, started, describe);
@@ -45,12 +44,13 @@ pub fn flush_and_shut_down() {
     }
 }
 
-/// Enables [`record`] for `binary_name`. Spans go to `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` if it is
-/// set, and otherwise to `endpoint`. The error explains why tracing stays disabled and how to fix
-/// it.
+/// Initializes trace export for [`record_span`]. `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` takes
+/// precedence over `endpoint`.
+///
+/// On failure, tracing stays disabled. The error message gives the cause and a remedy.
 pub(crate) fn init(binary_name: &'static str, endpoint: Option<&str>) -> Result<(), String> {
-    // Use `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` as is, without appending `/v1/traces`. See "Endpoint
-    // URLs for OTLP/HTTP" in the OpenTelemetry specification.
+    // Append `/v1/traces` to the base URL, but not to `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`. See
+    // "Endpoint URLs for OTLP/HTTP" in the OpenTelemetry specification.
     let traces_url = std::env::var(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TRACES_ENDPOINT).ok();
     let address = traces_url
         .filter(|address| !address.is_empty())
@@ -64,8 +64,8 @@ pub(crate) fn init(binary_name: &'static str, endpoint: Option<&str>) -> Result<
 
 /// The trace span of a finished operation.
 ///
-/// Attributes should match what the log shows: names, addresses, counts and reasons. Never record
-/// key material.
+/// Record only data that is safe to log: names, addresses, counts and reasons. Never record key
+/// material.
 pub struct Span<'a> {
     tracer: &'a SdkTracer,
     context: Context,
@@ -126,8 +126,8 @@ struct Traces {
     pipeline: LazyLock<ExportPipeline, Box<dyn FnOnce() -> ExportPipeline + Send>>,
 }
 
-/// The tracer and batch exporter, started by the first span. Spans are dropped when the export
-/// queue is full.
+/// The OpenTelemetry tracer and batch exporter. They start when the first span is recorded. A full
+/// export queue drops spans.
 struct ExportPipeline {
     provider: SdkTracerProvider,
     tracer: SdkTracer,
@@ -176,15 +176,15 @@ impl Traces {
 
     fn flush_and_shut_down(&self) {
         if let Some(pipeline) = LazyLock::get(&self.pipeline) {
-            // Ignore flush errors, because the HTTP client already logs export failures. Spans that
-            // miss the timeout are dropped.
+            // Flush pending spans, and drop any that remain after the timeout. Ignore errors,
+            // because `CollectorClient` already logs export failures.
             let _ = pipeline.provider.shutdown_with_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
-/// Builds the OpenTelemetry resource from the binary's name and version. Environment variables
-/// override both.
+/// Builds the OpenTelemetry `Resource` with the service name and version. `OTEL_*` environment
+/// variables can override these values.
 fn build_otel_resource(binary_name: &'static str) -> Resource {
     let resource = Resource::builder_empty()
         .with_service_name(format!("getvpn-{binary_name}"))

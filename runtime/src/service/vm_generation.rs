@@ -30,15 +30,14 @@ impl VmGenerationWatcher {
         while let Some(socket) = &self.0 {
             let mut event = Vec::with_capacity(4096);
             match socket.recv(&mut event).await {
-                // Split the uevent at NUL bytes and look for `NEW_VMGENID=1`. The event's name and
-                // each of its variables are NUL-terminated.
+                // Look for `NEW_VMGENID=1` among the uevent's NUL-terminated fields.
                 Ok(()) => {
                     let mut variables = event.split(|byte| *byte == 0);
                     if variables.any(|variable| variable == NEW_VMGENID_UEVENT_VARIABLE) {
                         return;
                     }
                 }
-                // The receive buffer overflowed and some uevents were lost. Keep listening.
+                // Keep listening after a receive buffer overflow, although some uevents were lost.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
                 Err(error) => {
                     warn_unavailable(&error);

@@ -15,8 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of output lines included in an error.
 const ERROR_TAIL_LINES: usize = 20;
 
-/// Builds a command that runs `program` in a network namespace. `ip netns exec` execs the program,
-/// so the child's PID is the program's PID.
+/// Builds a command that runs `program` in a network namespace. `ip netns exec` does not fork, so
+/// the program keeps the spawned PID.
 pub fn netns_command(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace]).arg(program);
@@ -41,12 +41,12 @@ pub fn run_with_input(command: &mut Command, input: &str) -> Result<String, Erro
     run_and_capture(command, input, |child| child.wait().map(Ok))
 }
 
-/// Runs a command that can be cancelled.
+/// Runs a cancellable command.
 ///
-/// Polls `stop` while the command runs. If `stop` returns a reason, kills the command and all its
-/// descendants.
+/// Calls the `stop` callback periodically. If the callback returns `Some(reason)`, kills the
+/// command and all its descendants.
 ///
-/// The command gets its own process group, so Ctrl-C on the terminal reaches only the caller.
+/// The command runs in its own process group, so it does not receive Ctrl-C.
 pub fn run_cancellable(
     command: &mut Command,
     mut stop: impl FnMut() -> Option<String>,
@@ -69,8 +69,8 @@ pub fn run_cancellable(
 
 /// Runs a command and captures its output.
 ///
-/// The `wait` callback waits for the child. It returns either the exit status or the reason for
-/// cancelling.
+/// The `wait` callback blocks until the child process ends. It returns the exit status or a
+/// cancellation reason.
 fn run_and_capture(
     command: &mut Command,
     input: String,
@@ -91,8 +91,8 @@ fn run_and_capture(
     // deadlock.
     let pipe = child.stdin.take();
     std::thread::spawn(move || {
-        // Ignore write errors. A child that exits early closes the pipe and reports the cause
-        // itself.
+        // Ignore errors when writing to stdin. If the child exited early, its exit status and
+        // output explain why.
         pipe.map(|mut pipe| pipe.write_all(input.as_bytes()))
     });
     let [output, errors] = [
@@ -148,7 +148,7 @@ pub fn find_executable(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// Returns the last `lines` lines of `text`.
+/// Returns the end of `text`, limited to the given number of lines.
 pub fn tail(text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.trim_end().lines().collect();
     all.get(all.len().saturating_sub(lines)..)

@@ -59,8 +59,8 @@ pub struct ProcessRecord {
 impl ProcessRecord {
     /// Starts a command in a new session, so that it outlives the calling process.
     pub fn start(command: &Command, log: &Path) -> Result<Self, Error> {
-        // Detach the command with `setsid`. It execs the command, so the spawned PID is the
-        // command's PID.
+        // Detach the command with `setsid`. `setsid` execs without forking, so the command keeps
+        // the spawned PID.
         let mut detached = Command::new("setsid");
         detached
             .arg(command.get_program())

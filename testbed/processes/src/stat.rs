@@ -3,7 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-/// Duration of a clock tick (1/USER_HZ), which is the same on every Linux system.
+/// Length of a `/proc` clock tick (1/USER_HZ), in milliseconds. The value is the same on every
+/// Linux system.
 const TICK_MILLISECONDS: u64 = 10;
 
 #[derive(Debug, Default)]
@@ -48,17 +49,16 @@ impl ProcStat {
         })
     }
 
-    /// Returns whether all threads have exited. The main thread can be a zombie while other threads
-    /// still hold the process's sockets.
+    /// Returns whether all threads have exited. A zombie main thread is not enough, because other
+    /// threads may still hold sockets open.
     pub(crate) fn is_dead(&self) -> bool {
         matches!(self.state, 'Z' | 'X' | 'x') && self.threads <= 1
     }
 }
 
-/// Returns the given PIDs followed by the PIDs of all their descendants. Parents come before their
-/// children.
+/// Returns the PIDs of the given processes and all their descendants, parents first.
 ///
-/// `processes` is the process table to search.
+/// `processes` is a snapshot of the process table.
 pub fn collect_process_tree(ids: &[u32], processes: &[ProcStat]) -> Vec<u32> {
     let mut found = ids.to_vec();
     let mut next = 0;

@@ -64,7 +64,7 @@ impl LabAdminClient {
         })
     }
 
-    /// Sends one request, trying `key_servers` in order.
+    /// Sends one admin API request, trying each key server in turn.
     ///
     /// Fails with [`LabError::Admin`], which includes the full error chain.
     pub fn call<T: Send>(
@@ -81,8 +81,8 @@ impl LabAdminClient {
             })
     }
 
-    /// Sends one request like [`Self::call`], but returns the original `ClientError` in the inner
-    /// `Result`.
+    /// Sends a request like [`Self::send_request`], but does not convert a `ClientError`. The outer
+    /// `Result` reports local setup failures.
     pub fn try_call<T: Send>(
         &self,
         key_servers: &[&Node],
@@ -99,7 +99,7 @@ impl LabAdminClient {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(LabError::syscall_context("start the client"))?;
+                .map_err(LabError::syscall_context("start the admin API client"))?;
             Ok(runtime.block_on(request(&client)))
         })
     }
@@ -157,7 +157,8 @@ impl LabAdminClient {
     }
 }
 
-/// Returns whether the request certainly had no effect and can be retried.
+/// Returns whether a failed admin API request is safe to retry. The error must prove that the
+/// request had no effect.
 fn is_retryable(error: &ClientError) -> bool {
     match error {
         ClientError::Connect { .. } | ClientError::Tls { .. } => true,

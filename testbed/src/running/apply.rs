@@ -1,8 +1,8 @@
-//! Applies changed resources to a running lab.
+//! Applies changed manifests to a running lab.
 //!
-//! Policies are pushed to the key servers, which distribute them to the members. A member whose own
-//! configuration file changes is restarted. Members can be added, but existing nodes, their
-//! credentials and the network cannot change.
+//! New policies go to the key servers, which distribute them to the members. A member is restarted
+//! if its configuration file changes. New members can be added. The existing nodes, credentials and
+//! network topology are fixed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -27,10 +27,10 @@ use super::wait::{self, PollOutcome};
 /// Time allowed for members to receive a new policy or to become ready after a restart.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Applies the resources in `files` and waits until every member has the new policy.
+/// Applies the manifests in `files` and waits until every member has the new policy.
 ///
-/// Fails without changing anything if a file is invalid or requires recreating the lab. Later
-/// errors identify the step that failed.
+/// Validates first, and changes nothing if a manifest is invalid or needs a new lab. After
+/// validation, any error names the failed step.
 pub fn apply(
     lab: &mut Lab,
     files: &[PathBuf],
@@ -57,8 +57,8 @@ pub fn apply(
         let desired = provisioner.member_configuration(planned)?;
         let existing = fs::read_to_string(&node.configuration)
             .map_err(LabError::file_context("read", &node.configuration))?;
-        // Compare the parsed configurations, because an earlier release may have serialized the
-        // same settings differently.
+        // Compare parsed configurations instead of YAML text. An older getvpn release may have
+        // formatted the same settings differently.
         let existing = serde_saphyr::from_str::<MemberConfig>(&existing).ok();
         if existing.as_ref() != Some(&desired) {
             check_credentials_unchanged(node, existing.as_ref(), &desired)?;
@@ -122,8 +122,7 @@ pub fn apply(
     Ok(())
 }
 
-/// Returns whether a member runs the expected policy revision for each group. Skips groups where
-/// the member is not registered.
+/// Returns whether a member has the expected policy revision in all of its registered groups.
 fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
     let Ok(status) = control::status(node) else {
         return false;
@@ -153,8 +152,8 @@ fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
     let members = plan.members.iter().map(|it| (&it.name, it.addresses, 0));
     let planned: Vec<_> = key_servers.chain(members).collect();
     for (name, _, priority) in &planned {
-        // Reject a new key server (non-zero priority) or a new node behind a gateway. A running lab
-        // can only add members that attach directly to the core router.
+        // Reject new nodes, except members that connect directly to the core router. A non-zero
+        // priority identifies a key server.
         if lab.node(name).is_err() && (*priority > 0 || !plan.gateways_for(name).is_empty()) {
             return reject(format!("{name} is new"));
         }
@@ -181,8 +180,8 @@ fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Rejects a change to a member's identity or authentication method, because credentials are
-/// provisioned only when the lab is created.
+/// Fails if a member's identity or authentication method has changed. A running lab cannot reissue
+/// a member's credentials.
 fn check_credentials_unchanged(
     node: &Node,
     existing: Option<&MemberConfig>,

@@ -42,8 +42,8 @@ pub fn status(node: &Node) -> Result<serde_json::Value, LabError> {
     })
 }
 
-/// Checks a member's readiness: it must have keys, a receive path and firewall rules. On failure,
-/// returns the reason.
+/// Queries a member's `/readyz` endpoint. A ready member has keys and firewall rules, and can
+/// receive packets. The error says why the member is not ready.
 pub fn check_ready(node: &Node) -> Result<(), String> {
     match request(node, "GET", "/readyz") {
         Ok(response) if response.status == 200 => Ok(()),

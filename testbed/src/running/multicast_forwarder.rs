@@ -23,8 +23,8 @@ const ETHERNET_HEADER_LEN: usize = 14;
 /// Size of the socket receive buffer, which absorbs scheduling delays on a busy machine.
 const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;
 
-/// Forwards multicast between the given interfaces until the process exits. Signals readiness by
-/// creating a file at `ready_file`.
+/// Forwards multicast packets between the given interfaces until the process exits. Creates
+/// `ready_file` when setup is complete.
 pub(super) fn run(interfaces: &[u16], ready_file: &Path) -> Result<(), LabError> {
     let socket = open().map_err(LabError::syscall_context("forward multicast packets"))?;
     let addresses: Vec<(usize, LinkAddr)> = interfaces
@@ -42,8 +42,8 @@ pub(super) fn run(interfaces: &[u16], ready_file: &Path) -> Result<(), LabError>
             .map_err(LabError::syscall_context("wait for multicast packets"))?;
         let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer) {
             Ok(received) => received,
-            // Skip the packet if its interface went down, or if `virtio_net_hdr` cannot represent
-            // its GSO type.
+            // Skip transient errors. `EINVAL` means that `virtio_net_hdr` cannot represent the
+            // packet's GSO type. `ENETDOWN` means that an interface went down.
             Err(Errno::EAGAIN | Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => return Err(LabError::syscall_context("read a multicast packet")(error)),
         };
@@ -101,8 +101,8 @@ fn decrement_ipv4_ttl(packet: &mut [u8]) -> Option<()> {
         return None;
     }
     header[8] -= 1;
-    // Update the checksum incrementally (RFC 1624). The TTL is the high byte of its word, so the
-    // checksum increases by 0x0100.
+    // Update the IPv4 header checksum incrementally (RFC 1624). The TTL is the high byte of a
+    // 16-bit word, so decrementing it adds 0x0100 to the checksum.
     let sum = u32::from(u16::from_be_bytes([header[10], header[11]])) + 0x0100;
     let sum = u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap_or(u16::MAX);
     header[10..12].copy_from_slice(&sum.to_be_bytes());
@@ -111,7 +111,7 @@ fn decrement_ipv4_ttl(packet: &mut [u8]) -> Option<()> {
 
 fn decrement_ipv6_hop_limit(packet: &mut [u8]) -> Option<()> {
     let header = packet.first_chunk_mut::<40>()?;
-    // Forward only multicast with a scope above 2, which is link-local (RFC 4291 §2.7).
+    // Forward only multicast whose scope is wider than link-local (scope 2, RFC 4291 §2.7).
     let routed = header[24] == 0xff && header[25] & 0x0f > 2;
     if !routed || header[7] <= 1 {
         return None;

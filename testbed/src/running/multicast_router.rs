@@ -1,8 +1,9 @@
 //! A minimal multicast routing daemon for the lab's core router.
 //!
-//! The kernel forwards multicast only while a process owns the multicast routing table. For each
-//! cache-miss upcall, this daemon adds a route from the ingress interface to all other interfaces,
-//! for any IPv4 or IPv6 source and group. It does not handle individual packets.
+//! The kernel forwards multicast only while a process owns the multicast routing table. It sends
+//! that process an upcall whenever a route is missing. This daemon then adds a route that floods to
+//! all interfaces except the ingress interface. It accepts any IPv4 or IPv6 source and group. The
+//! kernel does the actual forwarding.
 //!
 //! The struct layouts follow Linux's `mroute.h` and `mroute6.h`.
 
@@ -19,20 +20,21 @@ use super::{multicast_forwarder, socket_option};
 /// Maximum number of interfaces in the kernel's multicast routing tables (`MAXVIFS`, `MAXMIFS`).
 pub const MAX_INTERFACES: usize = 32;
 
-/// Socket option that enables multicast routing. IPv6 uses the same value.
+/// Socket option that enables multicast routing. `MRT6_INIT` has the same value.
 const MRT_INIT: i32 = 200;
-/// Socket option that adds a multicast interface. IPv6 uses the same value.
+/// Socket option that adds a multicast interface. `MRT6_ADD_MIF` has the same value.
 const MRT_ADD_VIF: i32 = 202;
-/// Socket option that adds a forwarding cache entry. IPv6 uses the same value.
+/// Socket option that adds a multicast forwarding cache entry. `MRT6_ADD_MFC` has the same value.
 const MRT_ADD_MFC: i32 = 204;
-/// Flag that identifies the interface by its index.
+/// A `struct vifctl` flag that selects an interface by index instead of by address.
 const VIFF_USE_IFINDEX: u8 = 8;
 /// Upcall type for a missing multicast route (`IGMPMSG_NOCACHE`, `MRT6MSG_NOCACHE`).
 const UPCALL_NOCACHE: u8 = 1;
 
-/// Routes multicast between `interfaces` in the current network namespace until the process exits.
+/// Routes multicast packets between the given interfaces until the process exits. Runs in the
+/// current network namespace.
 ///
-/// Signals readiness by creating a file at `ready_file` once IPv4 and IPv6 are set up.
+/// Creates `ready_file` when IPv4 and IPv6 routing are set up.
 ///
 /// Fails if another process owns the multicast routing table. Falls back to user-space forwarding
 /// if the kernel lacks multicast routing.
@@ -109,13 +111,13 @@ impl Family {
         value.extend(number.to_ne_bytes());
         match self {
             Self::Ipv4 => {
-                value.extend([VIFF_USE_IFINDEX, 1]); // flags, TTL threshold
+                value.extend([VIFF_USE_IFINDEX, 1]); // `vifc_flags`, `vifc_threshold` (TTL)
                 value.extend([0; 4]); // rate limit
                 value.extend(i32::from(index).to_ne_bytes());
-                value.extend([0; 4]); // tunnel address: unused
+                value.extend([0; 4]); // `vifc_rmt_addr` (tunnel address, unused)
             }
             Self::Ipv6 => {
-                value.extend([0, 1]); // flags, hop limit threshold
+                value.extend([0, 1]); // `mif6c_flags`, `vifc_threshold` (hop limit)
                 value.extend(index.to_ne_bytes());
                 value.extend([0; 2]); // padding
                 value.extend([0; 4]); // rate limit
@@ -134,15 +136,16 @@ impl Family {
                 value.extend(&upcall.group);
                 value.extend(upcall.interface.to_ne_bytes());
                 value.extend((0..32_u16).map(|number| {
-                    // Set each interface's TTL threshold. A threshold of 1 forwards packets whose
-                    // TTL exceeds 1. A threshold of 255 disables forwarding.
+                    // Enable forwarding on every interface except the ingress interface. A TTL
+                    // threshold of 1 forwards packets with a TTL above 1. A threshold of 255
+                    // forwards nothing.
                     if number < u16::from(interfaces) && number != upcall.interface {
                         1
                     } else {
                         255
                     }
                 }));
-                value.extend([0; 2 + 16]); // padding and the kernel's counters
+                value.extend([0; 2 + 16]); // Zero the padding and counters of `struct mfcctl`.
             }
             Self::Ipv6 => {
                 for address in [&upcall.source, &upcall.group] {
@@ -151,7 +154,7 @@ impl Family {
                             .unwrap_or_default()
                             .to_ne_bytes(),
                     );
-                    value.extend([0; 6]); // port and flow label
+                    value.extend([0; 6]); // `sin6_port`, `sin6_flowinfo`
                     value.extend(address);
                     value.extend([0; 4]); // scope ID
                 }
@@ -164,7 +167,7 @@ impl Family {
                 };
                 set &= !(1_u32.checked_shl(u32::from(upcall.interface)).unwrap_or(0));
                 value.extend(set.to_ne_bytes());
-                value.extend([0; 28]); // interfaces 32 to 255
+                value.extend([0; 28]); // Clear bits 32 to 255 of the output interface bitmap.
             }
         }
         value
@@ -185,8 +188,8 @@ impl Upcall {
         match family {
             Family::Ipv4 => {
                 let kind = *message.get(8)?;
-                // Use byte 9 to tell kernel upcalls from real IGMP packets. It is zero in an
-                // upcall, and the IP protocol number otherwise.
+                // Read `im_mbz` (byte 9), which is zero in a kernel upcall. A real IGMP packet has
+                // its IP protocol number there.
                 let must_be_zero = *message.get(9)?;
                 let interface = u16::from_le_bytes([*message.get(10)?, *message.get(11)?]);
                 (kind == UPCALL_NOCACHE && must_be_zero == 0).then_some(Self {

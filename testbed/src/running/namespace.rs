@@ -62,10 +62,10 @@ fn path(namespace: &str) -> PathBuf {
     Path::new(NAMESPACE_ROOT).join(namespace)
 }
 
-/// Permanently moves the calling thread into a network namespace.
+/// Permanently moves the calling thread into a network namespace. Call this only on a dedicated
+/// thread.
 ///
-/// Call this only on a dedicated thread. Sockets that the thread opens afterwards stay in the
-/// namespace even after the thread exits.
+/// New sockets belong to that namespace, even after the thread exits.
 pub fn enter(namespace: &str) -> Result<(), LabError> {
     let path = path(namespace);
     let file = File::open(&path).map_err(LabError::file_context("open", &path))?;
@@ -103,9 +103,10 @@ pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>
     })
 }
 
-/// Returns the PIDs of all processes whose main thread is in one of `namespaces`.
+/// Returns the PIDs of the processes in the given network namespaces. Checks only each process's
+/// main thread.
 ///
-/// The lab creates its own namespaces, so they contain no unrelated processes.
+/// A lab's namespaces contain only that lab's processes.
 pub fn pids(namespaces: &[String]) -> Vec<i32> {
     let inodes: Vec<u64> = namespaces
         .iter()

@@ -25,8 +25,8 @@ const CORE_SYSCTLS: [(&str, &str); 5] = [
     ("ipv4/conf/default/rp_filter", "0"),
 ];
 
-/// Sysctls for a node: no router advertisements, and no duplicate address detection, so IPv6
-/// addresses are usable immediately.
+/// Sysctls for a lab node. They disable router advertisements and duplicate address detection, so
+/// that IPv6 addresses work immediately.
 pub(super) const NODE_SYSCTLS: [(&str, &str); 2] = [
     ("ipv6/conf/default/accept_dad", "0"),
     ("ipv6/conf/default/accept_ra", "0"),
@@ -35,7 +35,7 @@ pub(super) const NODE_SYSCTLS: [(&str, &str); 2] = [
 /// A node's link to the core router.
 #[derive(Debug, Clone)]
 pub struct CoreRouterLink<'a> {
-    /// The node's name, also used for the core router's end of the veth pair.
+    /// The node's name. The core router's veth interface to this node has the same name.
     pub node: &'a str,
     pub addresses: NodeAddresses,
 }
@@ -117,8 +117,8 @@ pub(super) fn set_sysctls(namespace: &str, values: &[(&str, &str)]) -> Result<()
     })
 }
 
-/// Creates the nftables table that simulates network partitions. One set lists fully blocked
-/// interfaces. The other lists blocked (input, output) interface pairs.
+/// Creates the nftables table that simulates network partitions. Its `nodes` set lists isolated
+/// interfaces. Its `pairs` set lists blocked (input, output) interface pairs.
 fn create_partition_table(core: &str) -> Result<(), LabError> {
     nft(
         core,
@@ -162,9 +162,11 @@ pub fn partition(lab: &LabName, scope: PartitionScope<'_>) -> Result<(), LabErro
     update_partition_set(lab, "add", scope)
 }
 
-/// Removes a partition created by [`partition`]. Succeeds if the partition does not exist.
+/// Removes a network partition that [`add_partition`] created. Succeeds if the partition does not
+/// exist.
 pub fn heal(lab: &LabName, scope: PartitionScope<'_>) -> Result<(), LabError> {
-    // Add the elements first, because nft fails to delete elements that do not exist.
+    // Add the nftables set elements before deleting them, because deleting a missing element is an
+    // error.
     update_partition_set(lab, "add", scope)?;
     update_partition_set(lab, "delete", scope)
 }

@@ -96,7 +96,8 @@ fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
     }))
 }
 
-/// Waits until a node is ready: a key server has found the primary, or a member has keys.
+/// Waits until a node is ready. A key server is ready once it knows the primary (Raft leader). A
+/// member is ready once it has keys.
 pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabError> {
     let node = lab.node(name)?;
     match node.role {
@@ -144,8 +145,8 @@ pub fn fetch_primary_status(lab: &Lab, group: &str) -> Result<Option<ServerStatu
     Ok(None)
 }
 
-/// Returns the lab's groups that are unknown to their primary key server. This happens, for
-/// example, after all key servers lose their data.
+/// Returns the lab's groups that are missing on the primary key server. For example, groups go
+/// missing when all key servers lose their data.
 pub fn find_groups_unknown_to_primary(lab: &Lab) -> Result<Vec<String>, LabError> {
     let mut lost = Vec::new();
     for group in &lab.groups {

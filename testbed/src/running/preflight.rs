@@ -30,13 +30,14 @@ const REQUIRED_CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CA
 pub struct LabBinaries {
     pub key_server: PathBuf,
     pub member: PathBuf,
-    /// The `kubectl-getvpn` binary, which also runs the lab's multicast router.
+    /// Path of the `kubectl-getvpn` plugin. The lab runs this binary as its multicast router.
     pub plugin: PathBuf,
 }
 
-/// Becomes root, checks the TUN device and the required tools, and locates the getvpn binaries.
+/// Checks that this host can run a lab, and returns the paths of the getvpn binaries. Calls
+/// `become_root` first, then checks the TUN device and the system tools.
 ///
-/// Fails with a one-line [`LabError::Environment`] that describes what is missing.
+/// Fails with a one-line [`LabError::Environment`] that names the missing requirement.
 pub fn check() -> Result<LabBinaries, LabError> {
     become_root()?;
     if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN_DEVICE) {
@@ -66,12 +67,13 @@ pub fn check() -> Result<LabBinaries, LabError> {
     })
 }
 
-/// Ensures that this process can manage network namespaces.
+/// Obtains the privileges to manage network namespaces.
 ///
-/// If the process is not root, it enters a user namespace. The process must be single-threaded at
-/// that point. Call [`user_namespace::destroy_if_unused`] before exiting.
+/// A non-root process enters a user namespace, so it must still be single-threaded. Call
+/// [`user_namespace::destroy_if_unused`] before exiting.
 ///
-/// Fails with [`LabError::Environment`] if user namespaces are disabled or root lacks a capability.
+/// Fails with [`LabError::Environment`] if user namespaces are disabled or a required capability is
+/// missing.
 pub fn become_root() -> Result<(), LabError> {
     if !geteuid().is_root() {
         user_namespace::enter()?;
@@ -84,13 +86,13 @@ pub fn become_root() -> Result<(), LabError> {
         .find(|(number, _)| effective.is_some_and(|mask| mask >> number & 1 == 0));
     missing.map_or(Ok(()), |(_, name)| {
         Err(LabError::Environment(format!(
-            "the lab needs the capability {name}, which root does not have here: run the lab on the host or in a privileged container"
+            "the lab needs the capability {name}, which this process lacks even as root: run the lab on the host or in a privileged container"
         )))
     })
 }
 
-/// Locates a getvpn binary in `GETVPN_BIN_DIR` if that is set, otherwise next to the current
-/// executable or on the `PATH`.
+/// Locates a getvpn binary. If `GETVPN_BIN_DIR` is set, searches only that directory. Otherwise
+/// searches next to the current executable, then in `PATH`.
 fn find_binary(name: &str) -> Result<PathBuf, LabError> {
     let configured = std::env::var_os(BIN_DIR_VARIABLE);
     let (directories, on_path) = match configured {
@@ -114,8 +116,8 @@ fn find_binary(name: &str) -> Result<PathBuf, LabError> {
         })
 }
 
-/// Returns the directories to search for getvpn binaries, starting with the current executable's
-/// directory. Test binaries live in Cargo's `deps` directory, so its parent is searched too.
+/// Returns the current executable's directory. For a test binary in Cargo's `deps` directory, also
+/// returns the parent of `deps`.
 fn executable_directories() -> Vec<PathBuf> {
     let Ok(executable) = std::env::current_exe() else {
         return Vec::new();

@@ -36,15 +36,15 @@ const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";
 const MEMBER_DOMAIN: &str = "member.getvpn";
 /// Common Name (CN) in the client certificate for read-only access to the admin API.
 const READER_COMMON_NAME: &str = "reader";
-/// Directory that stores the lab's CAs and a pre-shared key, so that members can be added later. No
-/// node directory can have this name.
+/// Subdirectory with the CAs and pre-shared key for adding members to a running lab. The name
+/// cannot clash with a node name.
 const SAVED_SECRETS_DIRECTORY: &str = "kept";
 
 /// The IKE identity of a node.
 struct Identity {
     host_name: String,
-    /// The distinguished name (RFC 4514) used as the IKE identity, or `None` if the host name is
-    /// used. The certificate contains the host name either way.
+    /// The IKE identity as a distinguished name (RFC 4514). If `None`, the host name is the
+    /// identity. The node's certificate always contains the host name.
     subject: Option<String>,
 }
 
@@ -64,7 +64,7 @@ impl Identity {
         IdentityConfig { kind, value }
     }
 
-    /// Converts the identity to the type used in key server configuration.
+    /// Converts the IKE identity to an `IdentityPattern` for the key server configuration.
     fn to_pattern(&self) -> IdentityPattern {
         let (kind, value) = match &self.subject {
             None => (PatternKind::Fqdn, self.host_name.clone()),
@@ -91,7 +91,7 @@ pub(super) struct Provisioner<'a> {
     ike_ca: LabCa,
     /// Hexadecimal pre-shared keys by member name.
     pre_shared_keys: BTreeMap<String, String>,
-    /// The pre-shared key for all members that join an already running lab.
+    /// The common pre-shared key of all members that are added after `lab up`.
     added_member_psk: String,
 }
 
@@ -126,8 +126,8 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Returns the paths of the three secrets needed to add members later: the TLS CA, the IKE CA
-    /// and a pre-shared key.
+    /// Returns the paths of the saved TLS CA, IKE CA and pre-shared key. Adding a member to a
+    /// running lab requires these secrets.
     fn saved_secret_paths(lab: &LabName) -> [PathBuf; 3] {
         let directory = lab.directory().join(SAVED_SECRETS_DIRECTORY);
         ["tls", "ike", "later.psk"].map(|name| directory.join(name))
@@ -192,7 +192,8 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Returns a Deny (do not encrypt) rule for each flow that bypasses encryption on this member.
+    /// Builds the policy rules for all traffic that a member leaves unencrypted. The rules use the
+    /// `Deny` (do not encrypt) action.
     pub(super) fn bypass_rules(&self, member: &MemberPlan) -> Vec<Rule> {
         let memberships = member.memberships.iter();
         let flows = memberships.flat_map(|(group, resource)| {
@@ -262,8 +263,8 @@ impl<'a> Provisioner<'a> {
         self.ike_ca.write_credentials(&subject, &directory, "ike")
     }
 
-    /// Returns a key server's IKE identity, which is always an FQDN. Members require the identity
-    /// to be a host name from the key server's certificate.
+    /// Returns a key server's IKE identity. This is always an FQDN, because members match it
+    /// against the DNS names in the server's certificate.
     fn key_server_identity(name: &str) -> Identity {
         Identity::new(name, KEY_SERVER_DOMAIN, false)
     }
@@ -282,8 +283,8 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Returns the identity and pre-shared key of each member that registers with this key server
-    /// cluster.
+    /// Returns the (identity, pre-shared key) pairs that one key server cluster must accept.
+    /// `cluster` is an index into `LabPlan::clusters`.
     fn cluster_pre_shared_keys(&self, cluster: usize) -> impl Iterator<Item = (Identity, &str)> {
         self.plan.members.iter().filter_map(move |member| {
             let key = self.pre_shared_keys.get(&member.name)?;

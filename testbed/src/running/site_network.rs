@@ -16,7 +16,8 @@ const GATEWAY_SYSCTLS: [(&str, &str); 4] = [
     ("ipv4/conf/default/rp_filter", "0"),
 ];
 
-/// Sysctls for a site host: reverse path filtering off, because the host may have several gateways.
+/// Sysctls for a host behind gateways. They disable reverse path filtering, because packets can
+/// arrive through any gateway.
 const HOST_SYSCTLS: [(&str, &str); 2] = [
     ("ipv4/conf/all/rp_filter", "0"),
     ("ipv4/conf/default/rp_filter", "0"),
@@ -57,8 +58,8 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
         });
         ip_batch(Some(namespace), &Vec::from_iter(default_routes))?;
     }
-    // Assign increasing metrics, so that the first route to a site is preferred while its link is
-    // up.
+    // Give each route a higher metric than the previous route. The kernel then prefers the first
+    // route whose link is up.
     for (metric, route) in (1..).zip(site::routes(sites)) {
         let namespace = route
             .router
@@ -79,8 +80,8 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Returns the `ip` commands that set up a site's links: a single veth pair, or a bridge with one
-/// veth pair per gateway.
+/// Builds the `ip` commands that connect a site (a LAN) to its gateways. Each gateway gets a veth
+/// pair. With several gateways, a bridge joins the pairs.
 fn site_ip_commands(lab: &LabName, site: &Site) -> Vec<String> {
     let name = &site.name;
     let add_veth = |own: &str, gateway: &Gateway| {

@@ -1,5 +1,4 @@
-//! Raw socket options and addresses for multicast routing and packet capture, which no library
-//! wraps.
+//! Safe wrappers for multicast routing and packet socket APIs that no library covers.
 //!
 //! This is the crate's only module with `unsafe` code: one `setsockopt` call, one `getsockopt` call
 //! and one `sockaddr_ll` conversion.

@@ -42,7 +42,8 @@ pub struct Node {
     pub behind: Vec<String>,
     /// The node's IKE identity with its type, such as `FQDN:m-1.member.getvpn`.
     pub identity: String,
-    /// A member's local bypass rules, which are evaluated before the groups' rules.
+    /// Rules for traffic that a member leaves unencrypted. They take precedence over group
+    /// policies.
     #[serde(default)]
     pub bypass: Vec<Rule>,
     /// Names of the groups that the node serves or is a member of.
@@ -54,7 +55,7 @@ pub struct Node {
     pub log: PathBuf,
     /// Address of the admin API, for key servers.
     pub admin: Option<SocketAddr>,
-    /// A key server's priority.
+    /// Leader election priority, if the node is a key server.
     pub priority: Option<u8>,
     /// A member's control socket.
     pub control_socket: Option<PathBuf>,
@@ -63,7 +64,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a node record with no binary or files assigned yet.
+    /// Creates a node record. The caller fills in the binary, configuration and log paths.
     pub(super) fn new(
         lab: &LabName,
         plan: &LabPlan,
@@ -122,8 +123,8 @@ pub struct Lab {
     pub name: String,
     /// The first manifest file that the lab was created from; `-` for stdin.
     pub source: PathBuf,
-    /// Number of members to run per GroupMember, if set on the command line. It overrides the
-    /// annotation.
+    /// Number of member nodes per GroupMember, if set on the command line. Overrides the
+    /// `lab.getvpn.dev/members` annotation.
     #[serde(default)]
     pub members_wanted: Option<u16>,
     pub groups: Vec<Group>,
@@ -143,8 +144,8 @@ impl Lab {
     pub fn reserve_name(name: &LabName) -> Result<(), LabError> {
         let root = Path::new(STATE_ROOT);
         let directory = name.directory();
-        // Retry if `STATE_ROOT` disappears before the lab's subdirectory is created. A concurrent
-        // `lab down` removes `STATE_ROOT` when it is empty.
+        // Create the lab's directory, with retries. A concurrent `lab down` can remove the empty
+        // parent directory in between.
         for _ in 0..10 {
             fs::DirBuilder::new()
                 .recursive(true)
@@ -163,7 +164,7 @@ impl Lab {
             }
         }
         Err(LabError::Environment(format!(
-            "cannot create the lab directory: {STATE_ROOT} was repeatedly removed by another lab's teardown; try again"
+            "cannot create the lab directory: a concurrent `lab down` keeps removing {STATE_ROOT}; try again"
         )))
     }
 
@@ -222,11 +223,11 @@ impl Lab {
     /// Returns the lab's validated name.
     ///
     /// # Panics
-    /// Never, because both `new` and `open` set the name.
+    /// Does not panic if the lab came from `new` or `load`, which both set the name.
     pub fn lab_name(&self) -> &LabName {
         self.recorded_name
             .as_ref()
-            .expect("set by `new` and by `open`")
+            .expect("set by `new` and by `load`")
     }
 
     /// Writes the state file atomically.
@@ -269,8 +270,8 @@ impl Lab {
         host.map_or_else(|| self.node(name), Ok)
     }
 
-    /// Returns the core router's interface names, which are the names of its directly attached
-    /// nodes.
+    /// Returns the names of the core router's interfaces. Each interface is named after the
+    /// attached node.
     pub fn core_interfaces(&self) -> Vec<String> {
         let nodes = self.nodes.iter().filter(|node| node.behind.is_empty());
         nodes.map(|node| node.name.clone()).collect()

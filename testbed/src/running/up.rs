@@ -29,8 +29,8 @@ use super::wait::{self, PollOutcome};
 
 /// Time allowed for the key servers to respond, and to elect a primary.
 const KEY_SERVER_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Total time to wait for the key servers to accept a policy. For the first policy, they must also
-/// generate the signing key.
+/// Total timeout for the key servers to accept a policy. It includes time to generate the rekey
+/// signing key for a new group.
 const POLICY_ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of one attempt to push a policy.
 const POLICY_PUSH_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -199,11 +199,11 @@ fn start_all(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
     lab.save()
 }
 
-/// Polls all nodes until the `ready` check passes for each. Shows progress such as
-/// `2/3 registered`.
+/// Polls the nodes until the `ready` callback succeeds for all of them.
 ///
-/// `count_suffix` is the text after the count. `waiting_for` is used in the timeout error.
-/// `activity` is used in the error for a node that exited.
+/// Three labels customize the output. `waiting_for` appears in the timeout error. `activity`
+/// appears in the error if a node exits. `count_suffix` ends the progress line, as in
+/// `2/3 registered`.
 fn wait_for_nodes(
     all: &[&Node],
     [waiting_for, activity, count_suffix]: [&str; 3],

@@ -1,11 +1,11 @@
 //! Runs labs without root, in a user namespace.
 //!
-//! All labs of one Unix user share a user namespace, a network namespace, and a mount namespace
-//! with a private `/run`. A background `sleep` process, called the holder, keeps these namespaces
-//! alive between commands.
+//! All labs of one Unix user share a user, network and mount namespace. The mount namespace has a
+//! private `/run`. A background `sleep` process, the holder, keeps these namespaces alive between
+//! CLI invocations.
 //!
-//! Each lab command joins the namespaces. If no lab is left, the last command to exit stops the
-//! holder.
+//! Each `lab` command joins the namespaces. Once all labs are removed, the last running command
+//! kills the holder.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -24,7 +24,8 @@ use super::down;
 use super::error::LabError;
 use super::wait::{self, PollOutcome};
 
-/// Timeout for the start and the exit of the process that holds the namespaces.
+/// Timeout for starting or stopping the holder: a `sleep` process that keeps the user namespace
+/// alive.
 const NAMESPACE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 /// File whose existence signals that the namespaces for rootless labs are set up.
 const READY_FILE: &str = "/run/getvpn-lab.ready";
@@ -33,8 +34,7 @@ static JOINED_NAMESPACES: OnceLock<JoinedNamespaces> = OnceLock::new();
 
 struct JoinedNamespaces {
     directory: PathBuf,
-    /// An open handle to `directory`, used for file locking. Every running lab command holds a
-    /// shared lock.
+    /// A shared `flock` on `directory`. Every running `lab` command holds such a lock.
     lock: File,
     holder: ProcessRecord,
 }
@@ -74,7 +74,8 @@ pub fn destroy_if_unused() {
         return;
     };
     if joined.lock.try_lock().is_ok() && down::existing_labs().is_empty() {
-        // Ignore cleanup errors, because the next command reuses any leftovers.
+        // Kill the process that keeps the namespaces alive, and remove its files. Ignore errors,
+        // because the next `lab` command reuses whatever remains.
         let _ = joined.holder.signal(Signal::SIGKILL);
         let _ = joined.holder.wait_for_exit(NAMESPACE_HOLDER_TIMEOUT);
         let _ = fs::remove_dir_all(&joined.directory);
@@ -91,7 +92,7 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
         let file = File::open(directory)?;
         file.lock_shared()?;
         let found = match fs::symlink_metadata(directory) {
-            // Another command removed the directory concurrently, so recreate it.
+            // Retry if a concurrent `lab` command has removed the directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             found => found?,
         };
@@ -154,9 +155,8 @@ fn join_namespaces(holder: ProcessRecord) -> io::Result<()> {
     for (namespace, kind) in namespaces {
         setns(namespace, kind)?;
     }
-    // Restore the working directory by path, or else by file descriptor. The path is not visible in
-    // this mount namespace if it is under `/run`, or on a filesystem mounted after the namespace
-    // was created.
+    // Restore the working directory, using the saved file descriptor if the path fails. The mount
+    // namespace hides the host's `/run` and any newer mounts.
     if working_directory.is_none_or(|path| std::env::set_current_dir(path).is_err())
         && let Ok(outside) = outside
     {
@@ -169,8 +169,9 @@ fn unavailable_error(cause: &str) -> LabError {
     // Suggest the full executable path, because `sudo` searches only the system directories.
     let executable = std::env::current_exe().unwrap_or_else(|_| "kubectl-getvpn".into());
     LabError::Environment(format!(
-        "the lab needs root or a user namespace, and this user cannot create one ({cause}): run `sudo {}` with the same \
-         arguments, or allow user namespaces with the sysctls user.max_user_namespaces=1000 and, where they exist, \
+        "the lab needs root or a user namespace, and this user cannot create a user namespace \
+         ({cause}): run `sudo {}` with the same arguments, or allow user namespaces with the \
+         sysctls user.max_user_namespaces=1000 and, where they exist, \
          kernel.unprivileged_userns_clone=1 and kernel.apparmor_restrict_unprivileged_userns=0",
         executable.display()
     ))

@@ -6,10 +6,10 @@ use crate::admin::error::ErrorBody;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No address was given.
-    #[error("no admin address is configured")]
+    #[error("no key server admin address is configured")]
     NoAddress,
     /// The address is not `host:port`.
-    #[error("admin address {address:?} is not host:port")]
+    #[error("admin address {address:?} is not in host:port format")]
     Address {
         /// The malformed address.
         address: String,

@@ -8,8 +8,8 @@ use crate::policy::{
     SecurityAssociationPolicy, SignatureAlgorithm,
 };
 
-/// Validates the GDOI constraints of a policy. If GDOI is enabled, the group can use only features
-/// that GDOI supports. AES-CBC requires a GDOI-only group.
+/// Validates the GDOI constraints of a policy. A group that enables GDOI can use only features that
+/// GDOI supports. A group that uses AES-CBC must admit only GDOI members.
 pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     for (index, association) in group.security_associations.iter().enumerate() {
         if association.encryption.is_cbc() && !group.registration.is_gdoi_only() {
@@ -85,14 +85,14 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     }
 }
 
-/// Checks whether GDOI can express an SA's rules. Returns a description of the first unsupported
-/// feature, if any. A GDOI policy has only one source and one destination.
+/// Returns a description of the first rule feature that GDOI cannot express, if any. GDOI allows
+/// only one source and one destination per policy.
 fn find_unsupported_rule_feature(
     association: &SecurityAssociationPolicy,
     transport: &RekeyTransport,
 ) -> Option<&'static str> {
-    // Ignore a Deny rule for the multicast rekey address, because routers never encrypt rekeys
-    // anyway.
+    // Tolerate a Deny rule that exempts multicast rekeys from ESP. Routers do not need that rule,
+    // because they never apply ESP to rekeys.
     let exempts_rekeys = |rule: &Rule| match transport {
         RekeyTransport::Unicast => false,
         RekeyTransport::Multicast { address, .. } => {

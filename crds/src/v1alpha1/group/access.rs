@@ -1,4 +1,4 @@
-//! Access control of a group: authentication, authorization and the registration exchange.
+//! A group's settings for authentication, authorization and member registration.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -22,9 +22,9 @@ pub struct Authentication {
     /// the member and the key server.
     #[serde(default)]
     pub mode: AuthenticationMode,
-    /// Secret that holds the pre-shared keys. Each entry is named after a member's host name or
-    /// IPv4 address. Pods use the entry named `key`. Must be set if and only if `mode` is
-    /// 'PreSharedKey'.
+    /// Secret that holds the pre-shared keys. Pods use the Secret's `key` entry. For other members,
+    /// the entry name is the member's host name or IPv4 address. This field must be set if and only
+    /// if `mode` is 'PreSharedKey'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pre_shared_key_secret_ref: Option<SecretRef>,
     /// Issuer and lifetime of certificates. May be set only when `mode` is 'Certificate'.
@@ -73,9 +73,10 @@ pub struct CertificateSource {
     #[serde(default = "default_i32::<2592000>")]
     #[schemars(range(min = 300, max = 31536000))]
     pub renew_before_seconds: i32,
-    /// Action to take when a member's certificate expires before the member re-registers with a new
-    /// one. `Exclude`: the other members get new keys; the expired member can rejoin with a valid
-    /// certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
+    /// Handling of a member whose certificate has expired. Applies unless the member has
+    /// re-registered with a new certificate. `Exclude`: the group is rekeyed without the member,
+    /// which can rejoin with a valid certificate. `Keep`: the member stays in the group as long as
+    /// it acknowledges rekeys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired_members: ExpiredMembers,
 }
@@ -186,19 +187,20 @@ pub enum AuthorizationMode {
 #[serde(rename_all = "camelCase")]
 pub struct Registration {
     /// IKE proposals that members offer when they register, in order of preference. Key servers
-    /// accept no others for this group, even if they also serve groups that allow more.
+    /// accept only these proposals for this group, even if another group on the same servers allows
+    /// more.
     #[serde(default = "default_proposals")]
     #[schemars(length(min = 1, max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub proposals: Vec<Proposal>,
-    /// Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored and
-    /// exists only so that router configurations can be imported. Key servers close an IKE SA after
-    /// ten idle seconds.
+    /// Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored. It
+    /// exists only for importing router configurations. Key servers close an IKE SA after ten idle
+    /// seconds.
     #[serde(default = "default_i32::<86400>")]
     #[schemars(range(min = 1, max = 86400))]
     pub key_server_lifetime_seconds: i32,
-    /// Lifetime of the registration IKE SA on the member, in seconds. This field is ignored and
-    /// exists only so that router configurations can be imported.
+    /// Lifetime of the registration IKE SA on the member, in seconds. This field is ignored. It
+    /// exists only for importing router configurations.
     #[serde(default = "default_i32::<3600>")]
     #[schemars(range(min = 1, max = 86400))]
     pub member_lifetime_seconds: i32,
@@ -208,15 +210,15 @@ pub struct Registration {
     #[serde(default)]
     #[schemars(range(min = 0, max = 99999))]
     pub request_limit: i32,
-    /// Connection usage threshold, in percent. A key server that reaches it rejects new members
-    /// until usage drops. A key server holds up to 32,768 connections, of which 4,096 can be
-    /// unauthenticated. If several groups share the key servers, the lowest threshold applies.
+    /// Admission limit, as a percentage of a key server's IKE SA capacity. At this limit, the key
+    /// server rejects new members until usage drops. The capacity is 32,768 IKE SAs, of which 4,096
+    /// can be unauthenticated. If several groups share the key servers, the lowest limit applies.
     #[serde(default = "default_i32::<75>")]
     #[schemars(range(min = 1, max = 100))]
     pub resource_threshold_percent: i32,
-    /// Handling of new members while a key server has no quorum. `Register`: members receive the
-    /// existing keys until the current key expires. `Refuse`: registrations are rejected. No new
-    /// keys are generated in either mode.
+    /// Handling of registrations while a key server has no Raft quorum. `Register`: new members
+    /// receive the existing keys, as long as the current key is valid. `Refuse`: registrations are
+    /// rejected. Neither mode generates new keys.
     #[serde(default)]
     pub without_quorum: WithoutQuorum,
     /// Settings for members that use GDOI (RFC 6407), such as routers.
@@ -229,10 +231,10 @@ pub struct Registration {
 #[serde(rename_all = "camelCase")]
 pub struct Gdoi {
     /// Whether GDOI members may join. `Disabled`: GDOI requests are ignored. `Allowed`: GDOI
-    /// members may join, each with an RSA certificate or a pre-shared key for its address. The
-    /// group is then limited to features that GDOI supports, and the `Stalled` condition reports
-    /// unsupported settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group
-    /// may use AES-CBC.
+    /// members may join. Each needs an RSA certificate or a per-address pre-shared key. The group
+    /// can then use only features that GDOI supports. The `Stalled` condition reports unsupported
+    /// settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group may use
+    /// AES-CBC.
     #[serde(default)]
     pub mode: GdoiMode,
     /// Hash algorithm of rekey signatures: `SHA256`, or `SHA1` for routers that support no other

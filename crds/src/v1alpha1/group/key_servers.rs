@@ -27,9 +27,9 @@ pub struct KeyServers {
     #[serde(default = "default_i32::<3>")]
     #[schemars(range(min = 1, max = 8))]
     pub replicas: i32,
-    /// Priorities for becoming primary; the highest priority wins. Unlisted key servers default to
-    /// 100, 95, 90 and so on by ordinal. A key server that recovers does not preempt the current
-    /// primary.
+    /// Priorities for becoming primary (Raft leader); the highest priority wins. The default is 100
+    /// for ordinal 0, 95 for ordinal 1, and so on. A key server that recovers does not preempt the
+    /// current primary.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["ordinal".into()]))]
@@ -40,9 +40,9 @@ pub struct KeyServers {
     /// Order in which members try the key servers.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub registration: KeyServerRegistration,
-    /// Dead peer detection between key servers. This field is ignored and exists only so that
-    /// router configurations can be imported. Key servers always check each other several times a
-    /// second, and never check members.
+    /// Dead peer detection between key servers. This field is ignored. It exists only for importing
+    /// router configurations. Key servers always check each other's liveness several times a
+    /// second. They never probe members.
     #[serde(default)]
     pub dead_peer_detection: DeadPeerDetection,
     /// The persistent volume of each key server.
@@ -89,18 +89,18 @@ pub struct Priority {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerService {
-    /// Service type. Use `ClusterIP` if all members have a route to the cluster IP, as members
-    /// inside the cluster do. Otherwise, use `LoadBalancer`. Members never connect to node ports
-    /// directly, so `NodePort` needs your own load balancer or NAT. That device must expose both
-    /// `port` and port 4500.
+    /// Service type. Use `ClusterIP` if all members can reach the cluster IP, for example from
+    /// inside the cluster. Otherwise, use `LoadBalancer`. `NodePort` requires your own load
+    /// balancer or NAT, because members never connect to node ports directly. Your load balancer or
+    /// NAT must expose the registration port (`port`) and port 4500.
     #[serde(default, rename = "type")]
     pub service_type: ServiceType,
     /// UDP port for registration.
     #[serde(default = "default_i32::<848>")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: i32,
-    /// UDP port for NAT traversal. Must be 4500. Registrations through this Service use this port,
-    /// because a Service performs NAT.
+    /// UDP port for NAT traversal. Must be 4500. A Service performs NAT, so members that connect
+    /// through it register on this port.
     #[serde(default = "default_i32::<4500>")]
     #[schemars(range(min = 1, max = 65535))]
     #[x_kube(validation = ("self == 4500", "must be 4500; members use only this port for NAT traversal"))]
@@ -128,8 +128,8 @@ pub enum ServiceType {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerRegistration {
-    /// Network interface for registrations; empty for any. This field is ignored and exists only so
-    /// that router configurations can be imported. Key servers listen on all interfaces.
+    /// Network interface for registrations; empty for any. This field is ignored. It exists only
+    /// for importing router configurations. Key servers listen on all interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 15))]
     pub interface_name: Option<String>,

@@ -8,8 +8,8 @@ use super::super::field::allow_field_only_if;
 use super::super::group_member::MemberPlacement;
 use super::super::pod_flow::LabelSelector;
 
-/// CEL rule that requires valid namespace names. This keeps out `*`, which would act as a wildcard
-/// in the identity patterns built from these names.
+/// CEL rule that requires valid namespace names. The names become part of IKE identity patterns,
+/// where a `*` would act as a wildcard.
 const NAMESPACE_NAMES_RULE: (&str, &str) = (
     "self.all(name, name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$'))",
     "must be names of namespaces; to allow all, set `from` to 'All'",
@@ -38,10 +38,10 @@ pub struct AllowedNamespaces {
     /// the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
-    /// Placement allowed for pods in other namespaces. `Node`: these pods must use
-    /// `placement: Node`, which keeps the keys out of their containers. `Sidecar`: both placements
-    /// are allowed. After a change to `Node`, existing sidecars remain members until their
-    /// certificates expire.
+    /// Restriction on where the member process runs for pods in other namespaces. `Node`: the node
+    /// agent must run it (`placement: Node`), which keeps the keys out of the pod's containers.
+    /// `Sidecar`: sidecars are also allowed. After a change to `Node`, existing sidecars remain
+    /// members until their certificates expire.
     #[serde(default)]
     pub placement: MemberPlacement,
 }

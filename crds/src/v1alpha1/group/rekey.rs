@@ -132,7 +132,8 @@ pub struct UnicastRekey {
     #[serde(default = "default_i32::<10>")]
     #[schemars(range(min = 1, max = 60))]
     pub acknowledgement_timeout_seconds: i32,
-    /// Number of consecutive unacknowledged rekeys that forces a member to re-register.
+    /// Limit on consecutive unacknowledged rekeys. A member that reaches the limit must
+    /// re-register.
     #[serde(default = "default_i32::<3>")]
     #[schemars(range(min = 1, max = 10))]
     pub eviction_threshold: i32,

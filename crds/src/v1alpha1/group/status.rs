@@ -40,8 +40,8 @@ pub struct GetVpnGroupStatus {
     /// Summary of the policy built from the group's SecurityAssociations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
-    /// Progress of the migration to encryption, for rules that match by CIDR. All members take each
-    /// step together. Present only if `spec.migration` is set.
+    /// Progress of the migration to encryption. Covers traffic that rules select by CIDR. All
+    /// members take each step together. Present only if `spec.migration` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
     /// State of the keys, without key material.
@@ -50,9 +50,9 @@ pub struct GetVpnGroupStatus {
     /// The key that signs rekeys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<SigningKeyStatus>,
-    /// Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
-    /// that lack a sidecar. Each map key is one label from the selector, such as `app=web`.
-    /// Selectors that match all pods are under the empty key.
+    /// Pod selectors of the group's GroupMembers. The API server rejects a pod that matches a
+    /// selector but lacks a sidecar. Each selector is indexed by one of its labels, such as
+    /// `app=web`. A selector that matches all pods is indexed by the empty string.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "pod_selectors_schema")]
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
@@ -113,17 +113,18 @@ pub struct MemberSelector {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedStatus {
-    /// ID of the Raft cluster that reported these evictions. Has the same format as
-    /// `status.keyServers.formation`.
+    /// ID of the key servers' Raft cluster at the time it reported these evictions. The current ID
+    /// is in `status.keyServers.formation`.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub formation: String,
-    /// Value of `status.keys.epoch` when the operator last read the eviction list. Used to detect a
-    /// restore from snapshots, which changes the epoch or lowers `keyGeneration`.
+    /// The count of forced re-registrations (`status.keys.epoch`) when the operator last read the
+    /// eviction list. The operator uses it to detect a restore from snapshots. A restore changes
+    /// this count or lowers `keyGeneration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: Option<i64>,
-    /// Value of the key change counter when the operator last read the eviction list.
+    /// Generation number of the group's keys when the operator last read the eviction list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub key_generation: Option<i64>,
@@ -147,7 +148,7 @@ pub struct KeyServersStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 8))]
     pub ready: i32,
-    /// Ready and desired key servers, such as `3/3`.
+    /// Key server counts in the form ready/desired, such as `3/3`.
     #[serde(default)]
     #[schemars(length(max = 32))]
     pub summary: String,
@@ -159,7 +160,7 @@ pub struct KeyServersStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub primary: Option<String>,
-    /// Raft term of the primary.
+    /// Raft term of the primary key server (Raft leader).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub term: Option<i64>,
@@ -167,8 +168,8 @@ pub struct KeyServersStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub formation: Option<String>,
-    /// Number of times that all key servers lost their volumes and bootstrapped a new cluster. Each
-    /// time, members get new keys and discard the old keys.
+    /// Number of times that the Raft cluster was recreated because all key servers lost their
+    /// volumes. Each time, members replace all of their keys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     #[schemars(range(min = 0, max = 2147483647))]
     pub formations_lost: i32,
@@ -237,7 +238,7 @@ pub struct MembersStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub expected: i32,
-    /// Number of members that run an older version.
+    /// Number of members that run an outdated getvpn version.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub outdated: i32,
@@ -245,7 +246,7 @@ pub struct MembersStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub fail_closed_active: i32,
-    /// Registered and expected members, such as `12/12`.
+    /// Member counts in the form registered/expected, such as `12/12`.
     #[serde(default)]
     #[schemars(length(max = 32))]
     pub summary: String,
@@ -269,7 +270,7 @@ pub struct SenderIdsStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyStatus {
-    /// Number of Permit rules, including those generated for return traffic.
+    /// Number of Permit rules, including the reverse rules that are generated for return traffic.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub permit_rules: i32,
@@ -291,7 +292,7 @@ pub struct PolicyStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeysStatus {
-    /// Key epoch: a counter that increases whenever all members must re-register.
+    /// A counter that increases whenever all members are forced to re-register.
     #[serde(default)]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: i64,
@@ -303,7 +304,7 @@ pub struct KeysStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time_schema")]
     pub next_rekey_time: Option<Time>,
-    /// Members that acknowledged the last rekey, such as `12/12`.
+    /// Delivery status of the last rekey in the form acknowledgements/recipients, such as `12/12`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32))]
     pub last_rekey_acknowledged: Option<String>,

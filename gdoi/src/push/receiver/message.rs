@@ -33,38 +33,40 @@ pub struct AcceptedPush {
     pub spi: RekeySpi,
     /// Sequence number of the message.
     pub sequence: u32,
-    /// Group policy, which may repeat unchanged SAs. `None` if the message only deletes SAs.
+    /// The group policy in the rekey. It can include unchanged SAs. Absent if the rekey only
+    /// deletes SAs.
     pub policy: Option<GroupPolicy>,
-    /// Key material for the TEKs in `policy`. The key server can omit a key only if the member
-    /// already has it.
+    /// Key material for the policy's TEKs. The key server can omit keys that the member already
+    /// holds, but must send all others.
     pub keys: KeyDownload,
     /// SPI of the new KEK, which is already installed in the [`Receiver`].
     pub new_kek: Option<RekeySpi>,
     /// SAs to delete.
     pub deletes: DeletedSas,
-    /// Acknowledgement to send within 5 seconds, without the non-ESP marker. Send it back to the
-    /// rekey's sender. Use the local address that the rekey arrived on.
+    /// Acknowledgement that the caller must send within 5 seconds. Send it to the rekey's source
+    /// address, from the local address that received the rekey. The bytes do not include the
+    /// non-ESP marker.
     pub acknowledgement: Option<Vec<u8>>,
 }
 
 /// SAs named in Delete payloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeletedSas {
-    /// SPIs of the TEKs to delete once the group's deactivation time delay has passed.
+    /// SPIs of the TEKs to delete. The deletion takes effect after the group's deactivation delay.
     pub teks: Vec<Spi>,
     /// Whether all TEKs are to be deleted.
     pub all_teks: bool,
-    /// Whether all KEKs are now deleted. If so, the member must register again after a random
-    /// delay.
+    /// Whether the rekey left the member without a KEK. If so, the member must register again after
+    /// a random delay.
     pub no_kek: bool,
 }
 
 impl Receiver {
-    /// Processes a GROUPKEY-PUSH message whose non-ESP marker has been removed.
+    /// Processes a rekey (GROUPKEY-PUSH) message. The caller must strip the non-ESP marker first.
     ///
     /// # Errors
-    /// [`PushError`] if the message is rejected. The receiver is unchanged unless the variant
-    /// documents otherwise.
+    /// [`PushError`] if the message is rejected. A rejected message advances the sequence number
+    /// only if its signature is valid. It never changes the keys.
     pub fn handle_message(
         &mut self,
         now: Instant,
@@ -99,8 +101,8 @@ impl Receiver {
         )
         .map_err(|_| PushError::Malformed)?;
         let sequence = state.verify_rekey(&header, message.len(), &payloads)?;
-        // The signature is valid, so consume the sequence number even if the content is rejected
-        // below.
+        // Record the sequence number for replay detection now, because the signature is valid. Do
+        // so even if the content is rejected below.
         state.last_sequence = Some(sequence);
         let content = self.parse_content(now, index, &payloads);
         let content = content
@@ -180,8 +182,8 @@ impl Receiver {
         message: &[u8],
         content: PushContent,
     ) -> AcceptedPush {
-        // Build the acknowledgement first. Installing a new KEK can shift `self.keks` and
-        // invalidate `index`.
+        // Build the acknowledgement before installing a new KEK. Installation can evict the oldest
+        // KEK, which invalidates this index into `self.keks`.
         let acknowledgement = self.build_acknowledgement(index, sequence);
         let spi = self.keks.get_mut(index).map(|state| {
             state.last_applied = Some((sequence, sha256(&[message])));
@@ -258,8 +260,8 @@ impl KekState {
         let bytes = payloads.as_bytes();
         let signed = bytes.len().saturating_sub(signature.bytes.len());
         let signed = bytes.get(..signed).unwrap_or_default();
-        // Try two values for the header's length field: with and without padding. RFC 6407 §4 does
-        // not specify which one is signed.
+        // Verify the signature with two values of the ISAKMP header's length field: with and
+        // without padding. RFC 6407 §4 does not specify which value the sender signs.
         let lengths = [HEADER_LENGTH.saturating_add(bytes.len()), length];
         let valid = lengths.into_iter().any(|length| {
             header.to_bytes(length).is_ok_and(|header| {

@@ -318,7 +318,7 @@ fn build_rejects_keys_that_violate_policy() {
         ("do not match the TEK policy", |_, keys| {
             keys.teks[0].encryption = gikev2::Secret::new(vec![1; 20]);
         }),
-        ("has no matching policy", |policy, _| policy.teks.clear()),
+        ("that is not in the policy", |policy, _| policy.teks.clear()),
         ("have the same key", |policy, keys| {
             policy.teks.push(tek_policy(TEK));
             let encryption = keys.teks[0].encryption.clone_secret();
@@ -327,7 +327,7 @@ fn build_rejects_keys_that_violate_policy() {
                 ..tek_keys(TEK)
             });
         }),
-        ("unexpected Sender-IDs in a rekey", |_, keys| {
+        ("the rekey contains Sender-IDs", |_, keys| {
             keys.sender_ids = group::keys().sender_ids;
         }),
         // A member that creates one SA per policy would reuse IVs.

@@ -135,11 +135,11 @@ fn incomplete_key_download_is_not_sent() {
             sender_ids: None,
             ..group::keys()
         }),
-        ("TEK policy has no matching key packet", || KeyDownload {
+        ("no key for a TEK in the policy", || KeyDownload {
             teks: Vec::new(),
             ..group::keys()
         }),
-        ("KEK policy has no matching key packet", || KeyDownload {
+        ("no key for the policy's KEK", || KeyDownload {
             kek: None,
             ..group::keys()
         }),

@@ -7,8 +7,8 @@ use x509_parser::x509::X509Name;
 use super::validation::subject;
 use super::{CertificateError, name};
 
-/// Checks a certificate's subject and subjectAltNames against a CA's name constraints. `ca` can be
-/// any issuer higher up in the chain.
+/// Checks a certificate's subject and subjectAltNames against a CA's name constraints. The CA can
+/// be a direct or an indirect issuer.
 pub(super) fn check_name_constraints(
     ca: &X509Certificate<'_>,
     certificate: &X509Certificate<'_>,
@@ -37,8 +37,8 @@ pub(super) fn check_name_constraints(
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
-        // Fail closed: if the name cannot be compared with an excluded subtree, treat the name as
-        // excluded.
+        // Reject a name that is not permitted or is excluded. If the comparison with an excluded
+        // subtree is inconclusive, fail closed and reject the name too.
         if !is_permitted || excluded.iter().any(|it| *it != Some(false)) {
             return Err(violation());
         }
@@ -50,8 +50,8 @@ fn is_same_name_type(left: &GeneralName<'_>, right: &GeneralName<'_>) -> bool {
     std::mem::discriminant(left) == std::mem::discriminant(right)
 }
 
-/// Returns whether `name` lies within a name constraint subtree. `base` is the root of the subtree.
-/// Returns `None` if the name types differ or are unsupported.
+/// Returns whether `name` falls under the X.509 name constraint `base`. Returns `None` if the two
+/// have different or unsupported name types.
 fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
@@ -86,10 +86,10 @@ fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool>
     }
 }
 
-/// Returns whether a host name matches a name constraint.
+/// Returns whether a host name matches an X.509 name constraint.
 ///
-/// The constraint `example.com` matches that exact host. It also matches subdomains if
-/// `allow_subdomains` is true. The constraint `.example.com` matches only subdomains.
+/// * `example.com` matches that host. With `allow_subdomains`, it also matches subdomains.
+/// * `.example.com` matches only subdomains.
 fn host_matches_constraint(name: &str, base: &str, allow_subdomains: bool) -> bool {
     let (name, base) = (name.to_ascii_lowercase(), base.to_ascii_lowercase());
     if base.is_empty() || base == name {

@@ -5,15 +5,15 @@ use crate::wire::IdType;
 
 use super::MAX_CHAIN_LEN;
 
-/// A certificate validation error. Subject and issuer names are formatted from parsed certificates,
-/// so the error never contains raw peer input.
+/// A certificate validation error. It never contains raw peer input: subject and issuer names are
+/// parsed and escaped first.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     /// The peer sent no certificate.
     #[error("no certificate")]
     Missing,
     /// The certificate is not valid DER X.509, or is too large.
-    #[error("the certificate at index {position} cannot be parsed")]
+    #[error("the certificate at index {position} of the chain or CA bundle cannot be parsed")]
     Malformed {
         /// Index in the chain, where 0 is the leaf certificate.
         position: usize,
@@ -52,7 +52,7 @@ pub enum CertificateError {
         issuer: String,
     },
     /// The path to a trust anchor is longer than allowed.
-    #[error("the path to a trust anchor is longer than {limit} certificates", limit = MAX_CHAIN_LEN)]
+    #[error("the certificate chain to a trusted CA is longer than {limit} certificates", limit = MAX_CHAIN_LEN)]
     TooLong,
     /// A certificate is used for a purpose that its keyUsage or basicConstraints extension forbids.
     #[error("certificate `{subject}` is not allowed to {purpose}")]
@@ -118,8 +118,8 @@ impl CertificateError {
     }
 }
 
-/// Formats a Unix timestamp (seconds) as a UTC date and time. An out-of-range timestamp is printed
-/// as a number. Certificate validity times are always in range.
+/// Formats a Unix timestamp (seconds) as a UTC date and time. Falls back to the plain number if the
+/// date cannot be represented. That never happens for times from a certificate.
 fn format_timestamp(seconds: i64) -> String {
     let Ok(time) = x509_parser::time::ASN1Time::from_timestamp(seconds) else {
         return format!("Unix time {seconds}");

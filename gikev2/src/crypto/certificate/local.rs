@@ -7,8 +7,8 @@ use super::CertificateError;
 use super::peer::build_peer_certificate;
 use super::validation::{check_leaf_usage, parse, public_key, subject};
 
-/// A problem with the local certificate. Every peer would reject the certificate, no matter which
-/// CAs the peer trusts.
+/// A problem with the local certificate that would make every peer reject it, regardless of the
+/// peer's trusted CAs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LocalCertificateError {
     /// The private key matches a certificate that is not first in the chain.
@@ -22,7 +22,9 @@ pub enum LocalCertificateError {
         number: usize,
     },
     /// The private key matches no certificate in the chain.
-    #[error("the private key does not match the certificate `{subject}`; replace both files")]
+    #[error(
+        "the private key does not match the certificate `{subject}`; replace both the key file and the certificate file"
+    )]
     KeyMismatch {
         /// The subject of the first certificate in the chain.
         subject: String,
@@ -53,8 +55,8 @@ pub enum LocalCertificateError {
 }
 
 impl LocalCertificateError {
-    /// Returns whether the key and certificate files are malformed or do not match each other.
-    /// Returns `false` if the certificate only has the wrong name or key usage.
+    /// Returns whether the error is a malformed file or a mismatch between key and certificate.
+    /// Returns `false` for a wrong name or key usage.
     pub fn is_malformed_or_mismatched_file(&self) -> bool {
         match self {
             Self::WrongOrder { .. } | Self::KeyMismatch { .. } => true,
@@ -64,8 +66,8 @@ impl LocalCertificateError {
     }
 }
 
-/// Checks that the local leaf certificate (first in `chain`) is valid for `identity` and has the
-/// expected public key. `key` is that public key, as a SubjectPublicKeyInfo.
+/// Checks the local leaf certificate, which comes first in `chain`. The certificate must be valid
+/// for `identity`. Its public key must equal `key`, a DER SubjectPublicKeyInfo.
 ///
 /// Validity periods and issuers are not checked.
 ///

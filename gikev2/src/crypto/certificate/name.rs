@@ -11,8 +11,8 @@ const MAX_NAME_CHARS: usize = 1024;
 
 /// Formats a distinguished name in RFC 4514 order (last RDN first).
 ///
-/// Truncates long names and appends `…`. The ellipsis stops an authorization pattern such as
-/// `*,O=Example` from matching a truncated name.
+/// Truncates long names and appends `…`. Without the ellipsis, a truncated name could falsely match
+/// an authorization pattern such as `*,O=Example`.
 pub(super) fn format_dn(name: &X509Name<'_>) -> String {
     let mut parts: Vec<String> = name.iter().map(format_rdn).collect();
     parts.reverse();
@@ -76,10 +76,10 @@ fn format_value(value: &Any<'_>) -> String {
     }
 }
 
-/// Escapes special characters, always using the hex form of RFC 4514 §2.4.
+/// Hex-escapes the special characters in a distinguished name's attribute value (RFC 4514 §2.4).
 ///
-/// An escaped value never contains a literal `,`, `+` or `=`, so a pattern such as `*,OU=Branches`
-/// cannot match inside a value.
+/// The result contains no literal `,`, `+` or `=`. A crafted value therefore cannot fake an
+/// attribute to match an authorization pattern such as `*,OU=Branches`.
 fn escape_attribute_value(text: &str) -> String {
     text.char_indices()
         .map(|(index, character)| {

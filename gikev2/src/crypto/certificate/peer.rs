@@ -47,7 +47,7 @@ impl PeerCertificate {
         &self.public_key
     }
 
-    /// Returns the earliest expiry time of any certificate in the path, in Unix seconds.
+    /// Returns the earliest expiry time in the certificate chain, in Unix seconds.
     pub fn not_after(&self) -> i64 {
         self.not_after
     }
@@ -78,7 +78,7 @@ impl PeerCertificate {
 }
 
 /// Builds a `PeerCertificate` from a verified certificate. `not_after` is the earliest expiry time
-/// in its path.
+/// in the certificate chain.
 pub(super) fn build_peer_certificate(
     certificate: &X509Certificate<'_>,
     not_after: i64,

@@ -23,8 +23,8 @@ pub(super) struct RevocationList {
     /// The bytes after the tbsCertList: the signature algorithm and the signature.
     after_tbs: Vec<u8>,
     signature: Vec<u8>,
-    /// Public key that is known to have signed this CRL. Caching it avoids verifying a large CRL
-    /// repeatedly.
+    /// The issuer's public key, if the CRL's signature has already been verified with it. This
+    /// avoids verifying a large CRL repeatedly.
     verified_by: Option<PublicKey>,
 }
 
@@ -45,7 +45,8 @@ impl RevocationList {
             issuer: name::format_dn(list.issuer()),
             problem,
         };
-        // Reject CRLs with critical extensions, such as delta CRLs and partitioned CRLs.
+        // Reject a CRL that has a critical extension. This rules out delta CRLs and partitioned
+        // CRLs.
         let entries = list.iter_revoked_certificates();
         let mut extensions = entries
             .flat_map(|it| it.extensions())
@@ -92,10 +93,10 @@ impl RevocationList {
     }
 }
 
-/// Checks that `certificate` has not been revoked. Succeeds if the issuer has no CRL.
+/// Checks that `certificate` has not been revoked. Succeeds if no CRL is configured for the issuer.
 ///
-/// Fails if all of the issuer's CRLs have invalid signatures, because the revocation status is then
-/// unknown.
+/// Otherwise, at least one of the issuer's CRLs must have a valid signature. Without such a CRL,
+/// the revocation status is unknown and the check fails.
 pub(super) fn check_revocation(
     lists: &[RevocationList],
     issuer: &X509Certificate<'_>,

@@ -16,7 +16,7 @@ use super::{CertificateError, name};
 /// Maximum size of a certificate in bytes.
 const MAX_CERTIFICATE_LEN: usize = 16 * 1024;
 
-/// Parses a DER certificate. Errors report `position`, the certificate's place in its list.
+/// Parses a DER certificate. `position` is its index in the chain or CA bundle, for error messages.
 pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, CertificateError> {
     let malformed = CertificateError::Malformed { position };
     if der.len() > MAX_CERTIFICATE_LEN {
@@ -46,7 +46,7 @@ fn issuer_name_matches(certificate: &X509Certificate<'_>, issuer: &X509Certifica
     issuer.subject().as_raw() == certificate.issuer().as_raw()
 }
 
-/// Returns whether `certificate` names `issuer` as its issuer and has a valid signature from it.
+/// Returns whether `issuer` issued `certificate`. Checks both the issuer name and the signature.
 pub(super) fn is_issuer_of(
     issuer: &X509Certificate<'_>,
     certificate: &X509Certificate<'_>,
@@ -67,8 +67,8 @@ pub(super) fn is_issuer_of(
     if certificate.signature_algorithm != certificate.tbs_certificate.signature {
         return false;
     }
-    // Skip tbsCertificate to find signatureAlgorithm. A certificate is a SEQUENCE of these two
-    // fields and signatureValue.
+    // Locate the raw signatureAlgorithm field. It directly follows tbsCertificate in the
+    // certificate's outer SEQUENCE.
     let signed: &[u8] = certificate.tbs_certificate.as_ref();
     let after_tbs =
         sequence_contents(certificate.as_raw()).and_then(|fields| fields.get(signed.len()..));
@@ -82,8 +82,8 @@ pub(super) fn is_issuer_of(
         .is_ok()
 }
 
-/// Builds the error for a certificate without a valid issuer. Reports a bad signature if the issuer
-/// name matches a CA in `known`. Otherwise reports an unknown issuer.
+/// Builds the error for a certificate without a valid issuer. Returns `BadSignature` if a known CA
+/// has the issuer's name, and `UnknownIssuer` otherwise.
 pub(super) fn build_issuer_error<'a, 'c: 'a>(
     certificate: &X509Certificate<'_>,
     mut known: impl Iterator<Item = &'a X509Certificate<'c>>,
@@ -96,9 +96,9 @@ pub(super) fn build_issuer_error<'a, 'c: 'a>(
     CertificateError::UnknownIssuer { subject, issuer }
 }
 
-/// Parses a certificate's signature algorithm. `after_tbs` holds the bytes after tbsCertificate.
+/// Parses a certificate's signature algorithm from the bytes that follow tbsCertificate.
 ///
-/// Accepts PKCS#1 v1.5 with SHA-2, because CAs use it. AUTH payloads must not use PKCS#1 v1.5.
+/// Unlike IKE AUTH payloads, certificates can use PKCS#1 v1.5 with SHA-2, because CAs sign with it.
 pub(super) fn parse_signature_algorithm(
     key: &PublicKey,
     after_tbs: &[u8],
@@ -146,8 +146,8 @@ pub(super) fn check_validity(
     Ok(())
 }
 
-/// Rejects unsupported critical extensions (RFC 5280 §4.2). Extended key usage counts as
-/// unsupported.
+/// Rejects a certificate that has an unsupported critical extension (RFC 5280 §4.2). This includes
+/// a critical extendedKeyUsage extension.
 pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
     const SUPPORTED_EXTENSION_OIDS: [&str; 4] =
         ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];

@@ -34,8 +34,8 @@ impl KeyExchangeChoice {
         }
     }
 
-    /// Returns the additional key exchange method used in IKE_INTERMEDIATE (transform type 6), if
-    /// any.
+    /// Returns the additional key exchange method (transform type 6), if any. This key exchange
+    /// runs in IKE_INTERMEDIATE.
     pub fn additional_method(self) -> Option<KeyExchangeMethod> {
         match self {
             Self::X25519MlKem768 => Some(KeyExchangeMethod::ML_KEM_768),

@@ -43,7 +43,7 @@ impl TreePosition {
         })
     }
 
-    /// Returns this position followed by its ancestors, up to level 1.
+    /// Returns this position followed by its ancestors, excluding the root.
     pub(super) fn path_to_root(self) -> impl Iterator<Item = Self> {
         std::iter::successors(Some(self), |position| position.parent())
     }

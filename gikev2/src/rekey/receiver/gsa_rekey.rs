@@ -14,8 +14,8 @@ use crate::wire::{ExchangeType, GroupSecurityAssociation, Header, Message, Notif
 
 use super::Receiver;
 
-/// Allowance for network delay and clock skew. A rekey's maximum age is the key server's
-/// retransmission period plus this allowance.
+/// Tolerance for network delay and clock skew when checking a rekey's age. The key server
+/// retransmits each rekey for a limited time. The maximum age is that time plus this tolerance.
 const REKEY_AGE_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// The result of processing a GSA_REKEY datagram.
@@ -25,8 +25,8 @@ pub enum RekeyOutcome {
     Accepted(Box<AcceptedRekey>),
     /// A retransmission of the Rekey SA's last authentic message. No state changes.
     Duplicate {
-        /// The acknowledgement to resend to the rekey's source address. It excludes the non-ESP
-        /// marker. Always `None` if the original rekey was rejected.
+        /// The encoded acknowledgement, without the non-ESP marker. The caller resends it to the
+        /// rekey's source address. Always `None` if the original rekey was rejected.
         acknowledgement: Option<Vec<u8>>,
     },
     /// A fragment of a message that is not complete yet.
@@ -149,9 +149,9 @@ impl Receiver {
         if let (Some(gsa), Some(local_ms)) = (&content.gsa, pseudotime_ms)
             && let Err(error) = check_age(gsa, local_ms)
         {
-            // Roll back the replay counter so that a retransmission can still be accepted. The
-            // member's clock may be wrong and about to be corrected. A rekey that an attacker
-            // delayed will fail the age check again.
+            // Roll back the replay counter, in case the rekey only looks old because the member's
+            // clock is wrong. A retransmission can then be accepted once the clock is corrected. A
+            // rekey delayed by an attacker still fails the age check.
             if let Some(sa) = self.sas.get_mut(index) {
                 sa.roll_back_replay_state(message_id);
             }
@@ -161,8 +161,8 @@ impl Receiver {
             return Err(error);
         }
 
-        // Mark the rekey as applied, since nothing below can fail. Do this first, because
-        // installing a new Rekey SA may invalidate `index`.
+        // Mark the rekey as acknowledged now, since the remaining steps cannot fail. Installing a
+        // new Rekey SA may shift `self.sas` and invalidate `index`.
         if let Some(sa) = self.sas.get_mut(index) {
             sa.mark_last_rekey_acknowledged(now);
         }
@@ -179,8 +179,8 @@ impl Receiver {
         if let Some(new) = content.new_rekey_sa {
             self.install(now, new);
         }
-        // Store the upcoming signing key, or clear it if the policy has none. The key server
-        // repeats a pending key in every policy.
+        // Copy the key server's next signing key from the policy. Every policy repeats this key
+        // while it is pending, so clear the stored key if the policy omits it.
         if content.gsa.is_some() {
             for sa in &mut self.sas {
                 sa.next_auth_key.clone_from(&content.next_auth_key);
@@ -213,8 +213,9 @@ impl Receiver {
     }
 }
 
-/// Rejects a rekey that is older than the key server's retransmission period plus a tolerance.
-/// `local_ms` is the member's estimate of the group clock.
+/// Rejects a rekey that is too old. The maximum age is the time that the key server spends
+/// retransmitting a rekey, plus a tolerance. `local_ms` is the member's estimate of the group
+/// clock.
 fn check_age(gsa: &GroupSecurityAssociation, local_ms: u64) -> Result<(), RekeyError> {
     let Some(group_wide) = &gsa.group_wide else {
         return Ok(());

@@ -107,7 +107,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
             }));
         }),
         (
-            "GWP_SENDER_ID_BITS is only allowed in a registration",
+            "unexpected GWP_SENDER_ID_BITS in a rekey: it is only allowed in a registration",
             |gsa, _, _| {
                 gsa.group_wide = Some(GroupWidePolicy {
                     sender_id_bits: Some(24),
@@ -116,7 +116,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
             },
         ),
         (
-            "the GCAUTH transform is missing from a registration or present in a rekey",
+            "invalid Rekey SA policy: the GCAUTH transform is required in registrations and forbidden in rekeys",
             |gsa, _, _| {
                 let implicit = Transform::implicit_authentication();
                 rekey_policy(gsa).transforms.push(implicit);

@@ -37,17 +37,16 @@ pub struct DataSaPolicy {
     pub transforms: Vec<Transform>,
     /// GSA_KEY_LIFETIME: the SA's lifetime in seconds, counted from receipt.
     pub lifetime_seconds: Option<u32>,
-    /// GSA_NEXT_SPI: SPIs reserved for the SA's successors.
+    /// SPIs reserved for the future SAs that will replace this one (GSA_NEXT_SPI).
     pub next_spis: Vec<Spi>,
-    /// How long a member waits after receiving this SA before sending with it, in milliseconds
-    /// (private attribute ACTIVATION_DELAY_MS). Overrides the group-wide activation delay, GWP_ATD.
+    /// Activation delay in milliseconds (private attribute ACTIVATION_DELAY_MS). A member waits
+    /// this long before it encrypts with the new SA. Overrides the group-wide delay (GWP_ATD).
     pub activation_delay_ms: Option<u32>,
-    /// The security association number that access list entries use to select this SA (private
-    /// attribute ASSOCIATION).
+    /// The number that identifies this SA in access list entries (private attribute ASSOCIATION).
     pub association: Option<u16>,
     /// The time-based anti-replay window in milliseconds (private attribute PSEUDOTIME_WINDOW_MS).
-    /// If non-zero, every ESP packet carries a timestamp in an IP-D3P (delay detection) header. The
-    /// timestamp must be within the window.
+    /// If non-zero, senders timestamp each ESP packet with the IP Delivery Delay Detection Protocol
+    /// (IP-D3P). Receivers reject timestamps outside the window.
     pub pseudotime_window_ms: Option<u32>,
     /// Private attribute ENCAPSULATION: native ESP or ESP in UDP.
     pub encapsulation: Option<Encapsulation>,

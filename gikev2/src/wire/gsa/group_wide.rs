@@ -16,7 +16,8 @@ use super::attributes::AttributeReader;
 pub enum Direction {
     /// Members encrypt and decrypt.
     Both,
-    /// Members only decrypt. Used while a group is being rolled out.
+    /// Members decrypt but do not encrypt. This mode is used while encryption is being rolled out
+    /// to a group.
     ReceiveOnly,
 }
 
@@ -26,13 +27,13 @@ pub struct GroupWidePolicy {
     /// Activation Time Delay (GWP_ATD) in seconds. A member waits this long before sending with a
     /// newly received SA.
     pub activation_delay_seconds: Option<u16>,
-    /// Deactivation Time Delay (GWP_DTD) in seconds. A member keeps an SA this long after it is
-    /// told to delete it.
+    /// Deactivation Time Delay (GWP_DTD) in seconds. When the key server deletes an SA, members
+    /// wait this long before removing it.
     pub deactivation_delay_seconds: Option<u16>,
     /// GWP_SENDER_ID_BITS: the number of high-order IV bits that hold the Sender-ID.
     pub sender_id_bits: Option<u16>,
-    /// Creation time of this message on the group's shared clock, in milliseconds (private
-    /// attribute PSEUDOTIME).
+    /// This message's creation time in milliseconds (private attribute PSEUDOTIME). Pseudotime is
+    /// the group's shared clock.
     pub pseudotime_ms: Option<u64>,
     /// Private attribute ACCESS_LIST: the complete ordered list of rules that select traffic to
     /// encrypt.
@@ -42,8 +43,9 @@ pub struct GroupWidePolicy {
     /// Private attribute POLICY_REVISION: a counter that increases with every change to the group's
     /// policy.
     pub policy_revision: Option<u64>,
-    /// The public key that will verify future rekeys, as a DER SubjectPublicKeyInfo (private
-    /// attribute NEXT_AUTH_KEY). Members accept this key in addition to the current one.
+    /// The key server's next public key for rekey signatures (private attribute NEXT_AUTH_KEY). The
+    /// format is DER SubjectPublicKeyInfo. Members accept signatures from both the current and the
+    /// next key.
     pub next_auth_key: Option<Vec<u8>>,
     /// Maximum age of a retransmitted rekey, in seconds (private attribute REKEY_SPAN).
     pub rekey_span_seconds: Option<u16>,

@@ -18,18 +18,19 @@ use super::{MAX_ATTRIBUTES, find_transform};
 pub struct RekeySaPolicy {
     /// The SPI used in the headers of this SA's GSA_REKEY messages.
     pub spi: RekeySpi,
-    /// The source of rekey messages, which should be a single address and UDP port.
+    /// The source of rekey messages. The selector should match a single address and UDP port.
     pub source: TrafficSelector,
     /// The destination of rekey messages: a single address and UDP port.
     pub destination: TrafficSelector,
-    /// The encryption and key wrap transforms (RFC 9838 §4.4.2.1). A registration also includes the
-    /// rekey authentication method (GCAUTH). A non-AEAD cipher also needs an integrity transform.
+    /// The Rekey SA's encryption and key wrap transforms (RFC 9838 §4.4.2.1). In a registration
+    /// response, the list also holds the rekey authentication method (GCAUTH). A non-AEAD cipher
+    /// needs an integrity transform as well.
     pub transforms: Vec<Transform>,
     /// GSA_KEY_LIFETIME: the SA's lifetime in seconds, counted from receipt.
     pub lifetime_seconds: Option<u32>,
     /// GSA_INITIAL_MESSAGE_ID: the first Message ID to accept. Defaults to 0.
     pub initial_message_id: Option<u32>,
-    /// GSA_NEXT_SPI: SPIs reserved for the SA's successors.
+    /// SPIs reserved for the future SAs that will replace this one (GSA_NEXT_SPI).
     pub next_spis: Vec<RekeySpi>,
     /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,

@@ -75,7 +75,7 @@ fn registration_rekey_sa_requires_exactly_one_gcauth() {
     });
     assert_eq!(
         none,
-        "the GCAUTH transform is missing from a registration or present in a rekey"
+        "invalid Rekey SA policy: the GCAUTH transform is required in registrations and forbidden in rekeys"
     );
     let two = violated_rule(|grant| {
         let implicit = Transform::implicit_authentication();
@@ -99,7 +99,7 @@ fn gcauth_has_algorithm_attribute_only_for_signatures() {
         let gcauth = rekey_policy_mut(grant).transforms.last_mut();
         gcauth.expect("GCAUTH").attributes.clear();
     });
-    assert_eq!(without, "no signature algorithm");
+    assert_eq!(without, "the Rekey SA policy has no signature algorithm");
 }
 
 #[test]
@@ -109,7 +109,10 @@ fn rejects_group_with_unsigned_rekeys() {
         transforms.pop();
         transforms.push(Transform::implicit_authentication());
     });
-    assert_eq!(implicit, "rekeys are not signed");
+    assert_eq!(
+        implicit,
+        "the Rekey SA policy does not specify signed rekeys"
+    );
 }
 
 #[test]

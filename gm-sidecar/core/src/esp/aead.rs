@@ -1,4 +1,4 @@
-//! AEAD abstraction for ESP. It is a trait because the fastest library depends on the CPU.
+//! AEAD traits for ESP. The traits let the caller choose the fastest crypto library for its CPU.
 
 use crate::esp::KeyMaterial;
 

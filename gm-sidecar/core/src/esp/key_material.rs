@@ -52,8 +52,8 @@ pub enum SequenceNumbering {
     /// (RFC 9838 §2.6).
     #[default]
     PerSender,
-    /// Standard ESP sequence numbers, for an SA with a single sender (RFC 4303 §3.3.3). A new
-    /// Sender-ID does not reset the sequence number.
+    /// Standard ESP sequence numbers, for an SA with a single sender (RFC 4303 §3.3.3). The
+    /// sequence continues even if the member gets a new Sender-ID.
     Sequential,
 }
 

@@ -41,7 +41,8 @@ impl Layout {
     /// (RFC 4303 §2.4).
     #[inline]
     pub const fn padding_length(self, inner_len: usize) -> usize {
-        // Ignore the timestamp header, because its 12 bytes do not affect alignment.
+        // Leave the anti-replay timestamp header out of the sum. Its length (12 bytes) is a
+        // multiple of 4.
         (4 - (inner_len + ESP_TRAILER_LEN) % 4) % 4
     }
 

@@ -51,10 +51,11 @@ pub struct OpenedPacket {
     pub pseudotime: Option<u64>,
 }
 
-/// Authenticates and decrypts `packet` in place, and strips its trailer and pseudotime header.
+/// Authenticates and decrypts `packet` in place. Strips the ESP trailer and any anti-replay
+/// timestamp header.
 ///
-/// Returns the drop reason on failure. The contents are checked only after the ICV, so a forged
-/// packet always yields [`DropReason::AuthenticationFailed`].
+/// Returns the drop reason on failure. The ICV is verified first, so a forged packet always yields
+/// [`DropReason::AuthenticationFailed`].
 #[inline]
 pub fn open(
     aead: &dyn PacketAead,

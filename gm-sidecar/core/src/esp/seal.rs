@@ -33,13 +33,13 @@ impl Sealer {
     }
 
     /// Encrypts an IP packet in place and adds the ESP header and trailer. The plaintext starts at
-    /// [`Layout::inner_offset`] and is `inner_len` bytes long.
+    /// [`EspLayout::inner_offset`] and is `inner_len` bytes long.
     ///
     /// `counter` must never be reused with this key and Sender-ID. The counter's low 32 bits become
     /// the sequence number.
     ///
     /// # Panics
-    /// Panics unless `packet` is exactly [`Layout::sealed_length`] bytes long.
+    /// Panics unless `packet` is exactly [`EspLayout::sealed_length`] bytes long.
     #[inline]
     pub fn seal(&self, aead: &dyn PacketAead, counter: u64, inner_len: usize, packet: &mut [u8]) {
         let layout = self.layout();

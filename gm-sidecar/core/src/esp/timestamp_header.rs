@@ -11,8 +11,8 @@ use std::time::Duration;
 
 /// Length of the anti-replay timestamp header in bytes.
 pub const HEADER_LEN: usize = 12;
-/// The private type value in the timestamp (IP-D3P) header. It means that the timestamp is the
-/// group clock in milliseconds.
+/// The Type field of the anti-replay timestamp header (IP-D3P). This private-use value denotes
+/// milliseconds on the group's shared clock.
 const TIMESTAMP_TYPE: u8 = 129;
 
 /// Encodes the anti-replay timestamp header.

@@ -1,4 +1,5 @@
-//! Forwards one group's update stream from the operator to the members on a node.
+//! A per-node relay for the operator's updates about one group. It forwards each update to the
+//! group members on the node.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,27 +7,28 @@ use crds::feed::{
     EncodedMessage, JoinRequest, Publisher, Report, Request, Response, Update, encode,
 };
 
-/// An outgoing message of a [`Relay`].
+/// A message that a [`Relay`] sends to a member or to the operator.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RelayOutput {
-    /// A message for the member with this subscriber ID.
+    /// A message to send to a local member. The number identifies the member's subscription.
     Member(u64, EncodedMessage),
     /// A request to send to the operator. The caller discards it if there is no connection to the
     /// operator.
     Operator(Request),
 }
 
-/// A relay that forwards one group's updates from the operator to local members. The relay
-/// acknowledges an update only after all those members have acknowledged it.
+/// A relay that forwards one group's updates from the operator to local members. It waits for every
+/// local member to acknowledge an update before acknowledging it to the operator.
 #[derive(Debug, Default)]
 pub struct Relay {
     publisher: Publisher,
-    /// The join request of each local pod, keyed by subscriber ID.
+    /// Each local pod's request to join the group, keyed by the ID of the pod's subscription.
     pods: BTreeMap<u64, JoinRequest>,
-    /// The updates that this relay has not yet acknowledged to the operator. Each entry is the
-    /// relay's own sequence number for the update.
+    /// Local sequence numbers of forwarded updates. An update stays here until the relay
+    /// acknowledges it to the operator.
     unacknowledged: VecDeque<u64>,
-    /// The update sequence number at the last heartbeat. Used to detect an idle stream.
+    /// The newest update's sequence number, saved at each heartbeat. If it is unchanged at the next
+    /// heartbeat, the stream is idle.
     heartbeat: u64,
     outputs: Vec<RelayOutput>,
 }
@@ -70,13 +72,14 @@ impl Relay {
                         })));
                 }
             }
-            // Ignore this request. A member leaves by closing its connection instead.
+            // Ignore explicit leave requests. A local member leaves by closing its connection to
+            // the relay.
             Request::Leave(_) => {}
         }
     }
 
-    /// Resets the relay after it connects to the operator. Discards pending acknowledgements and
-    /// resends each pod's join request.
+    /// Handles a new connection to the operator. Discards acknowledgements owed on the old
+    /// connection, and resends each pod's request to join the group.
     pub fn handle_connect(&mut self) {
         self.unacknowledged.clear();
         let joins = self.pods.values().cloned().map(Request::Join);

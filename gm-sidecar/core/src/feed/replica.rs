@@ -1,15 +1,16 @@
-//! A member's copy of the group state that the operator streams. These rules keep pods from missing
-//! each other in the member list:
+//! A member's local copy of the group state, streamed from the operator.
 //!
-//! 1. A new pod knows all existing pods. It starts only after it has applied the update that adds
-//!    the pod itself.
-//! 2. Existing pods know the new pod. The operator waits for them to acknowledge the update and
-//!    reports any that do not. The new pod announces itself to those pods with empty encrypted
-//!    datagrams (hellos) until they catch up.
+//! Four rules ensure that member pods recognize each other:
+//!
+//! 1. A new pod starts only after it has applied a member list that includes itself. That list also
+//!    contains all existing pods.
+//! 2. The operator waits for existing pods to acknowledge the new pod, and reports any that lag.
+//!    The new pod sends empty encrypted datagrams (hellos) to the lagging pods until they catch up.
 //! 3. The kernel treats the sender of any authenticated packet as a member for
 //!    [`LEARNED_MEMBER_TIMEOUT`].
-//! 4. Losing the connection to the operator never removes a member. A full snapshot removes members
-//!    only after a grace period, because a new operator leader may not know every pod yet.
+//! 4. Losing the connection to the operator never removes a member. A member that is missing from a
+//!    full snapshot is removed only after a grace period. A newly elected operator leader may not
+//!    know every pod yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,34 +19,39 @@ use std::time::{Duration, Instant};
 use crds::feed::{FeedState, Response};
 use crds::v1alpha1::MigrationStep;
 
-/// The UDP port for connectivity probes and hellos. A hello is an empty datagram that announces a
-/// new pod. The receiver records the source address and drops the datagram.
+/// The UDP port for connectivity probes and hello datagrams. A new pod sends these empty hello
+/// datagrams to announce itself to other members. Receivers record the source address and discard
+/// the datagram.
 pub const HELLO_PORT: u16 = 10_849;
 
-/// How long an unknown address counts as a group member after it sends an authenticated packet.
+/// Lifetime of a learned member entry. An unknown address is learned as a group member when an
+/// authenticated packet arrives from it.
 pub const LEARNED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many times a new pod announces itself to other members before it may start.
+/// Number of announcements (hellos) that a new pod must send before starting. They go to each
+/// member that has not acknowledged the pod.
 const INITIAL_HELLO_ROUNDS: u8 = 3;
 const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between a new pod's announcement datagrams (hellos), after the initial burst. It is
-/// well below [`LEARNED_MEMBER_TIMEOUT`], so several datagrams can be lost without harm.
+/// Interval between a new pod's announcements (hellos) once the pod has started. Peers forget an
+/// announced pod after [`LEARNED_MEMBER_TIMEOUT`]. The interval is much shorter, to tolerate packet
+/// loss.
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Grace period before a member is removed because the operator's snapshot no longer lists it.
+/// Delay before removing a member that is missing from the operator's full member list.
 const MEMBER_REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A local copy of one group's member list and Services, kept up to date by the operator.
 #[derive(Debug, Default)]
 pub struct GroupReplica {
     items: Option<FeedState>,
-    /// The scheduled removal time of each member that the operator's snapshot no longer lists.
+    /// Members that are missing from the operator's latest full member list, with their scheduled
+    /// removal times.
     retained: BTreeMap<IpAddr, Instant>,
-    /// The last known encryption migration step for each of this pod's addresses. Used at startup
-    /// and shutdown, when the operator's member list does not include this pod.
+    /// This pod's last known step in the migration from plaintext to encryption, by pod IP. The
+    /// operator does not list the pod during startup and shutdown, so this value is used then.
     own: BTreeMap<IpAddr, MigrationStep>,
-    /// The members that have not yet acknowledged that this pod joined. `None` until the operator
-    /// answers the pod's join request.
+    /// The members that have not yet acknowledged this pod as a new member. The value is `None`
+    /// until the operator has admitted the pod.
     behind: Option<Vec<IpAddr>>,
     rounds: u8,
     next_round: Option<Instant>,
@@ -60,8 +66,8 @@ pub struct ReplicaChanges {
     pub members: BTreeSet<IpAddr>,
     /// The identifiers of the Service ports that changed.
     pub ports: BTreeSet<String>,
-    /// Whether any of these changed: node addresses, Service networks, or cluster IPs of Services
-    /// without member endpoints.
+    /// Whether the node addresses or Service networks changed. Also covers the cluster IPs of
+    /// Services that have no group member as an endpoint.
     pub addresses: bool,
 }
 
@@ -75,8 +81,9 @@ impl ReplicaChanges {
 }
 
 impl GroupReplica {
-    /// Creates an empty replica for a pod with the given IP addresses. `step` is the pod's
-    /// encryption migration step until the operator reports one.
+    /// Creates an empty copy of the group state for the pod with these IP addresses. `step` is the
+    /// pod's initial step in the migration from plaintext to encryption. The operator's updates
+    /// override it.
     pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
         Self {
             own: addresses.iter().map(|it| (*it, step)).collect(),
@@ -151,8 +158,8 @@ impl GroupReplica {
             || self.retained.contains_key(&address)
     }
 
-    /// Returns the encryption migration step for `address`, which may belong to this pod or to
-    /// another member.
+    /// Returns a member's step in the migration from plaintext to encryption. `address` may also be
+    /// one of this pod's own addresses.
     fn migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
         let known = listed.or(self.own.get(&address)).copied();
@@ -162,8 +169,9 @@ impl GroupReplica {
         })
     }
 
-    /// Returns the migration step of each member that has not yet reached full encryption
-    /// (`Bidirectional`). If a member is in several groups, its most advanced step applies.
+    /// Returns the members that are still migrating from plaintext to full encryption
+    /// (`Bidirectional`), with their current steps. For a member of several groups, uses the most
+    /// advanced step.
     pub fn migrating_members(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
         let addresses = replicas.iter().flat_map(|replica| {
             let listed = replica.items.iter().flat_map(|it| it.steps.keys());
@@ -184,8 +192,8 @@ impl GroupReplica {
             .collect()
     }
 
-    /// Returns whether this pod may start. Either all members have acknowledged the new pod, or the
-    /// pod has announced itself directly to the rest.
+    /// Returns whether this pod is ready to start. Each existing member must have acknowledged the
+    /// pod or been sent the pod's initial announcements.
     pub fn can_pod_start(&self) -> bool {
         self.rounds >= INITIAL_HELLO_ROUNDS
     }
@@ -195,8 +203,7 @@ impl GroupReplica {
         self.behind.as_ref().is_some_and(Vec::is_empty)
     }
 
-    /// Removes members whose grace period has ended. The period starts when an operator snapshot
-    /// omits the member.
+    /// Removes members that the operator no longer lists, once their grace period has ended.
     pub fn expire(&mut self, now: Instant) -> ReplicaChanges {
         let expired = self.retained.extract_if(.., |_, until| *until <= now);
         ReplicaChanges {
@@ -205,13 +212,13 @@ impl GroupReplica {
         }
     }
 
-    /// Returns when to call [`Self::expire`] next.
+    /// Returns the time at which [`Self::remove_expired_members`] must next be called.
     pub fn next_expiry(&self) -> Option<Instant> {
         self.retained.values().min().copied()
     }
 
-    /// Returns the members that are due an announcement datagram (hello) from this pod. Call this
-    /// only while the pod can encrypt.
+    /// Returns the members to which this pod should announce itself now, with an empty datagram
+    /// (hello). Call this only while the pod can encrypt.
     pub fn poll_hello_recipients(&mut self, now: Instant) -> Vec<IpAddr> {
         if self.next_round.is_none_or(|due| due > now) {
             return Vec::new();
@@ -227,7 +234,7 @@ impl GroupReplica {
         behind.filter(|address| self.contains(*address)).collect()
     }
 
-    /// Returns when to call [`Self::poll_hello_recipients`] next.
+    /// Returns the time at which [`Self::poll_hello_recipients`] must next be called.
     pub fn next_hello_deadline(&self) -> Option<Instant> {
         self.next_round
     }

@@ -21,34 +21,34 @@ pub struct ServiceFrontend {
 
 /// A change to the DNAT endpoints of one Service address and port.
 ///
-/// With an empty endpoint list, the pod rejects connections. With `None`, the node performs the
-/// DNAT instead of the pod.
+/// `before` and `after` list the endpoints. An empty list makes the pod reject connections. A value
+/// of `None` leaves DNAT to the node.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DnatChange {
     pub target: ServiceFrontend,
     pub before: Option<Vec<SocketAddr>>,
     pub after: Option<Vec<SocketAddr>>,
-    /// The endpoints that remain valid for existing UDP flows. Flows to other endpoints need a new
-    /// DNAT mapping. `None` leaves all flows unchanged.
+    /// The endpoints that existing UDP flows may keep using. A flow to any other endpoint must be
+    /// remapped. If this is `None`, no flow is remapped.
     pub keep_flows: Option<BTreeSet<SocketAddr>>,
 }
 
 /// A pod's current Service DNAT table.
 #[derive(Debug, Default)]
 pub struct DnatTable {
-    /// Per-pod hash seed for selecting the session affinity endpoint.
+    /// This pod's hash seed for choosing an endpoint when a Service has session affinity.
     seed: String,
     entries: BTreeMap<ServiceFrontend, Entry>,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// The identifier of the Service port that produced this entry.
+    /// The identifier of the Service port that this DNAT entry belongs to.
     port: String,
-    /// The endpoints for new connections. Indices are kept stable where possible, because the
-    /// kernel looks endpoints up by index.
+    /// The endpoints for new connections. The kernel selects an endpoint by its position in this
+    /// list, so updates avoid moving endpoints.
     slots: Vec<SocketAddr>,
-    /// The endpoints that remain valid for existing UDP flows. Empty for other protocols.
+    /// The endpoints that existing UDP flows may keep using. Empty unless the Service port is UDP.
     serving: BTreeSet<SocketAddr>,
 }
 
@@ -87,8 +87,9 @@ impl DnatTable {
 
     /// Syncs the DNAT table with the Service ports in `sources` and returns the changes.
     ///
-    /// `has_changed` takes a Service port identifier and returns whether to select new endpoints.
-    /// If several Service ports share an address, protocol and port number, the first one wins.
+    /// `has_changed` is called with a Service port's identifier. If it returns `true`, that port's
+    /// endpoints are recomputed. If several Service ports share an address, protocol and port
+    /// number, the first is used.
     pub fn update(
         &mut self,
         sources: &[&FeedState],
@@ -147,8 +148,8 @@ impl DnatTable {
         changes
     }
 
-    /// Returns the session affinity endpoint. Keeps the current endpoint while it is eligible, and
-    /// otherwise uses rendezvous hashing.
+    /// Selects the endpoint for a Service with session affinity. Keeps the current endpoint if it
+    /// is still eligible. Otherwise picks a new one by rendezvous hashing.
     fn affinity_endpoint(
         &self,
         eligible: &BTreeSet<SocketAddr>,
@@ -160,7 +161,7 @@ impl DnatTable {
     }
 }
 
-/// Returns the frontends of a Service port that need a DNAT entry in this pod.
+/// Returns the addresses (frontends) that this pod must DNAT for one Service port.
 fn dnat_frontends<'a>(
     port: &'a PortMapping,
     settings: &'a SubscriptionSettings,
@@ -196,8 +197,8 @@ fn dnat_frontends<'a>(
         })
 }
 
-/// Selects two sets of endpoints: one for new connections and one for existing UDP flows.
-/// Terminating endpoints get new connections only if no endpoint is ready.
+/// Returns the Service endpoints for new connections, followed by the endpoints that existing UDP
+/// flows may keep using. New connections use terminating endpoints only if no endpoint is ready.
 fn select_endpoints(
     target: ServiceFrontend,
     port: &PortMapping,

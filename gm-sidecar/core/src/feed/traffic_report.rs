@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use crds::feed::{Flow, MigrationProblem, Report};
 use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
-/// Maximum age of an unexpected plaintext packet, in seconds, for it to be reported as a problem.
-/// Applies to traffic between members that should already encrypt.
+/// The reporting window for unexpected plaintext between members that should be encrypting, in
+/// seconds. Plaintext seen within this window is reported as a problem.
 const UNENCRYPTED_REPORT_WINDOW_SECS: u32 = 2;
 
 /// Counts the probes that each peer has not answered.
@@ -22,13 +22,13 @@ pub struct ProbeTracker {
 #[derive(Debug, Default)]
 struct Peer {
     has_responded: bool,
-    /// Number of probes sent since this peer last responded. Includes the probe that is still in
-    /// flight.
+    /// Number of consecutive connectivity probes that this peer has not answered, including the
+    /// probe in flight.
     outstanding: u32,
 }
 
 impl ProbeTracker {
-    /// Records that the pod sends a probe to each of `peers`.
+    /// Starts a round of connectivity probes. Counts one more unanswered probe for each given peer.
     pub fn start_round(&mut self, peers: &BTreeSet<IpAddr>) {
         self.peers.retain(|address, _| peers.contains(address));
         for address in peers {
@@ -38,8 +38,8 @@ impl ProbeTracker {
         self.rounds = self.rounds.saturating_add(1);
     }
 
-    /// Sets the pod's step in the migration to encryption. A new step resets the count of probe
-    /// rounds.
+    /// Sets the pod's current step in the migration from plaintext to encryption. Resets the probe
+    /// round counter if the step changed.
     pub fn set_step(&mut self, step: MigrationStep) {
         if std::mem::replace(&mut self.step, step) != step {
             self.rounds = 0;
@@ -66,18 +66,18 @@ impl ProbeTracker {
     }
 }
 
-/// Adds flows to `report` if they are still unencrypted.
+/// Adds the flows that are still unencrypted to `report`.
 ///
-/// `recorded` lists each flow with its idle time in seconds. `step_for_peer` maps a peer address to
-/// the encryption migration step for that peer. It returns `None` if the peer is not a group
-/// member.
+/// `recorded` holds the plaintext flows that the kernel saw, each with its idle time in seconds.
+/// Members migrate to encryption in steps. `step_for_peer` returns the step that applies to traffic
+/// with a peer, or `None` for a non-member.
 pub fn report_unencrypted_flows(
     report: &mut Report,
     mut recorded: Vec<(Flow, u32)>,
     step_for_peer: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
-    // Keep only the most recent entry for each flow. The kernel adds another entry when a flow's
-    // reason for being unencrypted changes.
+    // Keep only the newest record of each flow. A kernel record includes the reason that the flow
+    // is unencrypted, so a changed reason creates a duplicate.
     let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
     recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
     recorded.dedup_by_key(|(flow, _)| key(flow));

@@ -1,4 +1,5 @@
-//! The flow key used for policy lookup and for grouping packets into bursts.
+//! The 5-tuple that identifies a flow. Used to look up policy and to batch packets of the same
+//! flow.
 
 use super::header::{Fragment, Header};
 use crate::ip::Family;

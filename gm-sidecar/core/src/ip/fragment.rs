@@ -1,7 +1,7 @@
 //! IPv4 fragmentation before encryption (RFC 791 §3.2).
 //!
-//! Each fragment becomes a complete ESP packet. Fragmenting after encryption is unreliable, because
-//! the pieces of one ESP packet could reach different members.
+//! Each fragment is encrypted as a separate ESP packet. Fragmenting an ESP packet instead would be
+//! unreliable, because its fragments could be routed to different group members.
 
 use super::checksum;
 use super::header::{Header, IPV4_HEADER_LEN, MalformedPacket};
@@ -85,10 +85,10 @@ impl<'a> Fragments<'a> {
             }
     }
 
-    /// Writes fragment `index` into `out`.
+    /// Writes the fragment with the given index into `out`.
     ///
     /// # Panics
-    /// Panics unless `out` is exactly [`Self::length`] bytes long.
+    /// Panics unless `out` is exactly [`Self::fragment_length`] bytes long.
     pub fn write(&self, index: usize, out: &mut [u8]) {
         assert_eq!(
             out.len(),
@@ -106,8 +106,8 @@ impl<'a> Fragments<'a> {
         head.copy_from_slice(header);
         payload.copy_from_slice(&self.packet[range.clone()]);
         head[2..4].copy_from_slice(&length.to_be_bytes());
-        // The input may itself be a fragment, so add its offset and preserve its MF flag in the
-        // last piece.
+        // Add the original packet's fragment offset, because that packet may already be a fragment.
+        // For the same reason, copy its More Fragments flag to the last fragment.
         let flags_and_offset = u16::from_be_bytes([self.packet[6], self.packet[7]]);
         let offset =
             (flags_and_offset & OFFSET_MASK) + ((range.start - self.header_length) / 8) as u16;

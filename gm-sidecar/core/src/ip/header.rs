@@ -24,7 +24,7 @@ pub struct Header {
     pub total_length: usize,
     /// Whether the packet is unfragmented, a first fragment or a later fragment.
     pub fragment: Fragment,
-    /// IPv4's don't-fragment flag; true for IPv6.
+    /// The IPv4 Don't Fragment (DF) flag. Always `true` for IPv6.
     pub dont_fragment: bool,
     /// Source and destination port, if present in the packet.
     pub ports: Option<(u16, u16)>,

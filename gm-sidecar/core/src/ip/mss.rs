@@ -12,20 +12,22 @@ const OPTION_MSS: u8 = 2;
 /// The option kind of the TCP Authentication Option (RFC 5925). Its MAC covers other TCP options,
 /// including the MSS.
 const OPTION_TCP_AO: u8 = 29;
-/// Length of the TCP timestamp option, which every segment of a bulk flow carries.
+/// Length of the TCP timestamp option in bytes, including padding. MSS rounding assumes that every
+/// data segment carries this option.
 const TIMESTAMP_OPTION_LEN: u16 = 12;
-/// Alignment of a full TCP segment's payload size, in bytes. The MSS is rounded down to match.
+/// Payload size alignment for full-size TCP segments, in bytes. The MSS is rounded down so that the
+/// payload size is a multiple of this value.
 ///
-/// This avoids a slow case in the kernel's memory copy. On AMD Zen 3, a copy takes 15 times as long
-/// if the destination's page offset is a few bytes above the source's.
+/// Other sizes can make the kernel's memory copies 15 times slower on AMD Zen 3. The slowdown
+/// occurs when the destination page offset exceeds the source page offset by a few bytes.
 const PAYLOAD_ALIGNMENT: u16 = 8;
 /// Lower bound for the clamped MSS. RFC 9293 requires IPv4 hosts to accept 536 bytes.
 const MIN_MSS: u16 = 536;
 
-/// Clamps the MSS option of a TCP SYN to fit `mtu`. Also rounds the MSS down to a size that the
-/// kernel copies quickly. Returns whether the packet changed.
+/// Clamps the MSS option of a TCP SYN to fit `mtu`. Also rounds the MSS down, because the kernel
+/// copies aligned payloads faster. Returns whether the packet changed.
 ///
-/// The packet must have a complete TCP checksum, which this function updates.
+/// Updates the TCP checksum. The checksum must not be partial (offloaded).
 pub fn clamp(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
     if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
         return false;
@@ -80,8 +82,8 @@ fn lower_mss(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
     }
     let after = limit.to_be_bytes();
     transport[at..at + 2].copy_from_slice(&after);
-    // Swap the bytes for the checksum update if the MSS is at an odd offset. The value then spans
-    // two 16-bit checksum words.
+    // Byte-swap the old and new MSS for the checksum update if the field is at an odd offset. Such
+    // a field straddles two 16-bit checksum words.
     let (before, after) = if at.is_multiple_of(2) {
         (before, after)
     } else {

@@ -28,9 +28,9 @@ pub struct Segments<'a> {
 }
 
 impl<'a> Segments<'a> {
-    /// Splits a GSO packet into segments. TCP segments are shrunk to fit the inner `mtu` if
-    /// necessary, while UDP segments keep their size. Fails if the headers are truncated or
-    /// inconsistent.
+    /// Splits a GSO packet into segments. Reduces the TCP segment size if needed to fit `mtu`,
+    /// which applies before encryption. Never resizes UDP datagrams. Fails if the headers are
+    /// truncated or inconsistent.
     pub fn new(
         packet: &'a [u8],
         header: &Header,
@@ -120,10 +120,10 @@ impl<'a> Segments<'a> {
         self.headers + self.payload_per_segment.min(payload - before)
     }
 
-    /// Writes segment `index` into `out`.
+    /// Writes the segment with the given index into `out`.
     ///
     /// # Panics
-    /// Panics unless `out` is exactly [`Self::length`] bytes long.
+    /// Panics unless `out` is exactly [`Self::segment_length`] bytes long.
     #[inline]
     pub fn write(&self, index: usize, out: &mut [u8]) {
         let length = self.length(index);
@@ -177,7 +177,7 @@ impl<'a> Segments<'a> {
                 + checksum::sum(payload),
         );
         if !self.tcp && sum == [0, 0] {
-            sum = [0xff, 0xff]; // Avoid zero, which means "no checksum" (RFC 768).
+            sum = [0xff, 0xff]; // Send 0xffff, because 0 means "no UDP checksum" (RFC 768).
         }
         transport[checksum_at..checksum_at + 2].copy_from_slice(&sum);
     }

@@ -21,8 +21,8 @@ use crate::spd::{Action, Rule, Selector};
 /// list are still accepted. This covers the members' clock error of up to half a second.
 const SWITCHOVER_GRACE: Duration = Duration::from_secs(1);
 
-/// Maximum time to postpone a new access list until its keys become active. Equals the longest
-/// activation delay that a group can have.
+/// Maximum time that a new access list waits for its keys to become active. This is also a group's
+/// maximum activation delay.
 const MAX_KEY_ACTIVATION_WAIT: Duration = Duration::from_secs(60);
 
 /// Maximum number of rules when the old and new access lists are merged. Above this limit, the new
@@ -33,18 +33,18 @@ const MAX_TRANSITION_RULES: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct ActiveAccessList {
     entries: Vec<ListEntry>,
-    /// Flows that peers may encrypt during an access list change, although this member's current
-    /// list does not.
+    /// Flows that this member decrypts but does not encrypt. During an access list change, peers
+    /// may use a list that encrypts these flows.
     ///
-    /// These flows are not in `entries`. A rule there would make the firewall allow plaintext
+    /// They are kept out of `entries`, because an entry would make the firewall allow plaintext
     /// return traffic.
     pub(super) inbound_only: Vec<Selector>,
-    /// The other access list during a policy change. Peers that switch earlier or later than this
-    /// member use it to select SAs.
+    /// The access list that peers may be using during a policy change. This is the new list until
+    /// this member switches, and the old list afterwards.
     pub(super) transition_rules: Option<Vec<Rule>>,
     transition: Option<Transition>,
-    /// When to call [`ActiveAccessList::update`] next. At that time, either the new access list
-    /// takes effect or the old list's grace period ends.
+    /// Deadline for the next call to [`ActiveAccessList::update`]. This is when the new access list
+    /// takes effect, or when the old list's grace period ends.
     pub(super) due: Option<Instant>,
 }
 
@@ -68,8 +68,10 @@ struct ListEntry {
 }
 
 impl ActiveAccessList {
-    /// Schedules the switch to a new access list. `renumbered` holds an (old, new) pair for each SA
-    /// whose association number changes.
+    /// Schedules the switch to a new access list.
+    ///
+    /// Rules refer to SAs by number. `renumbered` lists the numbers that change, as `(old, new)`
+    /// pairs.
     pub(super) fn schedule_switch(&mut self, at: Instant, renumbered: &[(u16, u16)]) {
         let mut old_rules = self.rules();
         for rule in &mut old_rules {
@@ -86,10 +88,10 @@ impl ActiveAccessList {
         });
     }
 
-    /// Switches to a new access list immediately. `at` is the time when peers switch.
+    /// Switches to a new access list immediately. Peers switch later, at the given time.
     ///
-    /// This member stops sending newly protected flows as plaintext. It still accepts plaintext for
-    /// these flows until the peers have switched.
+    /// This member stops sending plaintext for flows that now require encryption. It accepts
+    /// plaintext for those flows until the peers have switched.
     pub(super) fn switch_immediately(&mut self, at: Instant) {
         self.transition = Some(Transition {
             at,
@@ -98,8 +100,10 @@ impl ActiveAccessList {
         });
     }
 
-    /// Recomputes the currently active access list rules. The `earliest_activation_time` callback
-    /// returns an SA's key activation time, or `None` for an SA without keys.
+    /// Recomputes the active rules of the access list.
+    ///
+    /// The callback returns the time at which an SA's first key becomes active. It returns `None`
+    /// if the SA has no keys.
     pub(super) fn update(
         &mut self,
         announced: &[Rule],
@@ -146,8 +150,8 @@ impl ActiveAccessList {
             .collect();
     }
 
-    /// Shifts a scheduled access list switch after the group clock is corrected. Key timers are
-    /// shifted in the same way.
+    /// Adjusts the scheduled switchover time after a correction of the pseudotime (the group's
+    /// clock). Key timers get the same adjustment.
     pub(super) fn apply_clock_correction(&mut self, correction: ClockCorrection, now: Instant) {
         if let Some(transition) = &mut self.transition {
             correction.apply(&mut transition.at, now);
@@ -162,8 +166,9 @@ impl ActiveAccessList {
             .collect()
     }
 
-    /// Returns the policy entries for the kernel to enforce. If `outbound` is set, the member
-    /// encrypts outgoing traffic. If `inbound` is set, it rejects incoming plaintext.
+    /// Returns the access list as entries for the kernel to enforce.
+    ///
+    /// For protected flows, `outbound` enables encryption and `inbound` rejects incoming plaintext.
     pub(super) fn kernel_policy_entries(
         &self,
         group_id: u32,
@@ -191,10 +196,10 @@ const SEND_PLAINTEXT_ACCEPT_BOTH: FlowAction = FlowAction::Protect {
     inbound: false,
 };
 
-/// Merges two access lists for use during a policy change.
+/// Merges the old and new access lists for use during a policy change.
 ///
-/// Splits each rule in `ours` into parts, and marks the parts where `other` disagrees about
-/// encryption. Also returns the flows that are encrypted in `other` but not covered in `ours`.
+/// Returns two lists. The first has the rules of `ours`, split and marked wherever `other` differs
+/// in what it encrypts. The second has the flows that `other` encrypts and `ours` does not cover.
 fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
     let reverse = reverse_rules(other);
@@ -222,8 +227,8 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Sel
         if !complete {
             parts.push(entry(rule.selector.clone(), false));
         }
-        // Remove redundant entries directly before the last one. The last entry covers the whole
-        // rule, so neighbors with the same `accepts_both` add nothing.
+        // Remove redundant parts. The last part covers the whole rule. The parts just before it are
+        // redundant if they have the same `accepts_both` value.
         if let Some(rest) = parts.pop() {
             while parts
                 .last()

@@ -8,8 +8,8 @@
 /// Threshold for reporting clock skew. Packets must be rejected in this many one-second intervals.
 const MIN_SKEWED_SAMPLES: u8 = 3;
 
-/// Minimum number of one-second samples between pseudotime queries, so that one skewed sender
-/// cannot make all members query constantly.
+/// Minimum interval between pseudotime queries, in one-second samples. Without this limit, one
+/// sender with a wrong clock would make all members query constantly.
 const QUERY_COOLDOWN_SAMPLES: u8 = 60;
 
 /// The extent of pseudotime skew, as inferred from rejected packets.
@@ -44,9 +44,10 @@ impl SkewDetector {
         allowed
     }
 
-    /// Records the cumulative packet counts and returns the detected clock skew. `rejected` counts
-    /// failures of the time-based anti-replay check. Detection starts over once skew has been
-    /// reported.
+    /// Records the cumulative packet counts and returns the detected clock skew.
+    ///
+    /// `rejected` is the number of packets that failed the time-based anti-replay check. The
+    /// detector starts over after it reports skew.
     pub(super) fn sample(&mut self, rejected: u64, accepted: u64) -> Skew {
         let (newly_rejected, newly_accepted) = (
             rejected.saturating_sub(self.rejected),

@@ -18,15 +18,15 @@ pub enum RegistrationReason {
     RekeyKeyExpiry,
     /// The key server excluded this member from the group.
     Excluded,
-    /// The key server reset the group (a new epoch) to reassign Sender-IDs or to change the
+    /// The key server reset the group. It does this to reassign Sender-IDs or to change the
     /// signature algorithm.
     NewEpoch,
     /// A key server has no record of the registration, or reports that this member missed a rekey.
     RegistrationLost,
     /// This host was cloned or restored from a snapshot.
     Cloned,
-    /// This host resumed from suspension. Its copy of the group clock is now slow, and the host may
-    /// have been cloned.
+    /// This host resumed from suspend. Its pseudotime now lags behind the group's clock. The host
+    /// might also have been cloned.
     Suspended,
     /// Packets or rekeys arrive for unknown SAs, which indicates a missed rekey.
     UnknownSpi,
@@ -37,18 +37,18 @@ pub enum RegistrationReason {
     SenderIdExhausted,
     /// A TEK has nearly reached its volume limit.
     TrafficKeyVolume,
-    /// A rekey contained keys or policy that this member cannot use.
+    /// A rekey message contained an unusable key or policy.
     UnusableRekey,
     /// The IKE SA was closed and there is no Rekey SA (RFC 9838 §2.3.3).
     NoRekeySa,
     /// The local address has changed since registration.
     AddressChanged,
     Administrator,
-    /// The member's settings changed. Either the current registration is no longer valid, or a
-    /// failed registration may now succeed.
+    /// The member's settings changed. The change either invalidates the current registration or
+    /// might fix a registration failure.
     Reconfigured,
-    /// The certificate was renewed. A registration expires with the certificate that authenticated
-    /// it.
+    /// The member's certificate was renewed. The current registration is valid only until the old
+    /// certificate expires.
     CertificateRenewed,
 }
 
@@ -160,14 +160,14 @@ pub enum MemberEventKind {
         traffic_keys: Vec<Spi>,
         /// Whether the KEK changed.
         new_rekey_sa: bool,
-        /// Age of the rekey message on arrival.
+        /// Age of the rekey message when this member received it.
         age: Duration,
     },
     /// A retransmission of the last rekey arrived.
     DuplicateRekey,
     /// A rekey was rejected without changing any state.
     RekeyRejected {
-        /// Stable label for the cause, from a fixed set.
+        /// Reason for the rejection, as one of a fixed set of stable labels.
         label: &'static str,
         cause: String,
     },
@@ -175,8 +175,8 @@ pub enum MemberEventKind {
     PolicyUnusable {
         cause: String,
     },
-    /// The member ignored private-use attributes in the KEK policy, because such attributes affect
-    /// only rekeys. `numbers` lists the attribute types.
+    /// The member ignored private-use attributes in the KEK policy. `numbers` lists their types.
+    /// Such attributes can affect only rekey messages.
     AttributesIgnored {
         numbers: Vec<u16>,
     },
@@ -189,8 +189,7 @@ pub enum MemberEventKind {
         /// The key's volume limit in plaintext bytes. `None` if the key is nearing its packet limit
         /// instead.
         limit: Option<u64>,
-        /// Whether the member starts using the next TEK now, before that key's scheduled
-        /// activation.
+        /// Whether the member switches to the next TEK now, ahead of schedule.
         switches_early: bool,
     },
     /// All outbound keys have expired. Traffic that requires encryption is dropped.

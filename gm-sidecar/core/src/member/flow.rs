@@ -1,7 +1,7 @@
-//! Traffic selector operations for the control plane: intersection, reversal and display.
+//! Intersection, reversal and formatting of traffic selectors.
 //!
-//! The firewall, the routes and ESP processing all use the types in [`crate::spd`], so they
-//! interpret rules identically.
+//! The selector types are defined in [`crate::spd`]. The firewall, routing and ESP code share these
+//! types, so they all interpret a rule in the same way.
 
 use std::fmt;
 use std::ops::RangeInclusive;

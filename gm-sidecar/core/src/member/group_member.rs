@@ -1,7 +1,7 @@
-//! A member of one or more groups: its memberships and their merged policy.
+//! A member that joins one or more groups and merges their policies.
 //!
-//! The merged access list is the local bypass list followed by each group's list in configuration
-//! order. The first matching entry wins.
+//! The merged access list starts with the local bypass rules. The rules of each group follow, in
+//! configuration order. The first matching entry wins.
 
 use crds::member_config::FailureMode;
 use std::collections::VecDeque;
@@ -30,7 +30,8 @@ pub struct GroupMember {
     memberships: Vec<Membership>,
     failure_mode: FailureMode,
     allow_plaintext: Vec<Selector>,
-    /// Queued requests to leave the groups that were removed from the configuration.
+    /// Unsent "leave group" requests. They are queued when groups are removed from the
+    /// configuration.
     leave_messages: VecDeque<Transmit>,
     /// Whether the group list, the failure mode or `allow_plaintext` has changed.
     changed: bool,
@@ -77,14 +78,14 @@ impl GroupMember {
         }
     }
 
-    /// Sets whether this member receives the roster (the list of member addresses).
-    /// Member-to-member rules apply only if it does.
+    /// Enables or disables the rules for traffic between members. These rules require the roster
+    /// (the list of member addresses).
     pub fn with_member_to_member_rules(self, has_roster: bool) -> Self {
         Self { has_roster, ..self }
     }
 
-    /// Makes an unregistered member fail open until the given deadline. This avoids an outage on a
-    /// host that was already sending plaintext.
+    /// Sets a deadline before which an unregistered member allows plaintext (fail-open). This
+    /// avoids an outage on a host that was already sending plaintext.
     pub fn with_fail_open_deadline(self, open_until: Option<Instant>) -> Self {
         Self { open_until, ..self }
     }
@@ -203,8 +204,8 @@ impl GroupMember {
             let owns = |membership: &Membership| membership.owns_rekey(local, remote, datagram);
             let recipients = match self.memberships.iter().position(owns) {
                 Some(owner) => &mut self.memberships[owner..=owner],
-                // The Rekey SA is unknown, so offer the rekey to every membership. One of the
-                // groups might have announced this SPI for its next Rekey SA.
+                // Pass the rekey to all memberships, because its SPI matches no current Rekey SA. A
+                // key server might have announced the SPI for a future Rekey SA.
                 None => &mut self.memberships[..],
             };
             for membership in recipients {
@@ -225,8 +226,8 @@ impl GroupMember {
         }
     }
 
-    /// Handles an ESP packet with an unknown SPI. Any group whose rules match the packet's
-    /// addresses may have missed a rekey.
+    /// Handles an ESP packet with an unknown SPI, which suggests that this member missed a rekey.
+    /// Notifies each membership whose rules match the packet's addresses.
     pub fn handle_unknown_spi(
         &mut self,
         now: Instant,
@@ -240,10 +241,10 @@ impl GroupMember {
             .iter()
             .any(|membership| membership.is_known_spi(spi))
         {
-            // Query the pseudotime (the group's anti-replay clock), because the packet uses a
-            // retired key. The sender might have missed a rekey. Otherwise, the clock is running
-            // late on the key servers and on newly registered members. The query lets the key
-            // servers detect that case.
+            // Query the key servers for the pseudotime (the group's anti-replay clock). The packet
+            // uses a retired key, which has two possible causes. Either the sender missed a rekey,
+            // or the key servers and newly registered members have a slow clock. The query lets the
+            // key servers detect a slow clock.
             if self.skew.try_start_query() {
                 for membership in &mut self.memberships {
                     membership.resync_pseudotime(now, entropy);
@@ -275,10 +276,11 @@ impl GroupMember {
         }
     }
 
-    /// Handles a host suspension or wall-clock jump, either of which may indicate a clone.
+    /// Handles a resume from suspend or a jump of the wall clock. Both can mean that this VM was
+    /// cloned.
     ///
-    /// Re-registers with each group to get fresh Sender-IDs and the correct pseudotime. Traffic
-    /// continues meanwhile.
+    /// Re-registers with each group to get fresh Sender-IDs and the correct pseudotime. Traffic is
+    /// not interrupted.
     pub fn handle_suspension(&mut self, now: Instant) {
         for membership in &mut self.memberships {
             membership.handle_suspension(now);
@@ -368,8 +370,8 @@ impl GroupMember {
             treatment: FlowAction::Plaintext,
             selector: selector.clone(),
         });
-        // Skip groups that are failing closed. Their traffic is already dropped, and their drop
-        // entries would override `allow_plaintext`.
+        // Skip groups that are failing closed, because their traffic is already dropped. Adding
+        // their entries would also drop the traffic that `allow_plaintext` permits.
         let open =
             all().filter(|membership| !membership.is_failing_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.inbound_only);

@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-/// The key servers of a group and the position in the current failover round.
+/// The key servers of a group, in failover order. Tracks which server to try next.
 #[derive(Debug, Clone)]
 pub(super) struct KeyServerList {
     /// The key servers in order of preference.
@@ -36,14 +36,16 @@ impl KeyServerList {
         self.servers.get(self.position).copied()
     }
 
-    /// Returns how many times the whole list has been tried without success since the last
-    /// [`KeyServerList::reset`].
+    /// Returns the number of failed rounds since the last [`KeyServerList::reset`]. A round tries
+    /// each key server once.
     pub(super) fn failed_round_count(&self) -> u32 {
         self.rounds
     }
 
-    /// Advances to the next key server. Returns `false` if all servers have been tried and the list
-    /// wraps around. Set `responded` if the current key server sent a response.
+    /// Advances to the next key server. Returns `false` if this wraps around to the start of the
+    /// list.
+    ///
+    /// `responded` indicates whether the key server that just failed sent any response.
     pub(super) fn advance(&mut self, responded: bool) -> bool {
         self.unresponsive
             .extend(self.current().filter(|_| !responded));

@@ -60,16 +60,16 @@ pub struct Membership {
     servers: KeyServerList,
     back_off: BackOff,
     session: Option<Session>,
-    /// The key server to connect to next. Registration starts once the caller supplies a local
-    /// address.
+    /// Address of the key server for a pending registration. The registration starts once the I/O
+    /// layer provides a local address.
     pending_connect: Option<SocketAddr>,
     /// Time and reason of the next registration attempt.
     next_attempt: Option<(Instant, RegistrationReason)>,
     reason: RegistrationReason,
     unknown_spi: UnknownSpiLimiter,
     policy: GroupPolicy,
-    /// The access list that is currently enforced. After a policy change, it can briefly lag behind
-    /// `policy`.
+    /// The access list that is currently enforced. A new access list in `policy` may take effect
+    /// only after a short delay.
     pub(super) list: ActiveAccessList,
     pub(super) keys: TrafficKeys,
     receiver: Option<RekeyReceiver>,
@@ -86,11 +86,11 @@ pub struct Membership {
     registration_lost: bool,
     /// Whether the key server has announced a group reset. Cleared on re-registration.
     reset_received: bool,
-    /// Activation time of the new keys after a group reset. Stored here because a GDOI registration
-    /// does not include it.
+    /// Activation time of the new keys, as announced by a group reset. It is saved for the
+    /// re-registration, because GDOI does not repeat the time there.
     reset_activation: Option<Instant>,
-    /// Activation time of the first keys that this member received. Until then, it cannot decrypt
-    /// traffic from existing members.
+    /// Time at which this member's first keys become active. Until then, other members encrypt with
+    /// older keys that this member lacks.
     awaited_activation: Option<Instant>,
     /// Whether a key server has excluded this member or rejected it as unauthorized. Cleared by a
     /// successful registration.
@@ -98,12 +98,13 @@ pub struct Membership {
     /// Whether the group was deleted and created again. If so, the local keys and policy belong to
     /// the deleted group.
     group_recreated: bool,
-    /// Whether the group was added while traffic was already flowing. Such a group does not fail
-    /// closed while its policy is unknown.
+    /// Whether the group was added by a reconfiguration while traffic was flowing. If so, traffic
+    /// is not blocked while the member waits for this group's policy.
     pub(super) added_later: bool,
-    /// SPIs of the exhausted TEKs reported in the current registration attempt.
+    /// SPIs of the TEKs that the current registration request reports as exhausted.
     reported_teks: Vec<Spi>,
-    /// The value of `rekey_position()` at the start of the current registration attempt.
+    /// The member's position in the sequence of rekeys when the current registration attempt
+    /// started.
     position_at_attempt: Option<RekeyPosition>,
     could_send: bool,
     changed: bool,
@@ -117,8 +118,8 @@ struct RegistrationInfo {
     key_server: SocketAddr,
     /// The local address on which the key server's response arrived.
     local: SocketAddr,
-    /// The new local address, if it has changed since registration, and how many times in a row it
-    /// was seen.
+    /// A local address that differs from the registered address, with the number of consecutive
+    /// checks that found it.
     changed_address: Option<(IpAddr, u8)>,
     identity: Identification,
     proposal: String,
@@ -210,8 +211,8 @@ impl Membership {
         self.registered.is_some()
     }
 
-    /// Returns whether this member was excluded from the group. Its remaining keys can still
-    /// decrypt, but the other members stop using them.
+    /// Returns whether this member was excluded from the group. An excluded member can still
+    /// decrypt traffic until the other members switch to new keys.
     pub fn is_excluded(&self) -> bool {
         self.excluded
     }
@@ -264,8 +265,8 @@ impl Membership {
         self.send_registration_check(now, entropy);
         self.changed |= self.awaited_activation.take_if(|at| *at <= now).is_some();
         if !self.is_registering() {
-            // Check the keys' soft lifetimes only if no registration is scheduled. Otherwise the
-            // check would override the retry backoff.
+            // Skip the soft lifetime check if a registration is already scheduled. The check could
+            // start that registration early and bypass the retry backoff.
             if self.next_attempt.is_none() {
                 self.check_soft_limits(now);
             }
@@ -303,7 +304,8 @@ impl Membership {
         all.min_by_key(|(at, _)| *at)
     }
 
-    /// Returns the next datagram to send. Its local port selects the socket.
+    /// Returns the next datagram to send. The caller must use the socket that is bound to the
+    /// datagram's source port.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
@@ -362,7 +364,7 @@ impl Membership {
         self.rekey_multicast_address
     }
 
-    /// Returns the group's policy for the packet path.
+    /// Returns the group's policy in the form that the data plane uses.
     pub fn data_plane_group(&self) -> data_plane::Group {
         data_plane::Group {
             group_id: self.settings.group_id,
@@ -403,7 +405,8 @@ impl Membership {
             .then(|| SocketAddr::new(address, destination.ports.start));
     }
 
-    /// Queues a message outside of any session. Adds the non-ESP marker if the ports require it.
+    /// Queues a message that does not belong to an IKE SA. Adds the non-ESP marker if the NAT-T
+    /// port is in use.
     fn send(&mut self, local: SocketAddr, remote: SocketAddr, message: Vec<u8>) {
         self.transmits.push_back(Transmit {
             local,
@@ -440,7 +443,8 @@ impl Membership {
         self.keys.remove_expired(now);
         let since = |association, family| self.keys.earliest_activation_time(association, family);
         self.list.update(&self.policy.rules, now, since);
-        // Update `could_send` now, because the active key might expire before the next timer fires.
+        // Record now that a key is active. Otherwise its expiry could go unreported if it happens
+        // before the next timer fires.
         self.could_send |= self.keys.has_active_key(now);
         self.changed = true;
     }
@@ -450,8 +454,8 @@ impl Membership {
         if self.could_send && !can_send {
             self.events.push_back(MemberEventKind::KeysExpired);
             if self.keys.is_empty() && self.next_attempt.is_none() {
-                // Schedule a registration now. None was scheduled at soft expiry, because the keys
-                // arrived with too little lifetime left.
+                // Schedule a registration to replace the expired keys. This normally happens at
+                // soft expiry, but these keys arrived too close to the end of their lifetime.
                 let timing = self.settings.timing;
                 let delay = timing.retry_initial + jitter::random_delay(timing.jitter, entropy);
                 self.request_registration(now, RegistrationReason::TrafficKeyExpiry, delay);

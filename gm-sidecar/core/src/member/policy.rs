@@ -21,12 +21,13 @@ pub(super) struct GroupPolicy {
     /// Whether the rules come from an explicit access list. Otherwise they are derived from the
     /// SAs' traffic selectors.
     pub(super) has_access_list: bool,
-    /// Traffic selectors of the SAs that arrived without an association number (the ID that links
-    /// rules to SAs). Each entry's index is used as its association number.
+    /// Traffic selectors of the SAs that the key server did not number. Rules refer to SAs by an
+    /// association number. For these SAs, that number is the index into this list.
     implicit_associations: Vec<(TrafficSelector, TrafficSelector)>,
     /// Whether the group is receive-only, so that its members send plaintext.
     pub(super) receive_only: bool,
-    /// Whether members also accept plaintext, because the group is migrating.
+    /// Whether members accept plaintext for protected flows. This is used while a group migrates
+    /// between plaintext and encryption.
     accepts_unencrypted: bool,
     pub(super) revision: Option<u64>,
     pub(super) sender_id_bits: Option<u8>,
@@ -37,8 +38,8 @@ pub(super) struct GroupPolicy {
 }
 
 impl GroupPolicy {
-    /// Builds a new policy from the complete GSA payload of a registration. Only
-    /// `implicit_associations` is carried over, because installed keys refer to its entries.
+    /// Builds a new policy from a registration's GSA payload. Keeps only the existing SA numbering
+    /// (`implicit_associations`), because the installed keys use those numbers.
     pub(super) fn rebuild(&self, gsa: &GroupSecurityAssociation) -> Self {
         let mut policy = Self {
             implicit_associations: self.implicit_associations.clone(),
@@ -70,8 +71,8 @@ impl GroupPolicy {
             self.add_rules_from_selectors(gsa);
         }
         if !self.has_access_list {
-            // Reset both delays, so that an omitted delay takes its default (RFC 9838 §4.4.3.1.1).
-            // The getvpn key server never omits them.
+            // Reset the activation and deactivation delays, so that omitted values take their
+            // defaults (RFC 9838 §4.4.3.1.1). Only third-party key servers omit them.
             self.activation_delay = Duration::ZERO;
             self.deactivation_delay = None;
         }
@@ -103,11 +104,11 @@ impl GroupPolicy {
         }
     }
 
-    /// Adds protect rules for the flows in a rejected GSA payload. These flows have no keys, so
-    /// their traffic is blocked.
+    /// Blocks the flows in a rejected GSA payload. It adds rules that require encryption, for which
+    /// this member has no keys.
     ///
-    /// Does nothing if this policy or `rejected` has an explicit access list. An access list can
-    /// also exempt flows, so it must not be applied in part.
+    /// Does nothing if the current or the rejected policy has an explicit access list. Such a list
+    /// can also allow plaintext, so it must not be partly applied.
     pub(super) fn block_rejected_flows(&mut self, rejected: &GroupSecurityAssociation) {
         let group_wide = rejected.group_wide.as_ref();
         let has_access_list = group_wide.is_some_and(|policy| policy.access_list.is_some());
@@ -120,11 +121,11 @@ impl GroupPolicy {
         }
     }
 
-    /// Returns each data SA policy in `gsa` with its association number (the ID that links rules to
-    /// SAs). Call `update` with `gsa` first.
+    /// Returns each data SA policy with its association number. Rules use this number to refer to
+    /// the SA. Call `merge_gsa` with the same payload first.
     ///
-    /// The number comes from a getvpn-specific attribute. If the attribute is missing, policies
-    /// with equal selectors share a number, even across messages.
+    /// The number comes from a getvpn-specific attribute. Without that attribute, SAs with equal
+    /// selectors get the same number in every message.
     pub(super) fn numbered_sa_policies<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,
@@ -150,8 +151,9 @@ impl GroupPolicy {
                 (0, destination) => destination,
                 (source, _) => source,
             };
-            // For ICMP and similar protocols, the port fields hold type and code
-            // (RFC 7296 §3.13.1). Rules cannot match on those, so protect the whole protocol.
+            // Ignore the port fields unless the protocol is TCP, UDP or SCTP. For ICMP and similar
+            // protocols, they hold type and code (RFC 7296 §3.13.1). Rules cannot match those
+            // values, so the whole protocol is protected.
             let has_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].contains(&protocol);
             let ports = |ports| if has_ports { ports } else { PortRange::ANY };
             let side = |side: TrafficSelector| (side.addresses, ports(side.ports));
@@ -165,7 +167,8 @@ impl GroupPolicy {
         }
     }
 
-    /// Returns the effective direction, given the member's configured `direction`.
+    /// Returns the directions in which this member uses the group's SAs. Combines the member's
+    /// setting with the group's receive-only flag.
     pub(super) fn direction(&self, direction: MemberDirection) -> Direction {
         match direction {
             MemberDirection::Inherit if self.receive_only => Direction::ReceiveOnly,
@@ -184,9 +187,9 @@ impl GroupPolicy {
     }
 }
 
-/// Compares two access lists and returns the changed association numbers as `(old, new)` pairs.
+/// Compares two access lists and returns the renumbered SAs as `(old, new)` pairs.
 ///
-/// An association number links rules to SAs. The key server assigns a new number whenever an SA
+/// Rules refer to SAs by an association number. The key server assigns a new number whenever an SA
 /// parameter changes.
 pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16, u16)> {
     let number = |rule: &Rule| match rule.action {
@@ -216,11 +219,11 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
     replaced
 }
 
-/// Adds a rule that encrypts hello packets, unless an existing rule already does. A hello is an
-/// empty UDP datagram that announces a new member to its peers.
+/// Ensures that a rule encrypts peer announcements. A new member announces itself by sending an
+/// empty UDP datagram to `HELLO_PORT`.
 ///
-/// This applies to each address family that has a member-to-member rule, even a rule limited to
-/// other ports.
+/// This applies to each address family that has a member-to-member rule, regardless of that rule's
+/// ports.
 fn ensure_hello_port_protected(rules: &mut Vec<Rule>) {
     for family in [Family::V4, Family::V6] {
         let mut of_family = rules.iter().filter(|it| it.selector.family() == family);
@@ -248,8 +251,8 @@ fn rule_from_entry(entry: &AccessEntry) -> Option<Rule> {
     };
     let opaque = [entry.source_ports, entry.destination_ports].contains(&PortRange::OPAQUE);
     if opaque && action == Action::Clear {
-        // The firewall cannot match OPAQUE ports. Skip the deny entry, because widening it would
-        // let extra traffic pass unencrypted.
+        // Skip this deny entry, because the firewall cannot match OPAQUE ports. Matching all ports
+        // instead would let extra traffic pass unencrypted.
         return None;
     }
     let source = (entry.source, entry.source_ports);

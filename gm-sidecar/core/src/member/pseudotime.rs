@@ -1,17 +1,17 @@
 //! The member's estimate of the group's pseudotime. Pseudotime is a millisecond clock that the key
 //! server includes in every message.
 //!
-//! A registration sets the estimate. A rekey can only increase it, because the rekey's timestamp is
-//! a lower bound.
+//! A registration sets the estimate. A rekey can only increase it, because the rekey might have
+//! been sent some time ago.
 //!
-//! A timestamp below the estimate is ambiguous. The estimate might be too high. Or the rekey might
-//! have been delayed by the network, by retransmission or by an attacker. The member therefore
-//! queries a key server, and accepts a response within [`TIME_QUERY_TIMEOUT`]. By delaying or
-//! dropping datagrams, an attacker can skew the estimate by at most half of that timeout.
+//! A rekey timestamp below the estimate has two possible causes. The estimate might be too high. Or
+//! the network, retransmission or an attacker might have delayed the rekey. The member queries a
+//! key server to find out. It accepts a response only within [`TIME_QUERY_TIMEOUT`]. An attacker
+//! who delays or drops datagrams can thus skew the estimate by at most half that timeout.
 //!
-//! Until the response arrives, the member assumes that the rekey was delayed. It measures the
-//! rekey's relative times from the rekey's timestamp. A late retransmission thus takes effect at
-//! the same instant on all members.
+//! Until the response arrives, the member assumes that the rekey was delayed. It counts activation
+//! delays and lifetimes from the rekey's timestamp. All members then switch keys together, even
+//! those that received a late retransmission.
 
 use std::time::{Duration, Instant};
 
@@ -26,14 +26,15 @@ pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClockCorrection {
-    /// The local pseudotime was ahead of the key server's. Deadlines move later by this amount.
+    /// The local clock was fast compared with the key server. Deadlines move later by this amount.
     Later(Duration),
-    /// The local pseudotime was behind the key server's. Deadlines move earlier by this amount.
+    /// The local clock was slow compared with the key server. Deadlines move earlier by this
+    /// amount.
     Earlier(Duration),
 }
 
 impl ClockCorrection {
-    /// Shifts the deadline `at` if it is still in the future.
+    /// Applies this clock correction to a deadline. Deadlines in the past are left unchanged.
     pub(super) fn apply(self, at: &mut Instant, now: Instant) {
         if *at > now {
             *at = match self {
@@ -77,8 +78,8 @@ impl PseudotimeEstimate {
         }
     }
 
-    /// Corrects the estimate from the response to a query sent at `sent_at`. Returns `None` if the
-    /// estimate is unchanged.
+    /// Corrects the local pseudotime with a key server's response. `sent_at` is the time at which
+    /// the query was sent. Returns `None` if no correction was made.
     pub(super) fn correct(
         &mut self,
         sent_at: Instant,
@@ -87,8 +88,8 @@ impl PseudotimeEstimate {
     ) -> Option<ClockCorrection> {
         let rtt = now.saturating_duration_since(sent_at);
         let ours = self.current?.milliseconds_at(now);
-        // The response was generated at an unknown point during the round trip, so assume the
-        // midpoint.
+        // Add half the round-trip time to the key server's timestamp. The exact one-way delay is
+        // unknown.
         let half_rtt = u64::try_from(rtt.as_millis() / 2).ok()?;
         let theirs = milliseconds.saturating_add(half_rtt);
         if rtt > TIME_QUERY_TIMEOUT || ours.abs_diff(theirs) <= half_rtt {

@@ -26,18 +26,18 @@ pub struct GroupSettings {
     pub key_server_identities: Vec<IdentityPattern>,
     /// Credentials for mutual authentication with the key server.
     pub credentials: Credentials,
-    /// The certificate of `credentials` in the form that GDOI needs.
+    /// The member's certificate credentials, converted for GDOI phase 1.
     pub gdoi_certificate: Option<gdoi::phase1::Credentials>,
     /// IKE SA proposals for registration, in order of preference.
     pub proposals: Vec<IkeProposal>,
     /// The NAT traversal mode, which controls when a registration switches to UDP port 4500.
     pub nat_traversal: NatTraversal,
-    /// Flows that are never encrypted, with this member as the source. They take precedence over
-    /// the group's access list.
+    /// Flows that are never encrypted, regardless of the group's access list. Each selector
+    /// describes the outbound direction.
     pub bypass: Vec<Selector>,
     /// The directions in which this member uses the group's SAs.
     pub direction: MemberDirection,
-    /// The packet path's queues. Each send queue needs its own Sender-ID.
+    /// Number of packet queues. Each queue needs its own Sender-ID for sending.
     pub queues: QueueCount,
     pub timing: RetryTiming,
 }
@@ -58,7 +58,8 @@ pub struct GdoiIdentities {
     pub group: Identification,
     /// The member's identity for pre-shared key authentication. Defaults to the local address.
     pub member: Option<Identification>,
-    /// Accepted key server identities, in addition to the key server's address.
+    /// Additional identities that a key server may present. Its IP address is always accepted as an
+    /// identity.
     pub key_servers: Vec<Identification>,
 }
 
@@ -74,7 +75,8 @@ impl Protocol {
 /// Retry delays and jitter of a membership. The defaults suit groups with thousands of members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryTiming {
-    /// Initial backoff after all key servers have failed. It doubles with each round.
+    /// Initial retry delay after registration has failed with every key server. The delay doubles
+    /// each time they all fail again.
     pub retry_initial: Duration,
     /// Maximum backoff after all key servers have failed, before ±50% jitter is applied. This
     /// limits the time to re-register after a long outage.

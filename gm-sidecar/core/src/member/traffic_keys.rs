@@ -38,8 +38,8 @@ const REKEY_PROPAGATION_TIME: Duration = Duration::from_secs(2);
 pub(super) struct VolumeLifetime {
     /// Maximum number of plaintext bytes that the key may encrypt, or `None` if unlimited.
     pub(super) limit: Option<u64>,
-    /// Soft limit as a per-mille fraction of the hard byte and packet limits (800 means 80%). The
-    /// member notifies the key server when usage reaches it.
+    /// Soft volume limit, in thousandths of the hard limit (800 means 80%). It applies to both
+    /// bytes and packets. On reaching it, the member notifies the key server.
     soft_permille: u64,
     /// Time of the previous usage check, and the total bytes encrypted by then.
     last_sample: Option<(Instant, u64)>,
@@ -67,10 +67,10 @@ struct TrafficKey {
     anti_replay: AntiReplay,
     numbering: SequenceNumbering,
     encapsulation: Encapsulation,
-    /// Whether a newer SA for the same traffic replaces this SA.
+    /// Whether this SA is retired when a newer SA covers the same traffic.
     ///
-    /// If `false`, several SAs coexist, for example one per sender. Each stays valid for receiving
-    /// until it is deleted or expires (RFC 9838 §2.6).
+    /// If `false`, several SAs can coexist, for example one per sender. Each SA then accepts
+    /// packets until it expires or is deleted (RFC 9838 §2.6).
     replaceable: bool,
     senders: AssignedSenderIds,
     volume: VolumeLifetime,
@@ -138,7 +138,8 @@ impl TrafficKeys {
             .any(|key| key.spi == candidate.0.spi && key.secret != candidate.0.secret)
     }
 
-    /// Returns whether the candidate is an already expired SA whose successor is active.
+    /// Returns whether a received SA has already expired on this member and been replaced by an
+    /// active SA.
     pub(super) fn is_superseded(&self, candidate: &CandidateKey, now: Instant) -> bool {
         let CandidateKey(old) = candidate;
         let succeeds = |key: &TrafficKey| {
@@ -161,8 +162,8 @@ impl TrafficKeys {
             .retain(|key| key.spi != new.spi || key.secret == new.secret);
         match self.keys.iter_mut().find(|key| key.spi == new.spi) {
             Some(existing) => {
-                // Keep the activation time if the key is already active. Only a pending key can be
-                // rescheduled.
+                // Keep the activation time of a key that is already active. Only a future
+                // activation can be rescheduled.
                 if existing.activate_at <= now {
                     new.activate_at = existing.activate_at;
                 }
@@ -195,7 +196,8 @@ impl TrafficKeys {
         }
     }
 
-    /// Schedules the SAs selected by `matches` for deletion at `at`, unless they expire earlier.
+    /// Schedules the deletion of each SA whose SPI satisfies the predicate. An SA that expires
+    /// earlier is not affected.
     pub(super) fn delete(&mut self, at: Instant, matches: impl Fn(Spi) -> bool) {
         for key in self.keys.iter_mut().filter(|key| matches(key.spi)) {
             key.delete(at);
@@ -326,8 +328,8 @@ impl TrafficKeys {
         self.keys.iter().map(|key| key.delete_at).min()
     }
 
-    /// Returns the earliest time at which the association has a key for sending, or `None` if it
-    /// has no such key.
+    /// Returns the activation time of the first outbound key for this SA number and address family.
+    /// Returns `None` if there is no such key.
     pub(super) fn earliest_activation_time(
         &self,
         association: u16,
@@ -341,8 +343,8 @@ impl TrafficKeys {
             .min()
     }
 
-    /// Returns the earliest soft expiry among keys without a successor. The member re-registers at
-    /// that time.
+    /// Returns the time at which the member must re-register to get new TEKs. This is the earliest
+    /// soft expiry of any key that has no replacement yet.
     pub(super) fn soft_expiry(&self) -> Option<Instant> {
         let is_last = |key: &&TrafficKey| {
             let mut others = self.keys.iter();
@@ -389,8 +391,8 @@ impl TrafficKeys {
         self.keys.iter().map(status).collect()
     }
 
-    /// Returns the SAs for the packet path. Disables the per-sender replay window if senders cannot
-    /// be distinguished.
+    /// Builds the SAs for the data plane. Per-sender replay windows are disabled if the Sender-ID
+    /// length is unknown.
     pub(super) fn associations(&self, group: usize) -> Vec<Arc<SecurityAssociation>> {
         self.keys
             .iter()
@@ -423,14 +425,14 @@ impl TrafficKeys {
     }
 }
 
-/// The Sender-IDs assigned to this member in one registration.
+/// The Sender-IDs that this member received in one registration.
 ///
-/// Use them only with keys from that registration or from later rekeys. Another member might use
-/// the same IDs with older keys. Key servers restart Sender-ID allocation after a group reset,
-/// while the old keys can still be in use (RFC 9838 §2.5).
+/// Use them only with keys from that registration or from later rekeys. A group reset restarts
+/// Sender-ID allocation (RFC 9838 §2.5). Another member might therefore still use the same IDs with
+/// the older keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AssignedSenderIds {
-    /// One Sender-ID per queue of the packet path.
+    /// The Sender-IDs, one for each send queue.
     pub(super) ids: Vec<SenderId>,
     /// Width of the Sender-ID field in the IV. If `None`, senders cannot be distinguished.
     pub(super) bits: Option<u8>,

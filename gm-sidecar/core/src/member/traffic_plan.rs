@@ -24,8 +24,8 @@ pub enum FlowAction {
 /// The source of an entry in the merged access list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The local bypass list. Its selectors describe outbound packets, so inbound packets are
-    /// matched with source and destination swapped.
+    /// The member's local bypass list. Its selectors describe outbound packets. For inbound
+    /// packets, source and destination are swapped.
     Local,
     /// The access list of the group with this ID.
     Group(u32),
@@ -45,11 +45,11 @@ pub struct TrafficPlan {
     /// Whether the member is failing closed because it has not yet registered with one of its
     /// groups. All traffic is then dropped unless explicitly allowed.
     pub closed: bool,
-    /// Whether the member is failing open because it has not yet registered with one of its groups.
-    /// Traffic that the group might protect then passes unencrypted. This happens in fail-open
-    /// mode, and for a group added at runtime.
+    /// Whether the member is failing open, so that traffic passes unencrypted until a group's first
+    /// registration. This happens in fail-open mode, and for groups that are added at runtime.
     pub exposed: bool,
-    /// Flows that may pass unencrypted while `closed` is set, with this member as the source.
+    /// Flows that may pass unencrypted while the member is failing closed. Each selector describes
+    /// the outbound direction.
     pub allow_plaintext: Vec<Selector>,
     /// The merged access list: local bypass entries, then each group's list. The first match wins.
     pub entries: Vec<PlanEntry>,
@@ -88,8 +88,8 @@ impl TrafficPlan {
         })
     }
 
-    /// Returns whether the switch to `next` can safely be delayed. It can if `self` and `next` both
-    /// fail closed and have the same plaintext exceptions.
+    /// Returns whether it is safe to delay applying the next policy. This is true if both policies
+    /// fail closed and allow the same plaintext flows.
     pub fn can_delay_switch_to(&self, next: &Self) -> bool {
         self.closed && next.closed && self.allow_plaintext == next.allow_plaintext
     }

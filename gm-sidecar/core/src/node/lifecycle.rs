@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Delay before a restart. It does not grow, because the pod's protected traffic is dropped while
-/// its member is down.
+/// Fixed delay before a member process is restarted. There is no exponential backoff, because the
+/// pod's protected traffic is dropped until the restart.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
 /// Time between SIGTERM and SIGKILL.
 const TERMINATION_GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -43,7 +43,8 @@ enum SupervisionState {
 /// The next step in keeping a member running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartAction {
-    /// Spawn a process, then call [`Lifecycle::handle_spawn`] or [`Lifecycle::handle_exit`].
+    /// Spawn a process, then call [`ProcessLifecycle::handle_spawn`] or
+    /// [`ProcessLifecycle::handle_exit`].
     Spawn,
     /// Poll again after this delay, or as soon as restarts are disabled.
     Backoff(Duration),

@@ -10,12 +10,12 @@ const MAX_CONCURRENT_STARTS: usize = 4;
 /// Maximum time to wait for one member's keys before starting the next member.
 const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// State of a rolling restart that replaces the old node agent's member processes. `M` is the
-/// caller's handle to a started member.
+/// State of a rolling restart, in which a new node agent replaces all member processes. `M` is a
+/// handle to a member process.
 #[derive(Debug)]
 pub struct Takeover<M> {
-    /// Deadline for all members to receive their keys. `None` if the old node agent is not running,
-    /// in which case members start without waiting.
+    /// Deadline for all restarted members to receive their keys. This is `None` if no previous node
+    /// agent is running. Members then start all at once.
     deadline: Option<Instant>,
     started: Vec<M>,
 }
@@ -30,8 +30,8 @@ impl<M> Takeover<M> {
         }
     }
 
-    /// Returns a member to wait for, and a deadline. Start the next member once the returned member
-    /// has keys or the deadline passes.
+    /// Returns the member that must receive its keys before another member may start. Also returns
+    /// the deadline for that wait.
     pub fn member_to_wait_for(&self, now: Instant) -> Option<(&M, Instant)> {
         let member = self.started.iter().rev().nth(MAX_CONCURRENT_STARTS - 1)?;
         Some((member, self.deadline?.min(now + MEMBER_START_TIMEOUT)))
@@ -42,8 +42,8 @@ impl<M> Takeover<M> {
         self.started.push(member);
     }
 
-    /// Returns all started members and a deadline. The node agent reports ready once these members
-    /// have keys or the deadline passes.
+    /// Ends the rolling restart and returns the started members with a deadline. The node agent
+    /// becomes ready when all of them have keys, or at the deadline.
     pub fn finish(self) -> Option<(Vec<M>, Instant)> {
         Some((self.started, self.deadline?))
     }

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use crate::ip::Family;
 use crate::ip::header::{Fragment, Header};
 
-/// Size in bytes of a packet or TCP payload that every path is assumed to carry. Smaller packets
-/// are not tracked.
+/// Size in bytes below which path MTU black hole detection ignores a packet or TCP payload. Every
+/// path is assumed to carry this size.
 pub(super) const LARGE_PACKET_THRESHOLD: usize = 1100;
 /// Path MTUs to try, in order, when TCP keeps retransmitting a large segment. The first value
 /// leaves room for a 1280-byte inner IPv6 packet.
@@ -27,7 +27,8 @@ const FLOW_SLOTS: usize = 128;
 /// Minimum TCP retransmission timeout (RTO). Earlier retransmissions are ignored, because they
 /// repair isolated losses and do not indicate an MTU problem.
 const MIN_RTO: Duration = Duration::from_millis(20);
-/// Time to keep a retransmitting TCP flow in the flow table before a colliding flow can evict it.
+/// Minimum time that a retransmitting TCP flow stays in the flow table. After that, a hash
+/// collision can evict it.
 const SLOT_HOLD_TIME: Duration = Duration::from_secs(4);
 
 /// The black hole detector's decision for a TCP segment.
@@ -70,9 +71,9 @@ struct TrackedFlow {
     flow: u64,
     /// Sequence number following the highest byte sent.
     next: u32,
-    /// Sequence number of the most recently retransmitted segment.
+    /// TCP sequence number at which the flow is stalled, taken from its latest retransmission.
     stalled_seq: u32,
-    /// Number of consecutive retransmissions of the TCP segment at `stalled_seq`.
+    /// Number of times in a row that TCP has retransmitted the same segment.
     retransmissions: u8,
     /// Path MTU that was last tried for the retransmitted TCP segment, or 0 if the segment was not
     /// split.
@@ -81,8 +82,8 @@ struct TrackedFlow {
     successful_probe: Option<(u16, Instant)>,
     /// Time of the flow's last large segment.
     last_sent: Instant,
-    /// Estimated TCP retransmission timeout. It is measured as the idle time before the second
-    /// retransmission.
+    /// Estimated TCP retransmission timeout (RTO). This is the time that the flow was idle before
+    /// its second retransmission.
     observed_rto: Duration,
 }
 
@@ -93,8 +94,9 @@ impl BlackHoleDetector {
         Self(Box::new([None; FLOW_SLOTS]))
     }
 
-    /// Records a large segment of the flow with hash `flow` and decides how to send it. `path`
-    /// holds the address family and the current outer MTU.
+    /// Records a large TCP segment and decides whether to split it or lower the path MTU.
+    ///
+    /// `flow` is the flow's hash. `path` holds the address family and the current path MTU.
     #[inline]
     pub(super) fn observe(
         &mut self,
@@ -184,8 +186,10 @@ fn observe_slow_path(
     }
 }
 
-/// Returns the next path MTU to try. The result is smaller than both `tried` and the current MTU
-/// (`outer`). Returns 0 if no smaller size is left, which means "do not split the TCP segment".
+/// Returns the next smaller path MTU to probe, or 0 if there is none. The TCP segment is then sent
+/// unsplit.
+///
+/// `tried` is the previous probe size. `outer` is the current path MTU.
 fn next_probe_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
     let min_size = match family {
         Family::V4 => 0,

@@ -1,16 +1,17 @@
 //! Batching of encrypted packets, so that one system call sends many.
 //!
-//! A *burst* is a GSO batch: contiguous packets with the same route and size. Only the last packet
-//! can be shorter. Several bursts are open at once, so packets are batched even if their
-//! destinations alternate. Each route has at most one open burst, which keeps its packets in order.
+//! A GSO batch holds contiguous packets with the same route and size. Only the last packet can be
+//! shorter. Several batches are open at once, so batching works even if destinations alternate.
+//! Each route has at most one open batch, which keeps its packets in order.
 
 use super::Route;
 
-/// Maximum number of packets per burst: the kernel's UDP GSO segment limit.
+/// Maximum number of packets in a batch. This is the kernel's limit for UDP GSO.
 pub const MAX_SEGMENTS: usize = 64;
-/// Maximum size of a multi-packet burst: the largest UDP payload over IPv4.
+/// Maximum size in bytes of a GSO batch with several packets. This is the largest UDP payload over
+/// IPv4.
 const MAX_BURST_LEN: usize = 65_507;
-/// Size of a burst's buffer, which must hold the largest IP packet.
+/// Buffer size of a GSO batch. It must fit the largest IP packet.
 const BUFFER_LEN: usize = 65_535;
 /// Maximum number of packets to process before all GSO batches are flushed. Without a limit, a
 /// queued packet could be overtaken by thousands of others and fall outside the receiver's replay
@@ -24,8 +25,8 @@ pub(super) struct Burst {
     length: usize,
     segment: usize,
     count: usize,
-    /// Whether the burst accepts no more packets, because its last packet was short or must be sent
-    /// on its own.
+    /// Whether the GSO batch is closed to further packets. A short packet closes it, and so does a
+    /// packet that needs fragmentation.
     closed: bool,
     route: Option<Route>,
     inner_bytes: u64,
@@ -51,7 +52,7 @@ impl Burst {
             && self.length + length <= MAX_BURST_LEN
     }
 
-    /// Returns the burst's route, or `None` if the burst is empty.
+    /// Returns the route that all packets in this batch share, or `None` if the batch is empty.
     pub(super) fn route(&self) -> Option<&Route> {
         self.route.as_ref()
     }
@@ -74,7 +75,7 @@ impl Burst {
         self.inner_bytes
     }
 
-    /// Empties the burst for reuse.
+    /// Empties the batch for reuse.
     pub(super) fn clear(&mut self) {
         self.route = None;
         self.length = 0;
@@ -83,7 +84,7 @@ impl Burst {
         self.inner_bytes = 0;
     }
 
-    /// Appends a packet of `length` bytes and returns its buffer.
+    /// Reserves space for one more packet and returns that space for the caller to fill.
     pub(super) fn append_slot(&mut self, length: usize, inner: usize) -> &mut [u8] {
         if self.count == 0 {
             self.segment = length;
@@ -103,11 +104,12 @@ impl Burst {
 
 pub(super) struct BurstPool {
     bursts: Vec<Burst>,
-    /// Index of the most recently used burst, which most packets are appended to.
+    /// Index into `batches` of the most recently used GSO batch. Most packets are added to this
+    /// batch.
     recent: usize,
-    /// Index of the burst to flush next when all bursts are in use.
+    /// Index into `batches` of the GSO batch to send next when a free one is needed.
     oldest: usize,
-    /// Number of packets added since the last full flush.
+    /// Number of packets queued since all GSO batches were last flushed.
     packets_since_flush: usize,
 }
 
@@ -121,8 +123,8 @@ impl BurstPool {
         }
     }
 
-    /// Returns a burst with space for a packet of `length` bytes on `route`. Calls `send` for any
-    /// bursts that must be flushed first.
+    /// Returns a GSO batch for this route with room for `length` more bytes. Calls `send` if a
+    /// batch must be flushed first.
     pub(super) fn acquire_burst(
         &mut self,
         route: &Route,
@@ -166,7 +168,7 @@ impl BurstPool {
         index
     }
 
-    /// Passes every non-empty burst to `send` and clears it.
+    /// Sends and clears every non-empty GSO batch.
     pub(super) fn flush(&mut self, mut send: impl FnMut(&mut Burst)) {
         for burst in self.bursts.iter_mut().filter(|burst| burst.route.is_some()) {
             send(burst);

@@ -20,7 +20,8 @@ pub struct SenderCounter {
     last: u64,
 }
 
-/// The IV counter is exhausted. This Sender-ID must not seal with this key again.
+/// Error returned when an IV counter is exhausted. The key must never again be used to encrypt with
+/// this Sender-ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the IV counter for this key and Sender-ID is exhausted")]
 pub struct IvCounterExhausted;
@@ -41,7 +42,8 @@ impl SenderCounter {
         let first = self
             .next
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |next| {
-                // Leave the maximum value unused, so that the end of the range cannot wrap.
+                // Never allocate the highest counter value, so that the exclusive end of the
+                // reserved range cannot overflow.
                 next.checked_add(count).filter(|&end| end <= self.last)
             })
             .map_err(|_| IvCounterExhausted)?;
@@ -102,8 +104,8 @@ pub struct TrafficTotals {
 #[derive(Debug, Default)]
 pub struct CounterRegistry {
     senders: BTreeMap<(KeyFingerprint, SenderId), Arc<SenderCounter>>,
-    /// One counter for each key that uses sequential ESP sequence numbers. All Sender-IDs of the
-    /// key share that counter.
+    /// ESP sequence number counters for keys with sequential numbering. Each key has one counter,
+    /// regardless of the Sender-ID.
     sequences: BTreeMap<KeyFingerprint, Arc<SenderCounter>>,
     totals: BTreeMap<KeyFingerprint, Arc<TrafficCounters>>,
 }

@@ -7,8 +7,8 @@ use crate::ip::Family;
 use crate::ip::header::Header;
 use crate::ip::icmp;
 
-/// The IPv6 minimum MTU (RFC 8200 §5). Inner packets up to this size are always carried, regardless
-/// of path MTU and ESP overhead.
+/// The IPv6 minimum MTU (RFC 8200 §5). Inner packets up to this size are never rejected as too big,
+/// whatever the path MTU and ESP overhead.
 pub(super) const IPV6_MIN_MTU: usize = 1280;
 /// Maximum number of ICMP errors per [`RATE_LIMIT_INTERVAL`].
 const MAX_ERRORS_PER_INTERVAL: u32 = 100;
@@ -30,8 +30,8 @@ impl IcmpRateLimiter {
         }
     }
 
-    /// Reports the inner `mtu` to the sender of `packet` in an ICMP error, unless the rate limit is
-    /// exceeded.
+    /// Sends a rate-limited ICMP "packet too big" error to the source of `packet`. `mtu` is the
+    /// maximum packet size before encryption.
     pub(super) fn send_too_big(
         &mut self,
         packet: &[u8],

@@ -50,12 +50,14 @@ struct PendingTotals {
 }
 
 impl Inbound {
-    /// Creates the inbound path for a single queue, with at most `senders` replay windows.
+    /// Creates the inbound packet processor for a data path with one queue. `senders` is the
+    /// maximum number of replay windows.
     pub fn new(senders: usize) -> Self {
         Self::for_queue(Arc::new(ReplayWindows::new(senders, QueueCount::ONE)), 0)
     }
 
-    /// Creates the inbound path for one of several queues that share `windows`.
+    /// Creates the inbound packet processor for one queue. All queues share the same replay
+    /// windows.
     pub fn for_queue(windows: Arc<ReplayWindows>, queue: usize) -> Self {
         Self {
             windows,
@@ -153,8 +155,8 @@ impl Inbound {
         if sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
         }
-        // Use one replay window for the whole SA if it has sequential numbering. Its sequence
-        // numbers do not restart when the Sender-ID changes.
+        // Select the replay window. With sequential numbering, the SA has a single window, because
+        // sequence numbers continue across Sender-ID changes.
         let (window_sender, number) = match sa.numbering {
             SequenceNumbering::PerSender => (sender, counter),
             SequenceNumbering::Sequential => (SenderId(0), esp_header.sequence().into()),
@@ -202,7 +204,7 @@ impl Inbound {
                 return Err(DropReason::OutsideTimeWindow);
             }
         }
-        // Update the replay window only now that the counter is authenticated.
+        // Advance the replay window. This must happen after the packet has been authenticated.
         let replayed = replay
             .as_mut()
             .is_some_and(|replay| !replay.accept(sa.windows, window_sender, number));

@@ -1,4 +1,4 @@
-//! A data plane compiled for the packet threads.
+//! The access list and SAs, compiled into lookup tables for the packet threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,18 +14,20 @@ use crate::ip::Family;
 use crate::ip::flow::Flow;
 use crate::spd::{AccessList, Verdict};
 
-/// Minimum MTU of the TUN device. Below 1280, the kernel disables IPv6 on the device and rejects
-/// IPv6 routes to it. Packets that exceed the path MTU are fragmented or trigger an ICMP error.
+/// Minimum MTU of the TUN device. With an MTU below 1280, the kernel disables IPv6 on the device
+/// and rejects its IPv6 routes.
+///
+/// If the path MTU is smaller, the member fragments oversized packets or returns an ICMP error.
 const MIN_TUN_MTU: u16 = 1280;
 
 /// The reason that a data plane was rejected. The previous data plane stays active.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InstallError {
-    /// An SA refers to a group index that does not exist.
+    /// An SA's index into the data plane's group list is out of range.
     #[error("SA {spi} refers to group index {group}, which does not exist")]
     UnknownGroup { spi: Spi, group: usize },
     /// Two SAs of the same group have the same SPI.
-    #[error("SPI {spi} occurs twice in the group with index {group}")]
+    #[error("duplicate SPI {spi} in the group at index {group}")]
     DuplicateSpi { spi: Spi, group: usize },
     /// A Sender-ID does not fit its IV field, or the field width is invalid.
     #[error("SA {spi}: Sender-ID {sender_id:?} does not fit into {bits} bits")]
@@ -42,7 +44,7 @@ pub enum InstallError {
 /// An installed SA with its expanded key and counters.
 pub struct InstalledSa {
     pub spi: Spi,
-    /// Index of the SA's group.
+    /// The SA's group, as an index into the data plane's group list.
     pub group: u16,
     /// The number by which rules refer to this SA.
     pub association: u16,
@@ -50,7 +52,7 @@ pub struct InstalledSa {
     pub family: Family,
     /// First four bytes of the nonce.
     pub salt: [u8; 4],
-    /// The split of the IV into Sender-ID and counter.
+    /// Layout of the IV, which consists of a Sender-ID and a counter.
     pub iv: IvFormat,
     pub aead: Box<dyn PacketAead>,
     /// This member's Sender-IDs and their IV counters. [`Self::sender_for_queue`] selects one for
@@ -100,9 +102,9 @@ impl InstalledSa {
                 )
             })
             .collect();
-        // Sort the Sender-IDs so that a flow uses the same queue in both directions. Peers choose
-        // the receive queue from the Sender-ID ([`QueueCount::queue_for_sender`]). The IDs are
-        // consecutive, so each queue gets exactly one.
+        // Sort the Sender-IDs into queue order. Peers derive the receive queue from the Sender-ID
+        // ([`QueueCount::queue_for_sender`]). Using the same mapping keeps both directions of a
+        // flow on one queue. The IDs are consecutive, so each queue gets exactly one ID.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
         Ok(Self {
@@ -172,13 +174,15 @@ struct InstalledGroup {
 pub struct InstalledDataPlane {
     generation: u64,
     access_list: AccessList,
-    /// The previous or upcoming access list of each group that is switching lists, as
-    /// `(group index, list)`.
+    /// Additional access lists that are accepted during a policy change. Each entry holds an index
+    /// into `groups` and that group's previous or upcoming list.
     transition_lists: Vec<(u16, AccessList)>,
     groups: Vec<InstalledGroup>,
     by_spi: Vec<InstalledSa>,
-    /// Indices into `by_spi` of the SAs usable for sending. Sorted by group, association and
-    /// family, then by newest activation.
+    /// Lookup table of the outbound SAs. Each value is an index into `by_spi`.
+    ///
+    /// Entries are sorted by group, SA number and address family. Among equal entries, the latest
+    /// activation comes first.
     sealing: Vec<(OutboundSaLookupKey, usize)>,
     link_mtu: u16,
     inner_mtu: u16,
@@ -201,7 +205,8 @@ impl InstalledDataPlane {
         }
     }
 
-    /// Compiles `plane`. `generation` must be greater than that of every previous data plane.
+    /// Compiles a data plane's rules and SAs into lookup tables. The generation number must
+    /// increase with each call.
     pub fn new(
         plane: &DataPlane,
         generation: u64,
@@ -292,10 +297,10 @@ impl InstalledDataPlane {
         &self.access_list
     }
 
-    /// Returns the policy verdict for an outbound packet from the TUN device.
+    /// Looks up an outbound packet's flow in the access list.
     ///
-    /// The access list can change while a packet is queued. The packet is still encrypted if the
-    /// previous list required it. All members accept such packets during the change.
+    /// The list can change while a packet waits in the TUN queue. The packet is still encrypted if
+    /// the previous list required encryption. Peers accept both lists during the change.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
@@ -303,8 +308,8 @@ impl InstalledDataPlane {
         }
     }
 
-    /// Returns whether the previous or upcoming access list maps `flow` to `sa`. This tolerates
-    /// peers that switch lists slightly earlier or later than this member.
+    /// Returns whether this flow may use this SA during a policy change. Checks the previous or
+    /// upcoming access list, because peers can switch lists slightly early or late.
     pub fn is_allowed_in_transition(&self, flow: &Flow, sa: &InstalledSa) -> bool {
         let expected = Verdict::Protect {
             group: sa.group,
@@ -314,7 +319,8 @@ impl InstalledDataPlane {
             .any(|verdict| verdict == expected)
     }
 
-    /// Looks up `flow` in the previous or upcoming access lists and returns the `Protect` verdicts.
+    /// Looks up a flow in each access list that is being phased in or out. Returns only the
+    /// verdicts that require encryption.
     fn transition_verdicts(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
         self.transition_lists
             .iter()
@@ -331,13 +337,13 @@ impl InstalledDataPlane {
         &self.by_spi
     }
 
-    /// Returns the maximum outer packet size in bytes.
+    /// Returns the link MTU in bytes, which limits the size of encrypted packets.
     pub fn link_mtu(&self) -> u16 {
         self.link_mtu
     }
 
-    /// Returns the MTU of the TUN device: the largest inner packet that every SA carries, but at
-    /// least the IPv6 minimum MTU.
+    /// Returns the MTU for the TUN device. This is the link MTU minus the largest ESP overhead of
+    /// any SA. It is never below the IPv6 minimum MTU.
     pub fn inner_mtu(&self) -> u16 {
         self.inner_mtu.max(MIN_TUN_MTU)
     }
@@ -351,7 +357,7 @@ impl InstalledDataPlane {
         &rest[..count]
     }
 
-    /// Returns whether the SA identified by `owner` is installed.
+    /// Returns whether an SA with this ID is installed.
     pub(super) fn contains_sa(&self, owner: ReplaySaId) -> bool {
         self.find_by_spi(owner.spi())
             .iter()

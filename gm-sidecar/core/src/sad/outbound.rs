@@ -1,7 +1,7 @@
 //! Outbound packet processing: policy lookup, SA selection, segmentation and encryption.
 //!
-//! Packets are sealed directly into send buffers ([`super::burst`]). A burst is sent when it is
-//! full or when the caller calls [`Outbound::flush`].
+//! Packets are encrypted directly into GSO batches ([`super::gso_batch`]). A batch is sent when it
+//! is full, or by [`Outbound::flush`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,11 +31,11 @@ const MAX_PACKET_LEN: usize = 65_535;
 /// The result of processing an outbound packet from the TUN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutboundOutcome {
-    /// The packet was sealed into this many ESP packets.
+    /// The packet was encrypted. The value is the number of resulting ESP packets.
     Sealed(usize),
     Dropped(DropReason),
-    /// An IGMP or MLD message that matches no rule. It is not counted as a drop, because the TUN
-    /// link has no multicast routers.
+    /// An IGMP or MLD message that matched no rule and was discarded. It does not count as a drop,
+    /// because the TUN link has no multicast router to receive it.
     Ignored,
 }
 
@@ -55,7 +55,7 @@ pub struct Outbound {
 /// Parameters shared by all ESP packets produced from one TUN packet.
 struct SealContext<'a> {
     sa: &'a InstalledSa,
-    /// The IV counter of the Sender-ID in `sealer`.
+    /// The IV counter for the Sender-ID that these packets use.
     counter: &'a SenderCounter,
     sealer: Sealer,
     route: Route,
@@ -93,7 +93,8 @@ impl Outbound {
         }
     }
 
-    /// Sets the queue index, which selects the Sender-ID to seal with. The default is 0.
+    /// Sets the number of the send queue, which defaults to 0. The queue determines the Sender-ID
+    /// of outgoing packets.
     pub fn with_queue(self, queue: usize) -> Self {
         Self { queue, ..self }
     }
@@ -177,7 +178,8 @@ impl Outbound {
         if segments.length(0) <= mtu {
             return self.seal_segments(&context, now, sink, &segments);
         }
-        // The UDP segments exceed the path MTU, so handle each as a separate oversized packet.
+        // Split the UDP GSO packet and process each datagram separately, because the datagrams
+        // exceed the path MTU.
         let mut datagram = std::mem::take(&mut self.datagram);
         let sealed = (0..segments.count()).try_fold(0, |sum, index| {
             let datagram = datagram
@@ -301,7 +303,8 @@ impl Outbound {
         })
     }
 
-    /// Seals a non-GSO packet. An oversized packet is segmented, fragmented or dropped.
+    /// Encrypts a non-GSO packet. If the packet exceeds the path MTU, it is segmented, fragmented
+    /// or dropped.
     fn seal_non_gso_packet(
         &mut self,
         context: &SealContext<'_>,
@@ -351,7 +354,7 @@ impl Outbound {
                 .send_too_big(packet, header, mtu, now, sink);
             return Err(DropReason::TooBig);
         }
-        // Fragment before sealing, so that each fragment is authenticated separately
+        // Fragment before encrypting, so that each fragment is authenticated separately
         // (RFC 4301 §8.2).
         let fragments =
             Fragments::new(packet, header, context.inner_mtu).map_err(|_| DropReason::TooBig)?;
@@ -387,8 +390,10 @@ impl Outbound {
         )
     }
 
-    /// Seals `count` inner packets. Given a packet's index, `length` returns its size and `write`
-    /// fills its buffer.
+    /// Encrypts `count` packets and queues them for sending.
+    ///
+    /// Two callbacks supply the plaintext. `length(i)` returns the size of packet `i`, and
+    /// `write(i, buffer)` copies it into the buffer.
     #[inline]
     fn seal_and_enqueue(
         &mut self,

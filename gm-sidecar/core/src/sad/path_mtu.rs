@@ -9,8 +9,8 @@ use crate::ip::flow::address_to_u128;
 const MAX_PATHS: usize = 64;
 /// Time after which a cached path MTU expires, because the MTU may have increased (RFC 1191 §6.3).
 const ENTRY_LIFETIME: Duration = Duration::from_secs(600);
-/// Lower bounds for learned path MTUs. The IPv4 bound exceeds the RFC 791 minimum, to leave room
-/// for an inner packet. The IPv6 bound is 1280 bytes (RFC 8200 §5).
+/// Smallest IPv4 path MTU that is cached. It exceeds the RFC 791 minimum to leave room for an inner
+/// packet. For IPv6, the limit is 1280 bytes (RFC 8200 §5).
 const MIN_MTU_V4: u16 = 552;
 const MIN_MTU_V6: u16 = 1280;
 

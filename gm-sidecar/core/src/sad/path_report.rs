@@ -1,12 +1,13 @@
-//! Parsing and validation of ICMP errors caused by oversized ESP packets: "fragmentation needed"
-//! (RFC 1191 §4) and "packet too big" (RFC 8201 §4).
+//! Parsing and validation of ICMP errors about oversized ESP packets. These are "fragmentation
+//! needed" (RFC 1191 §4) and "packet too big" (RFC 8201 §4).
 //!
-//! Routers send these errors to the ESP packet's source address. If a gateway encrypted the packet,
-//! that address belongs to a host behind the gateway. The host cannot interpret an error about ESP.
+//! Routers send these errors to the ESP packet's source address. Gateways preserve the original
+//! source address, so the error goes to a host behind the gateway. That host cannot interpret an
+//! error about ESP.
 //!
-//! ICMP errors are unauthenticated. The member accepts one only if the quoted SPI, Sender-ID and
-//! addresses match its own traffic (RFC 4301 §8.2.1). An on-path attacker can still forge an error,
-//! but the minimum path MTU limits the damage ([`super::PathMtuCache`]).
+//! ICMP errors are unauthenticated. The member checks that the quoted SPI, Sender-ID and addresses
+//! match its own traffic (RFC 4301 §8.2.1). An on-path attacker can still forge an error, but
+//! cannot lower the path MTU below a fixed minimum ([`super::PathMtuCache`]).
 
 use std::net::IpAddr;
 
@@ -31,7 +32,7 @@ pub struct IcmpPacketTooBig {
     pub destination: IpAddr,
     pub encapsulation: Encapsulation,
     pub spi: Spi,
-    /// The IV of the original ESP packet, if the ICMP error includes enough of that packet.
+    /// The IV of the quoted ESP packet, or `None` if the ICMP error truncated it.
     pub iv: Option<[u8; 8]>,
     /// The next-hop MTU in bytes.
     pub mtu: u16,

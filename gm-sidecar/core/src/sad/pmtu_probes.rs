@@ -1,8 +1,8 @@
-//! Path MTU probing: periodically sets DF on a packet that could otherwise be fragmented.
+//! Path MTU discovery for traffic that does not set the DF flag.
 //!
-//! Routers fragment packets silently, and normally only the destination host reassembles them. A
-//! decrypting gateway reassembles them only if it uses conntrack. With DF set, the router returns
-//! an ICMP error instead. The member then knows the path MTU and fragments later packets before
+//! Routers fragment such ESP packets silently. A receiving gateway can reassemble the fragments
+//! only if it uses conntrack. The member therefore sets DF on an occasional packet, which makes the
+//! router return an ICMP error. Once the member knows the path MTU, it fragments packets before
 //! encrypting them.
 
 use std::net::IpAddr;
@@ -13,8 +13,8 @@ use crate::ip::flow::address_to_u128;
 /// Interval between probes to one destination. If routers send no ICMP errors, one packet per
 /// interval is lost.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of slots in the destination table, a power of two. If two active destinations collide,
-/// each of their packets becomes a probe.
+/// Size of the hash table that stores each destination's last probe time. Must be a power of two.
+/// If two active destinations share a slot, all their packets are sent as path MTU probes.
 const DESTINATION_SLOTS: usize = 64;
 
 /// The time of the last path MTU probe for each destination.
@@ -25,8 +25,8 @@ impl PmtuProbes {
         Self(Box::new([None; DESTINATION_SLOTS]))
     }
 
-    /// Returns whether a path MTU probe to `destination` is due. If so, records that a probe was
-    /// sent.
+    /// Returns whether it is time to probe the path MTU to `destination`. If so, restarts that
+    /// destination's probe interval.
     pub(super) fn try_start_probe(&mut self, destination: IpAddr, now: Instant) -> bool {
         if destination.is_multicast() {
             // Never probe a multicast destination, because routers send no ICMP errors for IPv4

@@ -129,14 +129,15 @@ pub struct ReplayTable {
     entries: Vec<Entry>,
     capacity: usize,
     clock_hand: usize,
-    /// Index of the most recently used entry, cached because packets arrive in bursts.
+    /// Index into `entries` of the most recently used replay window. Consecutive packets often need
+    /// the same window.
     recent: usize,
     evicted: u64,
 }
 
 impl ReplayTable {
-    /// Maximum memory per replay window, in bytes. It includes the overhead of the B-tree index,
-    /// assuming half-empty nodes.
+    /// Maximum memory per replay window, in bytes. This includes the window's `BTreeMap` entry,
+    /// assuming that the map's nodes are half full.
     pub const BYTES_PER_WINDOW: usize =
         size_of::<Entry>() + 3 * size_of::<((ReplaySaId, SenderId), usize)>();
 

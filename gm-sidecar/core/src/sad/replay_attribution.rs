@@ -47,8 +47,8 @@ impl SuspectedReplay<'_> {
         Some(self.to_offender(packet, &opened.ok()?, Offence::Replayed))
     }
 
-    /// Builds the drop record for a decrypted packet. Uses the inner source address if possible,
-    /// because the outer address is not authenticated.
+    /// Builds a record that identifies the sender of a decrypted but rejected packet. Prefers the
+    /// inner source address, because the outer address is not authenticated.
     #[cold]
     pub(super) fn to_offender(
         &self,
@@ -79,8 +79,8 @@ pub(super) struct ReplayDecryptionLimiter {
 }
 
 impl ReplayDecryptionLimiter {
-    /// Returns whether the rate limit allows decrypting another packet, and counts the packet if
-    /// so.
+    /// Takes one permit to decrypt a replayed packet. Returns `false` if the rate limit has been
+    /// reached.
     pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
         let interval_elapsed = |since| now.saturating_duration_since(since) >= RATE_LIMIT_INTERVAL;
         if self.interval_start.is_none_or(interval_elapsed) {

@@ -9,8 +9,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::{ReplaySaId, ReplayTable, SenderWindow};
 use crate::esp::{SenderId, Spi};
 
-/// The number of packet path queues: a power of two from 1 to 16. Each queue has a sending and a
-/// receiving thread.
+/// The number of packet queues, a power of two from 1 to 16. Each queue has one send thread and one
+/// receive thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueCount(u8);
 
@@ -39,13 +39,13 @@ impl QueueCount {
 /// Occupancy of the replay window tables.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WindowUsage {
-    /// Current number of windows.
+    /// Current number of anti-replay windows.
     pub kept: usize,
-    /// Number of windows evicted since startup.
+    /// Number of anti-replay windows evicted since startup.
     pub evicted: u64,
 }
 
-/// All replay windows of a packet path.
+/// The anti-replay windows of all receive threads.
 pub struct ReplayWindows {
     queues: QueueCount,
     tables: Vec<Mutex<ReplayTable>>,
@@ -63,7 +63,7 @@ impl ReplayWindows {
         }
     }
 
-    /// Locks the table that holds the windows of `sender`.
+    /// Locks and returns the replay table for this Sender-ID.
     #[inline]
     pub(super) fn table_for(&self, sender: SenderId) -> MutexGuard<'_, ReplayTable> {
         self.table(self.queues.queue_for_sender(sender))
@@ -74,8 +74,8 @@ impl ReplayWindows {
         self.table(queue).retain(keep);
     }
 
-    /// Calls `read` for every window and collects the results. Briefly blocks the receiving
-    /// threads.
+    /// Applies a function to every anti-replay window and collects the results. Briefly blocks the
+    /// receive threads.
     pub fn map<T>(&self, read: impl Fn(Spi, SenderId, &SenderWindow) -> T) -> Vec<T> {
         let mut all = Vec::new();
         for queue in 0..self.tables.len() {
@@ -89,7 +89,7 @@ impl ReplayWindows {
         all
     }
 
-    /// Returns the combined occupancy of all tables.
+    /// Returns the current and evicted replay window counts, summed over all queues.
     pub fn usage(&self) -> WindowUsage {
         let mut usage = WindowUsage::default();
         for queue in 0..self.tables.len() {
@@ -101,8 +101,8 @@ impl ReplayWindows {
     }
 
     fn table(&self, queue: usize) -> MutexGuard<'_, ReplayTable> {
-        // Ignore lock poisoning, so that a panic in one thread does not spread to the others. The
-        // index is in bounds, because there is one table per queue.
+        // Lock the queue's replay table, which always exists. Ignore lock poisoning, so that one
+        // thread's panic does not spread.
         self.tables[queue]
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

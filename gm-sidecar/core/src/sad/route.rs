@@ -19,7 +19,8 @@ pub struct Route {
     pub destination: IpAddr,
     /// Whether packets are sent as ESP-in-UDP or raw ESP.
     pub encapsulation: Encapsulation,
-    /// ID of the SA's group. It selects the recipients when multicast is replicated as unicast.
+    /// ID of the SA's group. Used to look up the destinations when a multicast packet is sent as
+    /// unicast copies.
     pub group_id: u32,
     /// DSCP and ECN, copied from the inner packet (RFC 6040 §4.1, normal mode).
     pub traffic_class: u8,
@@ -48,7 +49,7 @@ impl Route {
         header[1] = self.traffic_class;
         let length = u16::try_from(IPV4_HEADER_LEN + payload).unwrap_or(u16::MAX);
         header[2..4].copy_from_slice(&length.to_be_bytes());
-        // Set DF. An unfragmentable packet needs no IP ID (RFC 6864 §4.1).
+        // Set the DF flag. The IP ID can then stay zero (RFC 6864 §4.1).
         header[6] = 0x40;
         header[8] = self.hop_limit.max(1);
         header[9] = protocol::ESP;
@@ -73,8 +74,8 @@ pub enum SendOutcome {
 
 /// The destination for sealed packets and ICMP errors, implemented by the I/O layer.
 pub trait PacketSink {
-    /// Sends the contiguous ESP packets in `burst`. Each is `segment` bytes long, except that the
-    /// last may be shorter.
+    /// Sends a batch of ESP packets from one contiguous buffer. `segment` is the size of each
+    /// packet in bytes. The last packet may be shorter.
     fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> SendOutcome;
 
     /// Writes an ICMP error about an outbound packet back to the TUN device.

@@ -60,9 +60,12 @@ pub(crate) fn send_ike(
     send(socket, to, &options, message)
 }
 
-/// Splits `burst` into datagrams of `segment_size` bytes (the last may be shorter) and sends them
-/// with `sendmmsg`. Errors: Returns the OS error for the first datagram that fails. Earlier
-/// datagrams have been sent.
+/// Sends a batch as separate datagrams with `sendmmsg`. Each datagram has `segment_size` bytes, but
+/// the last may be shorter.
+///
+/// # Errors
+///
+/// Returns the OS error for the first datagram that fails. Earlier datagrams have been sent.
 pub(in crate::datapath) fn send_without_gso(
     socket: RawFd,
     to: SocketAddr,
@@ -94,12 +97,11 @@ pub(in crate::datapath) fn send_without_gso(
     Ok(())
 }
 
-/// Sends a batch of packets on a packet socket, bypassing the IP stack. `to` holds the interface
-/// and the destination MAC address.
+/// Sends a batch of packets on a packet socket, bypassing the IP stack. Returns how many bytes of
+/// the batch were sent.
 ///
-/// `burst` is split into packets of `segment_size` bytes, and the last one can be shorter. The
-/// `header` closure builds each packet's IPv4 header from the payload length. Returns the number of
-/// bytes sent from `burst`.
+/// `to` holds the interface and the destination MAC address. Each packet has `segment_size` bytes,
+/// but the last may be shorter. `header` builds an IPv4 header for a given payload length.
 pub(in crate::datapath) fn send_frames(
     socket: RawFd,
     to: &libc::sockaddr_ll,
@@ -177,7 +179,8 @@ fn to_iovec(bytes: &[u8]) -> libc::iovec {
     }
 }
 
-/// Builds a `msghdr` that points to the arguments, which must outlive its use.
+/// Builds a `msghdr` with raw pointers to the arguments. The arguments must stay alive while the
+/// `msghdr` is in use.
 fn build_msghdr(
     address: &socket2::SockAddr,
     control: &mut CmsgBuffer,

@@ -20,8 +20,8 @@ use crate::network::routing_plan::{
 };
 
 impl RtnetlinkClient {
-    /// Reads the host's addresses and main routing table. Classifies each entry by whether its
-    /// interface is protected. Also returns the number of routes that this member installed.
+    /// Reads the host's addresses and main routing table, separating protected from unprotected
+    /// interfaces. Also returns the number of routes that this member installed.
     pub(in crate::network) async fn read_host_network(
         &self,
         interfaces: &[String],

@@ -59,8 +59,8 @@ impl RtnetlinkClient {
         Ok(flags.contains(LinkFlags::Multicast))
     }
 
-    /// Returns whether this host could forward packets, which requires two interfaces that are up
-    /// besides loopback and `tun`.
+    /// Returns whether at least two interfaces are up, not counting loopback and the TUN device.
+    /// Only such a host can forward packets.
     pub(in crate::network) async fn is_multihomed(&self, tun: &str) -> Result<bool, NetworkError> {
         let links = self.links().await?;
         let is_external = |link: &&LinkMessage| {

@@ -11,8 +11,8 @@ use crate::network::NetworkError;
 use crate::network::routing_plan::{MAIN_TABLE, is_link_local};
 
 impl RtnetlinkClient {
-    /// Returns the distinct next hops of the main table. Omits link-local addresses, because no
-    /// connections originate from them.
+    /// Returns the distinct next-hop addresses in the main routing table. Omits link-local
+    /// addresses, which routers do not use to open connections.
     pub(in crate::network) async fn next_hops(&self) -> Result<Vec<IpAddr>, NetworkError> {
         let mut found = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {

@@ -22,8 +22,8 @@ use crate::network::routing_plan::{Route, RouteKind, Rule};
 
 /// Preference of the rule for the main table.
 const MAIN_RULE_PREFERENCE: u32 = 32_766;
-/// Metric of fallback routes, which apply only if the network has no other route. Higher than the
-/// kernel's IPv6 default of 1024.
+/// Metric of the fallback `prohibit` routes. It exceeds the kernel's IPv6 default of 1024, so other
+/// routes to the same prefix win.
 const FALLBACK_METRIC: u32 = 9000;
 
 impl RtnetlinkClient {
@@ -91,8 +91,8 @@ impl RtnetlinkClient {
         .await
     }
 
-    /// Removes the leftovers of a failed update: our rules outside `preferences`, and our routes
-    /// that are not in `routes`.
+    /// Removes the member's rules and routes, to clean up after a failed update. Keeps `routes` and
+    /// any rule whose preference is in `preferences`.
     pub(in crate::network) async fn remove_member_routing_except(
         &self,
         preferences: &Range<u32>,
@@ -114,8 +114,8 @@ impl RtnetlinkClient {
         &self,
         should_remove: impl Fn(&RuleMessage) -> bool,
     ) -> Result<(), NetworkError> {
-        // Delete in reverse order, because the first rules keep our own packets out of the TUN
-        // device.
+        // Delete the rules in reverse order. The first rules must stay longest, because they route
+        // the member's own packets around the TUN device.
         let rules = self.rules().await?.into_iter().rev().filter(is_ours);
         for rule in rules.filter(should_remove) {
             let deleted = self.handle.rule().del(rule).execute().await;
@@ -142,8 +142,8 @@ impl RtnetlinkClient {
         Ok(())
     }
 
-    /// Counts the member's routing rules. Also returns whether any third-party rule has a
-    /// preference in `preference..MAIN_RULE_PREFERENCE`.
+    /// Counts the member's routing rules. Also returns whether a third-party rule sits between
+    /// `preference` and the kernel's `lookup main` rule.
     pub(in crate::network) async fn count_rules(
         &self,
         preference: u32,
@@ -178,7 +178,7 @@ impl RtnetlinkClient {
     }
 }
 
-/// Returns whether `rule` has our routing protocol number.
+/// Returns whether getvpn installed `rule`, based on the rule's `protocol` attribute.
 fn is_ours(rule: &RuleMessage) -> bool {
     rule.attributes
         .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
@@ -241,8 +241,8 @@ fn build_route_message(route: &Route, tun: u32) -> RouteMessage {
     message.header.protocol = ROUTE_PROTOCOL;
     message.header.destination_prefix_length = route.destination.prefix_len();
     let (kind, scope, device) = match route.kind {
-        // Use universe scope, so that the kernel does not resolve next hops through this route.
-        // With link scope, traffic of other routes would enter the TUN device.
+        // Use universe scope. With link scope, the kernel would resolve other routes' gateways
+        // through this route and send their traffic into the TUN device.
         RouteKind::Tunnel => (RouteType::Unicast, RouteScope::Universe, Some(tun)),
         RouteKind::TunnelMulticast => (RouteType::Multicast, RouteScope::Universe, Some(tun)),
         RouteKind::Local => (RouteType::Local, RouteScope::Host, Some(LOOPBACK_INDEX)),
@@ -250,7 +250,8 @@ fn build_route_message(route: &Route, tun: u32) -> RouteMessage {
         RouteKind::Prohibit => (RouteType::Prohibit, RouteScope::Universe, None),
         RouteKind::Via(hop) => {
             if let Some(gateway) = hop.gateway {
-                // Set `onlink`, because the route to the gateway may be added later.
+                // Set `onlink` to skip the kernel's gateway reachability check. The route to the
+                // gateway may not exist yet.
                 message.header.flags = RouteFlags::Onlink;
                 message
                     .attributes

@@ -1,9 +1,9 @@
-//! Fail-close routing, which blocks protected traffic even if the firewall rules are missing. Other
-//! tools can remove those rules by flushing the host's ruleset.
+//! Fail-close routing, which blocks protected traffic even if another tool flushes the firewall
+//! rules.
 //!
-//! Until the first registration, all traffic for the protected interfaces is routed into the TUN
-//! device. The member has no keys yet and drops that traffic. If the member exits and the device
-//! disappears, `prohibit` routes reject the traffic.
+//! Until the first registration, outbound traffic is diverted from the protected interfaces into
+//! the TUN device. The member has no keys yet and drops that traffic. If the member exits,
+//! `prohibit` routes reject the traffic instead.
 
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
@@ -15,11 +15,11 @@ use super::{
     build_acl_entry_rules, default_route_prefix, source_prefixes_to_match,
 };
 
-/// IPv4 multicast range (RFC 5771 §3), which is exempt from fail-close routing.
+/// IPv4 multicast range (RFC 5771 §3). Fail-close routing does not divert it into the TUN device.
 ///
-/// A route lookup selects the interface on which an application joins a group. That interface must
-/// still be correct after the policy arrives. IPv6 needs no exemption, because the kernel consults
-/// IPv6 multicast routes first.
+/// When an application joins a multicast group, the kernel picks the interface by a route lookup. A
+/// temporary fail-close route could leave the membership on the wrong interface. IPv6 is
+/// unaffected, because the kernel consults its own IPv6 multicast routes first.
 const IPV4_MULTICAST: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
@@ -38,8 +38,8 @@ impl RoutingPlan {
     }
 }
 
-/// Builds the fail-close routing rules, which go last in the rule list. They route traffic into the
-/// TUN device unless `plan.allow_plaintext` exempts it.
+/// Builds the fail-close routing rules, which go last. Traffic in `plan.allow_plaintext` is routed
+/// normally, and other traffic goes into the TUN device.
 pub(super) fn build_rules(
     plan: &TrafficPlan,
     params: &RoutingParams,
@@ -92,8 +92,10 @@ pub(super) fn add_routes(
     }
 }
 
-/// Returns the networks that are routed through protected interfaces. The list is empty if
-/// third-party routing rules follow ours, because those rules could select other interfaces.
+/// Returns the networks to block, namely those routed through protected interfaces.
+///
+/// Returns an empty list if third-party routing rules follow ours. The egress interface is then
+/// unknown, because those rules may override the main table.
 fn networks_to_block(host: &HostNetwork, family: Family) -> Vec<IpNet> {
     if host.has_later_rules {
         return Vec::new();

@@ -23,8 +23,8 @@ pub(super) fn build_rules(
         return Vec::new();
     }
     let encapsulations = [(UDP, Some(ESP_IN_UDP_PORT)), (ESP, None)];
-    // Try the transit table first, which intercepts ESP for hosts behind this gateway. Route all
-    // other ESP through the main table to avoid encrypting it twice.
+    // First look up the table that intercepts ESP for hosts behind this gateway. Route all other
+    // ESP through the main table, so that it is not encrypted twice.
     let tables = [params.transit_table(), MAIN_TABLE];
     let mut rules = Vec::new();
     for interface in &params.interfaces {

@@ -21,8 +21,8 @@ use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
 use queue::{DeliveryStep, RecipientQueue};
 
-/// Interval between batches of unicast rekeys. Acknowledgements let the key server send more before
-/// the interval ends.
+/// Interval between batches of unicast rekey messages. Each acknowledgement frees a slot in the
+/// current batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of a rekey transmission: one member or the multicast group.
@@ -94,7 +94,8 @@ impl RekeyDelivery {
         self.due = Some(now);
     }
 
-    /// Drops all pending deliveries, for use when this key server stops being the primary.
+    /// Drops all pending deliveries. Call this when the key server stops being the primary (Raft
+    /// leader).
     pub fn clear(&mut self) {
         *self = Self::default();
     }
@@ -104,8 +105,8 @@ impl RekeyDelivery {
         self.rekeys.is_empty()
     }
 
-    /// Returns how many members have acknowledged the given rekey, or `None` if that rekey is not
-    /// being delivered.
+    /// Returns the number of acknowledgements received for a rekey. Returns `None` unless the rekey
+    /// is currently being delivered.
     pub fn acknowledged_count(&self, number: u64) -> Option<u32> {
         self.rekeys
             .iter()
@@ -113,8 +114,8 @@ impl RekeyDelivery {
             .map(|rekey| rekey.acknowledged)
     }
 
-    /// Records that a member acknowledged the given rekey. Returns `false` if the acknowledgement
-    /// is a duplicate or unexpected.
+    /// Records a member's acknowledgement of a rekey. Returns `false` for a duplicate or unexpected
+    /// acknowledgement.
     pub fn handle_acknowledgement(
         &mut self,
         now: Instant,
@@ -138,16 +139,17 @@ impl RekeyDelivery {
         is_new
     }
 
-    /// Cancels pending rekeys for a member that has re-registered. `registration_id` is the
-    /// member's old ID. A rekey counts as missed if its acknowledgement was already overdue.
+    /// Stops sending pending rekeys to a member that has re-registered. `registration_id` is the
+    /// member's old ID. If an acknowledgement was already overdue, the rekey is still reported as
+    /// unacknowledged.
     pub fn handle_reregistration(&mut self, now: Instant, registration_id: u64) {
         let mut missed = false;
         for rekey in &mut self.rekeys {
             let DeliveryMode::Unicast(queue) = &mut rekey.mode else {
                 continue;
             };
-            // Once one acknowledgement is overdue, count all later rekeys as missed too. They were
-            // queued behind the overdue rekey.
+            // If this rekey's acknowledgement is overdue, treat the member's later rekeys as missed
+            // too. Rekeys are sent in order, so the member never received them.
             missed |= queue.is_ack_overdue(registration_id);
             if queue.remove(registration_id) {
                 if missed {
@@ -179,8 +181,8 @@ impl RekeyDelivery {
             let number = self.rekeys[index].number;
             let removed = match group.sent.get(number).filter(|sent| !sent.delivered) {
                 Some(sent) => self.send_due_transmissions(now, index, sent, group, send),
-                // Abandon the delivery. Either newer rekeys displaced this rekey, or another
-                // primary has finished delivering it.
+                // Stop delivering this rekey. Either it was dropped from the history of sent
+                // rekeys, or another key server has already delivered it.
                 None => self.rekeys[index].abandon(),
             };
             removed
@@ -205,7 +207,7 @@ impl RekeyDelivery {
         finished
     }
 
-    /// Returns when [`Self::handle_timeout`] must be called next.
+    /// Returns the deadline for the next call to [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.due
     }
@@ -267,8 +269,8 @@ impl RekeyDelivery {
         removed
     }
 
-    /// Schedules a member's next queued rekey. `index` identifies the rekey that just finished for
-    /// this member. Does nothing if an earlier rekey is still pending for the member.
+    /// Starts sending a member its next rekey, now that `self.rekeys[index]` is done for that
+    /// member. Does nothing if the member is still waiting for an older rekey.
     fn unblock_next_rekey(&mut self, index: usize, registration_id: u64) {
         let mut pending = self
             .rekeys
@@ -284,7 +286,8 @@ impl RekeyDelivery {
     }
 
     fn next_due(&self, now: Instant) -> Option<Instant> {
-        // Defer overdue transmissions to the start of the next batch.
+        // Compute when the next batch of unicast rekeys may start. Overdue transmissions wait until
+        // then.
         let next_batch = self
             .batch_started_at
             .map_or(now, |began| began + BATCH_INTERVAL)

@@ -32,12 +32,12 @@ use crate::state::membership::Member;
 use crate::state::spi::{DataSpi, RekeySaSpi};
 use crate::state::traffic_key::TrafficKey;
 
-/// Upper bound on the activation delay of the traffic keys that follow an eviction. The evicted
-/// member can decrypt traffic until those keys activate.
+/// Maximum activation delay for new traffic keys after an eviction. Until they activate, the
+/// evicted member can still decrypt traffic.
 const EVICTION_ACTIVATION_DELAY_MS: u64 = 1_000;
 
-/// Activation delay of new traffic keys when all members must re-register (a new epoch). Members
-/// use the old keys until then. The delay allows for registration jitter and one retry.
+/// Activation delay for new traffic keys when all members must re-register. It covers registration
+/// jitter and one retry. Members use the old keys in the meantime.
 const EPOCH_ACTIVATION_DELAY_MS: u64 = 10_000;
 
 /// Maximum number of LKH keys that one rekey message replaces.
@@ -51,10 +51,10 @@ const MAX_REPLACED_KEYS: usize = 300;
 pub enum KeyChange {
     /// A change that is due according to the rekey schedule.
     Scheduled(RekeyTask),
-    /// Resynchronises the members' pseudotime with the key server's.
+    /// Resynchronises the members' pseudotime (the anti-replay clock) with the key server.
     ResyncTime {
-        /// Maximum lead of the members' pseudotime over the key server's. The rekey activates any
-        /// future keys that members may already be using.
+        /// Maximum amount by which a member's pseudotime is ahead of the key server. Such a member
+        /// may already use future traffic keys, so the rekey activates those keys.
         ahead: Duration,
     },
     Policy(Box<GroupPolicy>),
@@ -69,8 +69,8 @@ pub enum KeyChange {
     /// Replaces the G-IKEv2 KEK and deletes the GDOI KEK. Used when a removed member might know the
     /// GDOI KEK.
     RotateKekAndResetGdoi,
-    /// Replaces all keys and makes all members re-register. Relies on no stored counter, because
-    /// the state may come from an old snapshot.
+    /// Replaces all keys and makes all members re-register. Stored counters such as the Message ID
+    /// are not trusted, because they may come from an old snapshot.
     Reset {
         /// Whether to skip ahead in the SPI sequence. This avoids reusing SPIs that were allocated
         /// after the restored snapshot was taken.
@@ -79,21 +79,22 @@ pub enum KeyChange {
     /// Evicts the member with this identity, even if it has re-registered in the meantime.
     Evict {
         identity: MemberIdentity,
-        /// Additional members to exclude with this rekey. They are not recorded as evicted.
+        /// Additional members that must not receive the new keys. They are not added to the list of
+        /// evicted identities.
         others: Vec<MemberIdentity>,
     },
 }
 
-/// The inputs for planning a rekey of one group.
+/// The inputs for building one group's rekey command.
 pub struct RekeyPlanner<'a> {
-    /// The state to plan against.
+    /// The replicated state from which the rekey is built.
     pub state: &'a State,
     pub group_id: u32,
     pub time: LogTime,
     /// Maximum datagram size in bytes.
     pub fragment_size: usize,
-    /// Whether all members are known to have the keys from earlier rekeys, so that this rekey can
-    /// omit them.
+    /// Whether all members are known to hold the existing keys. If so, this rekey can carry only
+    /// new keys.
     pub all_acknowledged: bool,
     /// Whether all members are known to have the active access list, so that this rekey can omit
     /// it.
@@ -101,7 +102,7 @@ pub struct RekeyPlanner<'a> {
 }
 
 impl RekeyPlanner<'_> {
-    /// Plans the rekey for `change`. Returns `None` if no rekey is needed any more.
+    /// Builds the rekey command for a key change. Returns `None` if the rekey is no longer needed.
     pub fn plan(
         &self,
         change: &KeyChange,
@@ -221,8 +222,7 @@ impl RekeyDraft<'_> {
             KeyChange::Scheduled(RekeyTask::KeyEncryptionKey)
             | KeyChange::RotateKek
             | KeyChange::RotateKekAndResetGdoi => self.replace_rekey_sa(&[])?,
-            // Leave the rekey unchanged, because every rekey message already announces the next
-            // signing key.
+            // Add nothing. Even an otherwise empty rekey message announces the next signing key.
             KeyChange::Scheduled(RekeyTask::AnnounceSigningKey) => {}
             KeyChange::ResyncTime { ahead } => {
                 let member_time =
@@ -246,8 +246,8 @@ impl RekeyDraft<'_> {
                 if *skip_spis {
                     self.skip_spis();
                 }
-                // Delay key activation even if the group looks empty, because running members could
-                // be missing from the restored state.
+                // Delay key activation even if no members are registered. The state may come from
+                // an old snapshot that omits running members.
                 let reset_ms = u64::try_from(COLD_START_ACTIVATION_DELAY.as_millis());
                 self.begin_epoch(delay_ms.max(reset_ms.unwrap_or(u64::MAX)))?;
             }
@@ -290,8 +290,8 @@ impl RekeyDraft<'_> {
         }
     }
 
-    /// Replaces the Rekey SA, and withholds the new keys from the given members. Members that left
-    /// earlier are excluded too, as far as the message size allows.
+    /// Replaces the Rekey SA and withholds the new keys from the given members. Also excludes
+    /// previously departed members, if the message has room.
     fn replace_rekey_sa(&mut self, excluded: &[&Member]) -> Result<(), PlanError> {
         let mut sa = self.new_rekey_sa();
         let (group, tree) = (self.group, self.group.tree.tree());
@@ -306,8 +306,9 @@ impl RekeyDraft<'_> {
         )?;
         sa.tree = change.as_ref().map(TreeUpdate::from);
         if !excluded.is_empty() || change.is_some() {
-            // Require the key tree to be unchanged at commit. If a member re-registers first, the
-            // rekey is rebuilt to exclude the new registration.
+            // Make the rekey conditional on an unchanged LKH key tree. If a member re-registers
+            // before the Raft commit, the rekey is rebuilt. An excluded member therefore cannot
+            // escape by re-registering.
             self.rekey.expected.next_key_id = Some(tree.next_key_id());
         }
         self.rekey.rekey_sa = Some(sa);
@@ -321,8 +322,8 @@ impl RekeyDraft<'_> {
         self.start_key_chains(activation_delay_ms, |_| true)
     }
 
-    /// Starts a new epoch, which replaces all keys and makes all members re-register. The new
-    /// traffic keys activate after `delay_ms`.
+    /// Replaces all keys and makes all members re-register. The new traffic keys activate after
+    /// `delay_ms`.
     fn begin_epoch(&mut self, delay_ms: u64) -> Result<(), PlanError> {
         self.rekey.adopts_signing_key = self.group.next_signing_key.is_some();
         self.rekey.rekey_sa = Some(self.new_rekey_sa());
@@ -341,11 +342,11 @@ impl RekeyDraft<'_> {
     fn change_policy(&mut self) -> Result<(), PlanError> {
         let (old, new) = (&self.group.policy, self.policy);
         self.rekey.policy = Some(Box::new(new.clone()));
-        // Replace all keys and make all members re-register (a new epoch) if any of these changed:
+        // Replace all keys and make all members re-register if any of these changed:
         //
         // * The Sender-ID length. Old and new members would otherwise use overlapping IVs.
-        // * Whether Sender-IDs are needed. They are only assigned at registration.
-        // * Whether the group is GDOI-only. G-IKEv2 members must leave such a group.
+        // * The need for Sender-IDs, which are assigned only at registration.
+        // * The GDOI-only setting. G-IKEv2 members must leave a GDOI-only group.
         if new.sender_id_bits != old.sender_id_bits
             || new.needs_sender_ids() != old.needs_sender_ids()
             || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
@@ -363,9 +364,9 @@ impl RekeyDraft<'_> {
         if new.rekey.transport != old.rekey.transport
             || new.registration.gdoi != old.registration.gdoi
         {
-            // Replace the Rekey SA, because its policy includes the rekey transport and the GDOI
-            // KEK settings. Do not exclude any member, because this rekey also carries traffic keys
-            // (RFC 9838 §3.2.1).
+            // Replace the Rekey SA to announce the new rekey transport or GDOI settings. Do not
+            // exclude departed members here. A rekey that carries traffic keys must not exclude
+            // anyone (RFC 9838 §3.2.1).
             self.rekey.rekey_sa = Some(self.new_rekey_sa());
         }
         Ok(())
@@ -420,9 +421,9 @@ impl RekeyDraft<'_> {
 /// Computes the LKH key tree update that excludes members. Returns `None` if there is no leaf to
 /// exclude.
 ///
-/// All leaves in `required` are excluded. Leaves in `departed` are excluded, lowest first, only as
-/// far as the message size allows. The rest wait for the next rekey, so that departed members
-/// cannot delay an eviction.
+/// The leaves in `required` are always excluded. The leaves in `departed` belong to members that
+/// left. They are added in ascending order while the message has room. The rest wait for the next
+/// rekey, so they cannot delay an eviction.
 fn plan_tree_exclusion(
     tree: &KeyTree,
     required: &[u32],

@@ -1,5 +1,5 @@
-//! The rekey schedule. It depends only on the replicated state and the time, so a new primary
-//! continues where the previous primary stopped.
+//! Determines when each group needs its next rekey. The schedule depends only on the replicated
+//! state and the time, so it survives a change of Raft leader.
 
 use crds::policy::GroupPolicy;
 
@@ -106,28 +106,29 @@ fn next_signing_key_step(group: &Group) -> Option<(LogTime, RekeyTask)> {
     })
 }
 
-/// Returns whether the current traffic key's volume limit forces an early switch to the next key.
+/// Returns whether the current traffic key is close to its data volume limit and must be replaced
+/// early.
 pub(super) fn is_volume_exhausted(group: &Group, chain: Option<&KeyChain>, time: LogTime) -> bool {
     let delay_ms = u64::from(group.policy.activation_delay_ms);
     chain.is_some_and(|chain| chain.is_near_volume_limit(time, delay_ms))
 }
 
-/// Returns when the next traffic key activates, given the old key's expiry time. The two keys
-/// overlap by the deactivation delay, so the old key can still decrypt packets.
+/// Returns the time at which the next traffic key activates. This is the old key's expiry time
+/// minus the deactivation delay. During the overlap, the old key can still decrypt packets.
 pub(super) fn successor_activation_time(group: &GroupPolicy, expires_at: LogTime) -> LogTime {
     expires_at.minus_millis(u64::from(group.deactivation_delay_ms))
 }
 
-/// Returns the time between sending a key and activating it, in milliseconds. Applies only if
-/// `prestaged_keys` is zero.
+/// Returns how far ahead of its activation a traffic key is sent, in milliseconds. Used only if key
+/// pre-staging is disabled (`prestaged_keys` is zero).
 fn lead_time_ms(group: &GroupPolicy) -> u64 {
     u64::from(group.rekey.lead_time_seconds)
         .saturating_mul(1_000)
         .max(u64::from(group.activation_delay_ms))
 }
 
-/// Returns when an SA needs another traffic key. With pre-staging, that is as soon as fewer than
-/// `prestaged_keys` future keys remain.
+/// Returns the time at which an SA needs another traffic key. If `prestaged_keys` is nonzero, a key
+/// is due once the number of future keys drops below that value.
 pub(super) fn next_key_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -> LogTime {
     let live: Vec<_> = chain
         .into_iter()

@@ -103,10 +103,11 @@ impl KeyServer {
     }
 }
 
-/// Finds the GDOI member that sent an acknowledgement, preferably by the packet's source address.
+/// Finds the GDOI member that sent an acknowledgement. Matches by source address first, then by the
+/// claimed ID.
 ///
-/// The ID in the acknowledgement is the member's local address. That ID differs from the registered
-/// identity if the member uses a certificate or is behind NAT.
+/// The claimed ID is unreliable, because it is always the member's local IP address. It differs
+/// from the registered identity if the member uses a certificate or is behind NAT.
 fn find_ack_sender<'a>(
     group: &'a Group,
     claimed: &MemberIdentity,

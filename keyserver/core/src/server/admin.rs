@@ -37,16 +37,16 @@ pub enum AdminRequest {
         group: String,
         /// Whether all old keys are deleted.
         replace: bool,
-        /// Whether the key encryption key is replaced first.
+        /// Whether to replace the key encryption key (KEK) before the traffic keys.
         key_encryption_key: bool,
     },
     Evict {
         group: String,
-        /// Identity or registration ID.
+        /// The identity or registration ID of the member to evict.
         member: String,
     },
-    /// Evicts `member`. The same rekey also excludes `others`, but does not record them as evicted.
-    /// All named members must be registered.
+    /// Evicts `member` and removes the members in `others` with a single rekey. Only `member` is
+    /// barred from registering again. All these members must be registered.
     EvictTogether {
         group: String,
         member: String,
@@ -112,9 +112,7 @@ pub enum AdminError {
         "{member:?} has not been evicted from group {group:?}; check the list of evicted members"
     )]
     NotEvicted { group: String, member: String },
-    #[error(
-        "group {0:?} has no keys yet; they are created once its signing key has been generated"
-    )]
+    #[error("group {0:?} has no keys yet; retry after the group's signing key has been generated")]
     NoKeys(String),
     /// The key is not valid for the group's signature algorithm.
     #[error("the signing key is not a PKCS#8 key for the algorithm {0}")]
@@ -127,8 +125,10 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    /// Converts the error to an admin API response body. `primary` is the primary's admin address,
-    /// if another key server is the primary.
+    /// Converts the error to an admin API response body.
+    ///
+    /// If another key server is the primary (Raft leader), pass that server's admin address as
+    /// `primary`.
     pub fn to_body(&self, primary: Option<String>) -> ErrorBody {
         let code = match self {
             Self::NotPrimary => ErrorCode::NotPrimary,
@@ -200,8 +200,8 @@ impl AdminRequests {
         };
         let response = match outcome {
             Outcome::Refused(error) => Err(AdminError::Rejected(*error)),
-            // Return an error so that the administrator retries. The group received its first keys
-            // while the command was pending.
+            // Fail the admin request so that the administrator retries it. The Raft command is
+            // outdated, because the group got its first keys before the commit.
             Outcome::Superseded => Err(AdminError::Plan(
                 "the group was modified concurrently".to_owned(),
             )),
@@ -221,8 +221,10 @@ impl AdminRequests {
 }
 
 impl KeyServer {
-    /// Starts an admin request. [`Self::poll_admin`] later returns the response with the same
-    /// ticket. Fails with [`AdminError`] if the request can be rejected immediately.
+    /// Starts an admin request and returns its ID. [`Self::poll_admin_response`] later returns the
+    /// response with the same ID.
+    ///
+    /// Fails with [`AdminError`] if the request can be rejected immediately.
     pub fn handle_admin(
         &mut self,
         now: Instant,

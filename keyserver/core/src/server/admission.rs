@@ -24,8 +24,8 @@ impl KeyServer {
     }
 }
 
-/// Converts the IKE admission settings to limits for the GDOI responder, which counts its
-/// registrations separately.
+/// Derives the GDOI responder's limits from the IKE admission settings. GDOI and G-IKEv2
+/// registrations are counted separately.
 fn gdoi_limits(admission: &AdmissionSettings) -> gdoi::responder::Limits {
     let defaults = gdoi::responder::Limits::default();
     let scale = |capacity: usize| capacity * usize::from(admission.threshold_percent) / 100;

@@ -24,8 +24,8 @@ const MIN_REMOVAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Upcoming expiry times of member certificates. Only the primary tracks them.
 #[derive(Debug, Default)]
 pub(super) struct CertificateExpiries {
-    /// Whether certificate expiry is ignored, so that members stay for as long as they acknowledge
-    /// rekeys.
+    /// Whether certificate expiry is ignored. If so, a member stays in the group while it
+    /// acknowledges rekeys.
     ignored: bool,
     /// Entries of `(expiry in UNIX milliseconds, group ID, registration ID)`. Some registrations
     /// may no longer exist.
@@ -77,7 +77,7 @@ impl CertificateExpiries {
 }
 
 impl KeyServer {
-    /// Returns when to check next for members with an expired certificate.
+    /// Returns the time of the next check for expired member certificates.
     pub(super) fn next_certificate_check(&self, now: Instant) -> Option<Instant> {
         let (expiry_ms, ..) = self.certificate_expiries.upcoming.first()?;
         let remaining_ms = expiry_ms.saturating_add(EXPIRY_GRACE_MS);

@@ -19,7 +19,8 @@ impl KeyServer {
         self.state.encode()
     }
 
-    /// Replaces the replicated state by a snapshot that was taken after `index`.
+    /// Restores the replicated state from a snapshot. `index` is the last Raft log index that the
+    /// snapshot includes.
     pub fn restore_snapshot(
         &mut self,
         now: Instant,
@@ -31,8 +32,8 @@ impl KeyServer {
         let (time, unix_ms) = (self.state.time(), self.state.last_command_unix_ms());
         self.clock = LogClock::new(now, self.unix_clock.read(now), time, unix_ms);
         if self.role != Role::NoQuorum {
-            // Tell the clock that log replay is over. This key server already has a Raft role, so
-            // later commands are live and do not come from disk.
+            // Tell the clock that replay of the Raft log has finished. This key server already has
+            // a Raft role, so all further commands are new.
             self.clock.handle_primary_change();
         }
         self.update_admission();
@@ -101,8 +102,8 @@ impl KeyServer {
                 .last_own_command_at
                 .max(created_at.unwrap_or(self.last_own_command_at));
         }
-        // Synchronise the clock only with the current primary. Commands from a former primary or
-        // from another secondary may have old timestamps.
+        // Synchronise the clock only with commands from the current primary (Raft leader). Commands
+        // from other key servers may have old timestamps.
         let from_primary = matches!(&self.role, Role::Secondary { primary: Some(primary) }
             if *primary == command.proposer);
         let age_ms = self.unix_clock.read(now).checked_sub(command.unix_ms);
@@ -111,11 +112,10 @@ impl KeyServer {
         self.last_proposer = (!self.clock.is_starting()).then(|| command.proposer.clone());
     }
 
-    /// Runs the local side effects of an applied command.
+    /// Runs the local side effects of an applied Raft command.
     ///
-    /// `first_apply` is false for a duplicate command. `excluded` lists the identities that the
-    /// command evicts. Get this list from [`Self::identities_evicted_by`] before applying the
-    /// command.
+    /// `first_apply` is false if the command is a duplicate. `excluded` must be the result of
+    /// [`Self::identities_evicted_by`], called before the command was applied.
     fn run_side_effects(
         &mut self,
         now: Instant,
@@ -126,8 +126,8 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) {
         match &command.action {
-            // Do nothing here. The caller handles `Delivered`, because only the caller sees the
-            // state before the command is applied.
+            // Skip these actions. `Tick` has no side effects. The caller handles `Delivered`, which
+            // needs the previous state.
             Action::Tick | Action::Delivered { .. } => {}
             Action::Register(register) => {
                 if let Outcome::Registered {

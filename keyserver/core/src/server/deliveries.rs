@@ -17,8 +17,8 @@ use crate::state::command::{Action, Command, Rekey, RekeyReason};
 use crate::state::group::Group;
 use crate::state::sent_rekeys::SentRekey;
 
-/// Returns whether a rekey carries traffic keys. Only the acknowledgement of such a rekey shows
-/// that a member has the traffic keys.
+/// Returns whether a rekey carries traffic keys. If so, a member's acknowledgement confirms that
+/// the member has those keys.
 const fn carries_traffic_keys(sent: &SentRekey) -> bool {
     !matches!(
         sent.reason,
@@ -34,11 +34,10 @@ pub(super) struct FinishedDelivery {
 }
 
 impl GroupRekeyProgress {
-    /// Updates the set of members that may lack the access list. Called when a rekey has been
-    /// delivered.
+    /// Records which members may still lack the group's access list after a rekey was delivered.
     ///
-    /// Every member that acknowledged the rekey has the list. A rekey omits the list only if all
-    /// members already have it.
+    /// A member that acknowledged the rekey has the list: either the rekey carried the list, or all
+    /// members already had it.
     fn update_members_missing_access_list(
         &mut self,
         group: &Group,
@@ -84,8 +83,10 @@ impl KeyServer {
             .collect()
     }
 
-    /// Emits the audit event for a committed rekey. On the primary, also queues the rekey for
-    /// delivery. `evicted` lists the identities that the rekey evicts.
+    /// Emits the audit event for a committed rekey. The primary (Raft leader) also queues the rekey
+    /// for delivery.
+    ///
+    /// `evicted` holds the identities of the evicted members.
     pub(super) fn handle_committed_rekey(
         &mut self,
         now: Instant,
@@ -122,8 +123,8 @@ impl KeyServer {
             let work = self.work.get_mut(&rekey.group_id);
             let work = work.filter(|_| rekey.rekey_sa.is_some());
             let expired = work.map_or(Vec::new(), |work| std::mem::take(&mut work.expired));
-            // Send both the G-IKEv2 and the GDOI datagrams, because the excluded members' protocol
-            // is no longer known. Members ignore datagrams of the other protocol.
+            // Notify the removed members over both G-IKEv2 and GDOI. The state no longer records
+            // which protocol they use. A member ignores the protocol that it does not use.
             let datagrams = &sent.message.datagrams;
             for it in rekey.excluded_members().chain(&expired) {
                 exclusion_notices
@@ -150,9 +151,9 @@ impl KeyServer {
     pub(super) fn resume_deliveries(&mut self, now: Instant) {
         for (group_id, group) in self.state.groups() {
             let work = self.work.entry(*group_id).or_default();
-            // If the group has had a rekey, put all keys and the access list in the next one. The
-            // last rekey may have carried no traffic keys, and some members might never send
-            // acknowledgements.
+            // Resend all keys and the access list in the next rekey, unless the group was never
+            // rekeyed. A new primary cannot tell what the members have. The last rekey may have
+            // carried no traffic keys, and some members never acknowledge rekeys.
             let last = group.sent.last();
             work.all_acknowledged = last.is_none();
             work.missing_access_list = last.is_none().then(BTreeSet::new);
@@ -229,7 +230,8 @@ impl KeyServer {
     /// Builds the outgoing datagrams for the member at `remote`. `registered_at` is the key server
     /// address that the member used to register.
     ///
-    /// Returns an empty list for a placeholder registration, which has no real address.
+    /// Returns an empty list if the remote port is 0. That port marks an identity that was
+    /// registered only in order to evict it.
     fn build_outgoing_datagrams<'a>(
         &self,
         remote: SocketAddr,
@@ -268,8 +270,8 @@ impl KeyServer {
 
     /// Returns the rekey that `action` marks as delivered.
     ///
-    /// Call this before applying the action. Applying it drops the rekey from the state if newer
-    /// rekeys exist.
+    /// Call this before applying the action. Afterwards, the state keeps this rekey only if it is
+    /// the newest.
     pub(super) fn find_finished_delivery(&self, action: &Action) -> Option<FinishedDelivery> {
         let Action::Delivered {
             group_id,
@@ -315,13 +317,13 @@ impl KeyServer {
         {
             work.update_members_missing_access_list(group, sent, unacknowledged);
             if group.sent.last().map(|last| last.number) == Some(sent.number) {
-                // Ignore registrations that no longer exist. A member that registers again receives
-                // all keys.
+                // Ignore missing acknowledgements from members that are no longer registered. These
+                // members receive all keys if they register again.
                 let all_have_keys = unacknowledged
                     .iter()
                     .all(|id| group.members.get(*id).is_none());
-                // Count only unicast rekeys as received, because members do not acknowledge
-                // multicast rekeys.
+                // Treat a multicast rekey as unconfirmed, because members acknowledge only unicast
+                // rekeys.
                 let unicast = sent.transport == RekeyTransport::Unicast;
                 let mut addressed = group.members.iter().filter(|it| sent.has_recipient(it));
                 work.all_acknowledged = all_have_keys

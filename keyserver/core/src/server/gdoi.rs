@@ -62,7 +62,7 @@ impl KeyServer {
     }
 
     /// Enables GDOI certificate authentication with the given certificate and CAs, or disables it
-    /// with `None`. Has no effect before [`Self::serve_gdoi`].
+    /// with `None`. Has no effect before [`Self::enable_gdoi`].
     pub fn set_gdoi_certificate(&mut self, certificate: Option<Credentials>) {
         if let Some(gdoi) = &mut self.gdoi {
             gdoi.responder.set_certificate(certificate);
@@ -199,8 +199,8 @@ impl KeyServer {
         sender_ids: u16,
         entropy: &mut dyn Entropy,
     ) {
-        // Check the rate limit again, because a member could collect several offers and accept them
-        // all at once.
+        // Check the registration rate limit again. A member could start several GDOI registrations
+        // and then complete them all at once.
         let mut pending = self.gdoi.iter().flat_map(|gdoi| gdoi.accepted.values());
         let is_duplicate =
             pending.any(|(_, it)| it.group_id == offer.group_id && it.identity == offer.identity);
@@ -234,8 +234,8 @@ impl KeyServer {
             remote: offer.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
             acknowledgement_key: SecretBytes::new(Vec::new()),
-            // Record the member as supporting IKE fragmentation. GDOI members receive no IKEv2
-            // messages, and `false` would disable fragmentation for the whole group.
+            // Set this flag although GDOI members never use IKEv2 fragmentation. A single `false`
+            // would disable fragmentation for the whole group.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
             tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),
@@ -262,8 +262,8 @@ impl KeyServer {
         let group = self.state.group(offer.group_id);
         let granted =
             registration::registration_id_from_outcome(outcome).and_then(|registration_id| {
-                // Reject the registration if the keys have changed since the policy was offered. The
-                // member must then register again.
+                // Reject the registration if the keys have changed since the policy was offered.
+                // The member must then register again.
                 let group = group.filter(|group| group.generation == offer.generation);
                 let member = group.and_then(|group| group.members.get(registration_id));
                 group.zip(member).ok_or(RejectionCause::TimedOut)
@@ -306,8 +306,8 @@ impl KeyServer {
         cause: RejectionCause,
         entropy: &mut dyn Entropy,
     ) {
-        // Send no notification if another key server or a later attempt may succeed. A member that
-        // gets no response tries the next key server.
+        // Notify the member only of permanent failures. After a temporary failure, the member gets
+        // no response and tries the next key server.
         let notification = match cause {
             RejectionCause::GroupNotFound | RejectionCause::NonNumericGroupId => {
                 Some(NotifyType::INVALID_ID_INFORMATION)

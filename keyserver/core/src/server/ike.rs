@@ -23,14 +23,14 @@ use crate::state::spi::DataSpi;
 /// Maximum time for a registration to be committed. Shorter than the IKE responder's own timeout.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum time that a registration waits for its group to exist and have keys. A new group is
-/// created while its first members are starting.
+/// Maximum time that a registration waits for its group to exist and have keys. The first members
+/// may start before their group is created.
 ///
-/// This is shorter than a member's timeout for failing over to the next key server.
+/// This timeout is shorter than the members' failover timeout.
 const GROUP_READY_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// Registration state that is local to this key server. Holds the pending requests, the completed
-/// registrations of each IKE SA, and the rate limiter.
+/// Registration state that is not replicated: pending requests, completed registrations and the
+/// rate limiter.
 #[derive(Debug, Default)]
 pub(super) struct LocalRegistrationState {
     deferred: Vec<IncomingRegistration>,

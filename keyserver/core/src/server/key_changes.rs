@@ -19,8 +19,8 @@ use crate::rekey::schedule::{self, RekeyTask};
 use crate::state::command::{Action, CommandKey, ExcludedMember};
 use crate::state::group::Group;
 
-/// Maximum wait for the new KEK to reach the remaining members after an eviction, in milliseconds.
-/// New traffic keys are sent after this wait.
+/// Timeout for delivering the new KEK after an eviction, in milliseconds. The new traffic keys are
+/// sent once the delivery finishes or times out.
 const EVICTION_KEK_DELIVERY_TIMEOUT_MS: u64 = 500;
 /// Retry delay after the key server fails to build a rekey.
 pub(super) const PLAN_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -46,14 +46,14 @@ pub(super) struct GroupRekeyProgress {
     pub(super) access_list_first_rekey: u64,
     /// The pending command that removes members with expired certificates.
     pub(super) expiry_command: Option<CommandKey>,
-    /// Members that were removed because their certificate expired. The next KEK rekey is also sent
-    /// to them, to notify them of their exclusion.
+    /// Members that were removed because their certificate expired. They also receive the next KEK
+    /// rekey, which tells them that they were removed.
     pub(super) expired: Vec<ExcludedMember>,
     /// Whether any member in `expired` may know the GDOI KEK.
     pub(super) expired_knows_gdoi_kek: bool,
 }
 
-/// A queued key change, with the ticket of the admin request that is waiting for it, if any.
+/// A queued key change. Includes the admin request ID if an administrator requested the change.
 #[derive(Debug, Clone)]
 struct QueuedChange {
     change: KeyChange,
@@ -78,7 +78,7 @@ impl GroupRekeyProgress {
         self.delivery.clear();
     }
 
-    /// Returns whether a change has been proposed but not applied yet.
+    /// Returns whether a key change has been proposed to Raft but not applied yet.
     fn has_change_in_flight(&self, proposals: &ProposalQueue) -> bool {
         let in_flight = self.in_flight.as_ref();
         in_flight.is_some_and(|it| proposals.contains(&it.key))
@@ -224,8 +224,8 @@ impl KeyServer {
         }
     }
 
-    /// Returns when a group's next key change or pseudotime resync is due. Returns `None` if
-    /// nothing is scheduled or a change is in flight.
+    /// Returns the time of a group's next key change or pseudotime resync. Returns `None` if
+    /// nothing is scheduled or a key change is being committed.
     fn next_key_change_or_resync_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let scheduled = self.next_key_change_time(now, group_id)?;
         let ready = self
@@ -239,7 +239,8 @@ impl KeyServer {
         Some(scheduled.min(retry.map_or(now, |retry| retry.max(now))))
     }
 
-    /// Returns when a group's next scheduled or queued change is due, ignoring pseudotime resyncs.
+    /// Returns the time of a group's next scheduled or queued key change. Ignores pseudotime
+    /// resyncs.
     fn next_key_change_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let group = self.state.group(group_id)?;
         let work = self.work.get(&group_id);
@@ -269,7 +270,7 @@ impl KeyServer {
         Some(due)
     }
 
-    /// Returns when the earliest change of any group is due.
+    /// Returns the time of the next key change across all groups.
     pub(super) fn earliest_key_change_time(&self, now: Instant) -> Option<Instant> {
         if self.role != Role::Primary {
             return None;
@@ -290,8 +291,8 @@ impl KeyServer {
         }
     }
 
-    /// Handles the outcome of an in-flight change: requeues the change or responds to its admin
-    /// request.
+    /// Handles the Raft outcome of a key change. Either queues the change again or responds to the
+    /// administrator who requested it.
     pub(super) fn handle_change_outcome(
         &mut self,
         group_id: u32,
@@ -306,8 +307,9 @@ impl KeyServer {
             return;
         };
         let response = match outcome {
-            // Requeue the key change. Either the change was built from outdated state, or it evicts
-            // an unregistered identity that has just been given a placeholder registration.
+            // Queue the key change again. `Superseded` and `SpiTaken` mean that the rekey was built
+            // from outdated state. `Registered` means that an identity was registered in
+            // preparation for its eviction.
             Outcome::Superseded
             | Outcome::Refused(CommandError::SpiTaken)
             | Outcome::Registered { .. } => {

@@ -4,9 +4,9 @@
 //! a restore, the Sender-ID and Message ID counters are too low. Using them would repeat AES-GCM
 //! nonces.
 //!
-//! A new primary therefore needs a running key server to confirm that the state is up to date.
-//! Otherwise the primary gives every group new random keys and makes all members re-register (a new
-//! epoch). It commits nothing else until then.
+//! A running key server must therefore confirm that the state is up to date. Without this
+//! confirmation, a new primary (Raft leader) resets the keys before it commits anything else. Every
+//! group gets new random keys, and all members re-register.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -28,13 +28,13 @@ use crate::state::group::Group;
 pub(super) struct KeyReset {
     /// The key reset's pending Raft command. No other command may be proposed during the reset.
     pub(super) in_flight: Option<CommandKey>,
-    /// Whether the first command of the key reset was committed. If so, all earlier Raft log
-    /// entries have been applied.
+    /// Whether all Raft log entries from before the key reset have been applied. Set when the
+    /// reset's first command is committed.
     caught_up: bool,
     /// IDs of the groups whose keys have been replaced.
     completed_groups: BTreeSet<u32>,
-    /// Whether the SPI counter has been advanced to skip SPIs that members might still use. All
-    /// groups share this counter.
+    /// Whether the key reset has already advanced the SPI counter, which all groups share. This
+    /// skips SPIs that members might still use.
     spis_skipped: bool,
     pub(super) retry_at: Option<Instant>,
 }
@@ -56,8 +56,9 @@ impl KeyServer {
         }
     }
 
-    /// Returns whether this process has synchronised with a working primary since it started. If
-    /// so, its state cannot be a stale restored snapshot.
+    /// Returns whether the local state is known to be up to date, and not restored from an old
+    /// snapshot. This requires a synchronisation with a working primary (Raft leader) since
+    /// startup.
     pub fn is_state_up_to_date(&self) -> bool {
         self.state_is_current
     }
@@ -74,17 +75,17 @@ impl KeyServer {
         reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
     }
 
-    /// Checks that this secondary's state is up to date, by proposing a `Tick` command.
+    /// Proposes a heartbeat (`Tick`) command to confirm that this secondary's state is up to date.
     ///
-    /// The primary accepts the command only if no key reset is pending. A commit therefore proves
-    /// that the state is not stale.
+    /// The primary (Raft leader) rejects the command while it is resetting keys after a possible
+    /// rollback. A commit therefore proves that the state is not stale.
     pub(super) fn request_state_confirmation(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
             && !self.proposals.has_tick()
         {
-            // Use a zero timestamp, which does not advance replicated time, because this key
-            // server's clock may not be synchronised yet.
+            // Use a zero timestamp, because the local clock may not be synchronised yet. Zero does
+            // not advance the cluster-wide time.
             self.propose_with_timestamp(now, LogTime::ZERO, Action::Tick, entropy);
         }
     }
@@ -143,8 +144,10 @@ impl KeyServer {
         }
     }
 
-    /// Handles an applied command that this key server proposed. On a secondary, a `Tick` marks the
-    /// local state as up to date. During a key reset, records the reset's progress.
+    /// Handles one of this key server's own Raft commands after it was applied.
+    ///
+    /// On a secondary, a heartbeat (`Tick`) confirms that the local state is up to date. During a
+    /// key reset, the method records the progress.
     pub(super) fn handle_locally_proposed_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
             self.state_is_current = true;
@@ -163,10 +166,10 @@ impl KeyServer {
     }
 }
 
-/// Builds the action that cancels the group's first undelivered rekey, if there is one.
+/// Builds the action that cancels the group's oldest undelivered rekey, if any.
 ///
-/// The state may come from a restored snapshot, in which this rekey was still uncommitted. A
-/// different message may since have used the same Message ID.
+/// Such a rekey is unsafe to send after a snapshot restore. It may have been uncommitted in the
+/// snapshot, and another message may since have used its Message ID.
 fn build_cancel_delivery_action(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered_rekeys().next()?;
     let addressed = group

@@ -1,9 +1,7 @@
-//! Reapplies evictions that were lost when the other key servers were restored from snapshots
-//! (ADR 16).
+//! Reapplies member evictions that a snapshot restore has undone (ADR 16).
 //!
-//! This code runs on the key server that still had the evictions. That server has discarded its
-//! Raft log and joined the restored cluster. It proposes the evictions itself, even if it is not
-//! the primary.
+//! If the other key servers were restored, this key server discards its Raft log and joins them. It
+//! remembers the evictions and proposes them again, even if it is not the primary (Raft leader).
 
 use std::time::Instant;
 
@@ -60,15 +58,15 @@ impl KeyServer {
         self.lost_evictions.pending = evictions;
     }
 
-    /// Returns whether evictions queued by [`Self::restore_evictions`] are still pending.
+    /// Returns whether any eviction from [`Self::queue_lost_evictions`] still has to be reapplied.
     pub fn is_restoring_evictions(&self) -> bool {
         !self.lost_evictions.pending.is_empty()
     }
 
-    /// Proposes the next Raft command to reapply an eviction that was lost in a snapshot restore.
+    /// Proposes the next Raft command for reapplying evictions after a snapshot restore.
     ///
-    /// If the identity is not registered, the command creates a placeholder registration. Otherwise
-    /// the command is the eviction rekey.
+    /// Only a registered member can be evicted. The command therefore registers the identity if
+    /// necessary. Otherwise the command is the rekey that evicts the member.
     pub(super) fn reapply_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let lost = &mut self.lost_evictions;
         let in_flight = lost.in_flight.as_ref();

@@ -1,8 +1,8 @@
-//! Evicts identities that are not registered. Examples are a gateway that was stolen while switched
-//! off, and an evicted member of a group whose key servers lost their state.
+//! Evicts identities that are not registered. For example, a gateway may be stolen while it is
+//! switched off. An eviction must also be repeated if the key servers lose their state.
 //!
-//! An eviction applies to a registration. The key server therefore creates a placeholder
-//! registration, without usable keys or an address, and evicts that.
+//! Only a registered member can be evicted, so the key server first registers a placeholder member.
+//! The placeholder has no address and no usable keys.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
@@ -34,8 +34,8 @@ impl KeyServer {
     /// Proposes a placeholder registration for `identity`, because only registered members can be
     /// evicted.
     ///
-    /// The primary may change before the eviction. The placeholder is then removed like any member
-    /// that stops acknowledging rekeys.
+    /// A failover may interrupt the eviction. The placeholder never acknowledges rekeys, so it is
+    /// then removed as unresponsive.
     pub(super) fn register_placeholder(
         &mut self,
         now: Instant,

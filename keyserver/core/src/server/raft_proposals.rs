@@ -17,7 +17,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a command is proposed again after a reported failure.
 const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A command to be committed.
+/// A command to submit to Raft, with its idempotency key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
     /// The command's idempotency key, to pass to [`KeyServer::handle_proposal_failed`].
@@ -37,7 +37,8 @@ struct PendingProposal {
     command: Command,
     retry_at: Instant,
     ready: bool,
-    /// Whether `poll` has returned the command. The command must not change after that.
+    /// Whether `poll` has handed out the command for submission to Raft. A submitted command must
+    /// not change.
     submitted: bool,
 }
 
@@ -104,8 +105,8 @@ impl ProposalQueue {
         }
     }
 
-    /// Returns the next command for which the predicate returns true. On a command's first attempt,
-    /// advances its timestamp to `time`.
+    /// Returns the next Raft command that is ready to submit and matches the predicate. The first
+    /// submission advances the command's timestamp to `time`.
     pub(super) fn poll(
         &mut self,
         time: Option<LogTime>,
@@ -142,12 +143,14 @@ impl KeyServer {
         self.proposals.mark_failed(now, proposal);
     }
 
-    /// Returns the next command to propose to Raft. Also call this when only time has passed since
-    /// the last event.
+    /// Returns the next command to propose to Raft. Call this after timeouts as well as after
+    /// events.
     ///
-    /// A secondary cannot timestamp commands until its clock is synchronised. It therefore holds
-    /// them until the first command from the primary, which follows the election immediately.
-    /// During a key reset, only the reset's own commands are returned.
+    /// A secondary holds back commands until its clock is synchronised, because they need a
+    /// timestamp. The primary (Raft leader) synchronises the clocks with its first command, right
+    /// after the election.
+    ///
+    /// During a key reset, all unrelated commands are held back.
     pub fn poll_proposal(&mut self) -> Option<Proposal> {
         match (&self.role, &self.reset) {
             (_, Some(reset)) => {
@@ -166,10 +169,11 @@ impl KeyServer {
         }
     }
 
-    /// Proposes a `Tick` command, which tells the secondaries the primary's time.
+    /// Proposes a heartbeat (`Tick`) command, so that the secondaries can synchronise their clocks
+    /// with this primary (Raft leader).
     ///
-    /// Does nothing if a command from this primary was applied in the last `TICK_INTERVAL`.
-    /// Commands from secondaries do not count, because clocks synchronise only with the primary.
+    /// Does nothing if one of this primary's own commands was applied within `TICK_INTERVAL`.
+    /// Commands from secondaries do not synchronise clocks.
     pub(super) fn propose_tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now >= self.last_own_command_at + TICK_INTERVAL && !self.proposals.has_tick() {
             self.propose(now, Action::Tick, entropy);

@@ -1,12 +1,12 @@
 //! Per-member rate limit for registrations.
 //!
-//! Each registration consumes a log entry and Sender-IDs that cannot be reused under the same keys.
-//! A member that registers in a loop would exhaust the Sender-IDs and force all members to
-//! re-register.
+//! Each registration consumes a Raft log entry and some Sender-IDs. Sender-IDs cannot be reused
+//! with the same keys. A member that registers in a loop would exhaust them and force all members
+//! to re-register.
 //!
-//! The limiter counts committed registrations at their log timestamps. All key servers therefore
-//! share one limit, and late or replayed commands count at their original time. The limiter is not
-//! part of the replicated state and only controls which registrations are proposed.
+//! The limiter counts committed registrations, so all key servers share one limit. It uses the
+//! timestamps in the Raft log, even for late or replayed commands. The limiter is not replicated.
+//! It only decides which registrations are proposed.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

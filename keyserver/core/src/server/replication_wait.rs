@@ -30,7 +30,8 @@ pub(super) struct QueuedRekey {
     pub(super) number: u64,
     /// Datagrams that tell excluded members about their removal from the group.
     pub(super) exclusion_notices: Vec<Transmit>,
-    /// A Raft log index at or after the rekey's entry.
+    /// The Raft log index that must be replicated before the rekey is sent. It is at least the
+    /// index of the rekey's own entry.
     index: u64,
     deadline: Instant,
 }

@@ -26,8 +26,9 @@ impl KeyServer {
         if self.role != Role::Primary {
             self.reset = None;
         }
-        // Drop pending `Tick` commands, because their purpose depends on the role. A primary uses
-        // them to publish its time. A secondary uses them to check that its state is up to date.
+        // Drop pending heartbeat (`Tick`) commands, because their meaning depends on the Raft role.
+        // The leader sends them to publish its time. A follower sends them to confirm that its
+        // state is up to date.
         self.proposals
             .withdraw_matching(|action| matches!(action, Action::Tick));
         self.timers.request_full_scan();
@@ -35,8 +36,8 @@ impl KeyServer {
             .handle_role_change(&self.role, &self.state);
         self.update_quorum_state(now);
         self.clock.handle_primary_change();
-        // Synchronise the clock now if the new primary's first command was applied before this role
-        // update arrived.
+        // Synchronise the clock now if the new primary (Raft leader) has already sent a command.
+        // Its first command can arrive before the role update.
         if let Role::Secondary {
             primary: Some(primary),
         } = &self.role
@@ -48,8 +49,9 @@ impl KeyServer {
         if was_primary {
             self.work.clear();
             self.admin_requests.fail_all(&AdminError::OutcomeUnknown);
-            // Drop pending primary-only commands, and let the next primary decide again. A retry
-            // after hours of outage could apply an outdated rekey or delete a recreated group.
+            // Drop the pending commands that only the primary (Raft leader) may propose. The next
+            // primary makes its own decisions. Retrying after a long outage could apply an outdated
+            // rekey or delete a recreated group.
             self.proposals.withdraw_matching(is_primary_only_action);
         }
         match self.role {
@@ -57,8 +59,8 @@ impl KeyServer {
             Role::Primary => {
                 self.state_is_current = true;
                 self.resume_deliveries(now);
-                // Propose a tick immediately, so that secondaries can synchronise to this primary's
-                // clock.
+                // Propose a heartbeat command immediately, so that the other key servers can
+                // synchronise their clocks.
                 self.propose(now, Action::Tick, entropy);
             }
             Role::Secondary { .. } => {}
@@ -79,9 +81,10 @@ impl KeyServer {
     }
 }
 
-/// Returns whether `action` must be withdrawn when this key server stops being the primary.
+/// Returns whether a pending action must be dropped when this key server loses Raft leadership.
 ///
-/// `RemoveMembers` is kept, because a leaving member may have notified only this key server.
+/// Returns `false` for `RemoveMembers`, because the other key servers might not know that the
+/// member left.
 const fn is_primary_only_action(action: &Action) -> bool {
     match action {
         Action::PutGroup(_)

@@ -53,8 +53,7 @@ impl KeyServer {
             }),
             next_rekey_ms: next.map(|(due, _)| due.millis_since(time)),
             keys_left_ms: remaining_key_lifetime_ms(group, time),
-            // Do not report a task as overdue if its due time is zero. Zero means "run
-            // immediately".
+            // Never report a rekey with due time zero as overdue. Zero means "run immediately".
             rekey_overdue_ms: next
                 .filter(|(due, _)| *due != LogTime::ZERO)
                 .map_or(0, |(due, _)| time.millis_since(due)),
@@ -184,7 +183,7 @@ fn gdoi_status(group: &Group) -> GdoiStatus {
     }
 }
 
-/// Returns the milliseconds until the first active SA runs out of traffic keys.
+/// Returns the time until any active SA has no valid traffic key left, in milliseconds.
 fn remaining_key_lifetime_ms(group: &Group, time: LogTime) -> Option<u64> {
     let chains = group
         .associations

@@ -1,13 +1,13 @@
-//! Responds to members' pseudotime queries. Members use the same exchange to check that they are
-//! still registered.
+//! Responds to members' queries for the pseudotime (the group's anti-replay clock). Members also
+//! use these queries to check that they are still registered.
 //!
-//! Suspending a key server's virtual machine stops its monotonic clock and the group's pseudotime.
-//! The members' clocks keep running. A member that registers afterwards gets the key server's
-//! lagging time. Packets between new and old members then fall outside the replay window.
+//! Suspending a key server's virtual machine stops its monotonic clock and its pseudotime. The
+//! members' clocks keep running. A member that registers afterwards gets a lagging pseudotime.
+//! Packets between new and old members then fall outside the replay window.
 //!
-//! If a member reports a later time than the key server's, the primary sends a rekey that makes all
-//! members query the pseudotime. This rekey creates no keys. However, if some members already use
-//! the next traffic key, the rekey activates that key for all members.
+//! If a member's clock is ahead of the key server's clock, the primary (Raft leader) sends a rekey.
+//! This rekey creates no keys, but makes all members query the pseudotime. If some members already
+//! use the next traffic key, the rekey also activates that key for all members.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,8 +27,8 @@ use crate::state::membership::Member;
 /// Clock skew below this threshold is harmless and is ignored.
 const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Minimum time between a rekey and the next pseudotime resync, in milliseconds. Members need this
-/// time to correct their pseudotime.
+/// Minimum delay after a rekey before the members' anti-replay clocks are resynchronised, in
+/// milliseconds. The delay lets members finish correcting their clocks.
 const PSEUDOTIME_RESYNC_COOLDOWN_MS: u64 = 60_000;
 
 /// The wall clock, extrapolated with the monotonic clock between readings.
@@ -50,8 +50,8 @@ impl UnixClock {
     }
 }
 
-/// Pending pseudotime resyncs. Maps each group ID to the largest clock skew between a member and
-/// this key server.
+/// Groups whose anti-replay clock (pseudotime) must be resynchronised. Maps each group ID to the
+/// largest clock skew of any member.
 #[derive(Debug, Default)]
 pub(super) struct PendingPseudotimeResyncs(BTreeMap<u32, Duration>);
 
@@ -68,7 +68,8 @@ impl PendingPseudotimeResyncs {
         known.is_none()
     }
 
-    /// Clears a group's pending resync, for example after a rekey has been committed.
+    /// Cancels a group's pending pseudotime resynchronisation, for example after a rekey has been
+    /// committed.
     pub(super) fn clear(&mut self, group_id: u32) {
         self.0.remove(&group_id);
     }
@@ -89,15 +90,15 @@ impl KeyServer {
         }
     }
 
-    /// Handles a time jump on this host. `gap` is the size of the jump. Call this every few
+    /// Handles a jump of this host's clock. `gap` is the size of the jump. Call this every few
     /// seconds, and before handling datagrams.
     ///
     /// A jump has three possible causes: the host was suspended, the wall clock was set, or a
-    /// memory snapshot was restored. The key server cannot tell these apart, so it treats its state
-    /// as stale. A primary replaces all keys, which also resynchronises the members' pseudotime.
+    /// memory snapshot was restored. The key server cannot tell which, so it treats its state as
+    /// stale. The primary (Raft leader) replaces all keys. This also resynchronises the members'
+    /// anti-replay clocks (pseudotime).
     ///
-    /// The pseudotime does not follow the wall clock, because the wall clock can be set to any
-    /// value.
+    /// The pseudotime itself does not jump, because the wall clock can be set to any value.
     pub fn handle_suspension(&mut self, now: Instant, gap: Duration, entropy: &mut dyn Entropy) {
         if gap < CLOCK_SKEW_THRESHOLD {
             return;
@@ -125,8 +126,8 @@ impl KeyServer {
         else {
             return false;
         };
-        // Respond only if the state and the clock are up to date. A secondary that has just started
-        // knows neither the time nor the latest registrations.
+        // Answer the time query only if this key server's state and clock are up to date. Both may
+        // be stale on a secondary that has just started.
         let can_respond = match self.role {
             Role::Primary => true,
             Role::Secondary { .. } => self.state_is_current && self.clock.is_synced_to_primary(),
@@ -184,8 +185,8 @@ impl KeyServer {
     }
 }
 
-/// Returns whether a member has all rekeys, apart from rekeys that are still being delivered. The
-/// Rekey SA SPI and the next Message ID are the values that the member reported.
+/// Returns whether a member has received all rekeys, based on its reported Rekey SA SPI and next
+/// Message ID. Ignores rekeys that are still being delivered.
 fn is_member_up_to_date(
     group: &Group,
     member: &Member,

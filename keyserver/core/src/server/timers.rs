@@ -55,7 +55,7 @@ impl GroupTimers {
         groups
     }
 
-    /// Returns when the next group is due.
+    /// Returns the time at which the next group timer expires.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         match self.next_full_scan {
             Some(_) => self.by_deadline.first().map(|(due, _)| *due),

@@ -1,16 +1,15 @@
 //! Degraded registration while there is no Raft quorum (ADR 10).
 //!
-//! Nothing can be committed without a quorum, so a member only receives data that is already
-//! committed: the policy, the unexpired traffic keys, and Sender-IDs that this key server reserved
-//! earlier. The member gets no Rekey SA, because the key tree is replicated state. Instead, its IKE
-//! SA stays up and is deleted when the quorum returns, which makes the member re-register.
+//! Without a quorum, a member receives only data that is already committed: the policy, the
+//! unexpired traffic keys and previously reserved Sender-IDs. The member gets no Rekey SA, because
+//! that would change the replicated key tree. Its IKE SA stays up instead. When the quorum returns,
+//! the key server deletes the IKE SA, and the member re-registers.
 //!
-//! A member's first attempt is always rejected, because another key server may have a quorum and
-//! offer a full registration. The member only retries here if it found no such key server.
+//! A member's first attempt is always rejected, because another key server may still have a quorum.
+//! The member comes back only if it finds no such key server.
 //!
-//! Only this process tracks which reserved Sender-IDs it has granted. That is safe because it
-//! discards the remaining Sender-IDs and reserves a new block after a restart or a snapshot
-//! restore.
+//! The use of reserved Sender-IDs is tracked only in memory. After a restart or a snapshot restore,
+//! the key server therefore discards the remaining IDs and reserves new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -33,19 +32,19 @@ use crate::state::command::{Action, CommandKey};
 use crate::state::group::Group;
 use crate::state::sender_id::{MAX_SENDER_IDS_PER_REGISTRATION, SenderIdAllocator};
 
-/// Delay after losing the Raft quorum before this key server registers members on its own. Such
-/// members must register again later, so the delay is longer than a normal failover.
+/// Time that the Raft quorum must be unavailable before members can register without it. Such
+/// members must register again later. The timeout is therefore longer than a normal failover.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to remember a registration that was rejected for lack of a quorum. The member tries all
-/// other key servers before it retries here, and each attempt may time out.
+/// Time within which a member's second registration attempt counts as a retry while there is no
+/// quorum. The member tries all other key servers in between, and each attempt may time out.
 const REGISTRATION_RETRY_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
 /// other members.
 const MAX_IKE_SAS_PER_MEMBER: usize = 4;
 
-/// Number of Sender-IDs to reserve per group member. All members may have to register with this key
-/// server, some repeatedly, and a member needs one Sender-ID per queue.
+/// Number of Sender-IDs to reserve per member for use without a Raft quorum. All members may then
+/// register with this key server, some repeatedly. A member needs one Sender-ID per packet queue.
 const RESERVED_SENDER_IDS_PER_MEMBER: u32 = 16;
 /// Number of Sender-IDs to reserve for a small group.
 const SMALL_GROUP_RESERVED_SENDER_IDS: u32 = 256;
@@ -83,7 +82,8 @@ struct DegradedRegistration {
 struct SenderIdBlock {
     epoch: u64,
     remaining: Range<u32>,
-    /// Whether further reservations are impossible until the group's Sender-ID counter restarts.
+    /// Whether reserving more Sender-IDs has failed. No more are reserved until the group's
+    /// Sender-ID counter restarts.
     is_last: bool,
 }
 
@@ -99,8 +99,8 @@ impl DegradedMode {
         }
     }
 
-    /// Discards all Sender-ID reservations, and returns the pending reservation commands. After a
-    /// state restore, the reserved IDs may no longer belong to this key server.
+    /// Discards all reserved Sender-IDs, because a state restore may have invalidated them. Returns
+    /// the IDs of the reservation commands that are still pending in Raft.
     pub(super) fn discard_reservations(&mut self) -> impl Iterator<Item = CommandKey> + use<> {
         self.blocks.clear();
         std::mem::take(&mut self.pending_reservations).into_values()
@@ -117,16 +117,16 @@ impl DegradedMode {
         self.members.remove(&ike_sa);
     }
 
-    /// Returns the deadline for reporting the loss of the quorum. The deadline leaves time for a
-    /// normal failover.
+    /// Returns the time at which a lost Raft quorum must be reported. The report is delayed so that
+    /// a normal failover does not trigger it.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.quorum_lost_at
             .filter(|_| !self.loss_reported)
             .map(|lost_at| lost_at + QUORUM_LOSS_TIMEOUT)
     }
 
-    /// Returns how many reserved Sender-IDs a group has left. Returns zero if the IDs were reserved
-    /// in another epoch (Sender-ID allocation period).
+    /// Returns the number of unused reserved Sender-IDs for a group. Returns zero if the group's
+    /// Sender-ID counter has restarted since the reservation.
     pub(super) fn sender_ids_left(&self, group_id: u32, epoch: u64) -> u32 {
         self.blocks
             .get(&group_id)
@@ -177,11 +177,11 @@ impl DegradedMode {
         newest_first.nth(MAX_IKE_SAS_PER_MEMBER)
     }
 
-    /// Takes Sender-IDs from the group's reserved block.
+    /// Takes Sender-IDs from the range that this key server reserved for the group.
     ///
-    /// Returns `None` if there is no block, even if no Sender-ID is requested. Only a block proves
-    /// that this key server has had a quorum since startup. Otherwise the key server may not know
-    /// the time or which keys have expired.
+    /// Returns `None` if no range is reserved, even if zero IDs are requested. In that case, this
+    /// key server might not have had a quorum since startup. It then cannot trust its clock to tell
+    /// which keys have expired.
     fn take_sender_ids(&mut self, group_id: u32, epoch: u64, requested: u32) -> Option<Vec<u32>> {
         let requested = requested.min(MAX_SENDER_IDS_PER_REGISTRATION);
         let block = self.blocks.get_mut(&group_id)?;
@@ -221,9 +221,10 @@ impl KeyServer {
         }
     }
 
-    /// Reserves Sender-IDs for the given groups, for use if the quorum is lost. Also forces
-    /// re-registration of the members that registered during the last outage. Runs only while there
-    /// is a quorum.
+    /// Reserves Sender-IDs for the given groups in case the Raft quorum is lost. Runs only while
+    /// there is a quorum.
+    ///
+    /// Members that registered without a quorum are also told to re-register.
     pub(super) fn prepare_for_lost_quorum(
         &mut self,
         now: Instant,
@@ -267,8 +268,8 @@ impl KeyServer {
             Outcome::SenderIdsSetAside { first, count } => {
                 (*first..first.saturating_add(*count), false)
             }
-            // Stop reserving Sender-IDs, because the reservation failed. Keep the unused IDs of the
-            // previous block if they are still valid.
+            // Stop reserving Sender-IDs after a failure. Keep previously reserved IDs that are
+            // unused and still valid.
             _ => (previous.map_or(0..0, |block| block.remaining), true),
         };
         let block = SenderIdBlock {
@@ -301,8 +302,8 @@ impl KeyServer {
         let lost_at = self.degraded.quorum_lost_at;
         let quorum_lost = lost_at
             .is_some_and(|lost_at| now.saturating_duration_since(lost_at) >= QUORUM_LOSS_TIMEOUT);
-        // Reject a member that has already registered without a quorum on this IKE SA. The member
-        // must try another key server for a full registration.
+        // Accept at most one registration without a quorum per group and IKE SA. After that, the
+        // member must look for a key server that has a quorum.
         if !quorum_lost
             || !is_retry
             || group.policy.registration.without_quorum == WithoutQuorum::Refuse

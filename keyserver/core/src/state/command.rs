@@ -43,8 +43,8 @@ pub struct Command {
 }
 
 impl Command {
-    /// Returns whether the command has a timestamp. A secondary's `Tick` command has none, because
-    /// it only checks that the secondary's state is up to date.
+    /// Returns whether the command has a timestamp. A heartbeat (`Tick`) from a Raft follower has
+    /// no timestamp. It only confirms that the follower's state is up to date.
     pub fn has_timestamp(&self) -> bool {
         self.time != LogTime::ZERO
     }
@@ -112,8 +112,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// Returns the group policy in this action, if any. The encoder uses this to append the
-    /// policy's GDOI settings to the encoded command.
+    /// Returns the group policy in this action, if any. Needed because the policy's GDOI settings
+    /// are encoded separately.
     fn policy(&self) -> Option<&GroupPolicy> {
         match self {
             Self::PutGroup(policy) => Some(policy),
@@ -167,8 +167,8 @@ pub struct SetSigningKey {
 pub struct RegisterParams {
     pub group_id: u32,
     pub identity: MemberIdentity,
-    /// The other names in the member's certificate. The list also holds synthetic entries that
-    /// encode metadata, such as the certificate's expiry time.
+    /// Additional names from the member's certificate, besides its identity. Some entries are not
+    /// names but encode metadata, such as the certificate's expiry time.
     pub other_names: Vec<MemberIdentity>,
     /// Number of Sender-IDs requested. Zero for a receive-only member.
     pub sender_ids: u32,
@@ -243,8 +243,8 @@ pub struct RekeyPrecondition {
     pub generation: u64,
     /// Number of SPIs allocated so far across all groups.
     pub spis_allocated: u64,
-    /// The key tree's next Key ID. Set only if the rekey changes the tree or uses the tree's keys
-    /// for key wrapping.
+    /// The expected value of the LKH key tree's Key ID counter. `None` if the rekey neither changes
+    /// the tree nor wraps keys with it.
     pub next_key_id: Option<u32>,
 }
 
@@ -257,20 +257,20 @@ pub struct Rekey {
     pub reason: RekeyReason,
     /// The new policy that takes effect with this rekey, if any.
     pub policy: Option<Box<GroupPolicy>>,
-    /// Security associations that this rekey creates. Existing SAs that are still in the policy are
-    /// kept.
+    /// Security associations that this rekey adds. Existing SAs are kept if the policy still
+    /// contains them.
     pub new_associations: Vec<NewSecurityAssociation>,
     /// The Rekey SA that replaces the current one.
     pub rekey_sa: Option<NewRekeySa>,
     pub traffic_keys: Vec<NewTrafficKey>,
     /// Not-yet-active traffic keys that get a new activation time.
     pub rescheduled: Vec<RescheduledKey>,
-    /// Traffic keys that are deleted early, with their deletion times.
+    /// SPIs and deletion times of the traffic keys to delete before they expire.
     pub retired: Vec<(DataSpi, LogTime)>,
     /// Whether the next signing key becomes the active signing key. This rekey's message is still
     /// signed with the old key.
     pub adopts_signing_key: bool,
-    /// The message for the members, or `None` if the group has no Rekey SA to protect it yet.
+    /// The rekey message to send to the members, or `None` if the group has no Rekey SA yet.
     pub message: Option<RekeyDatagrams>,
 }
 
@@ -300,7 +300,7 @@ pub struct NewRekeySa {
     pub spi: RekeySaSpi,
     /// GSK_e ‖ GSK_w, optionally followed by the GDOI KEKs. See [`crate::keying_material`].
     pub keying_material: SecretBytes,
-    /// Expiry time, by which the Rekey SA must be replaced.
+    /// The time at which the Rekey SA expires. It must be replaced before then.
     pub ends: LogTime,
     /// The members to exclude from the group. The first member is also barred from registering
     /// again. The other members are only removed.
@@ -368,15 +368,15 @@ pub struct RescheduledKey {
     pub ends: LogTime,
 }
 
-/// The final datagrams of a rekey: a GSA_REKEY, plus a GROUPKEY-PUSH if the group enables GDOI.
+/// The ready-to-send datagrams of a rekey: a GSA_REKEY, plus a GROUPKEY-PUSH if the group enables
+/// GDOI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RekeyDatagrams {
     /// SPI of the Rekey SA that protects the datagrams.
     pub spi: RekeySaSpi,
-    /// Message ID of the GSA_REKEY. The GROUPKEY-PUSH uses this value plus one as its sequence
-    /// number.
+    /// Message ID of the GSA_REKEY. The GROUPKEY-PUSH sequence number is this value plus one.
     ///
-    /// A rekey that resets all keys after a possible state rollback carries
+    /// After a possible state rollback, one rekey resets all keys. That rekey is sent with
     /// [`RESET_MESSAGE_ID`](gikev2::rekey::RESET_MESSAGE_ID) instead.
     pub message_id: u32,
     /// The datagrams, without non-ESP marker.

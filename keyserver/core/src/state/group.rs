@@ -25,7 +25,7 @@ pub struct Group {
     pub policy: GroupPolicy,
     /// Incremented on every policy change.
     pub policy_revision: u64,
-    /// Incremented whenever all members must re-register.
+    /// A counter that increases each time all members are forced to re-register.
     pub epoch: u64,
     /// Incremented on every change to the keys, the policy or the signing key.
     pub generation: u64,
@@ -41,16 +41,17 @@ pub struct Group {
     pub associations: GroupSaTable,
     pub tree: GroupKeyTree,
     pub members: Membership,
-    /// The Sender-ID allocator. It restarts whenever all members must re-register.
+    /// The Sender-ID allocator. It restarts from zero whenever all members are forced to
+    /// re-register.
     pub sender_ids: SenderIdAllocator,
     pub sent: SentRekeys,
     /// Whether a member was evicted and the new traffic keys have not been sent yet.
     pub eviction_pending: bool,
-    /// Whether the Sender-IDs are exhausted. The group must then start a new epoch, in which all
-    /// members re-register.
+    /// Whether all members must be forced to re-register (a new epoch), because the Sender-IDs are
+    /// exhausted.
     pub epoch_wanted: bool,
-    /// Whether a registration failed because the key tree is full. A KEK rekey must then free the
-    /// leaf nodes of former members.
+    /// Whether a KEK rekey must exclude former members to free their leaves in the LKH key tree.
+    /// Set when a registration finds the tree full.
     pub exclusion_wanted: bool,
     /// The cluster-wide time at which the group's pseudotime is zero. `None` until the first member
     /// registers.
@@ -58,7 +59,7 @@ pub struct Group {
     pub rekeys: BTreeMap<RekeyReason, u64>,
 }
 
-/// Timestamps and the next registration ID, which a group needs to apply a command.
+/// Inputs for applying a Raft command to a group: timestamps and the next registration ID.
 pub(super) struct ApplyContext {
     pub(super) time: LogTime,
     /// The command's timestamp, according to its proposer's clock.
@@ -112,8 +113,8 @@ impl Group {
         self.rekey_sa.is_some() && !self.eviction_pending
     }
 
-    /// Returns the members that have registered since the last group-wide re-registration (the
-    /// current epoch).
+    /// Returns the members whose registration is still valid. Skips members that have yet to
+    /// re-register after a group-wide reset.
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members
             .iter()
@@ -123,8 +124,8 @@ impl Group {
     /// Sets the policy of a group without keys.
     pub(super) fn put_policy(&mut self, policy: &GroupPolicy) -> Outcome {
         if self.rekey_sa.is_some() {
-            // Reject a policy change, because the group got its keys after this command was
-            // proposed. Only a rekey can now deliver a new policy to the members.
+            // Reject a policy change once the group has keys, because members must then receive the
+            // policy in a rekey. The keys were created after this command was proposed.
             return if self.policy == *policy {
                 Outcome::Done
             } else {
@@ -144,8 +145,8 @@ impl Group {
     pub(super) fn set_signing_key(&mut self, change: &SetSigningKey) -> Outcome {
         if let Some(current) = &self.signing_key {
             if current.label == change.label && current.public_key == change.public_key {
-                // The requested key is already active, so cancel any pending rotation to another
-                // key.
+                // Cancel any pending signing key rotation, because the requested key is already
+                // active.
                 if self.next_signing_key.take().is_some() {
                     self.announcement = None;
                     self.generation += 1;

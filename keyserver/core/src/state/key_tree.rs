@@ -64,7 +64,7 @@ impl TreeUpdate {
             .map(|(_, index)| *index)
     }
 
-    /// Converts the update to the `gikev2` type.
+    /// Converts this key tree update to the `gikev2` crate's `TreeChange`.
     pub(crate) fn to_change(&self) -> TreeChange {
         TreeChange {
             expected_next_key_id: self.planned_from,
@@ -218,8 +218,8 @@ impl<'de> Deserialize<'de> for GroupKeyTree {
     }
 }
 
-/// An entropy source that reads the random bytes of a `Register` command. The command always
-/// carries enough bytes.
+/// An entropy source that yields the random bytes stored in a `Register` Raft command. There are
+/// always enough bytes for one registration.
 struct CommandEntropy<'a>(&'a [u8]);
 
 impl<'a> CommandEntropy<'a> {

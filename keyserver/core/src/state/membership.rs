@@ -14,13 +14,13 @@ pub struct Member {
     /// The registration ID, which is unique across all groups and never reused.
     pub registration_id: u64,
     pub identity: MemberIdentity,
-    /// The other names in the member's certificate. The list also holds synthetic entries that
-    /// record the certificate's expiry time and the member's use of GDOI.
+    /// Additional names from the member's certificate, besides its identity. Some entries are not
+    /// names: they record the certificate's expiry time and whether the member uses GDOI.
     pub other_names: Vec<MemberIdentity>,
     /// Index of the member's leaf in the key tree.
     pub leaf: u32,
-    /// Value of the group's epoch counter when the member registered. The member must re-register
-    /// once the counter increases.
+    /// The group's epoch at the time of registration. The epoch is a counter that the key server
+    /// increments to force all members to re-register.
     pub epoch: u64,
     /// The key server address and port that the member used to register.
     pub local: SocketAddr,
@@ -69,16 +69,16 @@ impl Member {
 pub struct Membership {
     members: BTreeMap<u64, Member>,
     by_identity: BTreeMap<MemberIdentity, u64>,
-    /// Key tree leaf nodes of former members. These members still know keys that are in use. The
-    /// next LKH rekey that excludes members frees these nodes.
+    /// The LKH key tree leaves of former members, who still know some current keys. The leaves are
+    /// freed when a rekey next excludes members from the tree.
     departed: BTreeSet<u32>,
     /// Identities that were evicted and may not register again.
     evicted: BTreeSet<MemberIdentity>,
-    /// Aggregates over `members`, so that a rekey does not have to scan all members.
+    /// Cached statistics about the members, so that a rekey does not have to scan the member table.
     tally: MemberStats,
 }
 
-/// Aggregate data about a group's members, used when rekeying.
+/// Cached statistics about a group's members, which speed up rekeys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct MemberStats {
     by_epoch: BTreeMap<u64, u32>,
@@ -120,7 +120,8 @@ impl Membership {
         self.members.values()
     }
 
-    /// Returns how many members registered while the group's epoch counter had the given value.
+    /// Returns how many members registered in the given epoch. A new epoch starts whenever all
+    /// members are forced to re-register.
     pub fn count_in_epoch(&self, epoch: u64) -> u32 {
         self.tally.by_epoch.get(&epoch).copied().unwrap_or(0)
     }
@@ -161,8 +162,8 @@ impl Membership {
             .filter(|member| member.other_names.contains(identity))
     }
 
-    /// Finds a member by a name from an admin request: an identity, with or without its kind
-    /// prefix, or a hexadecimal registration ID.
+    /// Finds a member by identity or by hexadecimal registration ID, as given in an admin request.
+    /// The identity's type prefix is optional.
     pub fn find_by_name(&self, name: &str) -> Option<&Member> {
         self.iter().find(|member| {
             member.identity.matches_name(name) || format!("{:016x}", member.registration_id) == name
@@ -193,8 +194,8 @@ impl Membership {
         Some(member)
     }
 
-    /// Removes a member, but does not schedule its key tree leaf to be freed. Used, for example,
-    /// when a new registration takes over the leaf.
+    /// Removes a member without releasing its leaf in the key tree. For example, a member that
+    /// re-registers keeps its leaf.
     pub(super) fn remove(&mut self, registration_id: u64) -> Option<Member> {
         let member = self.members.remove(&registration_id)?;
         self.tally.remove_member(&member);

@@ -1,4 +1,4 @@
-//! The Rekey SA (key encryption key) of a group, and the rekeys sent over it.
+//! The Rekey SA of a group, which holds the key encryption key (KEK).
 
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,6 @@ pub struct RekeySa {
     /// Message ID of the next rekey.
     pub next_message_id: u32,
     pub began: LogTime,
-    /// Expiry time, by which the Rekey SA must be replaced.
+    /// The time at which the Rekey SA expires. It must be replaced before then.
     pub ends: LogTime,
 }

@@ -1,9 +1,9 @@
 //! Sender-ID allocation (RFC 9838 §2.5). A Sender-ID is not reused until all keys are replaced and
-//! all members re-register (a new epoch).
+//! all members re-register.
 //!
 //! Members normally receive Sender-IDs in ascending order from zero. Each key server also reserves
-//! blocks at the top of the range, for use when there is no quorum. Only a block's owner assigns
-//! IDs from the block. This needs no Raft commit.
+//! its own blocks at the top of the range. It can assign those IDs without a Raft commit if the
+//! quorum is lost.
 
 use serde::{Deserialize, Serialize};
 

@@ -25,11 +25,11 @@ pub struct SentRekey {
     pub committed: LogTime,
     /// The commit time in UNIX milliseconds, for display.
     pub committed_unix_ms: u64,
-    /// Value of the group's epoch counter before this rekey. Only members that registered with the
-    /// same value receive the rekey.
+    /// The group's epoch (its counter of forced re-registrations) before this rekey. Only members
+    /// that registered in this epoch receive the rekey.
     pub epoch: u64,
-    /// Exclusive upper bound on the recipients' registration IDs. Members that registered after the
-    /// rekey already have the new keys.
+    /// The next registration ID at the time of the rekey. Only members with a lower ID receive the
+    /// rekey, because newer members already have the keys.
     pub before_registration: u64,
     /// Number of recipients at the time of the commit.
     pub addressed: u32,
@@ -40,12 +40,12 @@ pub struct SentRekey {
 }
 
 impl SentRekey {
-    /// Returns whether a Message ID from the wire can refer to this rekey's GSA_REKEY.
+    /// Returns whether a received Message ID matches this rekey's GSA_REKEY message.
     pub fn matches_message_id(&self, message_id: u32) -> bool {
         self.message.message_id == message_id || self.matches_reset_message_id(message_id)
     }
 
-    /// Returns whether a sequence number from the wire can refer to this rekey's GROUPKEY-PUSH.
+    /// Returns whether a received GDOI sequence number matches this rekey's GROUPKEY-PUSH message.
     pub fn matches_gdoi_sequence_number(&self, sequence: u32) -> bool {
         self.message.message_id.checked_add(1) == Some(sequence)
             || self.matches_reset_message_id(sequence)

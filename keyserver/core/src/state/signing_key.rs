@@ -30,9 +30,8 @@ pub struct SigningKeyAnnouncement {
     /// Number of the first rekey that carried the next signing key. All later rekeys and
     /// registration responses carry the key too.
     pub first_rekey: u64,
-    /// Deadline for announcing the next signing key. At this time, all traffic keys from before the
-    /// announcement have expired. Any member that is still active has therefore received a newer
-    /// rekey or has re-registered.
+    /// The time by which every active member has the next signing key. All older traffic keys have
+    /// expired by then, so each active member has received a newer rekey or has re-registered.
     pub until: LogTime,
     /// Registration IDs of the members that have not confirmed the next signing key.
     pub unaware: BTreeSet<u64>,

@@ -83,8 +83,8 @@ impl SpiAllocator {
         self.allocated
     }
 
-    /// Returns the next SPIs in order, without allocating them. Each item also holds the counter
-    /// value that allocating this SPI would produce.
+    /// Returns the next SPIs without allocating them. Each SPI is paired with the value of the
+    /// allocation counter after that SPI.
     pub fn peek_next_spis(&self) -> impl Iterator<Item = (DataSpi, u64)> + '_ {
         let seed = self.seed.unwrap_or_default();
         (self.allocated..=u64::from(u32::MAX)).filter_map(move |counter| {

@@ -13,7 +13,8 @@ use crate::secret::SecretBytes;
 /// One traffic encryption key (Data-Security SA).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TrafficKey {
-    /// Sequence number of the key within its key chain, starting at 1.
+    /// Sequence number of the key, starting at 1. Keys are numbered separately for each SA and IP
+    /// version.
     pub number: u64,
     pub spi: DataSpi,
     pub keying_material: SecretBytes,
@@ -21,16 +22,16 @@ pub struct TrafficKey {
     pub activates: LogTime,
     /// The time at which the key expires.
     pub ends: LogTime,
-    /// The early deletion time, if the key was deleted before its normal expiry. Receivers remove
-    /// the key at the earlier of the two times.
+    /// The time of the key's early deletion, if one is scheduled. Receivers remove the key at this
+    /// time, unless it expires first.
     pub retired: Option<LogTime>,
     /// Whether a member has almost reached the policy's volume limit for this key.
     pub used: bool,
 }
 
 impl TrafficKey {
-    /// Returns when receivers remove the key: at its expiry or its early deletion, whichever comes
-    /// first.
+    /// Returns the time at which receivers remove the key. This is the expiry time, unless the key
+    /// is deleted earlier.
     pub fn expires_at(&self) -> LogTime {
         self.retired
             .map_or(self.ends, |retired| retired.min(self.ends))
@@ -97,8 +98,8 @@ impl KeyChain {
 pub struct GroupSa {
     /// The SA's number, which is never reused within the group.
     pub number: u16,
-    /// The SA's policy. Only the SA's lifetimes and its position in the access list can change
-    /// later.
+    /// The SA's policy. It is immutable, except for the key lifetimes and the position in the
+    /// access list.
     pub policy: SecurityAssociationPolicy,
     /// Whether the SA was removed from the policy and remains only until its keys expire.
     pub removed: bool,
@@ -137,7 +138,7 @@ fn encrypted_families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item 
     [4, 6].into_iter().filter(encrypts)
 }
 
-/// A pair of an active SA and an IP version. Each pair needs its own sequence of traffic keys.
+/// An active SA, one IP version, and the traffic keys for that combination.
 pub(crate) struct KeyChainSlot<'a> {
     pub(crate) association: &'a GroupSa,
     pub(crate) family: u8,
@@ -236,8 +237,8 @@ impl GroupSaTable {
         true
     }
 
-    /// Applies new SA policies. An SA that can keep its keys gets the new lifetimes and access list
-    /// position. All other SAs are marked as removed.
+    /// Applies new SA policies. Updates an SA in place if only its lifetimes or access list
+    /// position changed. Marks all other SAs as removed.
     pub(super) fn apply_policies(&mut self, policies: &[SecurityAssociationPolicy]) {
         for association in self.by_number.values_mut() {
             match policies

@@ -1,7 +1,7 @@
 //! A multiplexed TLS connection to another key server.
 //!
 //! Requests run concurrently, and responses may arrive in any order. The connection closes if
-//! pending requests get no response at all for [`UNRESPONSIVE_TIMEOUT`]. This allows a quick
+//! pending requests get no response at all for [`UNRESPONSIVE_PEER_TIMEOUT`]. This allows a quick
 //! reconnect after a network partition heals.
 
 use std::collections::HashMap;
@@ -45,8 +45,8 @@ pub enum CallError {
 
 /// Sets the TCP options of a peer connection.
 ///
-/// `TCP_NODELAY` lowers latency. Keepalive and `TCP_USER_TIMEOUT` detect a dead peer within 30 s.
-/// Until then, a dead peer counts towards the connection limit.
+/// `TCP_NODELAY` lowers latency. Keepalive and `TCP_USER_TIMEOUT` detect a dead peer within 30 s,
+/// which frees its connection slot.
 pub(crate) fn configure_socket(stream: &TcpStream) {
     let socket = SockRef::from(stream);
     let keepalive = TcpKeepalive::new()
@@ -70,8 +70,8 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct Shared {
     pending: Mutex<PendingRequests>,
-    /// Start of the current wait for a response. Set when a request is sent, and cleared by any
-    /// response.
+    /// The time of the first request since the peer last responded. Any response resets this to
+    /// `None`.
     awaiting_response_since: Mutex<Option<Instant>>,
     /// Notified when the peer requests a replacement connection.
     renewal: Notify,

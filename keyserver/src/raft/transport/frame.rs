@@ -65,8 +65,8 @@ impl Frame {
 pub(crate) enum Body {
     Request(Box<PeerRequest>),
     Answer(Box<Result<PeerResponse, PeerRejection>>),
-    /// A request from the TLS server that asks the client to reconnect, because this connection
-    /// will soon be closed.
+    /// A notice that this connection will soon close. The server sends it so that the client opens
+    /// a new connection.
     Renew,
 }
 
@@ -100,8 +100,8 @@ pub(crate) struct SnapshotChunk {
     pub(crate) vote: Vote,
     #[serde(with = "raft_layout")]
     pub(crate) meta: SnapshotMeta,
-    /// A reserved byte, always zero. In the wire format, it is the length prefix of an unused name
-    /// field.
+    /// A reserved byte, always zero. It stands in for an empty, unused name field in the wire
+    /// format.
     pub(crate) reserved: u8,
     pub(crate) transfer: u64,
     pub(crate) offset: u64,
@@ -117,8 +117,8 @@ pub(crate) enum PeerResponse {
     Vote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     PreVote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     TransferLeader(#[serde(with = "raft_layout")] TransferLeaderResponse<Types>),
-    /// The acknowledgement of a snapshot chunk. Holds Raft's result for the last chunk, and `None`
-    /// for all earlier chunks.
+    /// The acknowledgement of a snapshot chunk. The final chunk's acknowledgement holds the result
+    /// of installing the snapshot. All others hold `None`.
     Snapshot(#[serde(with = "raft_layout")] Option<SnapshotResponse<Types>>),
     Propose(Result<AppliedCommand, ProposalFailure>),
 }
@@ -164,7 +164,8 @@ pub enum PeerRejection {
         "the peer belongs to a different Raft cluster (ID {0}); the state of two clusters cannot be merged"
     )]
     Incarnation(RaftClusterId),
-    /// The sender has not joined a cluster, so it is only allowed to query the peer's identity.
+    /// The sender has not joined a Raft cluster. Such a node may only send identity queries
+    /// (`Hello`).
     #[error(
         "this key server has not joined a Raft cluster yet, so the peer answers only identity queries"
     )]
@@ -196,7 +197,7 @@ pub(crate) enum FrameError {
     Io(#[from] std::io::Error),
     #[error("frame of {0} bytes exceeds the limit of {MAX_FRAME_LEN}")]
     TooLong(usize),
-    #[error("frame transfer timed out after {} s", FRAME_TIMEOUT.as_secs())]
+    #[error("reading or writing a Raft frame timed out after {} s", FRAME_TIMEOUT.as_secs())]
     TimedOut,
     #[error("memory limit for incoming frames exceeded; dropping the largest frame")]
     MemoryLimit,
@@ -221,10 +222,11 @@ pub(crate) fn encode(frame: &Frame) -> Result<Zeroizing<Vec<u8>>, FrameError> {
     Ok(out)
 }
 
-/// Reads one frame. Returns the frame and its size on the wire.
+/// Reads one frame and returns it with its size on the wire. The read timeout starts when the first
+/// byte arrives.
 ///
-/// Calls `reserve` with the number of additional bytes before growing the buffer. The read fails if
-/// `reserve` returns `false`. The timeout starts only with the frame's first byte.
+/// Before the buffer grows, the `reserve` callback receives the number of extra bytes. If it
+/// returns `false`, the read fails.
 pub(crate) async fn read<R: AsyncRead + Unpin>(
     reader: &mut R,
     reserve: impl Fn(usize) -> bool,
@@ -257,8 +259,8 @@ async fn read_with_timeout<R: AsyncRead + Unpin>(
     }
 }
 
-/// Reads a frame body of the given length. The buffer doubles as data arrives. Beyond its initial
-/// size, it is never more than twice as large as the received data.
+/// Reads a frame body of the given length. The buffer starts small and doubles only when full, so
+/// memory use is proportional to the received data.
 async fn read_body<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,

@@ -1,9 +1,8 @@
 //! Tracks the source IP addresses of peers, as a fallback for DNS.
 //!
-//! If a name is queried before it exists, DNS servers cache the negative response for up to 30 s. A
-//! new key server contacts its peers as soon as it starts. The peers can therefore use the source
-//! address of that connection until DNS works. They still verify the new server's certificate
-//! against its host name.
+//! A new key server's name can fail to resolve for up to 30 s because of negative DNS caching. The
+//! new server connects to its peers on startup, so they can use its source address in the meantime.
+//! Its certificate is still verified against its host name.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -31,12 +31,11 @@ pub struct PeerPool(Arc<Shared>);
 struct Shared {
     store: Store,
     tls: watch::Receiver<Arc<ClientConfig>>,
-    /// Metric that counts renewals, in which a new connection replaces one that has not expired
-    /// yet.
+    /// Counter of connections that were replaced before they expired.
     renewed: Counter,
     traffic: TrafficCounters,
     peer_addresses: PeerAddresses,
-    /// This key server's details, which it sends whenever it queries a peer's identity.
+    /// This key server's own node information, which is included in every identity query to a peer.
     advertised_node_info: Mutex<Option<AdvertisedNodeInfo>>,
     /// Last rejection logged for each peer, used to suppress duplicate log lines.
     logged_rejections: Mutex<HashMap<String, String>>,
@@ -46,9 +45,9 @@ struct Shared {
 impl PeerPool {
     /// Creates a connection pool.
     ///
-    /// `store` provides the node ID and cluster ID for outgoing frames. `tls` provides the latest
-    /// TLS configuration for each new connection. `renewed` is incremented whenever a working
-    /// connection is replaced.
+    /// Outgoing frames take their node ID and cluster ID from the store. Each new connection uses
+    /// the latest TLS configuration. The counter records how many connections are replaced before
+    /// they expire.
     pub fn new(store: Store, tls: watch::Receiver<Arc<ClientConfig>>, renewed: Counter) -> Self {
         Self(Arc::new(Shared {
             store,
@@ -72,7 +71,8 @@ impl PeerPool {
         self.0.peer_addresses.clone()
     }
 
-    /// Sets the details that this key server sends about itself when it queries a peer's identity.
+    /// Sets this key server's own node information, which is included in every identity query to a
+    /// peer.
     pub fn set_advertised_node_info(&self, introduction: AdvertisedNodeInfo) {
         *lock(&self.0.advertised_node_info) = Some(introduction);
     }

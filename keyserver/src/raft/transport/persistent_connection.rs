@@ -1,13 +1,12 @@
-//! A persistent connection to a peer. It reconnects after a failure and renews itself before it
-//! expires.
+//! A persistent connection to a peer. It reconnects after a failure and is replaced before it
+//! expires. A connection never outlives the peer's certificate.
 //!
-//! A connection closes when the peer's certificate expires. A renewal starts when the peer asks for
-//! one or the local credentials change. The new connection opens before the old one closes (make
-//! before break), and pending requests complete on the old one.
+//! The connection is replaced when the peer requests it or the local credentials change. The new
+//! connection opens before the old one closes (make before break). Pending requests complete on the
+//! old connection.
 //!
-//! New credential files reach the key servers at different times. New connections may fail until
-//! all key servers have the files. The old connection therefore stays in use for up to
-//! [`CREDENTIAL_GRACE_PERIOD`].
+//! New connections may fail until all key servers have the new credentials. The old connection
+//! therefore stays in use for up to [`CREDENTIAL_GRACE_PERIOD`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,11 +60,10 @@ pub(super) struct PersistentConnection {
 }
 
 impl PersistentConnection {
-    /// Spawns a task that keeps a connection to `address` open. Each connection attempt uses the
+    /// Spawns a task that maintains a connection to `address`. Each connection attempt uses the
     /// latest TLS configuration.
     ///
-    /// `renewed` is incremented whenever a working connection is replaced. `counter` records the
-    /// traffic.
+    /// The task counts replaced connections in `renewed`, and messages and bytes in `counter`.
     pub(super) fn start(
         address: &str,
         channel: TrafficClass,
@@ -115,8 +113,8 @@ struct ConnectionTask {
     state: watch::Sender<ConnectionState>,
     resolver: Resolver,
     backoff: Duration,
-    /// Whether the last log message reported the peer as reachable. Used to log only changes. Only
-    /// the control connection logs reachability.
+    /// The peer's reachability as last logged, so that only changes are logged. Used only by the
+    /// connection that carries votes and heartbeats.
     logged_reachable: Option<bool>,
 }
 
@@ -133,8 +131,8 @@ impl ConnectionTask {
         }
     }
 
-    /// Makes a connection available to callers and renews it as needed. Runs until a connection
-    /// closes without a replacement, then returns the close reason.
+    /// Publishes an open connection and replaces it before it expires. If the connection closes
+    /// before it is replaced, returns the reason.
     async fn maintain_connection(&mut self, mut current: AuthenticatedConnection) -> String {
         loop {
             self.backoff = INITIAL_BACKOFF;

@@ -1,8 +1,8 @@
-//! Logs the pre-vote round that precedes an election.
+//! Logs the pre-vote round that precedes a Raft election.
 //!
 //! A node that stops receiving heartbeats sends a pre-vote request to every voter, including the
-//! primary. A live primary rejects the request. So does every voter that still receives the
-//! primary's heartbeats. An election starts only if a majority grants the pre-vote.
+//! leader. A live leader rejects the request. Voters that still receive heartbeats also reject it.
+//! An election starts only if a majority grants the pre-vote.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -22,14 +22,15 @@ pub struct LeaderContact {
     pub leader: NodeId,
 }
 
-/// Logger for the pre-votes sent while the primary is unresponsive. Clones share the state.
+/// Logger for the pre-votes that this node sends while the Raft leader is unresponsive. Clones
+/// share the state.
 #[derive(Clone)]
 pub(super) struct PreVoteLog {
     leader_contact: watch::Receiver<Option<LeaderContact>>,
     round: Arc<Mutex<Option<PreVoteRound>>>,
 }
 
-/// The pre-votes sent since the last message from the leader.
+/// The pre-vote requests that this node has sent since the Raft leader stopped responding.
 struct PreVoteRound {
     last_contact: LeaderContact,
     /// Pre-vote results, keyed by peer name: `Some(true)` if granted, `Some(false)` if rejected,
@@ -39,7 +40,8 @@ struct PreVoteRound {
 }
 
 impl PreVoteLog {
-    /// Creates a pre-vote logger. `leader_contact` reports when the primary's last message arrived.
+    /// Creates a pre-vote logger. The watch channel provides the time of the Raft leader's last
+    /// message.
     pub(super) fn new(leader_contact: watch::Receiver<Option<LeaderContact>>) -> Self {
         Self {
             leader_contact,
@@ -47,11 +49,11 @@ impl PreVoteLog {
         }
     }
 
-    /// Records that a pre-vote request was sent to a peer. While the primary stays unresponsive,
-    /// logs only the first request to each peer.
+    /// Records that a pre-vote request was sent to a peer. Logs only one request per peer during
+    /// each leader outage.
     pub(super) fn record_request(&self, target: NodeId, node: &KeyServerNode) {
-        // Log nothing if no primary has contacted this node yet, because no primary has gone
-        // missing.
+        // Skip logging if this node has never heard from a Raft leader. There is then no leader
+        // outage to report.
         let Some(last_contact) = *self.leader_contact.borrow() else {
             return;
         };
@@ -89,8 +91,7 @@ impl PreVoteLog {
         }
     }
 
-    /// Logs the start of an election. While the primary stays unresponsive, logs only the first
-    /// election.
+    /// Logs the start of a Raft election, but only once per leader outage.
     pub(super) fn record_election(&self, term: u64) {
         let mut round = lock(&self.round);
         let Some(round) = round.as_mut().filter(|round| !round.election_logged) else {

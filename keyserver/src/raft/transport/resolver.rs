@@ -8,18 +8,19 @@ use tokio::task::JoinHandle;
 
 use super::peer_addresses::PeerAddresses;
 
-/// Timeout for a DNS lookup when the peer's last observed address is available as a fallback.
+/// DNS timeout after which the resolver falls back to the peer's last seen IP address. Applies only
+/// if that address is known.
 const DNS_FALLBACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// DNS resolver for one `host:port`.
 ///
-/// If a connection attempt times out during a lookup, the next attempt waits for the same lookup.
-/// Blocked threads therefore do not pile up when the DNS server is unresponsive.
+/// At most one lookup runs at a time, and later connection attempts reuse it. Blocked threads
+/// therefore do not pile up when the DNS server is unresponsive.
 pub(crate) struct Resolver {
     address: String,
     peer_addresses: PeerAddresses,
-    /// Whether the last attempt tried the peer's source IP address before the DNS results. If DNS
-    /// does not return that address, the order alternates between attempts.
+    /// Whether the previous connection attempt preferred the peer's last seen IP address to the DNS
+    /// results. The preference alternates while the two disagree.
     observed_first: bool,
     pending_lookup: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
 }
@@ -45,8 +46,8 @@ impl Resolver {
         };
         match tokio::time::timeout(DNS_FALLBACK_TIMEOUT, self.resolve()).await {
             Ok(Ok(mut addresses)) => {
-                // Add the peer's last seen source address if DNS did not return it. Put it first on
-                // every second attempt, because either this address or the DNS result is stale.
+                // Add the peer's last seen IP address if DNS did not return it. Either this address
+                // or DNS is stale, so alternate which one is tried first.
                 if !addresses.contains(&observed) {
                     self.observed_first = !self.observed_first;
                     let index = if self.observed_first {

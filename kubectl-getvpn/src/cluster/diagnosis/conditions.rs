@@ -47,16 +47,16 @@ const ERROR_CONDITION_TYPES: &[&str] = &[
 /// Condition reasons that are reported as errors, regardless of the condition type.
 const ERROR_REASONS: &[&str] = &[REASON_KEY_SERVER_MISMATCH, REASON_NODE_AGENT_UNAVAILABLE];
 
-/// Pairs of condition reason and runbook name. These reasons cause a warning even if the condition
-/// is healthy.
+/// Condition reasons that cause a warning even if the condition's status is healthy. Each reason is
+/// paired with the name of its runbook.
 const AT_RISK_REASONS: &[(&str, &str)] = &[
     ("QuorumAtRisk", "quorum-at-risk"),
     ("KeyServersCutOff", "quorum-at-risk"),
     ("SenderSpaceLow", "sender-space-low"),
 ];
 
-/// Suggested fixes, by condition reason. For all other reasons, the user is referred to the
-/// object's Events.
+/// Suggested fixes, keyed by condition reason. If a reason is not listed, the suggestion is to read
+/// the Kubernetes Events.
 const REMEDIES: &[(&str, &str)] = &[
     (
         REASON_MIGRATING,
@@ -80,7 +80,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
 ];
 
-/// The part of a group's JSON output that lists its GroupMembers. Holds an error if listing failed.
+/// The GroupMembers of a group, or the error from listing them. Parsed from the group's JSON.
 #[derive(Deserialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
 enum GroupRow {
@@ -110,7 +110,8 @@ pub(super) fn check(resource: &Resource, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Checks the status conditions of a group's GroupMembers. `row` is the group's JSON output.
+/// Checks the status conditions of each GroupMember in a group. `row` is the group as JSON,
+/// including its GroupMembers.
 pub(super) fn check_group_members(group: &str, row: &Value, findings: &mut Vec<Finding>) {
     let mut recorder = FindingRecorder::new("GetVpnGroup", group, findings);
     match GroupRow::deserialize(row) {
@@ -144,7 +145,8 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
         let (type_, status) = (condition.type_.as_str(), condition.status.as_str());
         let (reason, message) = (condition.reason.as_str(), &condition.message);
         let is_positive = POSITIVE_POLARITY_CONDITIONS.contains(&type_);
-        // Skip the `Ready` condition only if a more specific condition has the same reason.
+        // Avoid reporting a problem twice. Skip the `Ready` condition if a more specific condition
+        // has the same reason.
         let is_duplicate = type_ == CONDITION_READY
             && conditions.iter().any(|other| {
                 other.type_ != CONDITION_READY

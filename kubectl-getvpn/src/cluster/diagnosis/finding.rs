@@ -1,11 +1,11 @@
-//! The output of a diagnosis.
+//! Types for the problems that the `diagnose` command reports.
 
 use serde::Serialize;
 
 /// The urgency of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum Severity {
-    /// Traffic is dropped or unencrypted, or soon will be.
+    /// A problem that causes dropped or unencrypted traffic, now or in the near future.
     Error,
     /// A problem that is less severe than an error.
     Warning,

@@ -1,4 +1,4 @@
-//! Checks the reports of members: firewall rules, keys and dropped packets.
+//! Checks each member's status report for missing firewall rules, missing keys and dropped packets.
 
 use crds::member_report::Report;
 use serde::Deserialize;
@@ -35,8 +35,8 @@ const DROP_REMEDIES: &[(&str, &str)] = &[
     ),
 ];
 
-/// How long a sender is still reported after its last unencrypted packet. By then it has stopped
-/// sending or started encrypting.
+/// Time window for reporting sources of unencrypted packets. A source that was last seen earlier
+/// has stopped sending or now encrypts.
 const RECENT_SENDER_WINDOW_SECONDS: u64 = 600;
 
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
@@ -56,9 +56,9 @@ pub(super) fn check<'a>(
         let mut recorder = FindingRecorder::new("Pod", pod, findings);
         match Report::deserialize(json) {
             Ok(report) => {
-                // Look for `lastOffenders` in the raw JSON, because `Report` parses a missing list
-                // as empty. Members of older releases omit the list, so their drops are reported
-                // regardless of age.
+                // Check whether the member lists the senders of dropped packets (`lastOffenders`).
+                // Use the raw JSON, because `Report` parses a missing list as empty. Older releases
+                // omit the list. In that case even old packet drops are reported.
                 let lists_senders =
                     array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
                 check_report(&report, &mut recorder);
@@ -126,7 +126,8 @@ fn check_unencrypted_drops(
         }
         let mut message =
             format!("the firewall dropped {count} unencrypted packets of protected flows");
-        // Name the senders only for inbound drops, because the member records no others.
+        // List the senders of dropped inbound packets. The member does not record senders for other
+        // drops.
         if rule == "clear_inbound" && lists_senders {
             let senders = describe_recent_plaintext_senders(report);
             if senders.is_empty() {
@@ -138,7 +139,8 @@ fn check_unencrypted_drops(
     }
 }
 
-/// Formats the sources that sent unencrypted packets in the last [`RECENT_SENDER_WINDOW_SECONDS`].
+/// Formats the sources that sent unencrypted packets in the last
+/// [`RECENT_PLAINTEXT_WINDOW_SECONDS`].
 fn describe_recent_plaintext_senders(report: &Report) -> Vec<String> {
     report
         .groups

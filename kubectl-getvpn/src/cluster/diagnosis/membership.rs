@@ -1,4 +1,5 @@
-//! Checks for selected pods that lack a sidecar, and for members whose GroupMember was deleted.
+//! Finds pods that match a GroupMember but have no sidecar. Also finds member pods whose
+//! GroupMember was deleted.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,9 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
         .filter(|resource| resource.kind() == "GroupMember")
         .map(|resource| resource.as_member().cloned())
         .collect();
-    // Skip these checks if a GroupMember cannot be parsed, because it could select any pod. It may
-    // come from a newer release. The parse failure is reported elsewhere.
+    // Skip the membership checks if any GroupMember fails to parse, because its pod selector is
+    // unknown. Such a GroupMember may come from a newer release. Another check reports the parse
+    // error.
     let Some(members) = members else {
         return;
     };

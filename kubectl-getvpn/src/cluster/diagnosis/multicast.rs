@@ -9,10 +9,10 @@ use kube::ResourceExt;
 
 use super::finding::{Finding, FindingRecorder};
 
-/// Maximum difference between the arrival times of one rekey at two members.
+/// Maximum expected skew between members in receiving the same multicast rekey.
 const MAX_REKEY_ARRIVAL_SKEW_SECONDS: f64 = 60.0;
-/// Threshold for reporting a member: it has registered this many times without accepting a single
-/// rekey. Fewer times could be a coincidence.
+/// Number of registrations after which a member should have accepted at least one rekey. Below this
+/// number, the lack of rekeys could be a coincidence.
 const REGISTRATIONS_WITHOUT_REKEY_THRESHOLD: u64 = 3;
 
 pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &mut Vec<Finding>) {
@@ -70,8 +70,9 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
     }
 }
 
-/// Returns whether a member missed the latest rekey, or has registered repeatedly without receiving
-/// any rekey. `latest_rekey_age` is in seconds.
+/// Returns whether multicast rekeys fail to reach a member. This is assumed if the member missed
+/// the latest rekey, or registered repeatedly without receiving any. `latest_rekey_age` is in
+/// seconds.
 fn misses_rekeys(member: &GroupReport, latest_rekey_age: Option<f64>) -> bool {
     let missed_latest = latest_rekey_age.is_some_and(|latest| {
         let is_older = |age: f64| age > latest + MAX_REKEY_ARRIVAL_SKEW_SECONDS;

@@ -12,7 +12,7 @@ const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 /// The flag and the environment variable that restrict an operator to some namespaces.
 const WATCH_NAMESPACE_FLAG_AND_ENV: (&str, &str) = ("--watch-namespace", "GETVPN_WATCH_NAMESPACES");
 
-/// The operator's pods and leader election Leases, as far as RBAC lets the user see them.
+/// The operator's pods and leader election Leases. RBAC may hide them from the user.
 #[derive(Clone, Debug, Default)]
 pub struct OperatorObjects {
     /// Operator pods; `None` if the user lacks permission to list them.

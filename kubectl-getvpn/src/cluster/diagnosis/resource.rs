@@ -32,7 +32,7 @@ impl Resource {
                 Deserialize::deserialize(&json).map(ParsedResource::Association)
             }
             "GroupMember" => Deserialize::deserialize(&json).map(ParsedResource::Member),
-            kind => Err(Error::custom(format!("unknown kind `{kind}`"))),
+            kind => Err(Error::custom(format!("unknown resource kind `{kind}`"))),
         };
         Self { json, parsed }
     }
@@ -79,8 +79,8 @@ impl Resource {
         Ok(conditions.map(Vec::as_slice).unwrap_or_default())
     }
 
-    /// Returns related namespaces. For a GetVpnGroup, these are the namespaces that use it. For a
-    /// GroupMember, this is `groupRef.namespace`.
+    /// Returns the namespaces that this resource refers to. A GetVpnGroup lists the namespaces that
+    /// use the group. A GroupMember refers to `groupRef.namespace`.
     pub fn linked_namespaces(&self) -> impl Iterator<Item = &str> {
         let shared = self
             .as_group()

@@ -1,4 +1,4 @@
-//! The input of a diagnosis.
+//! The cluster state that the `diagnose` command examines.
 
 use std::collections::BTreeMap;
 
@@ -23,18 +23,18 @@ pub struct Snapshot {
     pub other_pods: Vec<ObjectMeta>,
     /// Pod template labels of the namespace's Deployments, StatefulSets and CronJobs.
     pub template_labels: Vec<BTreeMap<String, String>>,
-    /// Key server StatefulSets whose pods the API server rejects, each with the error.
+    /// Failures to create key server pods, as pairs of StatefulSet name and API server error.
     pub create_failures: Vec<(String, String)>,
     /// Whether the namespace has the label `getvpn.dev/injection=protect`.
     pub has_protect_label: bool,
-    /// The problem to report if no operator manages the namespace.
+    /// A finding that no operator manages the namespace, if that is the case.
     pub operator_finding: Option<Finding>,
-    /// The status of each key server as JSON, from
+    /// The status of each key server, as JSON. See
     /// [`crate::cluster::resources::fetch_key_server_rows`].
     pub key_servers: Vec<Value>,
     /// Pairs of pod name and member status. The status is a [`crds::member_report::Report`] as
     /// JSON.
     pub members: Vec<(String, Value)>,
-    /// Pods whose running member could not be queried, each with the error.
+    /// Running members that could not be queried, as pairs of pod name and error.
     pub unreachable_members: Vec<(String, String)>,
 }

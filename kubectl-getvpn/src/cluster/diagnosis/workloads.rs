@@ -1,5 +1,5 @@
-//! Checks why expected pods are missing. Either the workload is idle, or the API server refuses to
-//! create the pods.
+//! Explains missing pods. A workload may currently need no pods, or the API server may refuse to
+//! create them.
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
@@ -11,8 +11,8 @@ use super::snapshot::Snapshot;
 
 /// Reports key server pods that the API server refuses to create.
 ///
-/// Also suppresses the "selector matches no pod" finding if the selector matches a workload's pod
-/// template.
+/// Also removes the "selector matches no pod" finding for idle workloads. The finding is removed if
+/// the GroupMember's selector matches a pod template.
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
     let members = snapshot.resources.iter().filter_map(Resource::as_member);
     for member in members.filter(|member| matches_template(snapshot, member)) {

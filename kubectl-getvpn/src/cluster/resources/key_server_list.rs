@@ -1,4 +1,5 @@
-//! The key server table: each server's identity, registration address and Raft replication state.
+//! Builds the table that shows each key server's identity, registration address and Raft
+//! replication state.
 
 use crds::admin::status::{PeerStatus, ServerStatus};
 use crds::v1alpha1::GetVpnGroup;
@@ -31,10 +32,10 @@ pub const KEY_SERVER_COLUMNS: &[Column] = &[
     Column::wide("ERROR", "/error"),
 ];
 
-/// Returns one table row per key server. A row combines the server's own status with the peer
-/// status that the primary reports.
+/// Returns one table row per key server. A row combines the server's own status with replication
+/// data from the primary (Raft leader).
 ///
-/// Fails only if [`list_groups`] fails. Unreachable key servers get rows with the error.
+/// An unreachable key server produces an error row. Fails only if [`list_groups`] fails.
 pub async fn fetch_key_server_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -73,8 +74,8 @@ pub async fn fetch_key_server_rows_for_groups(
             .flat_map(|status| &status.peers)
             .collect();
         for (pod, status) in &statuses {
-            // Prefer the peer status reported by the primary key server, because only the primary
-            // tracks reachability.
+            // Prefer the peer status from the primary (Raft leader). Only the primary tracks which
+            // key servers are reachable.
             let peer = seen
                 .iter()
                 .copied()
@@ -86,8 +87,8 @@ pub async fn fetch_key_server_rows_for_groups(
     rows
 }
 
-/// Builds the table row for one key server. `response` is the status that the server itself
-/// returned. `peer` is the server's entry in a Raft peer list.
+/// Builds the table row for one key server. `response` is the result of querying the server's
+/// status. `peer` is its Raft replication status, if known.
 fn build_row(
     group: &GetVpnGroup,
     pod: &str,

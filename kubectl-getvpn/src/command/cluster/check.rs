@@ -76,8 +76,8 @@ impl Session {
         Ok(exit_code_for_checks(findings.is_empty()))
     }
 
-    /// Collects diagnostic snapshots of the selected namespaces and of related namespaces. Two
-    /// namespaces are related if one defines a group that the other uses.
+    /// Collects a diagnostic snapshot of each selected namespace. Also follows cross-namespace
+    /// group references in both directions, and includes those namespaces.
     async fn collect_related_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
         let mut snapshots = self.collect_snapshots().await?;
         let objects = snapshots.values().flat_map(|snapshot| &snapshot.resources);

@@ -1,5 +1,4 @@
-//! `connectivity-test`: selects the pairs of members and the Services to probe, and prints the
-//! results.
+//! The `connectivity-test` command, which probes members and Services and prints the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -55,7 +54,8 @@ impl Session {
         let all: Vec<Participant> = resources::list_member_pods(connection, &object)
             .await?
             .into_iter()
-            // Skip pods without a running member. A completed Job pod still reports an IP address.
+            // Skip pods whose member process is not running. Checking for a pod IP is not enough,
+            // because completed Job pods keep their IP.
             .filter(|(pod, _)| member::has_running_member(pod))
             .filter_map(|(pod, member)| {
                 let address = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
@@ -137,8 +137,8 @@ impl Session {
         Ok(exit_code_for_checks(success))
     }
 
-    /// Probes the Services that are backed only by group members. Each Service port is probed once
-    /// per namespace, from a pod in `clients`.
+    /// Probes each Service whose endpoints are all group members. In each namespace, one pod from
+    /// `clients` probes each Service port.
     async fn probe_services(
         &self,
         policy: &GroupPolicy,
@@ -165,8 +165,8 @@ impl Session {
         for namespace in namespaces {
             let mut targets = BTreeMap::new();
             for from in clients.iter().filter(|it| it.namespace == *namespace) {
-                // Treat the probing pod's own endpoint as unprotected, because traffic within a pod
-                // is not encrypted.
+                // Check whether traffic to a Service endpoint is encrypted. Exclude the client pod
+                // itself, because traffic within a pod is not encrypted.
                 let is_protected = |endpoint: &Endpoint| {
                     let to = members
                         .iter()

@@ -1,4 +1,5 @@
-//! `explain` for the pods and Services of a cluster.
+//! The `explain` command for a live cluster. It shows how packets between pods and Services are
+//! handled.
 
 use std::net::IpAddr;
 use std::process::ExitCode;
@@ -104,7 +105,8 @@ fn split_namespace<'a>(connection: &Connection, reference: &'a str) -> (Connecti
     }
 }
 
-/// Resolves an IP address or pod reference to an address and its pod, if any.
+/// Resolves an argument that is an IP address or a pod reference. Returns the IP address, and the
+/// pod that owns the address if there is one.
 async fn resolve_host(
     connection: &Connection,
     text: &str,
@@ -153,8 +155,8 @@ async fn resolve_service(
     Ok(Some(found).filter(|it| !cluster_addresses(it).is_empty()))
 }
 
-/// Applies the Service's DNAT to a packet, once for each matching endpoint. Returns each translated
-/// packet with the Service's `NAME:PORT`.
+/// Simulates DNAT for a packet that is sent to a Service. Returns one translated packet per
+/// matching endpoint, paired with the Service's `NAME:PORT`.
 async fn expand_to_endpoints(
     connection: &Connection,
     service: &Service,

@@ -67,8 +67,8 @@ impl ListKind {
 }
 
 impl Session {
-    /// Runs a list command and prints the result. If a group cannot be queried, its row has an
-    /// `error` field instead of a `name` field.
+    /// Runs a list command and prints the result. A group that cannot be queried produces an error
+    /// row. Such a row has an `error` field and no `name` field.
     pub(super) async fn list(
         &self,
         list: ListKind,
@@ -113,8 +113,8 @@ impl Session {
 
     /// Prints a table, then keeps printing new and changed rows.
     ///
-    /// Only GetVpnGroup objects are watched. Any change to key servers, members or keys also
-    /// updates the group's status.
+    /// It is enough to watch GetVpnGroups, because their status changes whenever key servers,
+    /// members or keys change.
     async fn watch(&self, list: ListKind, group: Option<&str>) -> Result<ExitCode, CommandError> {
         if !self.output.is_table() {
             let message = "--watch is for tables, with `-o table` or `-o wide`";
@@ -129,7 +129,8 @@ impl Session {
         let failed = || ClusterError::wrap_api_error("watch groups");
         let mut shown = BTreeSet::new();
         loop {
-            // Get the resource version before reading the rows, so that no change is missed.
+            // Get the resource version before fetching the table rows, so that the watch misses no
+            // change.
             let before = groups.list_metadata(&ListParams::default().limit(1)).await;
             let version = before.map_err(failed())?.metadata.resource_version;
             let rows = list.fetch_rows(connection, group).await?;
@@ -148,8 +149,8 @@ impl Session {
                 .watch(&watch_params, &version)
                 .await
                 .map_err(failed())?;
-            // The API server closes a watch after a few minutes. Treat that as a change and
-            // refresh.
+            // Wait for a change, then refresh the table. Also refresh when the API server closes
+            // the watch, which happens every few minutes.
             std::pin::pin!(events).try_next().await.map_err(failed())?;
         }
     }

@@ -30,7 +30,8 @@ pub(super) fn log_tail_params(container: &str, lines: i64) -> LogParams {
 impl Session {
     pub(super) async fn show_logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
         let pods = self.connection.namespaced_api::<Pod>();
-        // Look up a bare name as a pod first, then as a group. `KIND/NAME` needs no guessing.
+        // Determine whether the argument names a pod or a group. If it has no `KIND/` prefix, look
+        // for a pod first.
         let (name, named_pod) = match (name.contains('/'), object_reference::parse_group(name)) {
             (true, Ok(group)) => (group, None),
             (has_kind, _) => {
@@ -59,7 +60,8 @@ impl Session {
                 (vec![name.to_owned()], container)
             }
             None => {
-                // Treat the name as a group, and fail if that group does not exist.
+                // Look up a group, because no pod matched the name. Fail if the group does not
+                // exist.
                 let group = resources::get_group(&self.connection, name).await?;
                 require_managed_key_servers(&group)?;
                 let host = host_group_name(&group);

@@ -68,8 +68,8 @@ impl Session {
         })))
     }
 
-    /// Builds the migration table row for a group or GroupMember. If `retry` is set and the
-    /// migration was rolled back, also requests a retry.
+    /// Builds the table row that shows the migration status of a group or GroupMember. If `retry`
+    /// is set, also asks the operator to retry a rolled-back migration.
     async fn build_migration_row<K: NamespacedResource>(
         &self,
         object: &K,

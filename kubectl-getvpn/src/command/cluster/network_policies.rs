@@ -1,4 +1,4 @@
-//! The `network-policies` command, which generates companion NetworkPolicies that allow encrypted
+//! The `network-policies` command, which generates additional NetworkPolicies to allow encrypted
 //! traffic.
 
 use std::process::ExitCode;

@@ -76,8 +76,8 @@ impl Session {
             &plan.group.name.clone(),
         );
         if plan.existing.is_none() {
-            // Create the SecurityAssociation before the group. Once the group exists, a rerun of
-            // this command creates neither.
+            // Create the SecurityAssociation first, so that an interrupted command can be rerun. A
+            // rerun skips both objects if the GetVpnGroup exists.
             create_if_missing::<SecurityAssociation>(connection, &association).await?;
             create_if_missing::<GetVpnGroup>(connection, &group).await?;
         } else if migration.is_some() {
@@ -172,7 +172,7 @@ impl Session {
             });
             members.push(member.ok_or_else(|| {
                 CommandError::usage_error(format!(
-                    "`protect` was not used on namespace `{namespace}`.\nNothing was changed."
+                    "nothing to undo: `protect` was not used on namespace `{namespace}`.\nNothing was changed."
                 ))
             })?);
         }
@@ -188,8 +188,8 @@ impl Session {
         if !wait_for_migrations(connection, &migrating, deadline).await? {
             return Ok(exit_code_for_checks(false));
         }
-        // Disable injection so that new pods do not join the group. Keep the GroupMember until the
-        // existing pods have left.
+        // Disable sidecar injection so that new pods do not join the group. The GroupMember is
+        // deleted later, after the existing pods have left the group.
         for namespace in &targets.namespaces {
             let namespaced = connection.with_namespace(namespace);
             label_namespace(connection, namespace, None).await?;

@@ -65,7 +65,7 @@ impl Session {
                 gateways.join(", ")
             );
         }
-        // Skip sidecars that are not running; they register when they start.
+        // Skip sidecars that are not running, because they register on startup anyway.
         let mut names: Vec<String> = pods
             .iter()
             .filter(|(pod, _)| member::has_running_member(pod))
@@ -173,8 +173,8 @@ fn registration_count(state: &Value, group: i32) -> Option<u64> {
     entry["registrations"].as_u64()
 }
 
-/// Returns the names of the GroupMembers that represent the group's gateways and VMs. Such a
-/// GroupMember has no pod selector, and no pod label refers to it.
+/// Returns the names of the GroupMembers for the group's gateways and VMs. These GroupMembers have
+/// no pod selector and no member pods.
 fn gateway_names(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -> Vec<String> {
     let without_pods = |name: &String| {
         let label = labels::membership_key(name);

@@ -21,7 +21,7 @@ use crate::command::CommandError;
 
 /// Minimum passphrase length that key servers accept, in characters.
 const MIN_PASSPHRASE_LEN: usize = 12;
-/// Maximum time to wait for a new key to reach all key servers before printing their states.
+/// Maximum time to wait for a new signing key to replicate to all key servers.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between polls of the key servers' status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -115,8 +115,8 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Prints the state of a new signing key on each key server. The key is already committed, so
-    /// lagging servers will receive it later.
+    /// Prints whether each key server has received the new signing key. The key is already
+    /// committed to the Raft log, so lagging key servers will catch up.
     async fn report_key_replication(
         &self,
         servers: &KeyServerClients,

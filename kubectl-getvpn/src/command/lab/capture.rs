@@ -70,8 +70,8 @@ pub(super) fn capture(
         state,
         move |(audit, recording), frame| {
             if seen == count {
-                // Signal that the packet limit is reached. Ignore a send error, which means that
-                // the capture has already timed out.
+                // Tell the waiting thread that enough packets were captured. Ignore a channel
+                // error, which means that the wait has already timed out.
                 let _ = done_tx.send(());
                 return Ok(());
             }

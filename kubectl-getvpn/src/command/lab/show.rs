@@ -84,8 +84,8 @@ fn render_key_server_table(key_servers: &[Value], wide: bool) -> String {
         let role = match (&server["running"], &status["role"]) {
             (Value::Bool(false), _) => "Down".to_owned(),
             (_, Value::Null) => "NoAnswer".to_owned(),
-            // Show a Raft non-voter as "Learner" instead of "Secondary". It cannot become primary,
-            // even if all voters are down.
+            // Show a Raft non-voter as "Learner" instead of "Secondary". A learner cannot become
+            // the primary (Raft leader), even if all voters are down.
             _ if is_non_voter(server) => "Learner".to_owned(),
             (_, role) => display_value(role),
         };
@@ -140,8 +140,9 @@ fn registration_cell(member: &Value, group: &Value) -> String {
     }
 }
 
-/// Renders the member table. `groups` maps group IDs to names. The UNMATCHED column counts packets
-/// left unencrypted because no rule covers their source.
+/// Renders the member table. `groups` maps group IDs to names.
+///
+/// The UNMATCHED column counts plaintext packets whose source address matches no rule.
 fn render_member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String {
     let headings = "MEMBER\tADDRESS\tGROUP\tREGISTERED\tKEY SERVER\tSENDER-ID\tSENT\tRECEIVED\tDROPS\tCLEAR DROPPED\tUNMATCHED";
     let mut rows = vec![header_row(headings, wide.then_some("TRAFFIC KEYS"))];

@@ -18,7 +18,7 @@ pub(super) fn match_all_prefix(ipv6: bool) -> IpNet {
 
 /// Converts an address and a wildcard mask (set bits are "don't care") to prefixes. A
 /// non-contiguous mask expands to several prefixes. Returns `None` if there would be more than
-/// [`MAX_PREFIXES`].
+/// [`MAX_EXPANDED_PREFIXES`].
 pub(super) fn wildcard_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> {
     let (address, mask) = (u32::from(address), u32::from(mask));
     let trailing = mask.trailing_ones();

@@ -33,15 +33,15 @@ struct GroupPlan<'a> {
     servers: Vec<(&'a Device, &'a Group, &'a ServerLocalBlock)>,
     /// Key server addresses, indexed by StatefulSet ordinal. An unknown address is `None`.
     addresses: Vec<Option<IpAddr>>,
-    /// The group's ACLs, rewritten to use only what GDOI supports. Set only if routers will join
-    /// the group.
+    /// The group's ACLs, split into permit and deny rules because GDOI distributes only permit
+    /// rules. Set only if Cisco routers will join the group.
     split: Option<routers::SplitPolicy>,
 }
 
 impl<'a> GroupPlan<'a> {
     /// Returns the first key server, whose configuration provides the group's policy.
     fn first_server(&self) -> (&'a Device, &'a Group, &'a ServerLocalBlock) {
-        // Index directly, because `servers` is never empty.
+        // Take the first element. This cannot panic, because `servers` is never empty.
         self.servers[0]
     }
 }
@@ -63,8 +63,8 @@ pub(super) fn build_objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> 
     objects
 }
 
-/// Groups the key server configurations by their IOS group identity. Returns one `GroupPlan` for
-/// each identity.
+/// Collects the groups that the key server configurations define. Definitions with the same IOS
+/// group identity are merged.
 fn build_plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<GroupPlan<'a>> {
     let mut plans: Vec<GroupPlan<'a>> = Vec::new();
     let mut names = NameAllocator::default();
@@ -106,8 +106,8 @@ fn build_plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<GroupPlan<'a
     plans
 }
 
-/// Runs the operator's validation on the generated resources, and returns its rejections and
-/// warnings as notes.
+/// Validates the generated resources as the operator would. Returns the errors and warnings as
+/// messages for the user.
 pub(super) fn validate_output(import: &Import) -> Vec<Note> {
     let note = |severity, message: String| Note {
         source: "result".to_owned(),

@@ -10,8 +10,7 @@ use super::service::Service;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Device {
-    /// Index of the input file that this configuration came from, as assigned by
-    /// `Notes::add_source`.
+    /// Index of this configuration in the list of input files. See `ImportNotes::add_source`.
     pub(super) source: usize,
     pub(super) hostname: Option<String>,
     /// The `crypto gdoi group` blocks.
@@ -81,7 +80,8 @@ pub(super) struct IpsecProfile {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Lifetimes {
     pub(super) seconds: Option<(usize, i64)>,
-    /// Volume lifetime. The inner value is `None` for `kilobytes disable`.
+    /// Line number and SA lifetime in kilobytes. The lifetime is `None` if IOS has
+    /// `kilobytes disable`.
     pub(super) kilobytes: Option<(usize, Option<i64>)>,
 }
 
@@ -98,8 +98,8 @@ pub(super) struct CryptoIdentity {
 pub(super) struct IkeSettings {
     /// ISAKMP policies and IKEv2 proposals, highest priority first.
     pub(super) policies: Vec<IkePolicy>,
-    /// Map from `crypto ikev2 profile` name to whether the profile authenticates members with a
-    /// pre-shared key.
+    /// Authentication method of each IKEv2 profile, keyed by profile name. `true` means that
+    /// members use a pre-shared key.
     pub(super) profiles: BTreeMap<String, bool>,
     /// Line numbers of the commands that configure a pre-shared key.
     pub(super) pre_shared_key_lines: Vec<usize>,
@@ -147,13 +147,13 @@ pub(super) struct Group {
     pub(super) name: String,
     /// The IOS command that opens this block, such as `crypto gdoi group NAME`.
     pub(super) command: String,
-    /// Member-side IOS commands in this group. They set the key server addresses, the protocol and
-    /// the accepted algorithms.
+    /// The IOS commands that configure the router as a client of this group. They set the key
+    /// server addresses, the protocol and the accepted algorithms.
     pub(super) client_commands: Vec<String>,
     pub(super) identity: Option<GroupIdentity>,
     /// The `server local` block, present if this router is a key server.
     pub(super) server: Option<ServerLocalBlock>,
-    /// A member's key servers from `server address`, in order.
+    /// Line number and key server address of each `server address` command, in order.
     pub(super) key_servers: Vec<(usize, IpAddr)>,
     /// Line number and argument of `client registration interface`.
     pub(super) registration_interface: Option<(usize, String)>,
@@ -177,7 +177,8 @@ pub(super) struct ServerLocalBlock {
     pub(super) address: Option<IpAddr>,
     /// Whether `rekey transport unicast` is set.
     pub(super) unicast: bool,
-    /// The ACL from `rekey address`, which specifies the multicast rekey address.
+    /// Line number and ACL name of the `rekey address` command. The ACL contains the multicast
+    /// address for rekeys.
     pub(super) rekey_address: Option<(usize, String)>,
     /// The KEK lifetime from `rekey lifetime`, in seconds.
     pub(super) rekey_lifetime: Option<(usize, i64)>,
@@ -202,7 +203,7 @@ pub(super) struct ServerLocalBlock {
     pub(super) redundancy: bool,
     /// Line number and value of `local priority`.
     pub(super) priority: Option<(usize, i64)>,
-    /// COOP peers from `peer address`.
+    /// Addresses of the redundant (COOP) key servers, from the `peer address` commands.
     pub(super) peers: Vec<IpAddr>,
 }
 

@@ -27,8 +27,8 @@ pub(super) struct AclEntry {
     pub(super) destination: AclEndpoint,
     /// Match conditions that getvpn rules do not support, such as `established`.
     pub(super) conditions: Vec<String>,
-    /// The parse error, if this `permit` entry was only partly parsed. Fields that were not parsed
-    /// are wildcards.
+    /// The error that interrupted the parsing of a `permit` entry, if any. The unparsed fields
+    /// match every packet.
     pub(super) parse_error: Option<ParseError>,
     /// The entry's explicit sequence number, if any.
     pub(super) sequence: Option<u32>,
@@ -101,7 +101,7 @@ impl<'a> WordCursor<'a> {
     }
 }
 
-/// Returns a `deny any any` entry as the starting point for the parser.
+/// Creates an ACL entry with default values (`deny any any`), for the parser to fill in.
 fn initial_entry(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> AclEntry {
     let anywhere = AclEndpoint::from_nets(vec![address::match_all_prefix(ipv6)]);
     AclEntry {
@@ -133,8 +133,8 @@ pub(super) fn parse_extended(
     Ok(entry)
 }
 
-/// Parses the protocol, addresses, ports and match options of an extended ACL entry into `entry`.
-/// On error, the fields parsed so far remain set.
+/// Parses the protocol, addresses, ports and options of an extended ACL entry. Stores them in
+/// `entry`. On error, `entry` keeps the values that were already parsed.
 fn parse_selector(
     entry: &mut AclEntry,
     words: &mut WordCursor<'_>,
@@ -245,7 +245,7 @@ pub(super) fn parse_ports(words: &mut WordCursor<'_>) -> Result<Vec<(u16, u16)>,
     };
     let numbers = |words: &mut WordCursor<'_>| {
         let mut ports = vec![number(words)?];
-        // Stop at the first word that is not a port, because the destination address may follow.
+        // Read ports until a word is not a valid port. That word may start the destination address.
         while let Some(more) = words.peek().and_then(port::parse_port) {
             words.next();
             ports.push(more);
@@ -289,7 +289,8 @@ pub(super) fn parse_ports(words: &mut WordCursor<'_>) -> Result<Vec<(u16, u16)>,
 /// affect matching.
 fn parse_conditions(words: &mut WordCursor<'_>) -> Vec<String> {
     std::iter::from_fn(|| words.next())
-        // Stop at the match counter that `show access-lists` appends in parentheses.
+        // Ignore the hit count, such as `(5 matches)`, that `show access-lists` appends to an
+        // entry.
         .take_while(|word| !word.starts_with('('))
         .filter(|word| !is_one_of(word, &["log", "log-input"]))
         .map(str::to_owned)

@@ -196,8 +196,8 @@ pub(super) fn is_unrelated_command(word: &str, on_interface: bool) -> bool {
     among(UNRELATED_KEYWORDS) && !(on_interface && among(UNRELATED_INTERFACE_KEYWORDS))
 }
 
-/// Returns whether `word` is the first keyword of a known global command. Unless `exact` is set, an
-/// unambiguous abbreviation also counts.
+/// Returns whether a known top-level IOS command starts with `word`. If `exact` is false, `word`
+/// may be an unambiguous abbreviation.
 pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
     let getvpn_keywords = GLOBAL_COMMANDS
         .iter()
@@ -206,10 +206,11 @@ pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
         .is_some_and(|keyword| !exact || keyword.len() == word.len())
 }
 
-/// Returns whether a known GET VPN command is missing required arguments. The command counts as
-/// complete if any IOS mode accepts it as is.
+/// Returns whether a known GET VPN command lacks required arguments. Returns `false` if the command
+/// is complete in at least one IOS configuration mode.
 pub(super) fn is_incomplete(words: &[String]) -> bool {
-    // Ignore the IKEv2 keyring mode, because its `peer` command accepts any word as a name.
+    // Skip the IKEv2 keyring mode. Its `peer NAME` pattern would make a truncated command such as
+    // `peer address` look complete.
     let matched: Vec<MatchedCommand> = Mode::ALL
         .iter()
         .filter(|mode| **mode != Mode::Ikev2Keyring)

@@ -17,8 +17,8 @@ pub(super) enum Prompt {
 pub(super) fn strip_prompt(line: &str) -> (Prompt, &str) {
     let mut found = Prompt::None;
     let mut rest = line;
-    // Strip prefixes in a loop, because a line can have several. Examples are email quoting
-    // (`> R1#`) and the prompt left by an empty command (`R1#R1#`).
+    // Strip prompts repeatedly, because a line can start with several. This happens with email
+    // quoting (`> R1#`) and after an empty command (`R1#R1#`).
     while let Some((prompt, after)) = rest.trim_start().split_once(['#', '>']) {
         let (host, mode) = match prompt.split_once('(') {
             Some((host, mode)) => (host, mode.strip_suffix(')')),
@@ -158,8 +158,8 @@ pub(super) fn is_acl_entry_continuation(words: &[String]) -> bool {
         || (first.eq_ignore_ascii_case("object-group") && !is_one_of(word_at(1), &kinds))
 }
 
-/// Appends the continuation of a wrapped line, rejoining an address that the terminal split in the
-/// middle.
+/// Joins the two parts of a line that the terminal wrapped. Also repairs an IP address that was
+/// split at the line break.
 pub(super) fn append_wrapped_line(words: &mut Vec<String>, rest: Vec<String>) {
     let mut rest = rest.into_iter().peekable();
     let split_address = words.last().is_some_and(|last| {

@@ -1,11 +1,11 @@
-//! Notes that report how an import differs from the original configuration.
+//! Messages that tell the user how the imported resources differ from the IOS configuration.
 
 use std::fmt;
 
 /// The severity of an import note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// The behaviour is unchanged, but a setting has a different name or location.
+    /// The setting was imported with the same behaviour, but getvpn configures it differently.
     Hint,
     /// The setting was imported with different behaviour.
     Changed,
@@ -32,7 +32,7 @@ pub struct Note {
     /// Line number, or 0 if the note applies to the whole file.
     pub line: usize,
     pub severity: Severity,
-    /// Description of the difference, its reason and the remedy.
+    /// Text that explains what the import changed, why, and what the user can do.
     pub message: String,
 }
 
@@ -46,18 +46,18 @@ impl fmt::Display for Note {
     }
 }
 
-/// Maximum number of notes kept per import.
+/// Maximum number of messages that one import reports to the user.
 const MAX_NOTES: usize = 5_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     sources: Vec<String>,
     all: Vec<(usize, Note)>,
-    /// Summary notes, listed after all other notes.
+    /// Messages about a whole input file. They are printed last.
     summaries: Vec<Note>,
     /// Fatal problems that prevent the import.
     pub(super) blockers: Vec<Note>,
-    /// Number of notes discarded after `MAX_NOTES` was reached.
+    /// Number of messages that were discarded because they exceeded `MAX_NOTES`.
     dropped: usize,
 }
 
@@ -96,8 +96,8 @@ impl Notes {
         }
     }
 
-    /// Adds a file-level note about settings that were not imported. Such notes are listed after
-    /// the notes for individual lines.
+    /// Reports that part of an input file was not imported. The message is printed after all
+    /// messages about individual lines.
     pub(super) fn add_summary(&mut self, source: usize, message: impl AsRef<str>) {
         let note = self.build_note(source, 0, Severity::Lost, message.as_ref());
         self.summaries.push(note);

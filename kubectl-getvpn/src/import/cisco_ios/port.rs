@@ -5,7 +5,7 @@ use super::grammar::expand_keyword;
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
 
-/// Protocols by name.
+/// IOS protocol keywords and their IP protocol numbers.
 const PROTOCOLS_BY_NAME: &[(&str, u8)] = &[
     ("ahp", 51),
     ("eigrp", 88),
@@ -24,7 +24,7 @@ const PROTOCOLS_BY_NAME: &[(&str, u8)] = &[
     ("udp", UDP),
 ];
 
-/// Ports by name.
+/// IOS port keywords and their port numbers.
 const PORTS_BY_NAME: &[(&str, u16)] = &[
     ("bgp", 179),
     ("biff", 512),
@@ -87,8 +87,8 @@ const PORTS_BY_NAME: &[(&str, u16)] = &[
     ("xdmcp", 177),
 ];
 
-/// Parses a protocol name or number. Returns `Some(None)` for any protocol, and `None` if `word` is
-/// invalid.
+/// Parses a protocol name or number. Returns `None` if `word` is invalid. Returns `Some(None)` for
+/// a wildcard such as `ip`, which matches all protocols.
 pub(super) fn parse_protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
     // Treat protocol number 0 as any protocol, because some IOS releases print `ip` as 0.
     if let Ok(number) = word.parse::<u8>() {
@@ -111,7 +111,8 @@ pub(super) fn protocol_keyword(number: Option<u8>, ipv6: bool) -> String {
     let Some(number) = number else {
         return if ipv6 { "ipv6" } else { "ip" }.to_owned();
     };
-    // IPv6 ACLs support few protocol names, so use names only for TCP and UDP there.
+    // In IPv6 ACLs, use keywords only for TCP and UDP. IOS supports few protocol keywords in such
+    // ACLs.
     let named = PROTOCOLS_BY_NAME
         .iter()
         .find(|(_, known)| *known == number && (!ipv6 || matches!(number, TCP | UDP)));

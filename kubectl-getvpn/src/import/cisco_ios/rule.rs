@@ -1,4 +1,5 @@
-//! Expands ACLs to one rule per pair of prefixes, and compares rules for overlap and coverage.
+//! Expands ACL entries to rules that each have one source prefix and one destination prefix. Also
+//! checks whether rules overlap or contain each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use super::service::Service;
 pub(super) const MAX_RULES: usize = 10_000;
 /// Maximum number of port ranges in one getvpn rule.
 const MAX_PORT_RANGES: usize = 16;
-/// Note text for a `deny` entry that cannot be converted.
+/// Message that the user sees if a `deny` entry cannot be converted.
 const DENY_OMITTED_NOTE: &str = "the entry is omitted so that no additional traffic is unencrypted";
 /// Maximum nesting depth of object groups.
 const MAX_OBJECT_GROUP_DEPTH: usize = 8;
@@ -112,11 +113,11 @@ pub(super) enum AclRole {
     Member,
 }
 
-/// Expands an ACL to rules.
+/// Expands an ACL's entries to rules.
 ///
-/// If a `permit` entry has an unsupported match condition, the condition is dropped. If a `deny`
-/// entry has one, the whole entry is dropped. Neither case allows more plaintext, and both are
-/// reported in `notes`.
+/// Unsupported match conditions never lead to more plaintext. A `permit` entry is imported without
+/// the unsupported condition. A `deny` entry is dropped entirely. Both cases are reported in
+/// `notes`.
 pub(super) fn expand_acl(
     device: &Device,
     list: &AccessList,
@@ -169,8 +170,8 @@ fn expand_entry(
         (false, _) => (Severity::Lost, DENY_OMITTED_NOTE),
     };
     let mut widened = false;
-    // This closure reports an unsupported part of the ACL entry. It returns `true` if the rest of
-    // the entry should still be imported.
+    // Report an unsupported part of the ACL entry. The closure returns whether to import the rest
+    // of the entry.
     let mut note_and_keep = |problem: &str| {
         let message = format!("`{text}`: {problem}; {effect}");
         notes.add(device.source, entry.line, severity, message);
@@ -277,8 +278,8 @@ fn flatten_object_group<T: Clone>(
 ) -> Result<Vec<T>, String> {
     let mut items = Vec::new();
     let mut stack = vec![(name, 0)];
-    // Track visited groups, because repeated nested references would otherwise take exponential
-    // time.
+    // Skip object groups that were already visited at the same depth. Otherwise nested groups could
+    // take exponential time.
     let mut visited = BTreeSet::new();
     while let Some((name, depth)) = stack.pop() {
         if !visited.insert((name, depth)) {

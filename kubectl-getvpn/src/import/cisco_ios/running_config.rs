@@ -22,8 +22,8 @@ struct RunningConfig {
     /// Position of the current configuration block in the statement tree, as one child index per
     /// nesting level.
     mode_path: Vec<usize>,
-    /// Indentation of the command that opened the current top-level block. That block may be
-    /// unrelated to GET VPN.
+    /// Indentation of the most recent top-level command, even if that command is unrelated to GET
+    /// VPN.
     indent: usize,
     /// Whether the current mode is unrelated to GET VPN.
     in_unrelated_mode: bool,
@@ -114,7 +114,8 @@ impl RunningConfig {
     fn statement_at(&mut self, depth: usize) -> &mut Statement {
         let mut statement = &mut self.root;
         for index in self.mode_path.iter().take(depth) {
-            // Stop instead of panicking if an index is out of range. This should never happen.
+            // Stop descending if `mode_path` has an invalid child index. This should never happen,
+            // but the check avoids a panic.
             if *index >= statement.children.len() {
                 break;
             }
@@ -174,8 +175,8 @@ impl RunningConfig {
             self.indent = indent;
             return apply(self, 0, matched.words);
         }
-        // Apply a bare `crypto map NAME` command to the last interface block. Without a sequence
-        // number, this command is valid only on an interface.
+        // Treat `crypto map NAME` as part of the most recent `interface` block. IOS accepts this
+        // form (without a sequence number) only on an interface.
         let mut globals = self.root.children.iter();
         let interface = globals.rposition(|it| it.mode == Mode::Interface);
         if let (Some(index), Some(matched)) = (interface, Mode::Interface.match_command(bare))
@@ -268,16 +269,17 @@ impl RunningConfig {
         self.mode_path.push(index);
     }
 
-    /// Applies an IOS command with a `no` or `default` prefix. Removes the matching statements from
-    /// the current block.
+    /// Applies a negated IOS command (`no …` or `default …`) by removing the matching statements
+    /// from the current block.
     ///
-    /// A `no` command is also stored, because it can disable a feature that is on by default.
+    /// Also records the `no …` command itself, because it can disable a feature that is on by
+    /// default.
     fn apply_negated_command(&mut self, line: usize, no: bool, mut words: Vec<String>) {
         let depth = self.mode_path.len();
         let mode = self.statement_at(depth).mode;
         if mode == Mode::Global && words.first().is_some_and(|word| word == "access-list") {
-            // Ignore further arguments, because `no access-list NUMBER` always deletes the whole
-            // ACL.
+            // Ignore the arguments after the ACL number. The command `no access-list NUMBER` always
+            // deletes the whole ACL.
             words.truncate(2);
             let name = words.pop();
             self.root

@@ -3,7 +3,7 @@
 use super::entry::{ParseError, UNEXPECTED_END, WordCursor, parse_ports};
 use super::port::{self, TCP, UDP};
 
-/// Protocol and ports of a service.
+/// A protocol and its port ranges, which IOS calls a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Service {
     /// IP protocol; `None` for any.
@@ -31,7 +31,7 @@ pub(super) fn parse_services(words: &[String]) -> Result<Vec<Service>, ParseErro
         destination_ports = parse_ports(&mut words)?;
     }
     if words.peek().is_some() {
-        return Err("unsupported match condition");
+        return Err("unsupported match condition after the protocol and ports");
     }
     Ok(protocols
         .into_iter()

@@ -21,8 +21,8 @@ fn render_line(line: &str) -> String {
             '\u{8}' => {
                 rendered.pop();
             }
-            // Discard the text before a carriage return if it contains a pager prompt such as
-            // `--More--`. The pager erases its prompt this way.
+            // Clear the line if a carriage return follows a pager prompt such as `--More--`. Pagers
+            // use a carriage return to erase their prompt.
             '\r' if PAGER_PROMPTS.iter().any(|pager| rendered.contains(pager)) => rendered.clear(),
             '\r' => {}
             // Skip ANSI escape sequences such as `ESC [ 0 m`, which end with a letter.

@@ -1,8 +1,6 @@
-//! Publishes a group's roster (the list of member pods and their addresses) to sidecars and node
-//! agents.
+//! Publishes a group's member pods and their addresses to sidecars and node agents.
 //!
-//! A new pod is not admitted immediately. It first waits for the other members to acknowledge its
-//! addresses.
+//! Before a new pod may start, it waits for the other members to acknowledge its addresses.
 
 mod reports;
 mod roster;
@@ -22,22 +20,24 @@ use crds::v1alpha1::MigrationStep;
 use super::ClusterState;
 pub use reports::PodState;
 
-/// Maximum time that a new pod waits for the other members to acknowledge the pod's addresses.
-/// After the timeout, the pod sends them announcement ("hello") packets directly.
+/// Maximum time to wait for existing members to acknowledge a new pod's addresses. After the
+/// timeout, the new pod announces itself to those members directly.
 const ADDRESS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time that a newly elected operator leader waits before admitting pods to a group. During this
-/// time, node agents connect and report pod addresses that the API server does not have yet.
+/// Delay between the operator's leader election and the first admission of a pod to a group. Node
+/// agents use this time to connect and report pod addresses. The API server may not have these
+/// addresses yet.
 const ADMISSION_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
 
-/// Interval for rechecking which members have not yet acknowledged a new pod's addresses.
+/// Interval between checks for lagging members. A member lags if it has not acknowledged a new
+/// pod's addresses.
 const LAGGING_MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Limit on pending join requests. The total limit is this value times the number of streams. A
-/// request is pending until the operator sees the joining pod.
+/// Maximum number of pending group join requests, averaged over all subscriber streams. A request
+/// is pending while the operator does not know the joining pod.
 const MAX_PENDING_JOINS_PER_STREAM: usize = 4096;
 
-/// The authenticated peer of a stream.
+/// An authenticated sidecar or node agent that receives membership updates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subscriber {
     Sidecar { uid: String, namespace: String },
@@ -55,17 +55,18 @@ pub struct Topic {
     pods: HashMap<String, PodEntry>,
     /// The group's member pods, by namespace.
     namespaces: BTreeMap<String, roster::NamespaceRoster>,
-    /// Pods whose migration step or addresses have changed since the last publication, as
-    /// `(UID, has a new address)`.
+    /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
+    /// `true` if the pod has a new address.
     changed: Vec<(String, bool)>,
-    /// Join requests, keyed by stream ID and pod UID. A request stays here until the operator sees
-    /// the joining pod.
+    /// Pending requests to join the group, keyed by stream ID and pod UID. A request is pending
+    /// while the operator does not know the pod.
     joins: BTreeMap<(u64, String), JoinRequest>,
-    /// Pods that are waiting for other members to acknowledge the pod addresses, by UID.
+    /// New pods whose addresses are not yet acknowledged by all members, keyed by pod UID.
     barriers: BTreeMap<String, AddressAckWait>,
-    /// The last report of each pod and when it arrived, by stream and UID.
+    /// Each pod's latest status report and its arrival time, keyed by stream ID and then by pod
+    /// UID.
     reports: HashMap<u64, HashMap<String, (Report, Instant)>>,
-    /// Namespace and name of each pod whose reported flows have changed.
+    /// Pods that have reported a change in their unencrypted flows, as (namespace, name).
     new_flows: BTreeSet<(String, String)>,
     admits_from: Instant,
     last_sent: Instant,
@@ -79,8 +80,7 @@ struct PodEntry {
     name: String,
     is_terminating: bool,
     step: MigrationStep,
-    /// Sequence number of the membership update that first announced the pod's current migration
-    /// step.
+    /// Sequence number of the first membership update that contained the current value of `step`.
     step_since: u64,
     /// The pod's addresses, merged from the API server and the node agent.
     addresses: Vec<IpAddr>,
@@ -88,26 +88,26 @@ struct PodEntry {
     agent_addresses: Vec<IpAddr>,
     /// Sequence number of the membership update that first announced the pod's addresses.
     addresses_since: u64,
-    /// ID of the stream that delivers membership updates for this pod.
+    /// ID of the stream to this pod's sidecar or node agent, if connected.
     stream: Option<u64>,
-    /// Sequence number of the last membership update that the pod applied before its previous
-    /// stream was detached.
+    /// Sequence number of the last membership update that the pod acknowledged on an earlier
+    /// connection.
     applied: u64,
 }
 
 #[derive(Debug)]
 struct AddressAckWait {
-    /// The deadline for admitting the pod to the group. Once the pod is admitted, the time at which
-    /// to recompute the list of lagging members.
+    /// The next deadline for a new pod. The first deadline admits the pod to the group. Later
+    /// deadlines recheck which members have not acknowledged the pod's addresses.
     due: Instant,
-    /// Addresses of the members that have not yet acknowledged the new pod. This is the list last
-    /// sent to the pod, or `None` until the pod is admitted.
+    /// Addresses of the members that have not acknowledged the new pod, as last sent to that pod.
+    /// The value is `None` until the pod is admitted to the group.
     behind: Option<Vec<IpAddr>>,
 }
 
 impl Topic {
-    /// Creates the topic for `group` (`NAMESPACE/NAME`). `elected` is the time at which this
-    /// operator replica became the leader.
+    /// Creates the publish/subscribe topic for a group. `group` has the form `NAMESPACE/NAME`.
+    /// `elected` is the time at which this operator replica won the leader election.
     pub fn new(group: String, elected: Instant, now: Instant) -> Self {
         Self {
             group,
@@ -127,7 +127,8 @@ impl Topic {
         }
     }
 
-    /// Subscribes a stream. A sidecar may have only one stream, so its previous stream is removed.
+    /// Registers a subscriber under the stream ID `id`. A sidecar can have only one stream, so any
+    /// earlier stream of the same sidecar is removed.
     pub fn subscribe(&mut self, id: u64, subscriber: Subscriber) {
         if matches!(subscriber, Subscriber::Sidecar { .. }) {
             self.remove_streams(|_, other| *other == subscriber);
@@ -191,8 +192,8 @@ impl Topic {
         false
     }
 
-    /// Publishes the changes in `cluster` to all subscribers. `participants` are the namespaces
-    /// that participate in the group.
+    /// Publishes cluster state changes to all subscribers. `participants` holds the namespaces that
+    /// use the group.
     pub fn publish(
         &mut self,
         cluster: &ClusterState,
@@ -253,8 +254,8 @@ impl Topic {
             self.broadcast(line, now);
         }
         let (pods, publisher) = (&self.pods, &self.publisher);
-        // Make a new pod wait only for connected members, because disconnected members cannot
-        // acknowledge updates.
+        // Find the last update that all connected members have acknowledged. New pods do not wait
+        // for disconnected members, which cannot acknowledge anything.
         let slowest = publisher
             .subscribers()
             .map(|id| publisher.last_acked_sequence(id))
@@ -266,8 +267,8 @@ impl Topic {
             all.filter(|(applied, ..)| *applied < publisher.last_sequence())
                 .collect::<Vec<_>>()
         });
-        // Use one refresh time for all waiting pods, so that they share a single scan for lagging
-        // members.
+        // Schedule the next acknowledgement check at the same time for all new pods. One scan of
+        // the members then serves all of these pods.
         if self.next_refresh <= now {
             self.next_refresh = now + LAGGING_MEMBERS_REFRESH_INTERVAL;
         }
@@ -305,7 +306,7 @@ impl Topic {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Returns the time at which to call [`Self::poll`] next.
+    /// Returns the deadline for the next call to [`Self::poll`].
     pub fn next_timeout(&self, now: Instant) -> Instant {
         let barriers = self
             .barriers
@@ -317,7 +318,8 @@ impl Topic {
 }
 
 impl PodEntry {
-    /// Returns the sequence number of the last membership update acknowledged for this pod.
+    /// Returns the sequence number of the last membership update that the pod's sidecar or node
+    /// agent acknowledged.
     fn last_applied_sequence(&self, publisher: &Publisher) -> u64 {
         let current = self.stream.map(|id| publisher.last_acked_sequence(id));
         self.applied.max(current.unwrap_or(0))

@@ -72,7 +72,8 @@ pub struct CsrAuthorizationInputs<'a> {
     pub member: Option<&'a GroupMember>,
     /// The group that the GroupMember references, if it exists.
     pub group: Option<&'a GetVpnGroup>,
-    /// Whether a member pod has the same name as the GroupMember, and therefore the same identity.
+    /// Whether a member pod has the same name as the GroupMember. The two would then share one
+    /// certificate identity.
     pub name_used_by_pod: bool,
 }
 

@@ -14,14 +14,14 @@ use crate::conditions::ConditionUpdate;
 use crate::expand::{covers, expand_rule};
 use crate::lists::{join, join_truncated, sorted_unique};
 
-/// Condition type reporting that pods send unencrypted traffic without an explicit exemption. The
+/// Condition type: pods send unencrypted traffic, and no setting explicitly allows that. The
 /// condition is omitted when false.
 pub const CONDITION_TRAFFIC_UNENCRYPTED: &str = "TrafficInClear";
 /// `TrafficInClear` condition reason: at least one pod is entirely outside the permit rules'
 /// address ranges.
 pub const REASON_NO_PERMIT_RULE: &str = "NoPermitRule";
-/// `TrafficInClear` condition reason: the permit rules cover some, but not all, of a pod's
-/// addresses. Usually the rules lack one IP family.
+/// `TrafficInClear` condition reason: the permit rules match only some of a pod's addresses.
+/// Usually the rules omit either IPv4 or IPv6.
 pub const REASON_ADDRESS_WITHOUT_PERMIT_RULE: &str = "AddressWithoutPermitRule";
 
 /// The interface that carries the addresses listed in a pod's status.
@@ -50,15 +50,15 @@ impl PodAddresses {
 pub struct UncoveredPod<'a> {
     pub pod: &'a str,
     pub addresses: Vec<IpAddr>,
-    /// Whether all of the pod's addresses are uncovered.
+    /// Whether every address of the pod is outside the permit rules.
     pub fully_uncovered: bool,
 }
 
-/// Finds pods that have an address outside all permit rules. The result is sorted by name.
+/// Finds pods with an address that no permit rule matches. The result is sorted by name.
 ///
-/// Ignores intentional exemptions: Deny rules and the GroupMember's `bypass` and `direction`
-/// fields. The result is empty if the group encrypts nothing. It is also empty if the group
-/// encrypts only multicast, because any member may receive multicast.
+/// Ignores traffic that is deliberately left unencrypted by a Deny rule, `spec.bypass` or
+/// `spec.direction`. Finds nothing if the group encrypts no traffic. Also finds nothing if the
+/// group encrypts only multicast, which any member may receive.
 pub fn find_uncovered_pods<'a>(
     policy: &GroupPolicy,
     member: &GroupMember,
@@ -135,7 +135,7 @@ pub fn build_unencrypted_traffic_condition(
     let mut found = find_uncovered_pods(policy, member, pod_addresses);
     let mut reason = REASON_ADDRESS_WITHOUT_PERMIT_RULE;
     if found.iter().any(|pod| pod.fully_uncovered) {
-        // Report only the fully uncovered pods, which are more urgent than partly covered pods.
+        // Report only the most urgent cases: pods whose addresses are all outside the permit rules.
         found.retain(|pod| pod.fully_uncovered);
         reason = REASON_NO_PERMIT_RULE;
     }

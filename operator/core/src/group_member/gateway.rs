@@ -1,20 +1,19 @@
-//! Detects GroupMembers that represent a gateway or VM. Pods are not allowed to use the name of
-//! such a GroupMember.
+//! Detects GroupMembers that represent a gateway or VM. Pods must not use the name of such a
+//! GroupMember.
 //!
-//! A GroupMember without a selector has two possible uses: pods reference it by name, or it
-//! represents a gateway or VM. The second use is assumed if a certificate is issued while no pod
-//! uses the GroupMember.
+//! A GroupMember without a selector is ambiguous, because pods can also reference it by name. It
+//! counts as a gateway or VM if it gets a certificate while it has no pods.
 
 use crds::v1alpha1::GroupMember;
 
 use crate::conditions::ConditionUpdate;
 use crate::selection::{CONDITION_GATEWAY, is_gateway};
 
-/// Builds the status condition that marks `member` as a gateway or VM. Returns `None` if it is
-/// neither.
+/// Builds the status condition that marks `member` as a gateway or VM. Returns `None` for any other
+/// GroupMember.
 ///
-/// `certified` is true if a certificate was issued for the GroupMember. `has_pods` is true if any
-/// pod uses the GroupMember.
+/// `certified` is true if a certificate was issued for `member`. `has_pods` is true if any pod
+/// belongs to `member`.
 pub fn build_gateway_condition(
     member: &GroupMember,
     certified: bool,

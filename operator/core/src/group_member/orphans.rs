@@ -1,19 +1,20 @@
-//! Finds members that are still registered with the key servers although their pods are gone,
-//! usually because they could not deregister.
+//! Finds deleted pods that are still registered with the key servers. Usually these pods failed to
+//! deregister.
 
 use std::collections::BTreeMap;
 
 use crds::admin::status::MemberRow;
 use crds::pod;
 
-/// Finds registered members whose pods no longer exist. Returns each member's pod name and status
-/// row. `rows` is keyed by lowercase host name.
+/// Finds deleted pods that are still registered. Returns each pod's name and its entry in `rows`.
+/// `rows` is the key servers' member list, keyed by lowercase host name.
 ///
-/// An identity does not show whether a member is a pod, gateway or VM. A member counts as a pod if
-/// its source port is [`pod::IKE_PORT`]. NAT changes that port when a pod registers through a
-/// Service, so a member also counts as a pod if `seen(name)` is true.
+/// Pods, gateways and VMs use the same identity format. A member counts as a pod in two cases:
 ///
-/// `exists(name)` must return true for an existing pod, and for the GroupMember of a gateway or VM.
+/// - Its source port is [`pod::IKE_PORT`].
+/// - `seen(name)` is true. This covers registration through a Service, where NAT changes the port.
+///
+/// `exists(name)` must return true if `name` is an existing pod, gateway or VM.
 pub fn find_orphaned_members<'a>(
     rows: &'a BTreeMap<String, MemberRow>,
     namespace: &str,
@@ -30,8 +31,8 @@ pub fn find_orphaned_members<'a>(
 
 /// Returns whether `name` consists of dot-separated lowercase DNS labels.
 ///
-/// The name must be validated because it becomes part of an API server URL. It is untrusted: a
-/// member with a pre-shared key can claim any identity.
+/// The name is untrusted input that becomes part of an API server URL. A member that authenticates
+/// with a pre-shared key can claim any name.
 fn is_valid_pod_name(name: &str) -> bool {
     let allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     name.split('.')

@@ -14,8 +14,7 @@ use crate::selection::{PodLabels, SelectorIndex};
 /// Grace period in seconds during which a new pod may be without keys.
 const STARTUP_GRACE_SECONDS: i64 = 60;
 
-/// Status reason: the node agent that should encrypt a pod's traffic is down. Reported for both the
-/// pod and the GroupMember.
+/// Status reason: the agent on a pod's node is down. Reported for both the pod and its GroupMember.
 pub const REASON_NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
 
 /// The state of a member pod. Either a sidecar or the node agent encrypts the pod's traffic.
@@ -38,7 +37,8 @@ pub struct MemberPod {
     pub on_node: bool,
     /// The sidecar's image, or `None` if the pod has no sidecar container.
     pub sidecar_image: Option<String>,
-    /// The CamelCase reason why the sidecar is not running.
+    /// The sidecar container's `state.waiting.reason`, which explains why the sidecar is not
+    /// running.
     pub waiting_reason: Option<String>,
     /// Whether the sidecar exited because there is no TUN device.
     pub no_tun_device: bool,
@@ -46,8 +46,8 @@ pub struct MemberPod {
 
 /// Returns the GroupMembers that `pod` belongs to.
 ///
-/// The result includes the GroupMembers recorded in the pod's labels at injection. For a pod that
-/// is labelled as a member, it also includes every GroupMember that currently selects the pod.
+/// The webhook records GroupMembers in the pod's labels, and those are always included. If the pod
+/// has the member role label, GroupMembers that currently select the pod are included too.
 pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
     let mut matched = if labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) {
         members_selecting(&pod.metadata, members)
@@ -62,15 +62,15 @@ pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<
     matched
 }
 
-/// Returns whether [`group_members_for_pod`] includes the GroupMember named `member`.
+/// Returns whether `pod` belongs to the named GroupMember. See [`group_members_for_pod`].
 pub fn belongs_to_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -> bool {
     group_members_for_pod(pod, members)
         .iter()
         .any(|candidate| candidate.metadata.name.as_deref() == Some(member))
 }
 
-/// Returns whether a member pod has no GroupMember left. This happens when the GroupMember is
-/// deleted and no other one selects the pod. The pod stays in the group until it is restarted.
+/// Returns whether all GroupMembers of a member pod have been deleted. Such a pod stays in the
+/// group until the pod restarts.
 pub fn is_orphaned(pod: &Pod, members: &SelectorIndex<'_>) -> bool {
     labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER)
         && !is_finished_or_terminating(pod)
@@ -202,8 +202,7 @@ fn is_finishing(pod: &Pod) -> bool {
     containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_terminated))
 }
 
-/// Counts a GroupMember's selected pods that cannot have a sidecar. `member` is the GroupMember's
-/// name.
+/// Counts the pods that the named GroupMember selects but that cannot have a sidecar.
 pub fn count_uninjectable_pods<'a>(
     pods: impl IntoIterator<Item = &'a Pod>,
     member: &str,
@@ -219,11 +218,11 @@ pub fn count_uninjectable_pods<'a>(
         .count()
 }
 
-/// Returns the sorted names of a GroupMember's selected pods that the webhook never processed.
-/// `member` is the GroupMember's name.
+/// Lists the pods that the named GroupMember selects but the injection webhook never saw. The names
+/// are sorted.
 ///
-/// Such pods send unencrypted traffic. They were created before the GroupMember existed or before
-/// the namespace was labelled for injection.
+/// Such pods send unencrypted traffic. They predate either the GroupMember or the namespace's
+/// injection label.
 pub fn uninjected_pod_names<'a>(
     pods: impl IntoIterator<Item = &'a ObjectMeta>,
     member: &str,
@@ -300,14 +299,13 @@ impl MemberPod {
         })
     }
 
-    /// Returns whether the pod is registered with a key server and has keys. The readiness probe
-    /// shows whether it has keys.
+    /// Returns whether the pod is registered with a key server and is ready. A ready pod has keys.
     ///
-    /// `listed` is true if the pod is in the key servers' member list. It is `None` if the key
+    /// `listed` tells whether the key servers list the pod as a member. Pass `None` if the key
     /// servers cannot be queried.
     ///
-    /// The pod's own status report is ignored, because another operator replica may have received a
-    /// newer one.
+    /// Ignores the pod's own status report, because another operator replica may have a newer
+    /// report.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
     }
@@ -318,8 +316,8 @@ impl MemberPod {
         self.waiting_reason = Some(REASON_NODE_AGENT_UNAVAILABLE.to_owned());
     }
 
-    /// Returns whether the pod is within its startup grace period, during which it need not be
-    /// registered.
+    /// Returns whether the pod is within its startup grace period. Such a pod is not yet expected
+    /// to be registered with a key server.
     pub fn is_starting(&self, now: &Time) -> bool {
         let created = self.created.as_ref().map(|created| created.0.as_second());
         created.is_some_and(|created| {

@@ -25,7 +25,7 @@ const GENERATED_LABELS: [&str; 6] = [
 ];
 
 /// Builds the `NoMatchingPods` condition if the GroupMember's selector matches no pod in the
-/// namespace. A finished pod can still match, because its workload will create similar pods.
+/// namespace. Finished pods count as matches, because their controllers will create similar pods.
 pub fn build_no_matching_pods_condition(
     member: &GroupMember,
     pods: &[ObjectMeta],

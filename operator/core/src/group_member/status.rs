@@ -102,8 +102,8 @@ pub fn compute_status(inputs: &MemberStatusInputs<'_>) -> GroupMemberStatus {
     compute_status_with_conditions(inputs, Vec::new())
 }
 
-/// Computes a GroupMember's status and appends `extra_conditions`. The caller passes only
-/// conditions that are currently true.
+/// Computes a GroupMember's status and appends `extra_conditions`. Each extra condition must have
+/// the status `True`.
 pub fn compute_status_with_conditions(
     inputs: &MemberStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
@@ -275,8 +275,8 @@ fn condition_updates(
     updates
 }
 
-/// Builds the `Registered` condition. The reason `NoSidecar` takes precedence, because pods without
-/// a sidecar send unencrypted traffic until a user intervenes.
+/// Builds the `Registered` condition. Reports `NoSidecar` in preference to other reasons, because a
+/// pod without a sidecar sends plaintext until a user intervenes.
 fn build_registered_condition(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
@@ -408,8 +408,7 @@ fn build_version_current_condition(pods: &[PodHealth<'_>]) -> ConditionUpdate {
     ConditionUpdate::new(CONDITION_VERSION_CURRENT, false, "RestartRequired", message)
 }
 
-/// Returns the `SidecarTooOld` condition if a sidecar lacks a feature that the group or the
-/// GroupMember requires.
+/// Builds the `SidecarTooOld` condition if a sidecar does not support a configured feature.
 fn build_sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
     let reported = inputs.pods.iter().filter_map(|pod| {
         let report = inputs.reports.get(&pod.uid)?;
@@ -439,8 +438,8 @@ fn network_policies_unsupported_message(inputs: &MemberStatusInputs<'_>) -> Opti
         .then(|| format!("`networkPolicies: Enforce` needs a newer sidecar: {pods}; restart them"))
 }
 
-/// Builds the `MulticastUnavailable` condition if a pod cannot receive multicast rekeys. This
-/// happens when the interface used to reach the key servers does not support multicast.
+/// Builds the `MulticastUnavailable` condition if rekeys use multicast but a pod's network
+/// interface does not support multicast.
 fn build_multicast_unavailable_condition(
     inputs: &MemberStatusInputs<'_>,
 ) -> Option<ConditionUpdate> {

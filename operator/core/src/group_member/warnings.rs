@@ -29,8 +29,7 @@ fn lockout_warnings(member: &GroupMember) -> Vec<String> {
     }
     let fail_closed = spec.fail_closed.as_ref();
     let allowed = fail_closed.map(|fail_closed| fail_closed.allow_clear.as_slice());
-    // Include the `bypass` flows unless `localBypass` is `Exclude`, because they are also allowed
-    // before registration.
+    // Count the `bypass` flows as allowed before registration, unless `localBypass` is `Exclude`.
     let bypass = match fail_closed.map(|fail_closed| fail_closed.local_bypass) {
         Some(LocalBypass::Exclude) => &[],
         Some(LocalBypass::Include) | None => spec.bypass.as_slice(),
@@ -70,8 +69,8 @@ fn contains_any_port(ranges: &[PortRange], ports: &[u16]) -> bool {
     ranges.is_empty() || ranges.iter().any(contains)
 }
 
-/// Warns about each `bypass` flow that is blocked in fail-closed mode until the member first
-/// registers.
+/// Warns about `bypass` flows that fail-closed mode blocks. These flows work only after the
+/// member's first registration.
 fn blocked_bypass_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let Some(fail_closed) = &spec.fail_closed else {

@@ -9,8 +9,8 @@ use crate::rejection::Rejection;
 use crate::selection::name;
 use crate::sharing::GroupKey;
 
-/// The reason why a set of GroupMembers cannot be combined in one pod. The webhook rejects the pod
-/// instead of picking one GroupMember by name.
+/// The reason why several GroupMembers cannot apply to the same pod. The webhook rejects such a pod
+/// rather than choosing between the GroupMembers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
@@ -34,7 +34,7 @@ pub enum Conflict {
         group: String,
     },
     #[error(
-        "GroupMembers `{one}` and `{other}` reference groups with the same `groupID` {number}, which must be unique within a pod; select the pod with only one of them"
+        "GroupMembers `{one}` and `{other}` reference groups with the same `groupID` {number}, which must be unique within a pod; make sure that only one of these GroupMembers selects the pod"
     )]
     SameGroupId {
         one: String,
@@ -43,7 +43,7 @@ pub enum Conflict {
     },
     /// Two GroupMembers disagree on a pod-wide setting.
     #[error(
-        "GroupMembers `{one}` and `{other}` differ in `spec.{field}`, which applies to the whole pod; make them equal"
+        "GroupMembers `{one}` and `{other}` differ in `spec.{field}`, which applies to the whole pod; set the same value in both"
     )]
     SettingMismatch {
         one: String,
@@ -164,8 +164,8 @@ fn find_differing_field(one: &GroupMember, other: &GroupMember) -> Option<&'stat
     .find_map(|(differs, field)| differs.then_some(field))
 }
 
-/// Returns the group's name and its permit rules, including mirror rules. Invalid rules are
-/// skipped, because they encrypt nothing.
+/// Returns the group's name and permit rules, including the generated reverse-direction rules.
+/// Skips invalid rules, because they encrypt nothing.
 fn permit_rules(group: &GetVpnGroup, catalog: &ResourceIndex<'_>) -> (String, Vec<Rule>) {
     let group = GroupKey::from_group(group);
     let rules = catalog

@@ -1,5 +1,5 @@
-//! Determines the GroupMembers of a running pod. Handles GroupMembers that select the pod only
-//! after the pod was created.
+//! Determines which GroupMembers apply to a running pod. A GroupMember may start to select a pod
+//! that is already running.
 
 use crds::pod::{CONTAINER, PRE_SHARED_KEY_DIRECTORY};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember};
@@ -10,7 +10,8 @@ use crate::group::creation_order_key;
 use crate::group_member::pods::containers;
 use crate::selection::{has_membership_label, name};
 
-/// The GroupMembers that select a running pod, split into applied and skipped ones.
+/// The GroupMembers that select a running pod. Those in `members` take effect, and those in
+/// `skipped` do not.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodMemberships<'a> {
     pub members: Vec<&'a GroupMember>,
@@ -18,11 +19,11 @@ pub struct PodMemberships<'a> {
     pub skipped: Vec<&'a GroupMember>,
 }
 
-/// Decides which GroupMembers apply to a running pod. `selecting` lists the candidates.
+/// Decides which of the candidate GroupMembers in `selecting` apply to a running pod.
 ///
-/// GroupMembers that were recorded at injection always apply. The others are considered oldest
-/// first. Each is skipped if the pod cannot join the group without being recreated. This keeps a
-/// misconfigured GroupMember from affecting the pod's other groups.
+/// A GroupMember always applies if the webhook recorded it in the pod's labels. The remaining
+/// candidates are checked oldest first. A candidate is skipped if the running pod cannot join the
+/// candidate's group. A misconfigured GroupMember therefore cannot affect the pod's other groups.
 pub fn resolve_memberships<'a>(
     pod: &Pod,
     selecting: &[&'a GroupMember],
@@ -35,8 +36,8 @@ pub fn resolve_memberships<'a>(
     let mut skipped = Vec::new();
     for member in later {
         let can_join = catalog.group_of(member).is_some_and(|group| {
-            // Skip this group if the pod already joined a group with the same ID. The sidecar
-            // identifies groups by ID.
+            // Skip this group if the pod already joined another group with the same `groupID`. The
+            // sidecar could not tell the two apart.
             let mut joined_groups = members.iter().filter_map(|other| catalog.group_of(other));
             !joined_groups.any(|other| other.spec.group_id == group.spec.group_id)
                 && can_authenticate(pod, group)

@@ -1,7 +1,7 @@
-//! Injection without a sidecar (`placement: Node`).
+//! Patches pods that use the node agent instead of a sidecar (`placement: Node`).
 //!
-//! The pod gets labels and an annotation for the node agent. Both can also be added to or removed
-//! from a running pod. A new pod also gets a node selector, a readiness gate and an init container.
+//! The node agent reads the pod's labels and one annotation. This metadata can change while the pod
+//! runs. A new pod also gets a node selector, a readiness gate and an init container.
 
 use crds::node_member::{
     ANNOTATION, NODE_LABEL, READINESS_GATE, READY, WAIT_CONTAINER, WAIT_VARIABLE,
@@ -46,8 +46,8 @@ fn labels_and_annotations(members: &[&GroupMember], version: &str) -> [Vec<(Stri
     [patch::member_labels(&names), annotations]
 }
 
-/// Builds the merge patch that adds a running pod to its groups. Returns `None` if the pod is not
-/// eligible for injection with `placement: Node`.
+/// Builds the merge patch that makes a running pod a group member. Returns `None` unless the pod
+/// qualifies for encryption by the node agent (`placement: Node`).
 pub fn build_group_join_patch(
     pod: &Pod,
     catalog: &ResourceIndex<'_>,
@@ -64,11 +64,11 @@ pub fn build_group_join_patch(
         .then(|| metadata_patch(pod, labels.collect(), annotations.collect()))
 }
 
-/// Builds the merge patch that removes a running pod from its groups. Returns `None` if the pod has
-/// not explicitly opted out.
+/// Builds the merge patch that removes a running pod from its groups. Returns `None` unless the pod
+/// is labelled `getvpn.dev/inject=disabled`.
 ///
-/// Deleting the pod's GroupMembers does not count as opting out, because an accidental deletion
-/// must not disable encryption.
+/// Deleting the pod's GroupMembers is not enough, because an accidental deletion must not disable
+/// encryption.
 pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
     let pod_labels = pod.metadata.labels.as_ref()?;
     let is_on_node = pod.metadata.annotations.as_ref()?.contains_key(ANNOTATION);
@@ -160,8 +160,8 @@ fn build_wait_init_container(pod: &Value, template: &InjectionTemplate) -> Value
     json!({
         "name": WAIT_CONTAINER,
         "image": template.image,
-        // Reuse the image that was already pulled for the node agent, so that the pod's namespace
-        // needs no pull secret.
+        // Avoid pulling the image, so that the pod needs no pull secret. The node agent uses the
+        // same image, so the node already has it.
         "imagePullPolicy": if template.image_pull_policy == "Never" { "Never" } else { "IfNotPresent" },
         "args": ["wait"],
         "env": [{ "name": WAIT_VARIABLE, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": annotation } } }],

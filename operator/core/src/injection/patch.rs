@@ -47,8 +47,8 @@ pub(super) fn build_patch(
     let mounted = sidecar::build_volumes_and_mounts(members, catalog, template).into_iter();
     let (volumes, mounts): (Vec<Value>, Vec<Value>) = mounted.unzip();
     let container = sidecar::build_container(members, catalog, template, mounts);
-    // Allow existing sidecar volumes if the pod was injected before. Another webhook may have
-    // removed only the sidecar container.
+    // Skip the volume name check if the pod was already injected once. Another webhook may have
+    // removed the sidecar container but left the sidecar's volumes.
     let is_reinjection = pod["metadata"]["annotations"]
         .get(labels::INJECTED_ANNOTATION)
         .is_some();
@@ -101,9 +101,8 @@ pub(super) fn member_labels(names: &[String]) -> Vec<(String, String)> {
     memberships.chain([role]).collect()
 }
 
-/// Builds the value of the cluster autoscaler's `safe-to-evict-local-volumes` annotation. Appends
-/// the sidecar's local volumes to the existing value, because they hold nothing that should block a
-/// scale-down.
+/// Appends the sidecar's local volumes to the pod's `safe-to-evict-local-volumes` annotation and
+/// returns the new value. This stops the volumes from blocking a Cluster Autoscaler scale-down.
 fn safe_to_evict_annotation_value(pod: &Value, volumes: &[Value]) -> String {
     let existing = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION];
     let existing = existing.as_str().unwrap_or_default();
@@ -125,8 +124,8 @@ fn safe_to_evict_annotation_value(pod: &Value, volumes: &[Value]) -> String {
     names.join(",")
 }
 
-/// Builds the patch that labels a pod as selected but impossible to inject. The GroupMember status
-/// counts pods with this label.
+/// Builds the patch that labels a pod as unable to have a sidecar. The GroupMember status counts
+/// pods with this label.
 pub(super) fn build_uninjectable_label_patch(
     pod: &Value,
     members: &[&GroupMember],

@@ -14,7 +14,8 @@ use crate::member::allows_kubelet_probes;
 use crate::sharing::GroupKey;
 use crate::traces::TraceCollector;
 
-/// Name of the volume with the enrolment token, endpoint and CA bundle.
+/// Name of the volume for certificate enrolment. It holds a service account token and the
+/// operator's address and CA bundle.
 const ENROLMENT_VOLUME: &str = "getvpn-enrolment";
 /// Name of the in-memory volume for the member's state.
 const STATE_VOLUME: &str = "getvpn-state";
@@ -34,7 +35,7 @@ const STATE_SIZE_LIMIT: &str = "8Mi";
 #[derive(Clone, Debug, PartialEq)]
 pub struct InjectionTemplate {
     pub image: String,
-    /// `Always`, `IfNotPresent` or `Never`.
+    /// The image pull policy: `Always`, `IfNotPresent` or `Never`.
     pub image_pull_policy: String,
     /// The getvpn version.
     pub version: String,
@@ -47,18 +48,18 @@ pub struct InjectionTemplate {
     /// Whether node agents are installed. Pods with `placement: Node` use a node agent instead of a
     /// sidecar.
     pub node_agents: bool,
-    /// The pinned server name and CAs of the operator's certificate enrolment endpoint. If `None`,
-    /// each member trusts the values in the enrolment ConfigMap of its own namespace.
+    /// The operator's pinned TLS server name and CAs. If `None`, each member reads them from a
+    /// ConfigMap in the member's namespace.
     pub operator: Option<OperatorIdentity>,
 }
 
-/// The expected TLS identity of the operator. Members verify it when they request a certificate.
+/// The operator's TLS identity. A member verifies this identity before requesting a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorIdentity {
-    /// The server name in the enrolment endpoint's certificate.
+    /// The server name in the operator's TLS certificate.
     pub name: String,
-    /// Fingerprints of the CAs that are trusted to issue the operator's server certificate.
-    /// Includes the CA for the next rotation.
+    /// Fingerprints of the CAs that may sign the operator's TLS certificate. Includes the CA that
+    /// takes over at the next CA rotation.
     pub ca_fingerprints: Vec<String>,
 }
 
@@ -109,12 +110,12 @@ pub enum SidecarDefect {
         "the sidecar `getvpn` must be the first entry in `initContainers`; otherwise earlier containers would run unprotected"
     )]
     NotFirst,
-    /// Without `restartPolicy: Always`, the sidecar would be an ordinary run-once init container.
+    /// The sidecar lacks `restartPolicy: Always`, so it would run as an ordinary init container.
     #[error(
         "the sidecar `getvpn` must have `restartPolicy: Always`; another webhook may have dropped the field"
     )]
     RestartPolicy,
-    /// Without `NET_ADMIN`, the sidecar cannot install firewall rules.
+    /// The sidecar lacks `NET_ADMIN`, so it cannot install firewall rules.
     #[error("the sidecar `getvpn` must have the capability NET_ADMIN")]
     Capability,
     #[error(
@@ -158,8 +159,9 @@ fn is_sidecar(container: &Value) -> bool {
     name_of(container) == pod::CONTAINER
 }
 
-/// Finds an application container that mounts a sidecar volume, and returns the container and
-/// volume names. Such a mount would expose the member's private key, its token or a pre-shared key.
+/// Finds an application container that mounts one of the sidecar's credential volumes. Returns
+/// `(container name, volume name)`. Such a mount would expose a private key, service account token
+/// or pre-shared key.
 pub(super) fn find_reserved_mount(pod: &Value) -> Option<(&str, &str)> {
     let containers = ["/spec/initContainers", "/spec/containers"]
         .into_iter()
@@ -176,8 +178,8 @@ pub(super) fn find_reserved_mount(pod: &Value) -> Option<(&str, &str)> {
         })
 }
 
-/// Returns the name of a non-sidecar volume that projects an enrolment token. Such a token could be
-/// used to obtain the keys of the pod's groups.
+/// Finds an application volume that requests a service account token with getvpn's audience.
+/// Returns the volume's name. The application could use that token to obtain the group keys.
 pub(super) fn find_extra_token_volume(pod: &Value) -> Option<&str> {
     let has_token = |volume: &&Value| {
         let mut sources = array_at(volume, "/projected/sources").iter();
@@ -245,8 +247,8 @@ pub(super) fn build_container(
         }],
         "resources": build_resource_requirements(members, template),
         "securityContext": {
-            // The sidecar runs as root, because a non-root user would not receive the added
-            // capabilities (ADR 8).
+            // Run the sidecar as root. Kubernetes does not make added capabilities effective for
+            // non-root users (ADR 8).
             "runAsUser": 0,
             "runAsGroup": 0,
             "runAsNonRoot": false,
@@ -277,9 +279,9 @@ pub(super) fn build_container(
 
 /// Returns the Linux capabilities that the sidecar needs.
 ///
-/// ESP without UDP encapsulation needs `NET_RAW`. Groups with external key servers always get
-/// `NET_RAW`, because the operator does not know their encapsulation. They also get
-/// `NET_BIND_SERVICE`, because they use a port below 1024.
+/// ESP without UDP encapsulation needs `NET_RAW`. With external key servers the encapsulation is
+/// unknown, so the sidecar always gets `NET_RAW`. It then also gets `NET_BIND_SERVICE` to bind a
+/// port below 1024.
 fn required_capabilities(
     members: &[&GroupMember],
     catalog: &ResourceIndex<'_>,
@@ -453,9 +455,8 @@ fn build_resource_requirements(members: &[&GroupMember], template: &InjectionTem
     Value::Object(value)
 }
 
-/// Returns the readiness probe handler: `httpGet` if the kubelet is allowed to reach the pod,
-/// otherwise `exec`. HTTP is preferred because each `exec` costs the container runtime about 50 ms
-/// of CPU time.
+/// Builds the readiness probe handler. Uses `httpGet` if kubelet probes are exempt from encryption,
+/// and `exec` otherwise. Each `exec` probe costs the container runtime about 50 ms of CPU time.
 fn readiness_handler(members: &[&GroupMember]) -> Value {
     if members.iter().any(|member| allows_kubelet_probes(member)) {
         json!({ "httpGet": { "path": "/readyz", "port": pod::METRICS_PORT, "scheme": "HTTP" } })

@@ -10,7 +10,7 @@ use crate::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 /// The inputs for a GroupMember's `InjectionAllowed` condition.
 #[derive(Clone, Copy, Debug)]
 pub struct InjectionInputs<'a> {
-    /// Whether the GroupMember selects pods or is used by pods. False for a gateway.
+    /// Whether the GroupMember is for pods rather than for a gateway.
     pub applies_to_pods: bool,
     /// The namespace's labels. `None` if the operator cannot read them because it watches only
     /// specific namespaces.
@@ -28,13 +28,13 @@ pub struct InjectionInputs<'a> {
     pub no_tun_device: usize,
 }
 
-/// Returns whether any pods can be injected, based on the reason in the `InjectionAllowed`
-/// condition.
+/// Returns whether an `InjectionAllowed` condition permits injecting at least some pods.
 pub fn can_inject_pods(condition: &ConditionUpdate) -> bool {
     matches!(condition.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
 }
 
-/// Returns the `InjectionAllowed` condition. Problems that affect every pod take precedence.
+/// Builds the `InjectionAllowed` condition. If there are several problems, prefers to report one
+/// that affects every pod.
 pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> ConditionUpdate {
     let deny = |reason, message: String| {
         ConditionUpdate::new(CONDITION_INJECTION_ALLOWED, false, reason, message)

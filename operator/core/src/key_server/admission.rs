@@ -1,6 +1,6 @@
-//! Restricts key server settings to prevent privilege escalation by users who can edit groups. A
-//! group must not run arbitrary images, mount unrelated Secrets, or trust all certificates from an
-//! external CA.
+//! Restricts key server settings, so that editing a GetVpnGroup cannot escalate a user's
+//! privileges. Key servers must not run arbitrary images, mount unrelated Secrets, or accept every
+//! certificate from an external CA.
 
 use crds::pod::key_server_identity;
 use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, GetVpnGroup};
@@ -27,10 +27,10 @@ pub struct KeyServerRestrictions {
 /// Checks a group's key server settings against `restrictions` and returns the violations.
 ///
 /// `host` is the group that owns the key servers. `default_image` is the operator's default key
-/// server image. `certificate_names` holds the DNS names in the user-provided certificate, if that
-/// certificate was found.
+/// server image. `certificate_names` lists the DNS names in the user-provided certificate, if one
+/// was found.
 ///
-/// Groups that use another group's key servers need no check, because they must always enable
+/// Groups with `keyServersFrom` need no check. Validation already requires them to enable
 /// authorization.
 pub fn find_violations(
     host: &GetVpnGroup,

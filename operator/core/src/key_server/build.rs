@@ -32,7 +32,8 @@ pub const ADMIN_PORT: u16 = 9444;
 /// TCP port of probes and metrics.
 pub const METRICS_PORT: u16 = 9445;
 
-/// All Kubernetes objects of a key server set except the Secrets, which depend on key material.
+/// The Kubernetes objects that run a group's key servers. Secrets are built separately, because
+/// they need key material.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyServerObjects {
     /// The pods' ServiceAccount. It has no permissions, and its token is not mounted.
@@ -46,7 +47,7 @@ pub struct KeyServerObjects {
     pub disruption_budget: PodDisruptionBudget,
     /// The NetworkPolicy that restricts ingress to the key servers.
     pub network_policy: NetworkPolicy,
-    /// The key server StatefulSet. Its replica count is the target to reach at the end of scaling.
+    /// The key server StatefulSet, with the final desired replica count.
     pub stateful_set: StatefulSet,
 }
 
@@ -66,8 +67,8 @@ pub fn build_objects(inputs: &KeyServerInputs) -> KeyServerObjects {
     }
 }
 
-/// Returns the serialized name of an enum variant. Used for CRD enums that have the same values as
-/// a Kubernetes API field.
+/// Returns the serialized name of an enum variant. Used to copy a CRD enum into a string field of a
+/// Kubernetes object.
 fn variant_name(variant: impl Serialize) -> String {
     let value = serde_json::json!(variant);
     value

@@ -149,8 +149,8 @@ fn signing_key_rotated_event(
         .then(|| PendingEvent::new(EventReason::SigningKeyRotated, "Rekey", note))
 }
 
-/// Adds Kubernetes Events for the remaining failures that need user action: an overdue rekey, an
-/// unready signing key, or a `Stalled` group.
+/// Adds Kubernetes Events for three failures that need user action: an overdue rekey, an
+/// unavailable signing key, and the `Stalled` condition.
 fn push_failure_events(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
@@ -172,8 +172,8 @@ fn push_failure_events(
             current,
         ));
     }
-    // Skip the Event for the `Stalled` condition if a policy rejection already reports the same
-    // message.
+    // Emit no `Stalled` Event if the `PolicyAccepted` condition has the same message. That
+    // condition has its own Event.
     let policy_message = find(&after.conditions, CONDITION_POLICY_ACCEPTED)
         .map_or("", |policy| policy.message.as_str());
     if let Some(current) = transition(CONDITION_STALLED, "True")

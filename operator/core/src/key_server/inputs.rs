@@ -32,7 +32,7 @@ pub struct KeyServerDefaults {
     pub traces: Option<TraceCollector>,
 }
 
-/// All settings that determine the Kubernetes objects of one key server set.
+/// The settings for building the Kubernetes objects that run a group's key servers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyServerInputs {
     /// Namespace of the group.
@@ -43,8 +43,8 @@ pub struct KeyServerInputs {
     pub uid: String,
     /// Desired number of key servers, from 1 to [`MAX_REPLICAS`].
     pub replicas: usize,
-    /// Election priority of each key server, indexed by ordinal. Always has [`MAX_REPLICAS`]
-    /// entries.
+    /// Raft election priority of each key server, indexed by pod ordinal. Always has
+    /// [`MAX_REPLICAS`] entries.
     pub priorities: Vec<u8>,
     pub image: String,
     /// Pull policy for the key server image.
@@ -55,8 +55,7 @@ pub struct KeyServerInputs {
     pub port: u16,
     /// UDP port for registration with NAT traversal.
     pub nat_traversal_port: u16,
-    /// The group's `spec.keyServers`. It supplies the settings that have no dedicated field in this
-    /// struct.
+    /// A copy of the group's `spec.keyServers`, for settings that the other fields do not cover.
     pub key_servers: KeyServers,
     /// Source of the IKE certificate, if any group on these key servers uses certificates.
     pub certificate: Option<IkeCertificateSource>,
@@ -64,8 +63,8 @@ pub struct KeyServerInputs {
     /// Name of the pre-shared key Secret, or `None` if no group on these key servers uses
     /// pre-shared keys.
     pub pre_shared_keys: Option<String>,
-    /// Names of the certificate-authenticated groups on these key servers. The key servers trust
-    /// the CAs that issue these groups' member certificates.
+    /// Names of the groups whose CAs the key servers trust. Includes every served group that uses
+    /// certificate authentication.
     pub trusted_groups: Vec<String>,
     /// Lifetime of operator-issued certificates in seconds.
     pub certificate_lifetime_seconds: u64,
@@ -87,13 +86,13 @@ pub enum IkeCertificateSource {
 }
 
 impl KeyServerInputs {
-    /// Builds the inputs for a set of key servers.
+    /// Collects the key server settings from the groups and the operator's defaults.
     ///
-    /// `host` is the group that owns the key servers. `guests` are the other groups that use them,
-    /// as returned by [`find_groups_sharing_key_servers`].
+    /// `owner` is the group that owns the key servers. `sharing_groups` lists the other groups on
+    /// these key servers (see [`find_groups_sharing_key_servers`]).
     ///
     /// # Errors
-    /// Returns a rejection if the key server settings of `host` are invalid.
+    /// Fails if `owner` has invalid key server settings.
     pub fn new(
         host: &GetVpnGroup,
         guests: &[&GetVpnGroup],
@@ -164,12 +163,12 @@ impl KeyServerInputs {
     }
 }
 
-/// Finds the groups whose `keyServersFrom` references `host`. Returns the compatible groups, oldest
-/// first, and a rejection for each incompatible group.
+/// Finds the groups that use the key servers of the group `host` through `keyServersFrom`. Returns
+/// the compatible groups, oldest first, and an error for each incompatible group.
 ///
-/// Authentication settings must match: the key servers have a single certificate, and each identity
-/// has a single pre-shared key. In a conflict, `host` takes precedence, followed by the older
-/// group.
+/// Groups are compatible if their authentication settings match. Key servers support only one
+/// server certificate, and only one pre-shared key per member. In a conflict, `host` always wins.
+/// Otherwise the older group wins.
 pub fn find_groups_sharing_key_servers<'a>(
     host: &'a GetVpnGroup,
     groups: &'a [impl Borrow<GetVpnGroup>],
@@ -198,8 +197,8 @@ pub fn find_groups_sharing_key_servers<'a>(
     (accepted, rejected)
 }
 
-/// Checks that two groups' authentication settings allow them to share key servers. `first` already
-/// uses the key servers, so a mismatch rejects `guest`.
+/// Checks that two groups' authentication settings are compatible, so that the groups can share key
+/// servers. On a mismatch, rejects `candidate`.
 fn check_compatible_authentication(
     first: &GetVpnGroup,
     guest: &GetVpnGroup,
@@ -258,7 +257,8 @@ fn ike_certificate_source(groups: &[&GetVpnGroup]) -> Result<Option<IkeCertifica
     }
 }
 
-/// Returns each ordinal's priority. Unconfigured priorities default to 100, 95, 90 and so on.
+/// Returns the key servers' Raft election priorities, indexed by pod ordinal. The defaults are 100,
+/// 95, 90 and so on.
 fn priorities(key_servers: &KeyServers) -> Vec<u8> {
     (0..MAX_REPLICAS)
         .map(|ordinal| {

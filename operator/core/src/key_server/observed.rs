@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::group_member::pods::is_ready;
 use crate::{labels, names};
 
-/// The observed state of a key server set.
+/// The observed state of a group's key servers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedKeyServers {
     pub set: Option<StatefulSetView>,
@@ -74,10 +74,11 @@ pub enum PodProblem {
     Container(String),
 }
 
-/// The key servers' Raft cluster, as reported by the primary.
+/// The key servers' Raft cluster, as reported by the primary (Raft leader).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftCluster {
-    /// The primary's ordinal, or `None` if the primary is not in the StatefulSet.
+    /// Pod ordinal of the primary (Raft leader). `None` if the primary runs outside the
+    /// StatefulSet.
     pub primary: Option<usize>,
     pub primary_name: String,
     /// The current Raft term.
@@ -94,17 +95,17 @@ pub struct RaftMember {
     pub ordinal: Option<usize>,
     pub name: String,
     pub voter: bool,
-    /// Whether the primary can reach this key server.
+    /// Whether the Raft leader can reach this key server.
     pub reachable: bool,
-    /// Number of Raft log entries by which this key server trails the primary.
+    /// Replication lag behind the Raft leader, in log entries.
     pub lag: u64,
 }
 
 impl ObservedKeyServers {
     /// Returns whether all key servers support read-only admin clients.
     ///
-    /// The operator issues the read-only client certificate only if this is true, because older key
-    /// servers would give that certificate full access.
+    /// Older key servers would give a read-only client certificate full access. The operator
+    /// therefore issues that certificate only if this method returns true.
     pub fn all_support_read_only_clients(&self) -> bool {
         let supports_readers = |ordinal| {
             let server = self.servers.get(ordinal);
@@ -131,11 +132,11 @@ impl ObservedKeyServers {
         }
     }
 
-    /// Returns the pod ordinal and status of the primary key server.
+    /// Returns the pod ordinal and status of the primary (Raft leader).
     ///
-    /// Several key servers may claim to be primary. For example, a key server that mounts another
-    /// group's volume can lead a separate Raft cluster. In that case, picks the server rejected by
-    /// the fewest peers. The highest Raft term breaks ties.
+    /// Several key servers may claim to be the leader, for example if one has mounted another
+    /// group's volume. The server that the fewest peers reject is then chosen. Ties go to the
+    /// highest Raft term.
     pub fn primary(&self) -> Option<(usize, &ServerStatus)> {
         let rejection_count = |name: &str| {
             let rejects = |status: &&ServerStatus| {
@@ -153,8 +154,8 @@ impl ObservedKeyServers {
             .max_by_key(|(_, status)| (Reverse(rejection_count(&status.name)), status.term))
     }
 
-    /// Returns the Raft peers rejected by the primary key server. If there is no primary, returns
-    /// the peers rejected by any key server.
+    /// Returns the peers that the Raft leader refuses to admit. If there is no leader, returns the
+    /// peers that any key server refuses.
     pub fn rejected_peers(&self) -> impl Iterator<Item = &RefusedPeer> {
         let primary = self.primary().map(|(ordinal, _)| ordinal);
         let reporters = self
@@ -164,7 +165,7 @@ impl ObservedKeyServers {
         reporters.flat_map(|(_, status)| &status.refused_peers)
     }
 
-    /// Returns the Raft cluster as the primary reports it, or `None` if no primary responded.
+    /// Returns the Raft leader's view of the cluster, or `None` if no leader responded.
     pub fn raft_cluster(&self, group: &str) -> Option<RaftCluster> {
         let (_, status) = self.primary()?;
         let members = status.peers.iter().map(|peer| RaftMember {
@@ -182,8 +183,8 @@ impl ObservedKeyServers {
         })
     }
 
-    /// Returns the names of partitioned key servers. A partitioned server responds to the operator,
-    /// but it has no Raft quorum and the primary cannot reach it.
+    /// Returns the names of key servers that are partitioned from the Raft leader. These servers
+    /// still respond to the operator and report that they have no quorum.
     pub fn partitioned_servers(&self, cluster: &RaftCluster) -> Vec<&str> {
         let unreachable = cluster.members.iter().filter(|member| !member.reachable);
         unreachable
@@ -210,8 +211,8 @@ impl RaftCluster {
         self.members.iter().filter(|member| member.voter)
     }
 
-    /// Counts the Raft voters that the primary can reach. `excluded` is the pod ordinal of a voter
-    /// to leave out.
+    /// Counts the voters that the Raft leader can reach. Skips the voter whose pod ordinal equals
+    /// `excluded`.
     pub fn count_reachable_voters(&self, excluded: Option<usize>) -> usize {
         self.voters()
             .filter(|voter| voter.reachable && (excluded.is_none() || voter.ordinal != excluded))

@@ -1,16 +1,17 @@
 //! Distinguishes operator-owned objects from unrelated objects with the same name.
 //!
-//! The operator labels each object it creates with [`crate::labels::for_group`] or
-//! [`crate::labels::for_operator`]. Objects that are deleted with a group also get a controller
-//! reference to that group. The operator owns an object in either of two cases:
+//! The operator labels all of its objects (see [`crate::labels::for_group`] and
+//! [`crate::labels::for_operator`]). An object that must be garbage-collected with a group also
+//! gets a controller reference. The operator owns an object in two cases:
 //!
 //! * The controller reference has the group's current UID. Labels are then ignored.
-//! * The object has all of the operator's labels and no unrelated controller. This covers objects
-//!   restored from a backup. Their owner reference is missing or has the group's old UID.
+//! * The object has all of the operator's labels and no unrelated controller. This case covers a
+//!   restore from backup, which leaves the owner reference missing or stale.
 //!
-//! A user's object cannot match by accident: it would need both
-//! `app.kubernetes.io/managed-by: getvpn-operator` and the group's label. Field managers are
-//! ignored, because backups may lose them and users may edit the operator's objects.
+//! A user's object cannot match by accident. It would need both
+//! `app.kubernetes.io/managed-by: getvpn-operator` and the group's label.
+//!
+//! `managedFields` is ignored. Backups may drop that field, and user edits change it.
 
 use std::fmt::Write as _;
 
@@ -24,14 +25,13 @@ use crate::{labels, names};
 pub struct ConflictingObject {
     pub kind: String,
     pub name: String,
-    /// The group affected by the name collision, or `None` if the operator was creating an object
-    /// for its own use.
+    /// The group that needs the conflicting name. `None` if the operator needs the name for itself.
     pub group: Option<String>,
 }
 
 impl ConflictingObject {
-    /// Describes a name collision, given the kind and metadata of the object that the operator
-    /// wanted to create.
+    /// Records a name collision. `kind` and `desired` describe the object that the operator could
+    /// not create.
     pub fn from_desired(kind: &str, desired: &ObjectMeta) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -40,7 +40,8 @@ impl ConflictingObject {
         }
     }
 
-    /// Returns whether the key servers can run despite this name collision.
+    /// Returns whether the name collision affects only an optional object, such as the
+    /// PodDisruptionBudget. The key servers can then still run.
     pub fn blocks_optional_object(&self) -> bool {
         let group = self.group.as_deref().unwrap_or_default();
         match self.kind.as_str() {
@@ -83,8 +84,8 @@ pub fn conflict_message(conflicts: &[ConflictingObject]) -> String {
     message
 }
 
-/// Returns whether the operator owns the live object `existing`. `desired` is the metadata that the
-/// operator would give an object of that name.
+/// Returns whether the operator owns an existing object. Compares the object's labels and
+/// controller reference with the desired metadata.
 pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
     let (ours, theirs) = (
         find_controller_reference(desired),
@@ -101,11 +102,11 @@ pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
     adoptable && ours.is_some_and(|ours| labels::contains_all(labels::get_all(existing), ours))
 }
 
-/// Returns the owner references to set on an existing object. The object must satisfy [`is_owned`].
+/// Builds the owner references for an existing object that satisfies [`is_owned_by_operator`].
 ///
-/// If the group was recreated, the object may still list the old group as its controller. Only one
-/// controller is allowed, so the old reference gets `controller: false`. Kubernetes later removes
-/// that reference.
+/// After a group is recreated, the object may still list the deleted group as its controller. An
+/// object can have only one controller, so the stale reference gets `controller: false`. Kubernetes
+/// removes the stale reference later.
 pub fn owner_references(
     desired: &ObjectMeta,
     existing: &ObjectMeta,

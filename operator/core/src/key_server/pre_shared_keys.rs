@@ -25,11 +25,10 @@ pub enum PreSharedKeyError {
     Malformed { secret: String, entry: String },
 }
 
-/// Renders the entries of a Secret as the key servers' pre-shared keys file (YAML).
+/// Converts a Secret into the YAML file of pre-shared keys that key servers read.
 ///
-/// The [`POD_KEY_ENTRY`] entry holds the key for all sidecar pods in `namespace`. For the remaining
-/// entries, the entry name identifies the member: an external member's host name or a router's IPv4
-/// address.
+/// [`POD_PSK_SECRET_ENTRY`] holds the key for all sidecar pods in `namespace`. Each remaining entry
+/// holds one external member's key. Its name is a host name, or an IPv4 address for a router.
 pub fn render_file(
     secret: &str,
     namespace: &str,
@@ -44,8 +43,7 @@ pub fn render_file(
         .iter()
         .map(|(entry, key)| entry.len() + key.len() + 256);
     let mut file = Zeroizing::new(String::with_capacity(capacity.sum()));
-    // Write exact identities first, so that they take precedence over the wildcard identity that
-    // matches all pods in the namespace.
+    // Write the wildcard identity for pods last, so that exact identities take precedence.
     let (pods, named): (Vec<_>, Vec<_>) = entries
         .iter()
         .partition(|(entry, _)| *entry == POD_KEY_ENTRY);
@@ -71,8 +69,8 @@ pub fn render_file(
             Ok(_) => "Address",
             Err(_) => "FQDN",
         };
-        // Write the identity without YAML escaping. Secret entry names contain only letters,
-        // digits, '-', '_' and '.'.
+        // Skip YAML escaping. The identity is safe to write, because Secret entry names contain
+        // only letters, digits, '-', '_' and '.'.
         write!(
             file,
             "- identity: {{ type: {kind}, value: \"{identity}\" }}\n  key: \"{digits}\"\n"

@@ -18,12 +18,11 @@ pub struct RolloutGoal {
     pub template_hash: String,
     /// Whether the Raft cluster was ever bootstrapped. If so, its quorum must be preserved.
     pub bootstrapped: bool,
-    /// The previous number of key servers, inferred from retained persistent volumes.
+    /// The previous number of key servers, inferred from leftover persistent volumes.
     ///
-    /// Used when no other source has the count: the StatefulSet is gone, or the volumes are older
-    /// than the group.
+    /// Used only if the StatefulSet was deleted or the volumes predate the group.
     pub retained_replicas: usize,
-    /// Whether the Raft cluster has had no primary for so long that it will not recover on its own.
+    /// Whether the Raft cluster has been leaderless for too long to recover on its own.
     pub leaderless: bool,
 }
 
@@ -42,9 +41,10 @@ pub enum RolloutStep {
     Done,
     /// No action is needed now. The rollout is waiting for the given reason.
     Wait(WaitReason),
-    /// The primary with this ordinal must transfer leadership.
+    /// The Raft leader must transfer leadership. The value is the leader's pod ordinal.
     TransferLeadership(usize),
-    /// The primary must remove the key server with this ordinal from the Raft cluster.
+    /// A key server must be removed from the Raft cluster. The value is the key server's pod
+    /// ordinal.
     Remove(usize),
     /// The pod must be deleted, so that the StatefulSet recreates it from the new template.
     Replace {
@@ -71,7 +71,7 @@ pub enum WaitReason {
         "waiting for more key servers to be reachable: stopping key server {0} would break the quorum"
     )]
     Quorum(usize),
-    #[error("waiting for key server {0} to catch up")]
+    #[error("waiting for key server {0} to catch up with the Raft log")]
     CatchUp(usize),
     /// The key server exists but has not joined the Raft cluster.
     #[error("waiting for key server {0} to join the Raft cluster")]
@@ -83,8 +83,8 @@ pub enum WaitReason {
 pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServers) -> RolloutPlan {
     let Some(set) = &observed.set else {
         return RolloutPlan {
-            // Start a key server for every retained volume, because the Raft quorum may need any of
-            // them. Surplus key servers are later removed one at a time.
+            // Start one key server per leftover persistent volume, because Raft may need all of the
+            // old servers for a quorum. Later steps remove surplus servers one at a time.
             replicas: goal.replicas.max(goal.retained_replicas),
             step: RolloutStep::Wait(WaitReason::StatefulSet),
         };
@@ -202,9 +202,9 @@ fn plan_replacement(
         };
     }
     let Some(cluster) = cluster else {
-        // Without a primary, normally wait, because the quorum may recover on its own. If the
-        // cluster stays leaderless, replace an outdated pod that is not ready. Its template may be
-        // the cause, and replacing it cannot reduce availability.
+        // Wait for Raft to elect a leader. If that takes too long, replace a pod that is both
+        // outdated and unready. The old pod template may be the cause, and deleting an unready pod
+        // cannot reduce availability.
         let first = outdated.iter().find_map(|ordinal| {
             let pod = pods.get(ordinal)?;
             let idle = pod.state != PodState::Ready;
@@ -244,8 +244,8 @@ fn plan_replacement(
         .map_or(RolloutStep::Done, |pod| step(next, pod))
 }
 
-/// Returns the outdated pod to replace first. The order is unready pods, learners, followers, and
-/// finally the primary. Ties go to the highest ordinal.
+/// Selects the next outdated pod to replace. Unready pods come first, then Raft learners,
+/// followers, and finally the leader. Ties go to the highest pod ordinal.
 fn next_to_replace(
     outdated: &[usize],
     pods: &BTreeMap<usize, &PodView>,
@@ -269,10 +269,11 @@ fn find_missing_member(goal: &RolloutGoal, cluster: &RaftCluster) -> Option<usiz
     (0..goal.replicas).find(|ordinal| cluster.member(*ordinal).is_none())
 }
 
-/// Returns a step that transfers Raft leadership, or a wait step if no successor has caught up.
+/// Plans a Raft leadership transfer. Returns `Wait` if no successor has caught up with the Raft
+/// log.
 ///
-/// With two key servers, the primary is the only voter. A sole voter hands over the voter role
-/// along with leadership.
+/// In a two-server cluster, the leader is the only voter. The transfer then also makes the
+/// successor the voter.
 fn plan_leader_transfer(cluster: &RaftCluster, primary: usize) -> RolloutStep {
     let single_voter = cluster.voters().count() == 1;
     let has_successor = cluster.members.iter().any(|member| {

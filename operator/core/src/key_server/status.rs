@@ -32,8 +32,8 @@ pub use status_inputs::{GroupStatusInputs, KeyServerSetInfo, MemberCounts, Perma
 /// Reason shared by several conditions while a group is being set up.
 const REASON_PROVISIONING: &str = "Provisioning";
 
-/// Tolerance for clock jitter, in seconds. The next rekey time in the status is updated only if it
-/// changes by more than this.
+/// Tolerance for clock jitter in `status.keys.nextRekeyTime`, in seconds. Changes within this
+/// tolerance are ignored.
 const NEXT_REKEY_TOLERANCE_SECONDS: i64 = 15;
 
 /// Maximum length of `status.lastHandledRekeyRequest`, in characters.
@@ -48,8 +48,8 @@ pub fn compute_status(inputs: &GroupStatusInputs<'_>) -> GetVpnGroupStatus {
 
 /// Computes a group's status and adds `extra_conditions`.
 ///
-/// If a computed condition has the same type as an extra one, the computed condition wins. The
-/// exception is `Ready=True`, which an extra condition overrides.
+/// An extra condition is dropped if the status already has a condition of that type. However, an
+/// extra `Ready` condition replaces `Ready=True`.
 pub fn compute_status_with_conditions(
     inputs: &GroupStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
@@ -107,18 +107,18 @@ pub fn compute_status_with_conditions(
     }
 }
 
-/// Returns whether `status` shows that the key servers ever elected a primary.
+/// Returns whether the key servers have ever elected a Raft leader, according to `status`.
 pub fn was_bootstrapped(status: &GetVpnGroupStatus) -> bool {
     let key_servers = status.key_servers.as_ref();
     key_servers.is_some_and(|key_servers| key_servers.term.is_some())
 }
 
-/// Returns the Raft cluster ID to record in the status, and how many times the Raft state has been
-/// lost.
+/// Returns the Raft cluster ID for the group's status. Also returns how often the Raft state has
+/// been lost.
 ///
-/// The recorded ID changes only when a new cluster is serving the group and no key server reports
-/// the old ID. One key server with a different ID is not enough, because that server may have lost
-/// its volume or mounted the wrong one.
+/// The ID changes only after a new cluster serves the group and the old ID has disappeared from all
+/// key servers. A single key server with a new ID may merely have lost its volume or mounted the
+/// wrong one.
 fn track_cluster_id(
     inputs: &GroupStatusInputs<'_>,
     previous: Option<&KeyServersStatus>,
@@ -217,8 +217,8 @@ fn last_known_role(previous: Option<&KeyServersStatus>, ordinal: usize) -> KeySe
         peers.find(|peer| peer.ordinal.0 == saturating_i32(ordinal))
     });
     match before.map(|peer| peer.role) {
-        // Report a former primary as a secondary, because nothing confirms that it is still the
-        // primary.
+        // Downgrade a previous `Primary` role to `Secondary`. The key server may no longer be the
+        // Raft leader.
         Some(KeyServerRole::Primary | KeyServerRole::Secondary) => KeyServerRole::Secondary,
         Some(KeyServerRole::Learner) | None => KeyServerRole::Learner,
     }
@@ -276,8 +276,8 @@ fn keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) ->
         next_rekey_time,
         last_rekey_acknowledged: last.and_then(|last| {
             let acknowledged = last.acknowledged?;
-            // Publish the acknowledgement count only after the rekey completes, because the count
-            // changes constantly until then.
+            // Omit the number of member acknowledgements while the rekey is in progress, because
+            // the number changes constantly.
             last.complete
                 .then(|| format!("{acknowledged}/{}", last.addressed))
         }),
@@ -286,9 +286,9 @@ fn keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) ->
 
 /// Returns whether a generated signing key is due for rotation.
 ///
-/// `days` is the rotation interval, and 0 disables rotation. `known` describes the key recorded in
-/// the group's status. `active` is the fingerprint of the key in use. Returns false if these are
-/// different keys.
+/// `days` is the rotation interval, where 0 disables rotation. `known` is the group's
+/// `status.signingKey`. `active` is the fingerprint of the key in use. Returns false if `known` has
+/// a different fingerprint.
 pub fn is_signing_key_rotation_due(
     known: &SigningKeyStatus,
     days: i32,

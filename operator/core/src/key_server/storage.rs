@@ -1,5 +1,7 @@
-//! Expands the key servers' volumes. A StatefulSet's claim templates are immutable, so the claims
-//! are resized first, and the StatefulSet is then recreated while its pods keep running.
+//! Expands the key servers' persistent volumes.
+//!
+//! The operator first resizes the PersistentVolumeClaims. It then recreates the StatefulSet,
+//! because `volumeClaimTemplates` is immutable. The pods keep running.
 
 use super::observed::StatefulSetView;
 
@@ -16,7 +18,8 @@ pub struct ClaimView {
 pub enum StorageStep {
     /// All claims and the StatefulSet's claim template request at least the desired size.
     Done,
-    /// Expansion must wait for a claim to be bound or for the StatefulSet to be deleted.
+    /// Volume expansion must wait. A PersistentVolumeClaim is still unbound, or the StatefulSet is
+    /// still being deleted.
     Wait,
     /// The PersistentVolumeClaims with these names must be expanded.
     Expand(Vec<String>),

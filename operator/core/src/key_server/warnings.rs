@@ -49,8 +49,8 @@ fn dead_peer_detection_warning(key_servers: &KeyServers) -> Option<String> {
     ))
 }
 
-/// Warns that `replicas: 2` gives no fault tolerance for rekeys. A Raft quorum of two voters would
-/// require both servers.
+/// Warns that `replicas: 2` gives no fault tolerance for rekeys. Raft needs three voters to survive
+/// one failure.
 fn two_replicas_warning(key_servers: &KeyServers) -> Option<String> {
     (key_servers.replicas == 2).then(|| {
         "`keyServers.replicas` 2 adds no redundancy for rekeys: only one key server votes, and \
@@ -70,8 +70,8 @@ fn interface_name_warning(key_servers: &KeyServers) -> Option<String> {
     })
 }
 
-/// Warns if `registration.requestLimit` is too low for all members to register at once. They do so
-/// when the group starts or after all group keys expire.
+/// Warns if `registration.requestLimit` is lower than the number of members. All members register
+/// at once when the group starts or after all group keys expire.
 fn request_limit_warning(configured: &Registration, members: usize) -> Option<String> {
     let limit = usize::try_from(configured.request_limit).unwrap_or(0);
     (limit > 0 && limit < members).then(|| {
@@ -82,8 +82,8 @@ fn request_limit_warning(configured: &Registration, members: usize) -> Option<St
     })
 }
 
-/// Warns if `keyServerLifetimeSeconds` or `memberLifetimeSeconds` differs from its default. These
-/// fields have no effect. They exist only so that policies can be imported.
+/// Warns if the user changed `keyServerLifetimeSeconds` or `memberLifetimeSeconds`. These fields
+/// have no effect and exist only for compatibility with imported configurations.
 fn unused_lifetimes_warning(configured: &Registration) -> Option<String> {
     let default = Registration::default();
     let mut fields = Vec::new();

@@ -21,8 +21,8 @@ use crate::policy::registration;
 /// The settings for one group that depend on where the member runs.
 #[derive(Clone, Debug)]
 pub struct LocalGroupSettings {
-    /// The key servers to register with, in order of preference. The group's `externalKeyServers`
-    /// overrides this field and `key_server_identities`.
+    /// Key server addresses, in order of preference. This field and `key_server_identities` are
+    /// ignored if the group has `externalKeyServers`.
     pub key_servers: Vec<SocketAddr>,
     /// The identities that the member accepts from key servers.
     pub key_server_identities: Vec<IdentityConfig>,
@@ -128,7 +128,8 @@ pub(super) fn build_base_member_config(
     MemberConfig {
         name: name.to_owned(),
         interfaces: sorted_unique(interfaces.cloned()),
-        // Use the first `localInterface`, because all of these GroupMembers have the same value.
+        // Use the first `localInterface`. All GroupMembers of one member must agree on this
+        // setting.
         local_interface: members
             .iter()
             .find_map(|member| member.local_interface.clone()),
@@ -153,10 +154,10 @@ pub(super) fn build_base_member_config(
     }
 }
 
-/// Builds the configuration of a member outside a pod, such as a gateway or VM.
+/// Builds the configuration for a gateway, VM or other member that is not a pod.
 ///
-/// `transit` lists flows that are always allowed before registration, like `allowClear` flows.
-/// `localBypass: Exclude` does not block them.
+/// The flows in `transit` are allowed unencrypted before registration, even with
+/// `localBypass: Exclude`.
 ///
 /// # Errors
 /// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.

@@ -32,8 +32,8 @@ pub fn migration_status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
         .and(group.status.as_ref()?.migration.as_ref())
 }
 
-/// Returns a group's initial migration status, or `None` if the policy has no permit rule yet. A
-/// group that had permit rules before starts directly at the target step.
+/// Returns a group's initial migration status, or `None` if the policy has no permit rule yet. If
+/// the group's previous policy already had permit rules, the migration starts at its target step.
 pub fn initial_status(
     controller: &MigrationPlanner<'_>,
     group: &GetVpnGroup,
@@ -80,8 +80,8 @@ pub struct GroupMigrationInputs<'a> {
     pub group: &'a GetVpnGroup,
     /// The group's GroupMembers in all allowed namespaces.
     pub members: &'a [&'a GroupMember],
-    /// The registered members by host name. `None` until the key servers have applied the current
-    /// step's policy.
+    /// The registered members, keyed by host name. `None` until the key servers have applied the
+    /// policy for the current migration step.
     pub registered: Option<&'a BTreeMap<String, MemberRow>>,
     pub last_rekey: Option<&'a LastRekeyStatus>,
 }

@@ -1,4 +1,5 @@
-//! Migrates a GroupMember's pods under a `between: Members` rule.
+//! Migrates a GroupMember's pods between plaintext and encryption. Applies to groups that encrypt
+//! with a `between: Members` rule.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -17,14 +18,16 @@ use crate::feed::PodState;
 use crate::group_member::pods::{is_active_with_address, is_finished_or_terminating};
 use crate::lists::sorted_unique;
 
-/// Minimum number of one-second probe rounds that each pod completes before the migration advances.
+/// Number of connectivity checks that each pod must run before the migration advances. A pod probes
+/// its peers once per second.
 const MIN_PROBE_ROUNDS: u32 = 3;
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
-/// Maximum age of a pod that counts as newly created, in seconds. If a migration step takes too
-/// long, it stops waiting for such pods.
+/// Age limit for treating a pod as new, in seconds. An overdue migration step does not wait for new
+/// pods.
 const NEW_POD_MAX_AGE_SECONDS: i64 = 15;
-/// Maximum age of a usable report. A migrating pod reports every second.
+/// Maximum age of a pod's status report. Older reports are ignored. During a migration, each pod
+/// reports every second.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 
 /// Returns the target migration step for the GroupMember's `direction` and `outsiders` settings.
@@ -42,10 +45,10 @@ pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
     }
 }
 
-/// Returns the `direction` to write into the configuration of a GroupMember's pods.
+/// Returns the `direction` setting for a GroupMember's pods, normally `spec.direction`.
 ///
-/// This is normally `spec.direction`. While the pods are still migrating back to an earlier step,
-/// it is `Inherit`, so that they do not skip steps.
+/// Returns `Inherit` while the pods are migrating back towards plaintext. Applying `spec.direction`
+/// at once would skip the intermediate migration steps.
 pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
     match member.migration() {
         Some(status) if status.step.min(Bidirectional) > target_step(group, member) => {
@@ -78,8 +81,8 @@ pub struct MemberMigrationInputs<'a> {
 
 impl MemberMigrationInputs<'_> {
     pub fn find_blockers(&self) -> MigrationBlockers {
-        // Stop waiting for newly created pods once the migration step has taken too long. With
-        // constant pod churn, some pod would always still be probing its peers.
+        // Ignore newly created pods once the migration step is overdue. Otherwise constant pod
+        // churn could block the migration forever.
         let is_overdue = self.controller.seconds_at_step(self.status) > 2 * NEW_POD_MAX_AGE_SECONDS;
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
@@ -128,8 +131,8 @@ impl MemberMigrationInputs<'_> {
             InboundOnly => {
                 let not_joined = self.not_joined.iter().map(|name| format!("`{name}`"));
                 let not_adopted = "open connections would break; close them, or set `migration.openConnections: Reset`";
-                // Always wait a few seconds at the first step. A pod that has just joined the group
-                // may be missing from both the `pods` and `not_joined` lists.
+                // Wait a few seconds before leaving the first migration step. A pod that has just
+                // joined the group may not be visible to the operator yet.
                 let is_early =
                     self.controller.seconds_at_step(self.status) < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
@@ -181,8 +184,8 @@ impl MemberMigrationInputs<'_> {
         }
     }
 
-    /// Returns a message that lists the unconfirmed pods. A pod is confirmed if its latest status
-    /// report is recent and satisfies `predicate`.
+    /// Returns a message that lists the pods without a recent, matching status report. `predicate`
+    /// decides whether a report matches.
     fn describe_unconfirmed(
         &self,
         description: &str,
@@ -204,13 +207,13 @@ impl MemberMigrationInputs<'_> {
         let (step, description) = (self.status.step, "members have not confirmed the step");
         if own_pods.len() < expected || own_pods.iter().any(|it| it.step != step.min(Bidirectional))
         {
-            return Some("the migration step has not been published on the roster yet".to_owned());
+            return Some("the migration step has not been published to the members yet".to_owned());
         }
         if step == Strict {
             return self.describe_unconfirmed(description, own_pods, |it| it.denies_outsiders);
         }
-        // Wait only for pods that were already members when the migration step was published. Newer
-        // pods receive the step when they join.
+        // Skip pods that joined the group after the current migration step was published. Those
+        // pods received the step when they joined.
         let sequence = own_pods.iter().map(|it| it.step_since).max()?;
         let lagging = self.roster.iter().filter(|it| {
             it.addresses_since <= sequence && it.applied < sequence && !it.is_terminating
@@ -242,8 +245,9 @@ impl MemberMigrationInputs<'_> {
             .then(|| format!("wave {first} is not complete"))
     }
 
-    /// Collects the reported connectivity problems of this GroupMember's pods. `own_pods` holds
-    /// their UIDs. Considers only peers that already encrypt or are about to.
+    /// Collects the connectivity problems between this GroupMember's pods and their peers.
+    /// `own_pods` holds the UIDs of this GroupMember's pods. A peer counts only if it encrypts
+    /// already or will start in the next migration step.
     fn collect_peer_problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, MigrationProblem)> {
         let wave = self.controller.spec.wave(self.namespace());
         let concurrent = self.members_pending_encryption().filter(|(_, other, it)| {
@@ -266,9 +270,8 @@ impl MemberMigrationInputs<'_> {
                 let Some(peer) = by_address.get(address) else {
                     continue;
                 };
-                // Count probe failures only if this GroupMember's own pods report them. Every pod
-                // runs its own probes, so another GroupMember's report must not trigger a rollback
-                // here.
+                // Ignore probe failures reported by other GroupMembers' pods, which must not roll
+                // back this migration. This GroupMember's pods run their own probes.
                 let pair = match problem {
                     MigrationProblem::NotAdopted { port, service }
                         if own_pods.contains(pod.uid) || own_pods.contains(peer.uid) =>

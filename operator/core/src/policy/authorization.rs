@@ -1,7 +1,7 @@
 //! Builds the authorization rules that determine which members may join a group.
 //!
-//! A group's rules must allow only that group's authentication method. Key servers that are shared
-//! also accept the other groups' methods.
+//! Shared key servers accept the authentication methods of all their groups. Each group's rules
+//! must therefore enforce the group's own method.
 
 use std::collections::BTreeSet;
 
@@ -29,8 +29,8 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
             build_identity_patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
         }
     };
-    // Also allow any IP address identity, because GDOI routers with a pre-shared key identify
-    // themselves by address. This wildcard never matches a member that uses a certificate.
+    // Also allow every IKE identity that is an IP address. GDOI routers use such identities with
+    // pre-shared keys. This wildcard never matches a certificate-authenticated member.
     if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
         identities.extend(build_identity_patterns(
             IdentityKind::Address,
@@ -48,10 +48,10 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
     })
 }
 
-/// Restricts `authorization` to certificates issued for this group. An operator-issued certificate
-/// has the group name in its subject.
+/// Restricts `authorization` to certificates whose subject contains this group's name.
 ///
-/// Does nothing if the user provides the CA, because the subject format is then unknown.
+/// Applies only to operator-issued certificates. The subject format of a user-provided CA is
+/// unknown.
 pub(super) fn restrict_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
     let by_subject = group.spec.authorization.mode == AuthorizationMode::Certificate;
     if by_subject && sharing::has_internal_certificates(group) {
@@ -84,8 +84,9 @@ pub fn restrict_to_namespaces(
     };
 }
 
-/// Narrows certificate subject patterns so that they match only the operator-issued certificates of
-/// `group`. The common name must also end with one of `suffixes`.
+/// Restricts certificate subject patterns to one group. The returned patterns match only
+/// certificates that the operator issued for `group`. They also require the CN to end with one of
+/// `suffixes`.
 fn narrow_subjects(
     group: &GetVpnGroup,
     allowed: &[IdentityPattern],
@@ -105,7 +106,7 @@ fn narrow_subjects(
     build_identity_patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
-/// Returns the intersection of two wildcard patterns, `pattern` and `*<suffix>`, as a list of
+/// Restricts a wildcard pattern to strings that end with `suffix`. The result may need several
 /// patterns.
 fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
@@ -113,15 +114,15 @@ fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
         .map(|(index, _)| pattern.split_at(index))
         .filter(|(_, rest)| subject_pattern(rest).matches(IdentityKind::DistinguishedName, suffix))
         .map(|(prefix, rest)| {
-            // If the rest of the pattern starts with `*`, keep that wildcard. It may also match
-            // text that precedes `suffix`.
+            // Keep the `*` if `rest` starts with one. That wildcard can also match characters
+            // before `suffix`.
             let star = if rest.starts_with('*') { "*" } else { "" };
             format!("{prefix}{star}{suffix}")
         })
         .collect();
     if found.is_empty() {
-        // Return a pattern that matches none of the group's certificates. An empty list would allow
-        // every member.
+        // Add a placeholder pattern that matches no certificate of this group. An empty pattern
+        // list would authorize everyone.
         found.push(format!("{pattern}{suffix}"));
     }
     found

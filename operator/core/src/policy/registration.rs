@@ -1,5 +1,5 @@
-//! Converts a group's `spec.registration` into key server and member settings. Using one source
-//! ensures that their IKE proposals match.
+//! Derives both the key server and the member settings from a group's `spec.registration`. Both
+//! sides therefore get the same IKE proposals.
 
 use crds::policy::{
     GdoiPolicy, IkeEncryption, IkeKeyExchange, IkePrf, IkeProposal, RegistrationPolicy,

@@ -18,10 +18,11 @@ use crate::bypass_pods::MAX_NETWORKS_PER_FLOW;
 use crate::group_member::pods::containers;
 use crate::labels;
 
-/// Builds the bypass flows that let nodes forward external Service traffic to the pod unencrypted.
+/// Builds encryption exemptions for external Service traffic, which nodes forward to the pod as
+/// plaintext.
 ///
-/// The flows cover only pod ports that a Service exposes outside the cluster. They include only
-/// node addresses inside `networks`, up to `MAX_NETWORKS_PER_FLOW` addresses.
+/// Only externally exposed pod ports are exempt. The peer must be a node address inside `networks`.
+/// At most `MAX_NETWORKS_PER_FLOW` node addresses are included.
 pub fn node_port_flows<'a>(
     pod: &Pod,
     services: impl IntoIterator<Item = &'a Service>,

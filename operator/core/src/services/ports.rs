@@ -13,14 +13,13 @@ use super::{
 };
 use crate::fingerprint;
 
-/// A Service, prepared for streaming to members. Every Service with an IP address is converted,
-/// even if no endpoint is a member.
+/// A Service in the format that the operator streams to members. One is built for every Service
+/// with an IP address, even if no endpoint is a member.
 #[derive(Clone, Debug)]
 pub struct FeedService {
     /// Whether [`super::find_services_for_dnat`] selected this Service.
     pub(crate) is_candidate: bool,
-    /// Whether the Service has, or may later have, an endpoint that is a member pod in the same
-    /// namespace.
+    /// Whether member pods in the Service's namespace are current or potential endpoints.
     pub(crate) targets_members: bool,
     pub(crate) cluster_addresses: Vec<IpAddr>,
     /// The addresses of all endpoints, ready or not.
@@ -28,8 +27,8 @@ pub struct FeedService {
     pub(crate) ports: BTreeMap<String, PortMapping>,
 }
 
-/// Converts a namespace's Services into the format that the operator streams to members.
-/// `candidates` lists the Services selected for DNAT and must be sorted by name.
+/// Prepares a namespace's Services for streaming to members. `candidates` is the result of
+/// `find_services_for_dnat` and must be sorted by name.
 pub fn build_feed_services(
     services: &[&Service],
     slices: &[&EndpointSlice],
@@ -50,7 +49,7 @@ pub fn build_feed_services(
                 let is_in = |list: &[IpAddr]| address.is_some_and(|it| list.contains(&it));
                 let is_external = is_in(&parsed.external_addresses) && !is_in(&cluster_addresses);
                 Frontend {
-                    // kube-proxy applies `internalTrafficPolicy` to cluster IPs only.
+                    // Apply `internalTrafficPolicy` only to cluster IPs, as kube-proxy does.
                     local: parsed.is_node_local && is_in(&cluster_addresses),
                     affinity: parsed.affinity_seconds.is_some(),
                     namespace: service.metadata.namespace.clone().filter(|_| is_external),

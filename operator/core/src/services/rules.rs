@@ -18,8 +18,8 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
 ];
 
-/// Returns the source and destination CIDRs of all traffic rules. Deny rules are included, because
-/// the full rule list is evaluated only after Service DNAT.
+/// Returns the source and destination CIDRs of all traffic rules, including Deny rules. A member
+/// must perform Service DNAT before it can tell which rule matches a packet.
 pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
     let networks = associations
         .iter()
@@ -28,10 +28,10 @@ pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<I
     sorted_unique(networks.filter_map(|network| parse_prefix(network).ok()))
 }
 
-/// Returns whether any address or endpoint of a Service is in `networks`.
+/// Returns whether any IP address or endpoint of a Service is in `networks`.
 ///
-/// A Service without endpoints also counts as covered. It may later get an endpoint in `networks`,
-/// and the node could learn of that endpoint before the members do.
+/// Also returns true for a Service without endpoints, unless `networks` is empty. kube-proxy could
+/// otherwise forward traffic to a new endpoint that members do not know yet.
 pub(super) fn covers_service(
     networks: &[IpNet],
     addresses: &[IpAddr],
@@ -42,13 +42,13 @@ pub(super) fn covers_service(
         && (endpoints.is_empty() || addresses.iter().chain(endpoints).any(is_covered))
 }
 
-/// Returns the Service addresses for which a pod leaves DNAT to the node:
+/// Returns the Service addresses that the node translates instead of the member:
 ///
 /// * the DNS servers and the API server
 /// * /32 and /128 prefixes in the groups' Deny rules
 /// * /32 and /128 destinations in the GroupMembers' `bypass` and `allowClear` lists
 ///
-/// The pod still performs DNAT itself if such a Service targets member pods.
+/// The member still performs DNAT for a Service that is backed by member pods.
 pub fn dnat_exempt_addresses(
     members: &[&GroupMember],
     associations: &[impl Borrow<SecurityAssociation>],

@@ -25,8 +25,8 @@ use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
 use crate::status::now;
 
-/// Maximum age of the cached member list. The list is refetched earlier if the member count or the
-/// key generation number changes.
+/// Maximum age of the cached member list. The list is refetched earlier if the member count changes
+/// or the group gets new keys.
 const MEMBER_LIST_TTL: Duration = Duration::from_secs(60);
 /// Entries of a signing key Secret: the encrypted PKCS#8 key in PEM, and its passphrase.
 const SIGNING_KEY_ENTRY: &str = "key.pem";
@@ -60,8 +60,8 @@ pub(super) struct SyncOutcome {
     pub(super) evicted: Option<EvictedStatus>,
 }
 
-/// Synchronizes a group with the primary key server and stores the group's new status in
-/// `observed`. Results are written to `outcome`, so partial progress survives an error.
+/// Synchronizes a group with the primary key server (Raft leader). Updates `observed` with the
+/// group's new status. Writes the other results to `outcome`, which keeps partial results on error.
 pub(super) async fn sync_group(
     state: &ControllerState,
     group: &GetVpnGroup,
@@ -226,8 +226,8 @@ impl PrimaryAdminSession<'_> {
             return Ok(Some(("SecretNotFound", message)));
         };
         let version = secret.resource_version();
-        // During a signing key rotation, compare against the next key. It counts as installed even
-        // before all members have received it.
+        // Use the new signing key if a rotation is in progress. That key is already imported, even
+        // if some members have not received it yet.
         let current = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
         let fingerprint = current.map(|key| key.fingerprint.clone());
         let seen = Some((version, fingerprint));
@@ -248,8 +248,8 @@ impl PrimaryAdminSession<'_> {
             label: reference.name.clone(),
             encrypted_pem: pem.to_string(),
             passphrase: passphrase.trim_end_matches(['\r', '\n']).to_owned(),
-            // Fail instead of overwriting if the key servers have a different signing key with the
-            // same label.
+            // Never overwrite a signing key. The import fails if a different key already has the
+            // same name.
             overwrite: false,
         };
         match self.client.import_signing_key(self.name, &request).await {
@@ -303,8 +303,8 @@ impl PrimaryAdminSession<'_> {
         let Some(request) = pending_rekey_request(self.group) else {
             return Ok(None);
         };
-        // Remember the handled annotation value in memory. Otherwise a failed status update would
-        // cause a second rekey.
+        // Skip the rekey if this process has already handled the same annotation value. Otherwise a
+        // failed status update would cause a second rekey.
         if self.group_state.rekey_request.as_ref() != Some(&request) {
             let result = self.client.rekey(self.name, &RekeyRequest::default()).await;
             result.admin_context("request a rekey")?;
@@ -313,8 +313,8 @@ impl PrimaryAdminSession<'_> {
         Ok(Some(request))
     }
 
-    /// Returns the registered members. Uses the cached list unless it has expired or the member
-    /// count or key generation has changed.
+    /// Returns the registered members, from the cache if possible. Refetches the list if it has
+    /// expired, the member count has changed, or the group has new keys.
     async fn list_members(&mut self, view: &GroupStatus) -> Result<Arc<MemberRows>, Error> {
         let (namespace, name) = (self.namespace, self.name);
         let now = runtime::clock::now();
@@ -393,11 +393,11 @@ pub(super) async fn remove_stale_groups(
     server.groups.retain(|group| !removed.contains(&group.name));
 }
 
-/// Returns whether a GetVpnGroup corresponds to a group stored on the key servers. `group_id` is
-/// the stored group's ID. `host` names the GetVpnGroup that owns the key servers.
+/// Returns whether `object` is the GetVpnGroup behind a group stored on the key servers. `group_id`
+/// is the stored group's ID. `host` names the GetVpnGroup that owns the key servers.
 ///
-/// `spec.groupID` is immutable. A different ID therefore means that a deleted GetVpnGroup left the
-/// stored group behind on retained volumes.
+/// `spec.groupID` is immutable. If the IDs differ, the stored group is a leftover from a deleted
+/// GetVpnGroup whose volumes were retained.
 fn matches_stored_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
     object.metadata.deletion_timestamp.is_none()

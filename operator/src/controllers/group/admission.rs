@@ -26,11 +26,10 @@ impl From<Error> for KeyServerSetError {
     }
 }
 
-/// Checks the key server settings against the admission policy.
+/// Checks the key server settings against the operator's security restrictions.
 ///
-/// If the policy is enforced (`is_restricted`), the first violation is an error. Older
-/// installations do not enforce it. In that case each violation is returned as a warning: an object
-/// name and a message.
+/// If `is_restricted` is set, fails on the first violation. Otherwise returns each violation as an
+/// `(object name, message)` warning. Older installations default to warnings.
 pub(super) async fn validate(
     state: &ControllerState,
     host: &GetVpnGroup,

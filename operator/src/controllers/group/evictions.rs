@@ -12,14 +12,15 @@ use crds::v1alpha1::EvictedStatus;
 use super::admin_sync::PrimaryAdminSession;
 use crate::error::{AdminContext as _, Error};
 
-/// Limits on the evicted identities stored in the status: their number, and the length of each in
-/// bytes.
+/// Maximum number of evicted members in a group's status. `MAX_IDENTITY_LEN` limits each member's
+/// identity, in bytes.
 const MAX_EVICTED_IDENTITIES: usize = 1_000;
 const MAX_IDENTITY_LEN: usize = 1_024;
 
-/// Returns whether the key servers may have lost the evictions that the group's status records.
+/// Returns whether the key servers may have lost their list of evicted members. `recorded` is the
+/// backup of that list in the group's status.
 ///
-/// This distinguishes a lost eviction from a deliberate readmission.
+/// If this returns false, any member missing from the list was readmitted on purpose.
 fn may_have_lost_evictions(
     recorded: &EvictedStatus,
     cluster_id: &str,
@@ -33,8 +34,8 @@ fn may_have_lost_evictions(
 }
 
 impl PrimaryAdminSession<'_> {
-    /// Reapplies the evictions recorded in the status if the key servers may have lost their state.
-    /// `cluster_id` identifies their current Raft cluster.
+    /// Restores the list of evicted members from the group's status if the key servers may have
+    /// lost that list. `cluster_id` is the ID of the current Raft cluster.
     pub(super) async fn restore_evictions(
         &self,
         cluster_id: Option<&str>,

@@ -30,12 +30,14 @@ use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
 use crate::metrics::RolloutStepLabel;
 
-/// Interval for rechecking the key servers' Secrets when their inputs have not changed.
+/// Interval between periodic checks of the key servers' Secrets. A settings change triggers an
+/// immediate check.
 const SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// Interval for rechecking Secrets while a key server is not ready, since its pod may be waiting
-/// for a deleted Secret.
+/// Shorter interval for checking Secrets while a key server is not ready. The pod may be stuck
+/// because a Secret was deleted.
 const UNREADY_SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time without a primary after which the key servers are assumed to be unable to elect one.
+/// Maximum wait for a Raft leader election. After this time, the operator assumes that the key
+/// servers cannot elect a leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The observed state of a group's key servers and the progress of their rollout.
@@ -48,7 +50,7 @@ pub(super) struct KeyServerSetState {
     pub(super) step: Option<RolloutStep>,
     /// Names of the PVCs whose volumes are still being expanded.
     pub(super) expanding_claims: Vec<String>,
-    /// Tolerated violations of the admission policy, as pairs of object name and message.
+    /// Warnings about unsafe key server settings, as `(object name, message)`.
     pub(super) admission_warnings: Vec<(String, String)>,
 }
 
@@ -70,8 +72,8 @@ pub(super) async fn fetch_key_server_state(
 
 /// Performs one rollout step on a group's key servers.
 ///
-/// `host` is the group that owns the key servers. `guests` are the other groups that use them.
-/// `set_state` keeps the fetched state even on error.
+/// `owner` is the group that owns the key servers. `sharing_groups` lists the other groups on these
+/// key servers. The observed state is written to `set_state`, even on error.
 pub(super) async fn reconcile(
     state: &ControllerState,
     host: &GetVpnGroup,
@@ -107,15 +109,16 @@ pub(super) async fn reconcile(
     let objects = build_objects(&inputs);
     apply_supporting_objects(state, &objects, &mut conflicts).await?;
     if observe_result.is_err() {
-        // Retry the fetch. A new group had no CAs yet during the first attempt.
+        // Query the key servers again. For a new group, the first attempt fails because the group's
+        // CAs do not exist yet.
         fetch_key_server_state(state, &namespace, &group, set_state).await?;
     }
     if !conflicts
         .iter()
         .all(ConflictingObject::blocks_optional_object)
     {
-        // Do not apply the StatefulSet, because a new pod would use a conflicting object that the
-        // operator does not own. Running key servers are unaffected.
+        // Stop before applying the StatefulSet. An unrelated object has a name that the key servers
+        // need, and new pods would use that object. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
     }
     let mut goal = build_rollout_goal(host, &inputs, &set_state.observed, group_state);
@@ -123,7 +126,8 @@ pub(super) async fn reconcile(
         count_retained_volumes(state, host, &goal, &set_state.observed).await?;
     let mut next = plan_rollout(&group, &goal, &set_state.observed);
     if is_disruptive(&next.step) {
-        // Plan again from live data, so that a stale cache never causes a key server to be removed.
+        // Recompute the rollout step with fresh data from the API server. A stale cache must never
+        // cause the removal of a key server.
         let mut fresh =
             fetch::fetch_live_key_servers(&state.context.client, &namespace, &group).await?;
         if let Some(admin_client) = &set_state.client {
@@ -147,14 +151,14 @@ pub(super) async fn reconcile(
                     .await
                     .map_err(KeyServerSetError::Failed);
             }
-            // Do not recreate the StatefulSet until the scale-down ends. A new StatefulSet would
-            // stop all surplus key servers at once instead of one by one.
+            // Postpone recreating the StatefulSet until the scale-down has finished. A new
+            // StatefulSet would stop all surplus key servers at once.
             StorageStep::Recreate => Ok(()),
         };
     let applied = apply_stateful_set(state, &inputs, objects.stateful_set, &next).await;
     collect_conflicts(&mut conflicts, applied)?;
     execute_step(state, &inputs, set_state, &next.step).await?;
-    // Return a volume expansion error only now, so that it does not block the other steps.
+    // Return any volume expansion error last, so that the error does not block the rollout.
     expand_result?;
     if conflicts.is_empty() {
         Ok(())
@@ -198,8 +202,8 @@ async fn reconcile_secrets(
         .secrets
         .reconcile_all(inputs, supports_readers)
         .await?;
-    // After a name conflict, recheck on every reconcile, because no watch event signals that it was
-    // resolved.
+    // Clear the timestamp after a name conflict, so that the next reconcile checks the Secrets
+    // again. No watch event reports the end of a conflict.
     group_state.secrets_checked_at = conflicts.is_empty().then_some(now);
     group_state.secrets_fingerprint = inputs_fingerprint;
     Ok(conflicts)
@@ -253,10 +257,11 @@ fn build_rollout_goal(
     }
 }
 
-/// Counts the existing key server PVCs for [`RolloutGoal::retained_replicas`].
+/// Infers the previous number of key servers from their PVCs, for
+/// [`RolloutGoal::retained_replicas`].
 ///
-/// The count matters only if the Raft cluster may shrink and nothing else records its previous
-/// number of voters. In all other cases, returns 0 without reading the PVCs.
+/// Returns 0 without reading the PVCs if the Raft cluster cannot shrink or its size is already
+/// known.
 async fn count_retained_volumes(
     state: &ControllerState,
     host: &GetVpnGroup,
@@ -266,8 +271,8 @@ async fn count_retained_volumes(
     let created_before = match &observed.set {
         Some(set) if goal.bootstrapped || set.replicas <= goal.replicas => return Ok(0),
         None if goal.bootstrapped => None,
-        // Count only volumes that are older than this group: a deleted group with the same name
-        // left them behind. Newer volumes hold no Raft state yet.
+        // Count only volumes that predate this group. They come from a deleted group with the same
+        // name. Newer volumes hold no Raft state yet.
         _ => host.creation_timestamp(),
     };
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
@@ -295,11 +300,10 @@ async fn plan_storage_step(
     let Some(set) = &set_state.observed.set else {
         return Ok(StorageStep::Done);
     };
-    // Skip the size check if the PVCs were already verified for this StatefulSet and this size.
+    // Check the PVC sizes only once per StatefulSet and requested size.
     //
-    // One check is needed, because the StatefulSet may have adopted smaller PVCs from a deleted
-    // group with the same name. PVCs that the StatefulSet creates itself always have the right
-    // size.
+    // A StatefulSet creates new PVCs with the right size. However, it may also adopt smaller PVCs
+    // from a deleted group with the same name.
     let desired = Some((set.uid.clone(), size.clone()));
     if group_state.verified_storage == desired {
         return Ok(StorageStep::Done);
@@ -326,7 +330,8 @@ async fn expand_volumes(
     for name in claims {
         let operation = || format!("{EXPAND_CLAIM_PREFIX} {namespace}/{name} to {size}");
         let found = api.get_metadata_opt(name).await.api_context(operation)?;
-        // Check ownership again, because an unrelated PVC may have taken the name.
+        // Skip the PVC if it does not belong to a key server. An unrelated PVC may have replaced it
+        // since the last check.
         let Some(claim) = found.filter(|it| is_key_server_claim(&inputs.group, &it.metadata))
         else {
             continue;
@@ -375,8 +380,8 @@ async fn apply_stateful_set(
         .as_ref()
         .and_then(|existing| existing.spec.as_ref()?.replicas);
     let current_replicas = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
-    // Before scaling up, check that no unrelated PVC has the name of a new key server's PVC. The
-    // key server would mount that PVC, and deleting the key server would delete the PVC too.
+    // Before scaling up, check that unrelated PVCs do not already use the new PVC names. A key
+    // server would mount such a PVC, and Kubernetes would later delete the PVC with the key server.
     let (client, new_ordinals) = (&state.context.client, current_replicas..next.replicas);
     fetch::check_claim_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
     let desired = with_replicas(desired, next.replicas);

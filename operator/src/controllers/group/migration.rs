@@ -1,4 +1,4 @@
-//! Advances the migration of a group's network-based rules.
+//! Advances a group's migration between plaintext and encryption for CIDR-based rules.
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};

@@ -14,10 +14,11 @@ use crate::cache::member_lists::MemberRows;
 use crate::error::{AdminContext as _, Error};
 
 impl PrimaryAdminSession<'_> {
-    /// Evicts every member whose namespace is not in `admitted`. Returns the remaining members.
+    /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
     ///
-    /// If the active policy already rejects those namespaces, the evicted members do not stay on
-    /// the eviction list. Their pods can then rejoin when the namespace is allowed again.
+    /// An eviction normally also blocks re-registration. This block is lifted if the active policy
+    /// already denies the namespace. The pods can then rejoin once their namespace is allowed
+    /// again.
     pub(super) async fn evict_disallowed_members(
         &mut self,
         mut rows: Arc<MemberRows>,

@@ -1,7 +1,7 @@
-//! Tells the key servers which members no longer have a pod.
+//! Tells the key servers which member pods have terminated.
 //!
-//! Otherwise these members would count as unresponsive until they have missed several rekeys. Those
-//! rekeys would go to addresses that other pods may already use.
+//! On their own, the key servers would drop such a member only after several missed rekeys.
+//! Meanwhile they would send rekeys to an address that another pod may have reused.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

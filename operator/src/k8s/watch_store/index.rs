@@ -16,7 +16,7 @@ pub enum IndexKey {
     Address(IpAddr),
 }
 
-/// A function that returns an object's index keys, other than its namespace.
+/// A function that computes an object's index keys. The namespace key is added automatically.
 pub(crate) type IndexFn<K> = fn(&K) -> Vec<IndexKey>;
 
 /// The namespace and name of an object.
@@ -35,7 +35,7 @@ impl<K: StaticResource> Index<K> {
         }
     }
 
-    /// Returns the objects with the index key `key`, sorted by namespace and name.
+    /// Returns the objects that are indexed under `key`, sorted by namespace and name.
     pub(super) fn get(&self, key: &IndexKey) -> Vec<Arc<K>> {
         let found = self.objects.get(key).into_iter();
         found.flat_map(BTreeMap::values).cloned().collect()

@@ -17,8 +17,8 @@ use crate::k8s::kube_requests;
 const NEXT_CA_SECRET: &str = "getvpn-operator-serving-next";
 const CERTIFICATE_ENTRY: &str = "ca.crt";
 const KEY_ENTRY: &str = "ca.key";
-/// Annotation on both CA Secrets that enables `--restrict-groups` by default. Installations that
-/// predate this feature do not have it.
+/// Annotation that turns on `--restrict-groups` by default. New installations set it on the Secrets
+/// of the current and next CA. Older installations lack it.
 const RESTRICTED_ANNOTATION: &str = "getvpn.dev/restricted-groups";
 
 type SecretData = BTreeMap<String, ByteString>;
@@ -28,8 +28,7 @@ pub(super) struct ServingCas {
     pub(super) current: Ca,
     /// Certificate of the next CA, in PEM.
     pub(super) next: String,
-    /// Whether `--restrict-groups` applies by default. It is `false` if the operator was first
-    /// installed before that feature existed.
+    /// Default value of `--restrict-groups`. It is `false` for installations that predate the flag.
     pub(super) is_restricted: bool,
 }
 
@@ -53,8 +52,8 @@ pub(super) async fn load_or_create_cas(secrets: &Api<Secret>) -> anyhow::Result<
         None => create_or_get(secrets, NEXT_CA_SECRET, generate_ca()?, restricted).await?,
     };
     if next.data == current.data {
-        // The next CA was promoted, so generate a new one. Another replica may do this
-        // concurrently.
+        // Generate a new standby CA, because the previous standby is now the current CA. Another
+        // replica may do this concurrently.
         kube_requests::delete(secrets, NEXT_CA_SECRET, next.uid(), DeleteParams::default()).await?;
         next = create_or_get(secrets, NEXT_CA_SECRET, generate_ca()?, restricted).await?;
     }

@@ -19,14 +19,15 @@ pub(super) enum BodyError<E> {
     /// The client did not send the body before the deadline.
     #[error("timed out reading the request body")]
     TimedOut,
-    /// The endpoint's buffer limit was reached, and this client is the largest consumer.
-    #[error("concurrent request bodies exceed the server's buffer limit")]
+    /// The server's request buffer is full, and this client has buffered the most bytes.
+    #[error("cannot read the request body: concurrent requests exceed the server's buffer limit")]
     BufferFull,
     #[error(transparent)]
     Connection(E),
 }
 
-/// Guard for an in-flight request. Dropping it releases the request's share of the buffer limit.
+/// A guard for an in-flight request. Dropping the guard releases the request's reserved buffer
+/// space.
 pub(super) struct InFlightRequest {
     limiter: Arc<ConnectionLimiter>,
     usage: Arc<ConnectionUsage>,

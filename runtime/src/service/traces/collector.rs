@@ -16,10 +16,10 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::clock;
 
-/// Total timeout for connecting and receiving the response.
+/// Timeout of one request to the trace collector, including connection setup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a trace collector's response, in bytes. Responses are small: they hold only a
-/// count of rejected spans and a reason.
+/// Maximum size of a trace collector's response, in bytes. An OTLP response holds only a rejected
+/// span count and an error message.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// Minimum interval between warnings about export failures, since a collector may be down for a
 /// long time.
@@ -29,11 +29,12 @@ const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub(super) struct CollectorClient {
     transport: OnceLock<Result<BlockingTransport, String>>,
-    /// Time of the last warning about a failed export; `None` while exports succeed.
+    /// Time at which an export failure was last logged. A successful export resets it to `None`.
     last_warning: Mutex<Option<Instant>>,
 }
 
-/// An HTTP client with its own tokio runtime, because the exporter thread has none.
+/// A blocking HTTP client. It owns a tokio runtime, because the OpenTelemetry exporter runs on a
+/// plain thread.
 #[derive(Debug)]
 struct BlockingTransport {
     executor: Runtime,
@@ -114,8 +115,8 @@ impl BlockingTransport {
                 .enable_all()
                 .build()
                 .map_err(|error| error.to_string())?,
-            // Disable connection pooling. The runtime is idle between requests and would not notice
-            // a closed connection.
+            // Disable connection pooling. The tokio runtime runs only during requests, so it cannot
+            // detect that a pooled connection was closed.
             client: Client::builder(TokioExecutor::new())
                 .pool_max_idle_per_host(0)
                 .build(connector),

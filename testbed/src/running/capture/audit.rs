@@ -41,13 +41,13 @@ pub struct AuditReport {
     /// Number of other packets, such as Raft traffic, neighbour discovery and flows exempt from
     /// encryption.
     pub other: u64,
-    /// Number of ESP packets that reused the SPI and IV of a different packet.
+    /// Number of IV reuses: ESP packets with an already seen SPI and IV but different content.
     pub iv_reused: u64,
     /// Number of exact duplicates of earlier ESP packets.
     pub repeated: u64,
     pub spis: usize,
-    /// Number of packets dropped because the capture buffer was full. The results for the captured
-    /// packets remain valid.
+    /// Number of packets missed because the capture buffer was full. The other counters cover only
+    /// captured packets.
     pub capture_dropped: u64,
     /// A sample of the flows that leaked in plaintext.
     pub clear_flows: Vec<PlaintextFlow>,
@@ -68,14 +68,14 @@ pub struct TrafficAuditor {
     classifier: Classifier,
     canary: Vec<u8>,
     report: AuditReport,
-    /// Map from SPI and IV to the hash of the first packet that used them. It distinguishes IV
-    /// reuse from duplicate packets.
+    /// Hash of the first ESP packet for each SPI and IV. Comparing hashes distinguishes IV reuse
+    /// from a duplicated packet.
     seen: HashMap<u32, HashMap<u64, u64>>,
 }
 
 impl TrafficAuditor {
-    /// Creates an auditor for a lab. Packets that contain `canary` count as leaks, unless `canary`
-    /// is empty.
+    /// Creates an auditor for a lab. `canary` is a byte string that must never appear in plaintext.
+    /// An empty string disables that check.
     pub fn new(lab: &Lab, canary: &[u8]) -> Self {
         Self::with_classifier(Classifier::new(lab), canary)
     }

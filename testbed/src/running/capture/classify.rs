@@ -9,8 +9,8 @@ use crate::state::{Lab, Node};
 
 /// UDP ports for IKE (500) and GDOI (848). Messages on these ports have no non-ESP marker.
 const IKE_PORTS: [u16; 2] = [500, 848];
-/// The NAT traversal port (RFC 3948). It carries both UDP-encapsulated ESP and IKE messages, which
-/// start with the non-ESP marker.
+/// The NAT traversal port (RFC 3948). It carries both ESP and IKE. IKE messages start with the
+/// non-ESP marker.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
 /// ICMPv6 types of neighbour discovery, which never leave the link (RFC 4861).
 const NEIGHBOUR_DISCOVERY_ICMP_TYPES: std::ops::RangeInclusive<u8> = 133..=137;
@@ -33,8 +33,8 @@ pub enum PacketKind<'a> {
 }
 
 impl PacketKind<'_> {
-    /// Returns the SPI and the 8-byte IV of an ESP packet. Every supported cipher has at least 8 IV
-    /// bytes.
+    /// Returns the SPI and the first 8 IV bytes of an ESP packet. No supported cipher has a shorter
+    /// IV.
     pub fn spi_and_iv(&self) -> Option<(u32, u64)> {
         let Self::Esp { packet, .. } = self else {
             return None;
@@ -45,7 +45,7 @@ impl PacketKind<'_> {
     }
 }
 
-/// The ordered rules that apply to a node's outbound traffic.
+/// The policy rules for one node's outbound traffic, in evaluation order.
 #[derive(Debug, Clone)]
 struct SenderRules {
     addresses: [IpAddr; 2],
@@ -77,8 +77,8 @@ impl Classifier {
                     .collect(),
             }
         };
-        // For a LAN host, use the rules of its first gateway. That gateway encrypts the host's
-        // traffic.
+        // Give each non-member host the policy rules of its first gateway, which encrypts the
+        // host's traffic.
         let hosts = lab.hosts.iter().filter_map(|host| {
             let member = lab.node(host.behind.first()?).ok()?;
             Some(sender(host, member))

@@ -7,7 +7,7 @@ use etherparse::{EtherType, IpNumber, Ipv6ExtensionSlice, LaxIpSlice, LaxIpv6Sli
 /// Length of an Ethernet header without VLAN tags.
 pub(super) const ETHERNET_HEADER_LEN: usize = 14;
 
-/// IP protocol numbers used here.
+/// IANA IP protocol numbers.
 pub mod protocol {
     pub const ICMP: u8 = 1;
     pub const IGMP: u8 = 2;
@@ -36,12 +36,13 @@ impl<'a> Packet<'a> {
     /// Parses an IPv4 or IPv6 packet from an Ethernet frame. Returns `None` for non-IP or malformed
     /// frames.
     ///
-    /// If the packet is truncated or its length field is 0, the payload runs to the end of the
-    /// frame. Oversized GSO packets have a length of 0. An AH header counts as payload, like ESP.
+    /// The payload extends to the end of the frame if the packet is truncated or its IP length
+    /// field is 0. Oversized GSO packets set that field to 0. AH and ESP headers count as payload.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER_LEN..)?).ok()?;
-        // Track two offsets. `start` is where this function's payload begins. `skipped` is where
-        // etherparse's payload begins, which can be later, for example after an AH header.
+        // Find the payload offset (`start`). Also find etherparse's payload offset (`skipped`), to
+        // compute the end of the packet. The two can differ, for example because etherparse skips
+        // AH headers.
         let (protocol, later_fragment, start, skipped) = match (EtherType(u16_at(frame, 12)?), &ip)
         {
             (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {
@@ -116,8 +117,8 @@ fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usiz
             Authentication(_) => break,
         }
     }
-    // Reject the packet if the next header is still an extension header: hop-by-hop, routing,
-    // fragment or destination options (RFC 8200 §4). That means parsing stopped early.
+    // Reject the packet if an extension header was left unparsed. The numbers are hop-by-hop,
+    // routing, fragment and destination options (RFC 8200 §4).
     let has_unparsed_header = matches!(next.0, 0 | 43 | 44 | 60);
     (!has_unparsed_header).then_some((next, false, start))
 }

@@ -32,16 +32,18 @@ pub struct Frame<'a> {
     pub bytes: &'a [u8],
 }
 
-/// A running packet capture. `J` is the state that the per-frame callback updates.
+/// A running packet capture. The type parameter is caller-defined state, which a callback updates
+/// for each frame.
 pub struct LiveCapture<J> {
     thread: JoinHandle<Result<(J, u64), LabError>>,
     stop: PipeWriter,
 }
 
 impl<J: Send + 'static> LiveCapture<J> {
-    /// Starts capturing in a network namespace, and returns once the capture socket is open.
+    /// Starts a packet capture thread in a network namespace. Blocks until the capture socket is
+    /// open.
     ///
-    /// `on_frame` is called on the capture thread with `state` and each frame.
+    /// The thread calls `on_frame(&mut state, frame)` for each frame.
     pub fn start(
         namespace: &str,
         state: J,
@@ -60,19 +62,21 @@ impl<J: Send + 'static> LiveCapture<J> {
                 let _ = ready.send(());
                 run_capture_loop(&socket, &stopped, state, on_frame)
             })
-            .map_err(LabError::syscall_context("start the capture"))?;
+            .map_err(LabError::syscall_context("start the packet capture thread"))?;
         if started.recv().is_err() {
-            return Err(join_capture_thread(thread)
-                .err()
-                .unwrap_or_else(|| LabError::Environment("the capture did not start".to_owned())));
+            return Err(join_capture_thread(thread).err().unwrap_or_else(|| {
+                LabError::Environment(
+                    "the packet capture thread exited before opening its socket".to_owned(),
+                )
+            }));
         }
         Ok(Self { thread, stop })
     }
 
-    /// Stops the capture after processing all queued packets.
+    /// Processes all queued packets, then stops the capture.
     ///
-    /// Returns the final state of the per-frame callback and the kernel's packet drop count. Fails
-    /// if the capture thread hit an error.
+    /// Returns the caller's state and the number of packets that the kernel dropped. Fails if the
+    /// capture thread failed.
     pub fn finish(self) -> Result<(J, u64), LabError> {
         drop(self.stop);
         join_capture_thread(self.thread)
@@ -118,8 +122,8 @@ fn process_queued_packets<J>(
         let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer) {
             Ok(received) => received,
             Err(Errno::EAGAIN) => return Ok(()),
-            // Skip the packet if `virtio_net_hdr` cannot represent its GSO type, or if its
-            // interface went down.
+            // Skip transient errors. `EINVAL` means that `virtio_net_hdr` cannot represent the
+            // packet's GSO type. `ENETDOWN` means that an interface went down.
             Err(Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => return Err(LabError::syscall_context("read a captured packet")(error)),
         };
@@ -146,7 +150,7 @@ fn process_queued_packets<J>(
 
 /// Returns the number of packets that the kernel dropped because the receive buffer was full.
 fn drop_count(socket: &Socket) -> u64 {
-    // struct tpacket_stats { unsigned int tp_packets, tp_drops; }
+    // Read `tp_drops` from `struct tpacket_stats { unsigned int tp_packets, tp_drops; }`.
     let statistics: [u8; 8] =
         socket_option::get(socket, libc::SOL_PACKET, PACKET_STATISTICS).unwrap_or_default();
     let [_, _, _, _, drops @ ..] = statistics;

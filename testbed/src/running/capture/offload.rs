@@ -11,10 +11,10 @@ pub(super) const VNET_HEADER_LEN: usize = 10;
 const GSO_UDP_L4: u8 = 5;
 const UDP_HEADER_LEN: usize = 8;
 
-/// Splits a UDP GSO packet into segments and passes each one to `sink`. Any other frame, including
-/// TCP GSO, is passed unchanged.
+/// Calls `sink` once for each segment of a UDP GSO packet. Other frames, including TCP GSO packets,
+/// are not split.
 ///
-/// `captured` must start with a `virtio_net_hdr`.
+/// The input must start with a `virtio_net_hdr`.
 pub(super) fn split_udp_gso(captured: &[u8], mut sink: impl FnMut(&[u8])) {
     let Some((header, frame)) = captured.split_at_checked(VNET_HEADER_LEN) else {
         return;

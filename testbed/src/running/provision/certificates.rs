@@ -35,8 +35,8 @@ pub struct Subject {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Returns the distinguished name for `common_name` in RFC 4514 format, which lists the last RDN
-/// first.
+/// Formats a certificate subject as `CN=<common_name>,O=getvpn lab`. RFC 4514 lists the RDNs in
+/// reverse order.
 pub(super) fn distinguished_name(common_name: &str) -> String {
     format!("CN={common_name},O={ORGANIZATION}")
 }
@@ -86,8 +86,8 @@ impl LabCa {
         self.issue_with_expiry(subject, None, chain, key)
     }
 
-    /// Issues and writes a certificate that is valid only for TLS client authentication, so its
-    /// holder cannot impersonate a key server.
+    /// Issues and writes a TLS client certificate. The certificate lacks the `serverAuth` usage, so
+    /// it cannot impersonate a key server.
     pub(super) fn issue_for_client(
         &self,
         subject: &Subject,
@@ -101,8 +101,8 @@ impl LabCa {
         )
     }
 
-    /// Issues `NAME.pem` and `NAME.key` in a node's directory, and writes the CA certificate there
-    /// as `NAME-ca.pem`.
+    /// Issues a certificate and writes three files to `directory`: `<name>.pem`, `<name>.key` and
+    /// the CA certificate `<name>-ca.pem`.
     pub(super) fn write_credentials(
         &self,
         subject: &Subject,

@@ -1,11 +1,11 @@
-//! Converts a GroupMember's flows to policy rules.
+//! Converts a GroupMember's bypass flows (unencrypted traffic) to policy rules.
 
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::Flow;
 use ipnet::IpNet;
 use operator_core::flow::{parse_port_ranges, protocol_number};
 
-/// Returns Deny rules that leave both directions of `flow` unencrypted.
+/// Builds `Deny` (do not encrypt) rules for both directions of `flow`.
 pub(super) fn deny_rules(flow: &Flow) -> Vec<Rule> {
     let any = ["0.0.0.0/0", "::/0"].map(|text| text.parse::<IpNet>().expect("well-formed"));
     let networks = |network: &Option<crds::v1alpha1::Cidr>| -> Vec<IpNet> {

@@ -105,8 +105,8 @@ impl Provisioner<'_> {
             .map(|(identity, key)| json!({ "identity": identity.to_pattern(), "key": key }))
             .collect();
         if !pre_shared.is_empty() {
-            // Add a wildcard entry for members that are added later and therefore have no
-            // individual key.
+            // Add a wildcard pre-shared key. Members that join after `lab up` have no individual
+            // key.
             let wildcard = format!("*.{MEMBER_DOMAIN}");
             pre_shared.push(json!({
                 "identity": { "type": "FQDN", "value": wildcard },

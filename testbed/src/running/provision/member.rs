@@ -30,7 +30,7 @@ impl Provisioner<'_> {
         super::write_configuration(&directory, &self.member_configuration(node)?)
     }
 
-    /// Builds a member's configuration. Its paths refer to the member's directory.
+    /// Builds a member's configuration. All file paths point into the member's directory.
     pub(crate) fn member_configuration(&self, node: &MemberPlan) -> Result<MemberConfig, LabError> {
         let directory = self.lab.directory().join(&node.name);
         let (mut specs, mut transit, mut groups) = (Vec::new(), Vec::new(), Vec::new());

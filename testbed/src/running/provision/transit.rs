@@ -1,5 +1,5 @@
-//! Traffic that a gateway forwards without ESP encryption: key server traffic and other members'
-//! registrations.
+//! Flows that a gateway forwards without ESP. They cover key server traffic and registrations from
+//! other members.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
 use operator_core::member::{MemberEnvironment, preset_flows};
@@ -11,10 +11,10 @@ use crate::plan::MemberPlan;
 use crate::site;
 
 impl Provisioner<'_> {
-    /// Returns the flows that automatically bypass encryption on this member for one group.
+    /// Returns the flows that a member automatically exempts from one group's encryption.
     ///
-    /// These are the GroupMember's bypass presets. If the member is a gateway for key servers,
-    /// their Raft and admin API traffic is included too.
+    /// The list starts with the GroupMember's predefined bypass flows. It also covers the Raft and
+    /// admin API traffic of any key server behind this member.
     pub(super) fn transit_flows(
         &self,
         member: &MemberPlan,

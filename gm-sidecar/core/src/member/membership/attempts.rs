@@ -25,18 +25,20 @@ const INITIAL_RETRANSMISSION_POLICY: RetransmissionPolicy = RetransmissionPolicy
     max_retransmissions: 2,
 };
 
-/// Increase in the retransmission limit each time all key servers have been tried without success.
+/// Number of additional retransmissions allowed after each failed round. A round tries each key
+/// server once.
 const EXTRA_RETRANSMISSIONS_PER_ROUND: u32 = 2;
 const MAX_RETRANSMISSIONS: u32 = 8;
 
 impl Membership {
-    /// Returns the key server that this membership is waiting to connect to. The caller must pass a
-    /// local address to [`Membership::handle_connect`], or call [`Membership::handle_unreachable`].
+    /// Returns the key server that this membership is waiting to connect to. The caller must then
+    /// call [`Membership::connect_to_key_server`] with a local address, or call
+    /// [`Membership::handle_key_server_unreachable`].
     pub fn poll_connect(&self) -> Option<SocketAddr> {
         self.pending_connect
     }
 
-    /// Starts a registration from the address `local` with the key server at `remote`.
+    /// Starts a registration with the key server at `remote`. `local` is the source address.
     pub fn handle_connect(
         &mut self,
         now: Instant,
@@ -80,8 +82,8 @@ impl Membership {
         self.drain_session(now, entropy);
     }
 
-    /// Fails the attempt because the key server `remote` is unreachable, for example because there
-    /// is no route.
+    /// Marks the pending registration as failed because its key server is unreachable. One possible
+    /// cause is a missing route.
     pub fn handle_unreachable(
         &mut self,
         now: Instant,
@@ -146,8 +148,8 @@ impl Membership {
         RegistrationParameters {
             group: self.group_identification(),
             capabilities: capabilities::proposals(),
-            // Receive-only members request Sender-IDs too, because they need the Sender-ID width to
-            // distinguish senders.
+            // Request Sender-IDs even if this member is receive-only. The response includes the
+            // Sender-ID length, which a receiver needs to tell senders apart.
             sender_ids: Some(self.settings.queues.count().into()),
             supports_rekey_acks: true,
             used_traffic_keys: self
@@ -233,7 +235,7 @@ impl Membership {
         self.request_registration(now, reason, delay);
     }
 
-    /// Schedules the next attempt to start after `wait`.
+    /// Schedules the next registration attempt after the given delay.
     pub(super) fn schedule_retry(&mut self, now: Instant, wait: Duration) {
         self.next_attempt = Some((now + wait, RegistrationReason::Retry));
         self.events.push_back(MemberEventKind::Waiting { wait });

@@ -9,17 +9,18 @@ use crate::member::policy::replaced_associations;
 use crate::spd::Rule;
 
 impl Membership {
-    /// Starts the transition from the old access list (`before`) to the access list of the current
-    /// policy. `at` is the earliest time for the switch. Returns `false` if the two lists are
-    /// equal.
+    /// Starts switching from the old access list to the list in `self.policy`. Returns `false` if
+    /// the lists are equal.
+    ///
+    /// `before` is the old list. `at` is the earliest switchover time.
     pub(super) fn start_access_list_transition(&mut self, at: Instant, before: &[Rule]) -> bool {
         if before == self.policy.rules {
             return false;
         }
         if !self.policy.has_access_list {
-            // Switch immediately, so that protected traffic is not sent as plaintext before its key
-            // becomes active. This policy has no explicit access list, so the SA selectors define
-            // the protected traffic.
+            // If already registered, switch to the new rules immediately. A delay would let newly
+            // protected traffic leave as plaintext until its key activates. These rules come from
+            // SA selectors, because the policy has no access list.
             if self.registered.is_some() {
                 self.list.switch_immediately(at);
             }
@@ -27,8 +28,9 @@ impl Membership {
         }
         let replaced = replaced_associations(before, &self.policy.rules);
         self.keys.renumber_associations(&replaced);
-        // Delay the switch only if already registered. The first access list applies immediately,
-        // so that traffic is not sent as plaintext before its key becomes active.
+        // Schedule a delayed switchover only if the member is already registered. The first access
+        // list must apply at once, or protected traffic would leave as plaintext until its key
+        // activates.
         if self.registered.is_some() {
             self.list.schedule_switch(at, &replaced);
         }

@@ -1,8 +1,8 @@
 //! Adapter that converts GDOI (RFC 6407) registrations and rekeys to G-IKEv2 types.
 //!
-//! Each registration uses a new phase 1 SA, because key servers silently discard the previous one.
-//! Once registered, the member no longer needs the phase 1 SA. Like the reference implementation,
-//! it lets the key server delete that SA.
+//! Each registration creates a new phase 1 SA, because key servers discard old ones without notice.
+//! The member does not need the phase 1 SA after registering. It leaves the deletion to the key
+//! server, as the GDOI reference implementation does.
 
 mod convert;
 
@@ -35,7 +35,8 @@ impl Membership {
         let (settings, group) = (&self.settings, names.group.clone());
         let mut config = match &settings.credentials {
             Credentials::PreSharedKey(key) => Config::new(key.clone_secret(), group),
-            // Pass 0 as the Unix time, because the current time is supplied with each datagram.
+            // Use 0 as a placeholder for the certificate validation time. The real Unix time is set
+            // whenever a datagram arrives.
             Credentials::Certificate(_) => {
                 Config::with_certificate(settings.gdoi_certificate.clone()?, 0, group)
             }
@@ -193,15 +194,15 @@ impl Membership {
             let is_unsupported = |spi| errors.iter().any(|error| error.spi == Spi(spi));
             let rejected = policy.teks.extract_if(.., |tek| is_unsupported(tek.spi.0));
             unprotected.extend(rejected.map(|tek| TekSelector::from(&tek)));
-            // Skip a TEK if it is already known and this rekey repeats its policy without a key.
+            // Skip known TEKs that this rekey lists without keying material.
             let has_key = |spi| data.iter().any(|(known, _)| *known == spi);
             let teks = &mut policy.teks;
             teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
             self.fill_in_push_policy(now, convert::to_gsa(&policy, None), entropy)
         });
-        // Keep the TEKs on a group reset, although the message deletes them all. The deletion stops
-        // routers from using an old TEK with a new Sender-ID. This member is not affected, because
-        // it tracks Sender-IDs per key.
+        // Detect a group reset, and ignore its request to delete all TEKs. That request is meant
+        // for routers, which could otherwise combine an old TEK with a new Sender-ID. This member
+        // avoids the problem by tracking Sender-IDs per key.
         let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
         if reset {
             self.reset_activation = Some(now + COLD_START_ACTIVATION_DELAY);
@@ -224,8 +225,11 @@ impl Membership {
         }
     }
 
-    /// Fills in the settings that a GROUPKEY-PUSH omits, using the current policy. A push carries
-    /// only changes. The SA direction in a push applies only to the TEKs in that push.
+    /// Completes the policy of a GROUPKEY-PUSH message, which carries only changes. Omitted
+    /// settings are copied from the current policy.
+    ///
+    /// If the message specifies an SA direction, that direction applies only to the message's own
+    /// TEKs.
     fn fill_in_push_policy(
         &mut self,
         now: Instant,
@@ -241,9 +245,9 @@ impl Membership {
         let field = &mut group_wide.deactivation_delay_seconds;
         *field = field.or(deactivation.and_then(seconds));
         if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.receive_only {
-            // Ignore the receive-only direction and re-register to get the full policy. The
-            // direction might cover only some flows. Applying it to the whole group would send the
-            // remaining flows as plaintext.
+            // Ignore the rekey's receive-only setting, and re-register to get the full policy. The
+            // setting might be meant for only some flows. Applying it to the whole group would
+            // disable encryption for the other flows too.
             group_wide.direction = None;
             self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
         }
@@ -255,8 +259,8 @@ fn tek_selectors(policy: &GroupPolicy) -> impl Iterator<Item = TekSelector> {
     policy.teks.iter().map(TekSelector::from)
 }
 
-/// Classifies a GDOI failure. Key servers usually fail silently, so the cause is inferred from
-/// which message timed out.
+/// Classifies a failed GDOI registration. Key servers usually send no error, so the cause is
+/// inferred from the step that timed out.
 fn classify_failure(error: &InitiatorError) -> FailureKind {
     if let InitiatorError::KeyServerAuth(_) = error {
         return FailureKind::AuthenticationFailed;

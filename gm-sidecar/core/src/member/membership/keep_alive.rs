@@ -13,8 +13,8 @@ use super::Membership;
 /// Interval between NAT keepalives. NAT mappings last at least 30 s (RFC 3948 §4, RFC 4787 §4.3).
 const NAT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Interval between IKE SA liveness checks. A key server deletes an unneeded IKE SA before this
-/// interval elapses.
+/// Interval between IKE SA liveness checks. If the IKE SA is not needed, the key server deletes it
+/// before the first check.
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
 
 const NAT_KEEPALIVE_PAYLOAD: [u8; 1] = [0xff];
@@ -26,8 +26,10 @@ pub(super) struct KeepAlive {
 }
 
 impl Membership {
-    /// Enables NAT keepalives if the registration used local port 4500. That is the case if NAT was
-    /// detected, or if the settings or the key server's port force NAT traversal.
+    /// Enables NAT keepalives if the registration used the NAT-T port (4500) locally.
+    ///
+    /// That port is used when NAT is detected. The member's settings or the key server's port
+    /// number can also force it.
     pub(super) fn update_keep_alive(&mut self, now: Instant, local: SocketAddr) {
         self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then(|| KeepAlive {
             local,

@@ -50,10 +50,10 @@ impl Membership {
         self.register_with_jitter(now, reason, entropy);
     }
 
-    /// Replaces a Sender-ID that is running out of IVs. `exhausted` lists the affected SAs.
+    /// Replaces a Sender-ID whose IVs are nearly exhausted. `exhausted` lists the affected SAs.
     ///
-    /// The member switches to its next Sender-ID, or re-registers if none is left. Does nothing if
-    /// the affected SAs only use Sender-IDs from earlier registrations.
+    /// The member switches to its next Sender-ID. If it has no spare Sender-ID, it re-registers.
+    /// SAs are ignored if their Sender-IDs come from an earlier registration.
     pub fn handle_sender_id_exhausted(&mut self, now: Instant, exhausted: &[Spi]) {
         let uses_last_grant = |spi: &Spi| self.keys.uses_latest_sender_ids(*spi);
         if !exhausted.iter().any(uses_last_grant) {
@@ -66,11 +66,10 @@ impl Membership {
         self.request_registration(now, RegistrationReason::SenderIdExhausted, Duration::ZERO);
     }
 
-    /// Checks the cumulative usage of each SA against its volume limit. Call about once per second.
+    /// Compares each SA's total usage with its volume limit. Call about once per second.
     ///
-    /// When a TEK nears its limit, the member notifies a key server once. The key server then
-    /// switches the group to the next TEK. If this member already has the next TEK, it switches
-    /// early.
+    /// When a TEK nears its limit, the member sends one notification. The key server then switches
+    /// the group to the next TEK. A member that already has the next TEK starts using it early.
     pub fn check_volume_limits(&mut self, now: Instant, sealed: &[(Spi, SaUsage)]) {
         let delay = self.policy.activation_delay;
         for (spi, sealed) in sealed {

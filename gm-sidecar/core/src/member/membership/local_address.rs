@@ -17,8 +17,8 @@ impl RegistrationInfo {
     /// Records the current local address. Returns `true` when a new address has been seen
     /// `ADDRESS_CHANGE_THRESHOLD` times in a row.
     ///
-    /// Each change is reported only once. That is enough, because a failed registration is retried
-    /// automatically.
+    /// Returns `true` only once per change. The caller then starts a registration, which is retried
+    /// until it succeeds.
     fn detect_address_change(&mut self, observed: IpAddr) -> bool {
         if observed == self.local.ip() {
             self.changed_address = None;
@@ -40,8 +40,10 @@ impl Membership {
         registered.map(|registered| registered.key_server)
     }
 
-    /// Re-registers if the local address has changed. `observed` is the source address of the route
-    /// to the current key server. Call periodically while that route exists.
+    /// Re-registers if the local address has changed.
+    ///
+    /// `observed` is the source address that the kernel selects for the current key server. Call
+    /// this periodically while a route to that server exists.
     pub fn handle_local_address(
         &mut self,
         now: Instant,

@@ -9,7 +9,7 @@ use gikev2::{Entropy, Secret, Transmit};
 
 use crate::member::settings::proposal_name;
 
-/// Evaluates the same expression for either protocol variant.
+/// Evaluates an expression on an enum's inner value, whether the variant is `GIkev2` or `Gdoi`.
 macro_rules! either {
     ($value:expr, $it:ident => $then:expr) => {
         match $value {
@@ -25,7 +25,7 @@ pub(super) enum Initiator {
     Gdoi(Box<gdoi::initiator::Initiator>),
 }
 
-/// An event from an [`Initiator`].
+/// An event emitted by a G-IKEv2 or GDOI [`Initiator`].
 pub(super) enum Event {
     GIkev2(gikev2::initiator::Event),
     Gdoi(gdoi::initiator::Event),
@@ -138,9 +138,9 @@ impl Registration {
 
     /// Installs the registration's Rekey SA in `receiver`. On error, `receiver` is unchanged.
     ///
-    /// Set `behind` if the key servers have rolled back to an older state. The receiver is replaced
-    /// in that case, or if the registration comes from different key servers. Otherwise it keeps
-    /// its state.
+    /// The receiver normally keeps its state. It is replaced if the registration comes from
+    /// different key servers. It is also replaced if `behind` is true, which means that the key
+    /// servers rolled back to an older state.
     pub(super) fn install_rekey_sa(
         &mut self,
         now: Instant,
@@ -154,10 +154,9 @@ impl Registration {
                     .handle_registration(now, it)
                     .map_err(error_to_string)?;
             }
-            // Reuse the rekey receiver only if it already has this registration's KEK. A different
-            // KEK might come from independent key servers, which allocate their own Sender-IDs.
-            // Using those IDs with TEKs from the previous key servers could collide with another
-            // member.
+            // Reuse the rekey receiver only if the KEK is unchanged. A different KEK might come
+            // from independent key servers, which allocate Sender-IDs separately. Another member
+            // might already use the newly assigned Sender-IDs with the old TEKs.
             (Self::Gdoi(it, ..), Some(RekeyReceiver::Gdoi(known)))
                 if keep_receiver && known.has_same_kek_as(it) =>
             {
@@ -200,8 +199,8 @@ pub(super) enum RekeyPosition {
 }
 
 impl RekeyReceiver {
-    /// Returns whether a rekey message (without the non-ESP marker) belongs to one of these Rekey
-    /// SAs.
+    /// Returns whether this receiver has the Rekey SA for `message`. The message must not include
+    /// the non-ESP marker.
     pub(super) fn has_sa_for_message(&self, message: &[u8]) -> bool {
         self.matches_protocol(message) && either!(self, it => it.matches_message_spi(message))
     }

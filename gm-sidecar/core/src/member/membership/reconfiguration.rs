@@ -75,10 +75,11 @@ impl Membership {
         false
     }
 
-    /// Re-registers immediately after the group was deleted and recreated with the same ID.
+    /// Re-registers immediately after the group was deleted and recreated with the same ID. The
+    /// policy stays active.
     ///
-    /// The policy stays active. The old keys are removed when the registration succeeds or a short
-    /// grace period ends, because the group might have been deleted to revoke them.
+    /// The deletion might have been meant to revoke the old keys. They are therefore removed when
+    /// the registration succeeds, or after a short grace period at the latest.
     pub fn handle_group_recreated(&mut self, now: Instant) {
         self.group_recreated = true;
         self.receiver = None;

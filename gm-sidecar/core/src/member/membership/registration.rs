@@ -39,12 +39,13 @@ impl Membership {
         let receiver = self.receiver.as_ref();
         let behind = rekey_sa && receiver.is_some_and(|it| it.is_ahead_of(&registration));
         let outdated = match &self.receiver {
-            // Reject a response with older state only if a rekey arrived during this registration.
-            // Otherwise accept it, because the key servers must have been restored from a backup.
+            // Reject the registration response if a newer rekey arrived while it was in flight.
+            // Accept any other outdated response, which means that the key servers were restored
+            // from a backup.
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.position_at_attempt)
                 .then_some("the key server's response is older than the last rekey"),
-            // Reject TEKs that are older than the installed ones. A response without a Rekey SA can
-            // come from a key server that has no quorum and holds stale state.
+            // Reject the registration if its TEKs are older than the installed ones. It has no
+            // Rekey SA, so it might come from a stale key server that has lost Raft quorum.
             Some(_) if self.keys.is_newer_than(&candidates) => {
                 Some("the key server has outdated group state")
             }
@@ -126,8 +127,7 @@ impl Membership {
         });
     }
 
-    /// Validates a registration and returns its policy and keys, ready to be installed without
-    /// further errors.
+    /// Validates a registration and returns its policy and keys. Installing the result cannot fail.
     fn validate_registration(
         &self,
         now: Instant,

@@ -22,10 +22,11 @@ use crate::member::jitter;
 /// Time to wait for a response before the next key server is tried.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of "register again" responses to accept before the polling interval starts doubling. A
-/// rekey resets the count. Backoff is needed because an on-path attacker can forge these responses.
+/// Number of "register again" responses before exponential backoff starts. The member then polls
+/// its registration status less often, because an on-path attacker can forge these responses. A
+/// rekey resets the count.
 const MAX_REREGISTRATIONS_WITHOUT_BACKOFF: u32 = 3;
-/// Maximum exponent of the backoff. It caps the polling interval at 80 seconds.
+/// Maximum number of times that the polling interval doubles. This caps the interval at 80 seconds.
 const MAX_BACKOFF_EXPONENT: u32 = 3;
 
 /// State for periodically asking the key servers whether this member is still registered.
@@ -33,11 +34,11 @@ const MAX_BACKOFF_EXPONENT: u32 = 3;
 pub(super) struct RegistrationCheck {
     /// Time at which to poll a key server next.
     pub(super) due: Option<Instant>,
-    /// Nonce of the last request sent to a key server, until the response arrives.
+    /// Nonce of the outstanding request to a key server, if any.
     nonce: Option<u64>,
-    /// Index of the key server to try first.
+    /// Index into the key server list of the first server to query.
     first: usize,
-    /// Number of key servers that did not respond in this round.
+    /// Number of key servers that have timed out during the current poll.
     unresponsive: usize,
     /// Number of "register again" responses received since the last rekey.
     registrations: u32,
@@ -56,7 +57,8 @@ impl RegistrationCheck {
         self.unresponsive = 0;
     }
 
-    /// Restarts the polling timer and resets the backoff. Call when an authenticated rekey arrives.
+    /// Postpones the next poll of the registration status and resets the backoff. Call this when an
+    /// authenticated rekey arrives.
     pub(super) fn handle_rekey(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.registrations = 0;
         if self.due.is_some() {

@@ -20,10 +20,10 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
 use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 
-/// Upper limit for a group's activation delay.
+/// Maximum activation delay of a group.
 ///
-/// A rekey can both add and delete SAs. If an added SA activates within this limit, it counts as
-/// the replacement for the deleted SAs. Otherwise it belongs to a later, scheduled rollover.
+/// This also tells apart the new SAs in a rekey. An SA that activates within this time replaces the
+/// SAs that the rekey deletes. An SA that activates later belongs to a scheduled rollover.
 const MAX_ACTIVATION_DELAY: Duration = Duration::from_secs(60);
 
 /// The contents of an authenticated and validated rekey, independent of protocol and transport.
@@ -103,8 +103,9 @@ impl Membership {
                         new_rekey_sa: accepted.new_rekey.is_some(),
                         deletes: accepted.deletes,
                     };
-                    // Query the pseudotime after a group reset, because the reset message has no
-                    // timestamp. The key servers' clocks might have been paused by a suspend.
+                    // Detect a group reset, which triggers a pseudotime query. The key servers'
+                    // clocks might have stopped during a suspend, and the reset message has no
+                    // timestamp to show that.
                     let reset = update.message_id == RESET_MESSAGE_ID;
                     self.reset_received |= reset;
                     needs_time_query =
@@ -186,8 +187,8 @@ impl Membership {
             let receipt = now.checked_sub(age).unwrap_or(now);
             replaced_after = self.policy.deactivation_delay.unwrap_or_default();
             if self.start_access_list_transition(receipt + self.policy.activation_delay, &rules) {
-                // The old access list stays active for the activation delay, so keep its SAs at
-                // least that long.
+                // Keep the old SAs for at least the activation delay. The old access list uses them
+                // until then.
                 replaced_after = replaced_after.max(self.policy.activation_delay);
             }
             self.update_rekey_multicast_address(gsa);
@@ -198,16 +199,16 @@ impl Membership {
             };
             for (association, data) in self.policy.numbered_sa_policies(gsa) {
                 if must_send && self.keys.sender_ids().is_empty() {
-                    // All supported ciphers use counter mode. A sender without a Sender-ID must
-                    // therefore skip the SA and re-register (RFC 9838 §2.4.1.4).
+                    // Skip this SA and re-register to get a Sender-ID. All supported ciphers use
+                    // counter mode, so sending requires one (RFC 9838 §2.4.1.4).
                     lacks_sender_id = true;
                     continue;
                 }
                 let secret = accepted.data.iter().find(|(spi, _)| *spi == data.spi);
                 let secret = secret.map(|(_, secret)| secret);
                 match CandidateKey::new(association, data, secret, receipt, delays, entropy) {
-                    // Skip a key that this member has already retired. A key server can resend such
-                    // a key when the server's pseudotime clock runs late.
+                    // Skip a key that this member has already retired. A key server with a slow
+                    // clock can send such a key again.
                     Ok(candidate) if self.keys.is_superseded(&candidate, now) => {}
                     Ok(candidate) if !self.keys.has_spi_conflict(&candidate) => {
                         let active = candidate
@@ -226,8 +227,9 @@ impl Membership {
                 }
             }
         }
-        // Keep the deleted SAs until the first new SA activates, so that all senders have switched.
-        // Do not keep them longer, or a deleted SA that is still pending could become active.
+        // Delay the deletion of old SAs until the first new SA activates. All senders have switched
+        // by then. A longer delay could let a pending SA activate although it is marked for
+        // deletion.
         if let Some(active) = first_activation.filter(|active| *active <= MAX_ACTIVATION_DELAY) {
             replaced_after = replaced_after.max(active);
         }
@@ -246,8 +248,8 @@ impl Membership {
         if accepted.deletes.excluded && accepted.deletes.all_data {
             self.handle_exclusion(now, entropy);
         } else if accepted.deletes.excluded {
-            // Re-register, because the key servers are replacing all of the group's keys (a new
-            // epoch). The current keys stay valid until the new keys are active.
+            // Re-register, because this rekey announces a group reset, which replaces all keys. The
+            // current keys stay valid until the new keys are active.
             self.register_with_jitter(now, RegistrationReason::NewEpoch, entropy);
         }
         self.refresh_keys_and_rules(now);

@@ -133,7 +133,8 @@ impl Membership {
                 let reused = session.reused;
                 self.session = None;
                 if was_registering && reused {
-                    // The key server may have lost the reused IKE SA, so retry with a new IKE SA.
+                    // Retry with a new IKE SA. This attempt reused an old IKE SA, which the key
+                    // server might no longer have.
                     self.pending_connect = self.servers.current();
                 } else if was_registering {
                     self.fail_attempt(
@@ -206,7 +207,8 @@ impl Membership {
         if kind == FailureKind::UnknownGroup || kind == FailureKind::KeyServerNotReady {
             return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
         }
-        // Do not fail over, because all key servers have the same policy.
+        // Record the failure without trying another key server. All key servers share one policy
+        // and would reject this member too.
         self.record_failure(key_server, kind, cause.to_owned());
         if kind == FailureKind::NotAuthorized {
             self.mark_excluded();

@@ -1,8 +1,8 @@
 //! Synchronization of the pseudotime (the group's anti-replay clock) with a key server.
 //!
-//! The member sends a query when a rekey or peer traffic suggests that the local estimate is wrong.
-//! The query includes that estimate. This lets a key server detect that it lost time while
-//! suspended.
+//! The member queries a key server when rekeys or ESP packets suggest that the local pseudotime is
+//! wrong. The query includes the local pseudotime. A key server can use that value to detect that
+//! its own clock stopped during a suspend.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -117,8 +117,8 @@ impl Membership {
         };
         let corrected = self.pseudotime.correct(query.sent_at, now, milliseconds);
         self.time_query = None;
-        // Adjust the key deadlines, except after a group reset. The old keys must then keep their
-        // schedule, because members that missed the reset still follow it.
+        // Apply the clock correction to the key deadlines, unless a group reset is pending. Members
+        // that missed the reset still use the old deadlines, and this member must match them.
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.apply_correction(correction, now);
             self.list.apply_clock_correction(correction, now);

@@ -20,12 +20,12 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Upper bound for the margin between a key's soft and hard expiry.
 const MAX_SOFT_EXPIRY_MARGIN: Duration = Duration::from_secs(90);
 
-/// Minimum margin between soft and hard expiry. With a smaller margin, no re-registration is
-/// scheduled.
+/// Minimum time between a key's soft and hard expiry. A key that is too short-lived for this margin
+/// gets no soft expiry.
 const MIN_SOFT_EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 
-/// Minimum soft volume limit: 80% of the hard limit, in per mille. Each key adds random jitter of
-/// up to `SOFT_VOLUME_JITTER_PERMILLE`.
+/// Minimum soft volume limit, in thousandths of the hard limit. Each key adds a random amount of up
+/// to `SOFT_VOLUME_JITTER_PERMILLE`.
 const MIN_SOFT_VOLUME_LIMIT_PERMILLE: u64 = 800;
 const SOFT_VOLUME_JITTER_PERMILLE: u64 = 100;
 
@@ -43,7 +43,7 @@ pub(in crate::member) enum UnusablePolicy {
     },
     #[error("SA {spi}: the key is missing or has the wrong length")]
     Key { spi: Spi },
-    #[error("SA {spi}: the SPI is in use with another key")]
+    #[error("SA {spi}: the SPI is already installed with a different key")]
     SpiInUse { spi: Spi },
     #[error("Sender-ID {sender_id} does not fit into {bits} bits")]
     SenderId {
@@ -67,7 +67,8 @@ pub(in crate::member) struct KeyDelays {
 }
 
 impl CandidateKey {
-    /// Validates `policy` and its key. Relative times in the policy count from `receipt`.
+    /// Validates an SA policy and its key. `receipt` is the time at which the activation delay and
+    /// the lifetime start.
     pub(in crate::member) fn new(
         association: u16,
         policy: &DataSaPolicy,
@@ -104,8 +105,8 @@ impl CandidateKey {
             secret: secret.clone_secret(),
             anti_replay: match window {
                 Some(window) => AntiReplay::with_time_window(Duration::from_millis(window.into())),
-                // Disable the replay window, because other implementations are allowed to send IVs
-                // in any order (RFC 6054 §3).
+                // Disable the replay window for third-party SAs. The window relies on increasing
+                // IVs, but other implementations can send IVs in any order (RFC 6054 §3).
                 None if policy.association.is_none()
                     && numbering == SequenceNumbering::PerSender =>
                 {
@@ -114,8 +115,8 @@ impl CandidateKey {
                 None => AntiReplay::COUNTER_BASED,
             },
             numbering,
-            // ESP-in-UDP requires getvpn's private attribute, so default to raw ESP
-            // (RFC 9838 §4.4.2).
+            // Default to raw ESP (RFC 9838 §4.4.2). Only a getvpn-specific attribute can select
+            // ESP-in-UDP.
             encapsulation: match policy.encapsulation {
                 Some(WireEncapsulation::Udp) => Encapsulation::Udp,
                 Some(WireEncapsulation::Raw) | None => Encapsulation::Raw,
@@ -159,12 +160,12 @@ fn random_soft_limit_permille(entropy: &mut dyn Entropy) -> u64 {
     MIN_SOFT_VOLUME_LIMIT_PERMILLE + u64::from(random[0]) * SOFT_VOLUME_JITTER_PERMILLE / 256
 }
 
-/// Computes the soft expiry of a key that is valid from `start` to `expires`. The member
-/// re-registers at that time unless a replacement key has arrived.
+/// Computes a key's soft expiry. The member re-registers at that time unless a replacement key has
+/// arrived.
 ///
-/// The margin before expiry is a tenth of the lifetime, capped at [`MAX_SOFT_EXPIRY_MARGIN`].
-/// Jitter spreads out the members. The group switches keys at `expires - handover`, so the result
-/// is earlier than that if possible.
+/// Soft expiry precedes hard expiry by a tenth of the lifetime, up to [`MAX_SOFT_EXPIRY_MARGIN`].
+/// Jitter keeps members from re-registering together. If possible, soft expiry also precedes the
+/// group's key rollover at `expires - handover`.
 pub(in crate::member) fn compute_soft_expiry(
     start: Instant,
     expires: Instant,

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use super::{CandidateKey, TrafficKey, TrafficKeys};
 
 impl TrafficKeys {
-    /// Prepares the switch to new keys after a group reset. `activation` is the activation time of
-    /// the new keys. Call [`Self::update_schedule`] afterwards.
+    /// Prepares the key rollover after a group reset. `activation` is the time at which the new
+    /// keys become active. Call [`Self::update_schedule`] afterwards.
     ///
-    /// If the old keys expire sooner, the member sends with the new keys early. This works because
-    /// receivers accept a key as soon as they have it.
+    /// If the old keys expire before then, the member activates the new keys early. Peers can
+    /// decrypt with a key as soon as they receive it.
     ///
-    /// Also forgets the expired SPIs, because a key server restored from a snapshot might reuse
-    /// them.
+    /// Also clears the list of expired SPIs. A key server might reuse those SPIs after being
+    /// restored from a snapshot.
     pub(in crate::member) fn start_epoch(
         &mut self,
         now: Instant,
@@ -24,8 +24,8 @@ impl TrafficKeys {
     ) {
         self.expired_spis.clear();
         for key in &mut self.keys {
-            // Retire keys from an earlier group reset that were replaced before they activated.
-            // Other members might never have received them.
+            // Retire the pending keys of an earlier group reset if they are already marked for
+            // deletion. Other members might never have received these keys.
             if key.starts_epoch && key.deleted.is_some() && key.activate_at > now {
                 key.retired = Some(now);
             }
@@ -51,11 +51,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Postpones the activation of newer keys if a registration reactivates an older key. This can
-    /// happen after the key servers were suspended.
+    /// Handles a registration that reactivates an older key, by postponing the newer keys. This can
+    /// happen after the key servers resume from suspend.
     ///
-    /// Otherwise the older key would appear to replace the newer keys. The member would then delete
-    /// the newer keys before the group uses them.
+    /// Without this step, the member would treat the older key as the latest. It would delete the
+    /// newer keys before the group uses them.
     pub(in crate::member) fn postpone_newer_keys(
         &mut self,
         candidates: &[CandidateKey],
@@ -77,8 +77,10 @@ impl TrafficKeys {
         }
     }
 
-    /// Retires a pending key from before a group reset if a newer key activates first. An eviction,
-    /// for example, issues such a newer key.
+    /// Retires a pending key if a newer key will activate before it.
+    ///
+    /// This affects keys left over from before a group reset. The newer key can result from a
+    /// member's eviction, for example.
     pub(super) fn retire_superseded(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];
@@ -106,8 +108,9 @@ impl TrafficKeys {
 }
 
 impl TrafficKey {
-    /// Returns the deadline for sending with this key. The deadline is no later than
-    /// `delete_at - deactivation_delay`, so that receivers still accept the last packets.
+    /// Returns the latest time at which this member may send with the key. This is at least one
+    /// deactivation delay before the key's deletion, so that peers can still decrypt packets in
+    /// flight.
     fn send_deadline(&self, deactivation_delay: Option<Duration>) -> Instant {
         let margin = deactivation_delay.and_then(|delay| self.delete_at.checked_sub(delay));
         margin.map_or(self.stop_sending_at, |at| at.min(self.stop_sending_at))

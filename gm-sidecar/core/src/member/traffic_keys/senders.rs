@@ -4,11 +4,10 @@ use super::{AssignedSenderIds, CandidateKey, TrafficKeys};
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 impl TrafficKeys {
-    /// Sets the Sender-IDs for the keys in `candidates` and for all future keys. This includes
-    /// candidates that are already installed.
+    /// Assigns new Sender-IDs to the keys of a registration and to all future keys. `candidates`
+    /// lists the registration's keys, some of which may be installed already.
     ///
-    /// The remaining keys keep their old Sender-IDs, even if the key server has reassigned those
-    /// IDs.
+    /// Older keys keep their previous Sender-IDs, even if the key server has reassigned those IDs.
     pub(in crate::member) fn assign_sender_ids(
         &mut self,
         senders: AssignedSenderIds,
@@ -30,8 +29,8 @@ impl TrafficKeys {
         &self.senders.ids
     }
 
-    /// Returns whether the SA uses the Sender-IDs from the latest registration and has per-sender
-    /// sequence numbers.
+    /// Returns whether the SA's Sender-IDs come from the latest registration. Always `false` for an
+    /// SA without per-sender sequence numbers.
     pub(in crate::member) fn uses_latest_sender_ids(&self, spi: Spi) -> bool {
         self.keys.iter().any(|key| {
             key.spi == spi

@@ -6,11 +6,10 @@ use super::{MAX_PACKETS_PER_SA, REKEY_PROPAGATION_TIME, SaUsage, TrafficKeys, Vo
 use crate::esp::Spi;
 
 impl TrafficKeys {
-    /// Records the cumulative usage of an SA. Returns `Some` only when the SA first becomes nearly
-    /// exhausted.
+    /// Records the total usage of an SA. Returns `Some` once, when the SA becomes nearly exhausted.
     ///
-    /// An SA is nearly exhausted when it reaches its soft limit. The same applies if, at the
-    /// current rate, it would reach its hard limit before a new key could activate.
+    /// An SA is nearly exhausted in two cases. Either it has reached its soft limit, or the current
+    /// traffic rate would exhaust it before a new key could activate.
     pub(in crate::member) fn record_usage(
         &mut self,
         spi: Spi,
@@ -57,10 +56,10 @@ impl TrafficKeys {
         }
     }
 
-    /// Switches from the SA `spi` to the next SA now, without waiting for the rest of the group.
-    /// Returns `true` on success.
+    /// Activates the successor of an SA now, without waiting for the rest of the group. Returns
+    /// `true` on success.
     ///
-    /// The next SA is only used if `activation_delay` has elapsed since it arrived. By then, all
+    /// The successor must have arrived at least `activation_delay` ago. This ensures that all
     /// members have received it.
     pub(in crate::member) fn activate_successor_early(
         &mut self,

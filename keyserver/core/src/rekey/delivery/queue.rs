@@ -10,17 +10,18 @@ use std::time::{Duration, Instant};
 /// Divisor for the fast retransmission delay: `delay = acknowledgement timeout / divisor`.
 const FAST_RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
-/// Longest queue that is scanned for members that have left the group.
+/// Queue length limit for eagerly removing members that have left the group.
 ///
-/// The scan keeps departed members from delaying the end of a rekey delivery. In a longer queue, a
-/// departed member is removed only when its next transmission is due.
+/// Eager removal lets a rekey delivery finish sooner, but scans the whole queue. Above this limit,
+/// a departed member is removed only when its next transmission is due.
 const MAX_QUEUE_LEN_TO_SCAN: usize = 64;
 
 /// Retransmission state for one member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RetransmitState {
     attempts: u32,
-    /// Whether the fast retransmission of the current attempt has been sent.
+    /// Whether the last datagram was a fast retransmission. That is an extra copy of the rekey,
+    /// sent before the acknowledgement timeout.
     fast_retransmitted: bool,
     /// Whether the member's acknowledgement is overdue. Set by the first fast retransmission.
     ack_overdue: bool,
@@ -30,22 +31,24 @@ pub(super) struct RetransmitState {
 #[derive(Debug, Default)]
 pub(super) struct RecipientQueue {
     progress: BTreeMap<u64, RetransmitState>,
-    /// Registration IDs ordered by their next transmission time, with first transmissions at the
-    /// front. Excludes members that are blocked by an earlier rekey.
+    /// Registration IDs, ordered by next transmission time. A time of `None` means not yet sent,
+    /// and sorts first. A member is absent until delivery of its earlier rekeys has finished.
     queue: BTreeSet<(Option<Instant>, u64)>,
 }
 
 /// The next delivery action for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeliveryStep {
-    /// Send the rekey, either to start an attempt or as the attempt's fast retransmission.
+    /// Send the rekey. `fast_retransmit` marks an early extra copy, which does not count as a new
+    /// attempt.
     Transmit { fast_retransmit: bool },
     /// Stop sending, because all attempts are exhausted.
     GiveUp,
 }
 
 impl RecipientQueue {
-    /// Adds a member. A `blocked` member is not scheduled until [`Self::unblock`] is called.
+    /// Adds a recipient. If `blocked` is true, nothing is sent to it until [`Self::unblock`] is
+    /// called.
     pub(super) fn insert(&mut self, registration_id: u64, blocked: bool) {
         self.progress
             .insert(registration_id, RetransmitState::default());
@@ -54,7 +57,8 @@ impl RecipientQueue {
         }
     }
 
-    /// Schedules a member that was blocked by an earlier rekey.
+    /// Allows sending this rekey to a member. Call this once delivery of the member's earlier
+    /// rekeys has finished.
     pub(super) fn unblock(&mut self, registration_id: u64) {
         if let Some(progress) = self.progress.get(&registration_id) {
             self.queue.insert((progress.due, registration_id));
@@ -75,12 +79,13 @@ impl RecipientQueue {
         std::mem::take(&mut self.progress).into_keys()
     }
 
-    /// Returns whether the member is still pending, including if it is blocked.
+    /// Returns whether delivery of the rekey to this member is unfinished. This includes a delivery
+    /// that has not started.
     pub(super) fn contains(&self, registration_id: u64) -> bool {
         self.progress.contains_key(&registration_id)
     }
 
-    /// Returns whether the member is pending and its acknowledgement is overdue.
+    /// Returns whether this member's acknowledgement of the rekey is overdue.
     pub(super) fn is_ack_overdue(&self, registration_id: u64) -> bool {
         let progress = self.progress.get(&registration_id);
         progress.is_some_and(|progress| progress.ack_overdue)
@@ -107,15 +112,15 @@ impl RecipientQueue {
         due.is_none_or(|due| due <= now).then_some(*registration_id)
     }
 
-    /// Returns the time of the next transmission. If that time has passed, returns `next_batch_at`
-    /// instead.
+    /// Returns the time at which the next rekey datagram is due. An overdue datagram is postponed
+    /// to `next_batch_at`.
     pub(super) fn next_due(&self, now: Instant, next_batch_at: Instant) -> Option<Instant> {
         let (due, _) = self.queue.first()?;
         Some(due.filter(|due| *due > now).unwrap_or(next_batch_at))
     }
 
-    /// Decides whether to send the rekey to a member or to give up. Get the registration ID from
-    /// [`Self::peek_due`].
+    /// Decides whether to send the rekey to a member or to give up. `registration_id` should come
+    /// from [`Self::peek_due`].
     pub(super) fn next_step(
         &self,
         registration_id: u64,

@@ -47,9 +47,9 @@ pub(super) fn build(
         || policy.registration.gdoi.is_none()
         || excludes_kek_holder(group, rekey);
     let (deletes, payloads) = if force_reregistration || rekey.reason == RekeyReason::Epoch {
-        // Delete all keys, which forces all GDOI members to re-register. This is the only way to
-        // exclude a GDOI member. It is also needed when Sender-ID allocation restarts (a new
-        // epoch). Otherwise, a router could use an old TEK with another member's former Sender-ID.
+        // Delete all keys to make every GDOI member re-register. GDOI members cannot be excluded in
+        // any other way. Do the same before Sender-IDs are reassigned. Otherwise two routers could
+        // use the same Sender-ID with an old TEK.
         let all_teks = Delete::Teks(vec![Spi::ZERO]);
         (vec![all_teks, Delete::Keks(vec![RekeySpi::ZERO])], None)
     } else {
@@ -72,8 +72,8 @@ pub(super) fn build(
     datagram.map(Some).map_err(PlanError::Push)
 }
 
-/// Returns whether the rekey excludes a member that might know the GDOI KEK. A member that is not
-/// currently registered might know the KEK from an earlier GDOI registration.
+/// Returns whether the rekey excludes a member that might know the GDOI KEK. An unregistered member
+/// always counts, because it may have used GDOI in the past.
 fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded_members();
     let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
@@ -107,8 +107,8 @@ fn build_payloads(
         first_activation_ms = Some(first_activation_ms.unwrap_or(activates).min(activates));
     }
     if let Some(first_activation_ms) = first_activation_ms {
-        // GDOI has one activation delay for all keys, so use the earliest. Receivers also accept
-        // packets under a key that has not activated yet.
+        // Use the shortest activation delay among the new keys, because GDOI signals one delay for
+        // all of them. This is safe, because receivers accept a key even before it activates.
         let first_activation_ms = u32::try_from(first_activation_ms).unwrap_or(u32::MAX);
         let delay = first_activation_ms.max(policy.activation_delay_ms);
         payloads.set_delays(delay, policy.deactivation_delay_ms);

@@ -17,7 +17,7 @@ use crate::state::traffic_key::GroupSaTable;
 /// Maximum number of SPIs in one Delete payload.
 const MAX_SPIS_PER_DELETE: usize = 256;
 
-/// The kind of member exclusion in a rekey, which determines how the new Rekey SA's key is
+/// Which members a rekey excludes: none, some or all. This determines how the new Rekey SA key is
 /// distributed.
 enum Exclusion {
     None,
@@ -72,8 +72,8 @@ pub(super) fn build(
         associations,
         pseudotime_ms: group.pseudotime_ms(time),
         assigns_sender_ids: false,
-        // The access list makes up most of a message, so include it only if some member may lack
-        // it.
+        // Include the access list only if some member may lack it. The list makes up most of the
+        // rekey message.
         include_access_list: rekey.policy.is_some()
             || !(planner.all_have_access_list || incremental),
         next_signing_key: group

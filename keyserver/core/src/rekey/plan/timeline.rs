@@ -11,8 +11,8 @@ use crate::state::traffic_key::{KeyChain, KeyChainSlot};
 /// Divisor for the rekey coalescing window: `window = key lifetime / divisor`. SAs that need a new
 /// key within the window share one rekey.
 const COALESCE_WINDOW_DIVISOR: u64 = 20;
-/// Upper limit of the rekey coalescing window, in milliseconds. An SA can be rekeyed this much
-/// earlier to share a rekey with other SAs.
+/// Maximum time by which an SA's rekey is brought forward, in milliseconds. Rekeying early lets
+/// several SAs share one message.
 const MAX_COALESCE_WINDOW_MS: u64 = 1_000;
 
 /// Minimum number of SPIs to skip when the state may come from an old snapshot. A random number
@@ -23,17 +23,17 @@ const SKIPPED_SPIS_JITTER: usize = 3_072;
 impl RekeyDraft<'_> {
     /// Skips ahead in the SPI sequence, in case the state was restored from an old snapshot.
     ///
-    /// Members may hold keys that are newer than the snapshot. Reusing one of those SPIs would
-    /// force a member to drop a key that other members still use.
+    /// Members may hold keys that are newer than the snapshot. Reusing such a key's SPI would
+    /// overwrite a key that is still in use.
     ///
-    /// All key server releases allocate an SPI only when a key is added. This function therefore
-    /// adds dummy keys that have already expired.
+    /// SPIs are skipped by adding dummy keys that have already expired. In every key server
+    /// release, adding a key is the only way to consume an SPI.
     pub(super) fn skip_spis(&mut self) {
         let Some(slot) = self.group.associations.required_key_chains().next() else {
             return;
         };
-        // Add the dummy keys to an IP version that the SA does not use, if there is one. They then
-        // do not affect the numbering of real keys.
+        // Assign the dummy keys to an IP version that the SA does not use, if possible. Keys are
+        // numbered per IP version, so the real keys keep their numbering.
         let encrypts_ipv6 = slot.association.chains.contains_key(&6);
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
@@ -51,8 +51,8 @@ impl RekeyDraft<'_> {
             }));
     }
 
-    /// Generates a new sequence of traffic keys for each selected active SA. The first key
-    /// activates after `delay_ms`. `is_selected` filters by SA number.
+    /// Generates the first traffic key and its pre-staged successors for active SAs. The first key
+    /// activates after `delay_ms`. `is_selected` chooses the SAs by number.
     pub(super) fn start_key_chains(
         &mut self,
         delay_ms: u64,
@@ -95,8 +95,8 @@ impl RekeyDraft<'_> {
                     self.add_future_keys(&slot, last.ends, staged, target_count.max(1))?
                 }
                 None => {
-                    // Activate the new key immediately, because members have no usable key and are
-                    // dropping traffic.
+                    // Add a key that activates immediately. The SA has no usable key, so members
+                    // are dropping traffic.
                     let expires_at = self.add_key(&slot, self.time)?;
                     self.add_future_keys(&slot, expires_at, 0, target_count)?;
                 }
@@ -119,8 +119,8 @@ impl RekeyDraft<'_> {
             if !is_selected(chain) {
                 continue;
             }
-            // Reschedule only the keys that would activate after `activation_time`. Other keys
-            // already activate soon enough, for example because of a recent rekey.
+            // Bring forward the keys that are scheduled after `activation_time`. Leave earlier keys
+            // alone, such as those from a recent rekey.
             let mut last_expiry = None;
             let mut staged = 0;
             for key in chain

@@ -1,5 +1,6 @@
-//! Removes members that terminated without deregistering. Deregistration needs the IKE SA from the
-//! member's registration, and that SA lasts only seconds.
+//! Removes members that terminated without deregistering.
+//!
+//! A member can only deregister over an IKE SA. That SA is closed a few seconds after registration.
 
 use std::time::Instant;
 

@@ -20,9 +20,9 @@ impl Group {
         if names.any(|name| evicted.contains(name)) {
             return Outcome::Refused(CommandError::Evicted);
         }
-        // Reject a G-IKEv2 registration if the group became GDOI-only while the command was
-        // pending. Always accept port 0, which means that the identity is registered only in order
-        // to evict it.
+        // Reject a G-IKEv2 registration if the group has become GDOI-only in the meantime. Make an
+        // exception for remote port 0. That port marks a placeholder member that is about to be
+        // evicted.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
             && !request.other_names.iter().any(MemberIdentity::is_gdoi_flag)
@@ -75,10 +75,10 @@ impl Group {
             key_server: request.key_server.clone(),
             missed_rekeys: 0,
         });
-        // Flag the keys that the member reports as close to their volume limit. Ignore keys that
-        // the member cannot have used: retired keys, and keys that activate more than one
-        // activation delay from now. A member that exhausts a key may switch to the next key that
-        // early.
+        // Mark the traffic keys that the member reports as close to their volume limit. Ignore keys
+        // that the member cannot have used, because they are deleted or activate too late. A member
+        // that exhausts a key may start using the next key early, but at most by the activation
+        // delay.
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         let activation_limit = context.time.plus_millis(delay_ms);
         for spi in &request.used_traffic_keys {

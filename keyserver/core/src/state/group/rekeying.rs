@@ -34,8 +34,8 @@ impl Group {
         if rekey.reason == RekeyReason::Epoch && rekey.rekey_sa.is_none() {
             return inconsistent;
         }
-        // Reject the rekey so that it is rebuilt, if a member to exclude has left in the meantime.
-        // This rekey would not evict that member.
+        // Reject the rekey if it evicts a member that has already left. The eviction would have no
+        // effect, so the rekey must be rebuilt.
         let mut excluded = rekey.excluded_members();
         if excluded.any(|it| self.members.get(it.registration_id).is_none()) {
             return Err(Outcome::Superseded);
@@ -63,8 +63,8 @@ impl Group {
         for new in &rekey.new_associations {
             let mut associations = policy.security_associations.iter();
             let known = associations.any(|sa| sa.name == new.name);
-            // Use checked arithmetic, because an overflow panic would crash every key server at the
-            // same log entry.
+            // Use checked arithmetic. Every key server applies this Raft entry, so an overflow
+            // panic would crash them all.
             if highest.checked_add(1) != Some(new.number) || !known {
                 return inconsistent;
             }
@@ -85,8 +85,9 @@ impl Group {
         self.associations = self.security_associations_after_rekey(rekey);
         if let Some(policy) = &rekey.policy {
             if policy.rekey.transport != self.policy.rekey.transport {
-                // Announce the next signing key again from the start. The announcement tracks
-                // acknowledgements, and members acknowledge only unicast rekeys.
+                // Restart the distribution of the next signing key, because the rekey transport
+                // changed. Progress is tracked through acknowledgements, which exist only for
+                // unicast rekeys.
                 self.announcement = None;
             }
             self.policy = policy.as_ref().clone();
@@ -109,14 +110,14 @@ impl Group {
             if let Some(evicted) = excluded.next() {
                 self.members.evict(evicted);
             }
-            // Remove the other excluded members, but do not bar their identities. The evicted
-            // member's certificate remains unusable for all of them until the eviction is lifted.
+            // Remove the remaining members in the list, but let them register again. They cannot
+            // use the evicted member's certificate until that eviction is lifted.
             for id in excluded {
                 self.members.remove(id);
             }
             if let Some(update) = &new.tree {
-                // Apply the key tree update. This cannot fail, because `check_rekey` verified the
-                // tree's next Key ID.
+                // Apply the key tree update. This cannot fail, because `check_rekey` verified that
+                // the update matches the current tree.
                 if self.tree.apply(update).is_ok() {
                     self.members.free_leaves(update.removed_leaves());
                     self.exclusion_wanted = false;
@@ -132,8 +133,8 @@ impl Group {
         self.generation += 1;
         let number = rekey.message.as_ref().map(|message| {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
-            // Count all members with a current registration as recipients, because they all
-            // registered before this command.
+            // Count the rekey's recipients, which are all members with a valid registration. None
+            // of them can have registered after this rekey.
             let addressed = self.members.count_in_epoch(recipient_epoch);
             let number = self.sent.next_number();
             self.sent.push(SentRekey {
@@ -164,10 +165,10 @@ impl Group {
         }
     }
 
-    /// Returns the members that must receive a new signing key before it is used.
+    /// Returns the members that must receive a new signing key before the key server signs with it.
     ///
-    /// With unicast rekeys, this omits members that send no acknowledgements. Those members learn
-    /// the key when it becomes active, as in RFC 9838.
+    /// If rekeys are unicast, the result omits members that never acknowledge rekeys. Those members
+    /// receive the key at its activation, as in RFC 9838.
     fn members_awaiting_signing_key(&self) -> BTreeSet<u64> {
         let unicast = self.policy.rekey.transport == RekeyTransport::Unicast;
         self.current_members()
@@ -209,8 +210,8 @@ impl Group {
         after
     }
 
-    /// Starts a new epoch, in which all members must re-register. Their keys, key tree positions
-    /// and Sender-IDs become invalid.
+    /// Forces all members to re-register by incrementing the group's epoch counter. Their keys, key
+    /// tree positions and Sender-IDs become invalid.
     fn begin_epoch(&mut self) {
         self.epoch += 1;
         self.epoch_wanted = false;
@@ -248,11 +249,11 @@ impl Group {
             self.members
                 .update_missed_rekeys(unacknowledged, |member| rekey.has_recipient(member));
         } else if rekey.reason == RekeyReason::Epoch {
-            // Remove the outdated registrations. Their members have now been told to re-register,
-            // or are unreachable.
+            // Remove the outdated registrations. This rekey has told all reachable members to
+            // re-register.
             //
-            // Do this only after delivering the `Epoch` rekey, which carries that instruction. An
-            // earlier rekey may finish first. Members removed at that point would never be told.
+            // Do not remove them when an earlier rekey finishes. Removed members would never
+            // receive this rekey.
             let recipients = self
                 .members
                 .iter()

@@ -99,7 +99,8 @@ pub(super) async fn wait_for_migrations(
     Ok(true)
 }
 
-/// Returns the status of an object, or `null` until the operator has seen its current spec.
+/// Fetches an object's status. Returns JSON `null` if the status is stale, meaning that
+/// `observedGeneration` differs from `generation`.
 pub(super) async fn fetch_current_status<K: NamespacedResource + serde::Serialize>(
     connection: &Connection,
     name: &str,
@@ -121,7 +122,7 @@ pub(super) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
     let found = conditions
         .find(|it| it["type"] == kind)
-        .ok_or("waiting for the operator")?;
+        .ok_or("waiting for the operator to update the status")?;
     // Treat the `HostNetwork` reason as success. Pods with `hostNetwork` can never be members, so
     // waiting would not help.
     if found["status"] == "True" || found["reason"] == "HostNetwork" {
@@ -144,8 +145,8 @@ pub(super) async fn check_all_registered(
             .count() as u64,
         status["pods"]["registered"].as_u64().unwrap_or(0),
     );
-    // Report "not ready" while the traffic is unencrypted. This happens if a pre-existing group has
-    // no rule that covers these pods.
+    // Report "not ready" while the pods' traffic is unencrypted. This happens if the pods join an
+    // existing group whose rules do not cover them.
     if let Some(found) = array_items(&status["conditions"])
         .find(|it| it["type"] == CONDITION_TRAFFIC_UNENCRYPTED && it["status"] == "True")
     {

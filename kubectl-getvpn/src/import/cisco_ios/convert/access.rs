@@ -13,7 +13,8 @@ use crate::import::yaml::Node;
 /// Maximum number of addresses or subjects in an authorization list.
 pub(super) const MAX_AUTHORIZATION_ENTRIES: usize = 64;
 const MAX_SUBJECT_LEN: usize = 256;
-/// Warning to append when an authorization setting cannot be converted.
+/// Warning that the group has no access restriction, because its IOS authorization setting could
+/// not be converted.
 const OPEN_GROUP_WARNING: &str = "any authenticated member may join the imported group";
 
 pub(super) struct AccessControl {
@@ -50,8 +51,8 @@ pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl 
         .iter()
         .filter_map(|policy| Some((policy.line, policy.pre_shared?)))
         .collect();
-    // Prefer the authentication method of the IKEv2 profile. With G-IKEv2, ISAKMP policies apply
-    // only between key servers.
+    // Prefer the authentication method of the IKEv2 profile. If members register with G-IKEv2, the
+    // ISAKMP policies cover only connections between key servers.
     let profile = server.ikev2_profile.as_ref();
     let by_profile = profile.and_then(|name| ike.profiles.get(name).copied());
     let pre_shared = by_profile.unwrap_or_else(|| {
@@ -176,8 +177,8 @@ pub(super) fn permitted_sources(list: &AccessList) -> Vec<IpNet> {
             denied.extend(&entry.source.nets);
             continue;
         }
-        // Skip entries with conditions or unparsed parts, because ignoring those would authorize
-        // too many members.
+        // Skip a permit entry that has unsupported match conditions or a parse error. Importing
+        // only part of it would authorize too many members.
         if !entry.conditions.is_empty() || entry.parse_error.is_some() {
             continue;
         }
@@ -199,10 +200,11 @@ pub(super) fn permitted_sources(list: &AccessList) -> Vec<IpNet> {
     IpNet::aggregate(&allowed)
 }
 
-/// Converts the DN attributes of a `crypto identity` to wildcard patterns for certificate subjects.
-/// A matching subject contains all attributes in the same order.
+/// Converts an IOS `crypto identity` to wildcard patterns for certificate subjects. A subject
+/// matches if it contains all of the identity's DN attributes in the same order.
 ///
-/// Returns `None` if there are no attributes, or if the patterns are too many or too long.
+/// Returns `None` if the identity has no attributes, or if the patterns exceed the count or length
+/// limit.
 fn subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
     let configured = identity.attributes.iter();
     let attributes: Vec<String> = configured
@@ -210,8 +212,8 @@ fn subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
         .map(|(name, value)| format!("{}={}", name.trim().to_ascii_uppercase(), value.trim()))
         .collect();
     let (first, rest) = attributes.split_first()?;
-    // Separate each `*` from the attributes with commas, so that attribute values match exactly.
-    // For example, `OU=A` must not match `OU=AB`.
+    // Put a comma between each `*` wildcard and the adjacent DN attribute, so that values match
+    // exactly. For example, `OU=A` must not match `OU=AB`.
     let mut patterns = vec![first.clone(), format!("*,{first}")];
     for attribute in rest {
         let longer = |pattern| [",", ",*,"].map(|gap| format!("{pattern}{gap}{attribute}"));

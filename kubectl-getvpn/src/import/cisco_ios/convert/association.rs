@@ -12,8 +12,7 @@ use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::rule::{self, AclRole};
 use crate::import::yaml::Node;
 
-/// Maximum number of ACL rules to import as written. In longer ACLs, adjacent prefixes are
-/// aggregated.
+/// Number of ACL rules above which the importer aggregates adjacent prefixes.
 const AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMIT_RULES;
 /// Factor that converts the sequence number of an IOS `sa ipsec` block to a SecurityAssociation's
 /// `order` field.
@@ -97,7 +96,7 @@ pub(super) fn build_associations(
     nodes
 }
 
-/// Returns a rule name prefix and the rules of all ACLs of an `sa ipsec` block.
+/// Converts the ACLs of an IOS `sa ipsec` block to rules. Also returns a prefix for the rule names.
 fn convert_association_acls(
     device: &Device,
     association: &SaIpsecBlock,
@@ -131,8 +130,8 @@ fn convert_association_acls(
     (name, rules::merge_mirrored(expanded, device.source, notes))
 }
 
-/// Allocates an unused value for a SecurityAssociation's `order` field. The search starts at 100
-/// times the `sa ipsec` sequence number.
+/// Allocates an unused value for a SecurityAssociation's `order` field. The preferred value is
+/// `100 * number`, where `number` is the IOS `sa ipsec` sequence number.
 fn allocate_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
     let preferred = number
         .saturating_mul(SA_ORDER_MULTIPLIER)

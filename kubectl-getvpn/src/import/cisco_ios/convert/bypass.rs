@@ -1,4 +1,5 @@
-//! Builds the `bypass` list of gateways and VMs that share a group with routers.
+//! Builds the `bypass` list (flows exempt from encryption) for gateways and VMs. Used for groups
+//! that also contain Cisco routers.
 
 use crate::import::cisco_ios::convert::GroupPlan;
 use crate::import::cisco_ios::convert::rules;
@@ -9,10 +10,11 @@ use crate::import::yaml::Node;
 
 pub(super) const MAX_BYPASS_FLOWS: usize = 64;
 
-/// Builds a GroupMember's `bypass` list. The member's own flows (`local`) come first, then the
-/// flows that the group exempts from encryption. Routers use the same order.
+/// Builds a GroupMember's `bypass` list, which exempts flows from encryption. As on a router, the
+/// member's own flows (`local`) precede the group's flows.
 ///
-/// Omits flows that another of the member's groups encrypts, because `bypass` overrides all groups.
+/// The list applies to all of a member's groups. A flow is therefore omitted if any of the other
+/// groups encrypts it.
 pub(super) fn build_bypass(
     plan: &GroupPlan<'_>,
     plans: &[GroupPlan<'_>],

@@ -21,8 +21,8 @@ pub(super) fn build_resource(kind: &'static str, name: &str, spec: Node) -> Node
         .with_field("spec", spec)
 }
 
-/// Returns the addresses of a group's key servers. The first key server's own address is at index
-/// 0, and its COOP peers follow.
+/// Returns the addresses of a group's key servers. The list starts with the first imported key
+/// server, followed by its redundancy (COOP) peers.
 pub(super) fn key_server_addresses(plan: &GroupPlan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr>> {
     let (device, group, server) = plan.first_server();
     let mut addresses = vec![server.address];
@@ -108,7 +108,7 @@ pub(super) fn build_base_spec(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
         .with_optional_field("direction", server.receive_only.then_some("ReceiveOnly"))
 }
 
-/// Adds the configured traffic key lifetimes to a `traffic` node.
+/// Adds the traffic key lifetimes to the YAML mapping for `spec.traffic`.
 pub(super) fn with_traffic_lifetimes(node: Node, timing: &TimingSettings) -> Node {
     node.with_optional_field("lifetimeSeconds", timing.traffic_seconds)
         .with_optional_field("lifetimeKilobytes", timing.traffic_kilobytes)

@@ -13,8 +13,8 @@ use crate::import::yaml::Node;
 /// Maximum number of protected interfaces per member.
 const MAX_INTERFACES: usize = 8;
 
-/// Builds one GroupMember for each group that the device joins. A group counts only if its crypto
-/// map is applied to an interface.
+/// Builds one GroupMember for each group that a router belongs to. Skips groups whose crypto map is
+/// not applied to any interface.
 pub(super) fn build_members(
     device: &Device,
     plans: &[GroupPlan<'_>],
@@ -220,7 +220,7 @@ fn add_interface_fields(
     .with_optional_field("localInterface", local)
 }
 
-/// Returns the flows that a member's ACL leaves unencrypted.
+/// Converts a member's ACL to the list of flows that are exempt from encryption.
 fn plaintext_rules(
     device: &Device,
     list: Option<&(usize, String)>,
@@ -281,8 +281,8 @@ fn convert_fail_close(
                 let message = "while the member has no keys, only registration traffic is allowed unencrypted; make sure that the host remains reachable";
                 notes.add(device.source, fail_close.line, Severity::Hint, message);
             }
-            // Disable the `bypass` list while the member has no keys. This matches IOS, which then
-            // applies only the fail-close ACL.
+            // Disable the `bypass` list for periods when the member has no keys. An IOS router
+            // without keys likewise applies only its fail-close ACL.
             let local = has_bypass.then_some("Exclude");
             let node = Node::mapping()
                 .with_optional_field("allowClear", allow)

@@ -4,8 +4,8 @@ use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
-/// Allowed range of the registration SA lifetime, in seconds. The minimum applies even if the group
-/// has only one key server.
+/// Minimum and maximum lifetime of a registration IKE SA, in seconds. The minimum does not depend
+/// on the number of key servers.
 const LIFETIME_RANGE_SECONDS: (i64, i64) = (60, 86_400);
 const DEFAULT_KEY_SERVER_LIFETIME_SECONDS: i64 = 86_400;
 const DEFAULT_MEMBER_LIFETIME_SECONDS: i64 = 3_600;

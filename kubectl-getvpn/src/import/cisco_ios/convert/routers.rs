@@ -24,7 +24,7 @@ pub use commands::RouterScript;
 pub struct MigrationAddresses {
     /// The new key servers, in the order in which routers try them.
     pub key_servers: Vec<Ipv4Addr>,
-    /// Addresses of routers whose configurations are not in the input.
+    /// Addresses of additional routers that have no imported configuration file.
     pub routers: Vec<Ipv4Addr>,
 }
 

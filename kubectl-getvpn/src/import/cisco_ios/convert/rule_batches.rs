@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use super::rules::GroupRule;
 use crate::import::cisco_ios::rule::Rule;
 
-/// Maximum number of imported rules per SecurityAssociation. One further rule is reserved to exempt
-/// multicast rekeys from encryption.
+/// Maximum number of imported rules per SecurityAssociation. This leaves room for one more rule,
+/// which exempts multicast rekeys from encryption.
 const MAX_RULES: usize = crds::policy::MAX_RULES - 1;
 /// An experimental protocol number (RFC 3692), which ACLs are not expected to use.
 const UNUSED_PROTOCOL: u8 = 253;
@@ -22,7 +22,7 @@ pub(super) struct RuleBudget {
 }
 
 impl RuleBudget {
-    /// Returns the full budget of an empty group.
+    /// Returns the capacity of a group that has no rules yet.
     pub(super) const fn for_empty_group() -> Self {
         Self {
             permits: operator_core::group::MAX_PERMIT_RULES,
@@ -32,7 +32,8 @@ impl RuleBudget {
         }
     }
 
-    /// Deducts `rule` from the budget. Returns `None` if the rule does not fit.
+    /// Subtracts the capacity that `rule` needs. Returns `None` if the rule would exceed the
+    /// group's limits.
     fn reserve(&mut self, rule: &GroupRule) -> Option<()> {
         let ranges = |ports: &[(u16, u16)]| ports.len().max(1);
         let pairs = ranges(&rule.rule.source_ports) * ranges(&rule.rule.destination_ports);
@@ -49,11 +50,11 @@ impl RuleBudget {
     }
 }
 
-/// Splits rules into batches that each fit in one SecurityAssociation. Also returns the line
-/// numbers of rules that were omitted because of the group's limits.
+/// Splits rules into batches, one per SecurityAssociation. Omits rules that exceed the group's
+/// limits, and returns their line numbers.
 ///
-/// Every SecurityAssociation needs a permit rule. A batch with only deny rules therefore gets a
-/// redundant one, which matches only traffic that is already encrypted.
+/// Every SecurityAssociation needs a permit rule. A redundant permit rule is therefore added to a
+/// batch that has only deny rules. The added rule matches only traffic that is already encrypted.
 pub(super) fn split_into_batches(
     rules: Vec<GroupRule>,
     budget: &mut RuleBudget,
@@ -151,8 +152,8 @@ pub(super) fn aggregate_rules(rules: Vec<Rule>) -> Vec<Rule> {
 /// Merges rules that differ only in one prefix. `side` selects either the source prefix or the
 /// destination prefix.
 fn merge_prefixes(rules: &[Rule], side: fn(&mut Rule) -> &mut IpNet) -> Vec<Rule> {
-    /// Rules that differ only in one prefix. Holds the first rule's index and a list of (prefix,
-    /// rule) pairs.
+    /// A set of rules that differ only in one address prefix. Holds the position of the first such
+    /// rule in `rules`, and each rule with its prefix.
     type MergeSet<'a> = (usize, Vec<(IpNet, &'a Rule)>);
     let mut groups: BTreeMap<String, MergeSet<'_>> = BTreeMap::new();
     for (index, rule) in rules.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! Converts key server ACLs to group rules, and member ACLs to plaintext flows.
+//! Converts IOS ACLs. A key server's ACL becomes SecurityAssociation rules. A member's ACL becomes
+//! a list of flows that are exempt from encryption.
 
 use ipnet::IpNet;
 use operator_core::flow::format_port_ranges;
@@ -9,7 +10,7 @@ use crate::import::cisco_ios::port::{TCP, UDP};
 use crate::import::cisco_ios::rule::Rule;
 use crate::import::yaml::Node;
 
-/// A SecurityAssociation rule, with a flag that limits it to one direction.
+/// An imported SecurityAssociation rule, which can be one-way or bidirectional.
 pub(super) struct GroupRule {
     pub(super) rule: Rule,
     /// Whether the rule applies in one direction only (`mirror: Disabled` in the YAML output).
@@ -17,21 +18,21 @@ pub(super) struct GroupRule {
 }
 
 impl GroupRule {
-    /// Wraps a rule without adding its reverse direction.
+    /// Creates a rule that matches only the direction given in `rule`.
     pub(super) fn new_one_way(rule: Rule) -> Self {
         let one_way = rule.needs_mirror();
         Self { rule, one_way }
     }
 
-    /// Returns the number of policy rules needed: 2 if a separate rule is generated for the reverse
-    /// direction, otherwise 1.
+    /// Returns how many rules this rule occupies in the group policy. The result is 2 if the
+    /// reverse direction gets a separate rule, and 1 otherwise.
     pub(super) fn policy_rule_count(&self) -> usize {
         1 + usize::from(!self.one_way && self.rule.needs_mirror())
     }
 }
 
-/// Merges two adjacent rules into one if they match opposite directions of the same traffic. Adds
-/// an import note for each rule that lacks a reverse rule.
+/// Merges adjacent forward and reverse rules into one bidirectional rule. Tells the user about each
+/// rule that has no reverse rule.
 pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
     let all = rules.clone();
     let mut merged: Vec<GroupRule> = Vec::new();

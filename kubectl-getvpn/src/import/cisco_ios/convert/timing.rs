@@ -36,10 +36,10 @@ pub(super) struct TimingSettings {
 }
 
 impl TimingSettings {
-    /// Shortens the rekey lead time if needed, for a group that does not distribute future keys in
-    /// advance.
+    /// Shortens the rekey lead time if it does not fit in the key lifetime. Used for groups that do
+    /// not distribute future keys in advance.
     ///
-    /// The sum of lead time, activation delay and deactivation delay must be less than the shortest
+    /// The lead time plus the key activation and deactivation delays must be less than the shortest
     /// traffic key lifetime.
     pub(super) fn adjust_for_no_prestaged_keys(
         mut self,
@@ -132,8 +132,9 @@ pub(super) fn convert(
         .iter()
         .map(|association| association_lifetimes(device, association, notes).0)
         .collect();
-    // Check whether every SA overrides the default TEK lifetime. The default is then unused, so it
-    // is lowered rather than forcing a longer KEK lifetime.
+    // Check whether the default TEK lifetime is unused because every SA overrides it. A KEK must
+    // last at least as long as any TEK. To meet this requirement, prefer lowering an unused default
+    // to extending the KEK lifetime.
     let unused = traffic_seconds.is_none()
         && !sa_lifetimes.is_empty()
         && sa_lifetimes.iter().all(Option::is_some);

@@ -173,7 +173,7 @@ pub(super) const UNRELATED_KEYWORDS: &str = "\
     switch system tacacs tacacs-server tclsh telemetry template tftp-server time-range track transceiver udld \
     upgrade username version virtual-service virtual-template vlan voice voice-card voice-port vpdn \
     vpdn-group vrf vstack vtp vty-async webvpn x25 xconnect zone zone-pair";
-/// The subset of `UNRELATED_KEYWORDS` that is also valid in interface mode.
+/// The keywords in `NON_GETVPN_KEYWORDS` that can also appear inside an IOS `interface` block.
 pub(super) const UNRELATED_INTERFACE_KEYWORDS: &str = "\
     arp bridge cdp crypto dialer dot1x ethernet frame-relay ip ipv6 isdn lldp logging mac mop mpls ntp \
     platform power ppp priority-list service snmp spanning-tree standby switch udld vrf xconnect zone";

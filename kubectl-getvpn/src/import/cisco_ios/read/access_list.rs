@@ -11,8 +11,10 @@ use crate::import::cisco_ios::service;
 use crate::import::cisco_ios::statement::Statement;
 
 impl DeviceParser<'_> {
-    /// Parses an ACL such as `ip access-list extended NAME` and its entries. Errors are stored and
-    /// reported only if the ACL is used, because most configurations contain unrelated ACLs.
+    /// Parses an ACL block, such as `ip access-list extended NAME`.
+    ///
+    /// Parse errors are saved for later. They are reported only if GET VPN uses the ACL, because
+    /// most configurations also contain unrelated ACLs.
     pub(super) fn parse_access_list(&mut self, statement: &Statement) {
         let ipv6 = statement.word_is(0, "ipv6");
         let standard = statement.word_is(2, "standard");

@@ -40,8 +40,8 @@ impl DeviceParser<'_> {
         {
             group.client_commands.push(line.redacted_text());
             if self.keep_routers {
-                // Skip this command without reporting it, because the generated migration script
-                // replaces it on the router.
+                // Skip this IOS command silently. With `--keep-routers`, the generated migration
+                // script replaces the command.
                 return;
             }
         }
@@ -241,7 +241,8 @@ impl DeviceParser<'_> {
                     None => self.report_unrecognised_command(line),
                 }
             } else if line.word_is(0, "no") {
-                // Ignore other `no` commands, because a disabled feature needs no conversion.
+                // Ignore other negated commands (`no …`), because a disabled feature needs no
+                // conversion.
             } else if line.word_is(0, "tag") {
                 self.report_not_imported(line, "security group tags are not supported");
             } else {

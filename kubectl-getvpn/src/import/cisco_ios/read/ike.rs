@@ -7,14 +7,15 @@ use super::DeviceParser;
 use crate::import::cisco_ios::device::{CryptoIdentity, IkePolicy, Keepalive};
 use crate::import::cisco_ios::statement::Statement;
 
-/// First priority number assigned to IKEv2 proposals, which have none in IOS. The high value sorts
-/// proposals after ISAKMP policies.
+/// Base priority number for IKEv2 proposals, because IOS does not number them. The high value sorts
+/// the proposals after ISAKMP policies.
 const FALLBACK_IKE_POLICY_PRIORITY: u32 = 100_000;
 
 /// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies
 /// to a whole network.
 fn parse_psk_peer_address(statement: &Statement) -> Option<Ipv4Addr> {
-    // Search from the end, because the key itself may be the word `address`.
+    // Find the last `address` keyword. An earlier occurrence could be the text of the pre-shared
+    // key.
     let at = (4..statement.words.len()).rfind(|at| statement.word_is(*at, "address"))?;
     let address: Ipv4Addr = statement.parse(at + 1)?;
     let mask = statement.parse(at + 2).unwrap_or(Ipv4Addr::BROADCAST);

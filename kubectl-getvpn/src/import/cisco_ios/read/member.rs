@@ -39,8 +39,8 @@ impl DeviceParser<'_> {
         };
         for line in &statement.children {
             if line.word_is(0, "no") {
-                // Ignore `no` commands. An earlier parsing step has already removed the commands
-                // that they negate.
+                // Ignore negated commands (`no …`). The `running_config` module has already applied
+                // them.
             } else if line.starts_with(&["set", "group"]) {
                 map.group = Some(line.word(2).to_owned());
             } else if line.starts_with(&["match", "address"]) {
@@ -61,8 +61,8 @@ impl DeviceParser<'_> {
             if line.word_is(0, "activate") {
                 fail_close.active = true;
             } else if line.word_is(0, "no") {
-                // Ignore `no` commands. An earlier parsing step has already removed the commands
-                // that they negate.
+                // Ignore negated commands (`no …`). The `running_config` module has already applied
+                // them.
             } else if line.starts_with(&["match", "address"]) {
                 fail_close.list = Some(line.line_and_referenced_name());
             } else {

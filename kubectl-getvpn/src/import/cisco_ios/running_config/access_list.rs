@@ -38,9 +38,8 @@ impl RunningConfig {
         let last = entries.last().map_or(0, |entry| entry.sequence);
         let sequence = number.unwrap_or(last.saturating_add(ACL_SEQUENCE_INCREMENT));
         let at = entries.partition_point(|entry| entry.sequence <= sequence);
-        // Prefer `permit` over `deny` if two entries have the same sequence number. Some IOS
-        // releases keep the old entry and others keep the new one. Keeping the `permit` is safe in
-        // both cases.
+        // If two ACL entries have the same sequence number, prefer `permit` over `deny`. IOS
+        // releases differ in which entry they keep, and `permit` never allows more plaintext.
         let duplicate = at.checked_sub(1).filter(|index| {
             number.is_some()
                 && entries

@@ -2,13 +2,13 @@
 
 use crate::import::cisco_ios::grammar::Mode;
 
-/// Returns a lookup key for a configuration block. Two commands with the same mode and key open the
-/// same block.
+/// Returns the words that identify an IOS configuration block. Within one mode, commands with the
+/// same identifier refer to the same block.
 pub(super) fn block_key(mode: Mode, words: &[String]) -> Vec<String> {
     let tail = |from: usize| words.get(from..).unwrap_or_default().to_vec();
     match mode {
-        // Identify a group without the `crypto gdoi group` prefix, because `crypto gkm group` opens
-        // the same block.
+        // Drop the first three words, because `crypto gdoi group` and `crypto gkm group` are
+        // synonyms.
         Mode::Group => tail(3),
         Mode::Interface => vec![canonical_interface_name(&tail(1).concat())],
         Mode::TransformSet => tail(3).into_iter().take(1).collect(),

@@ -18,18 +18,18 @@ pub struct PodState<'a> {
     pub name: &'a str,
     pub addresses: &'a [IpAddr],
     pub is_terminating: bool,
-    /// The pod's migration step, as published to the other members. Steps after `Bidirectional` are
-    /// published as `Bidirectional`.
+    /// The pod's step in the migration from plaintext to encryption, as published to other members.
+    /// The value is capped at `Bidirectional`.
     pub step: MigrationStep,
     /// Sequence number of the membership update that first announced the pod's addresses.
     ///
-    /// The next two fields are also sequence numbers. `step_since` identifies the update that first
-    /// announced the pod's migration step. `applied` identifies the last update that the pod
-    /// applied.
+    /// `step_since` is the equivalent for the pod's migration step. `applied` is the sequence
+    /// number of the last update that the pod applied.
     pub addresses_since: u64,
     pub step_since: u64,
     pub applied: u64,
-    /// The latest report on the pod's current stream, and the age of that report.
+    /// The pod's latest status report and the report's age. Reports from earlier connections to the
+    /// operator are ignored.
     pub report: Option<(&'a Report, Duration)>,
 }
 
@@ -52,8 +52,8 @@ impl Topic {
         reports.insert(uid, (report, now));
     }
 
-    /// Returns the namespaces and names of the pods whose flows have changed since the previous
-    /// call.
+    /// Returns `(namespace, name)` for each pod whose reported traffic flows have changed since the
+    /// previous call.
     pub fn take_pods_with_changed_flows(&mut self) -> BTreeSet<(String, String)> {
         std::mem::take(&mut self.new_flows)
     }

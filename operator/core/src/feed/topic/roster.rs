@@ -22,7 +22,8 @@ pub(super) struct NamespaceRoster {
     pub(super) has_migrating_pods: bool,
 }
 
-/// Pending join requests with their stream IDs, by pod UID.
+/// Pending requests to join the group, keyed by pod UID. Each request is paired with the ID of the
+/// stream that carried it.
 type PendingJoins = HashMap<String, Vec<(u64, JoinRequest)>>;
 
 impl Topic {
@@ -81,8 +82,8 @@ impl Topic {
         joins: &mut PendingJoins,
         now: Instant,
     ) {
-        // Keep listing a pod after its GroupMembers are deleted, because the pod still has its keys
-        // and rules.
+        // Keep the pod in the member list even if its GroupMembers were deleted. The pod still has
+        // the group's keys and rules.
         let stays = pod.groups.is_empty() && self.pods.contains_key(&pod.uid);
         let memberships = pod.groups.iter().filter(|(group, _)| *group == self.group);
         let step = memberships
@@ -131,8 +132,9 @@ impl Topic {
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
     }
 
-    /// Maps pod addresses to migration steps, omitting addresses that have reached `Bidirectional`.
-    /// If a new pod and an old pod share an address, the more advanced step is used.
+    /// Maps pod addresses to their steps in the migration from plaintext to encryption. Omits
+    /// addresses that have reached `Bidirectional`. If two pods share an address, the later step
+    /// wins.
     pub(super) fn migration_steps_by_address(&self) -> BTreeMap<IpAddr, MigrationStep> {
         let all = || {
             self.pods

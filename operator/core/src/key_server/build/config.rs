@@ -47,8 +47,8 @@ pub(super) fn build_config_map(inputs: &KeyServerInputs) -> ConfigMap {
 /// # Panics
 /// Never panics in practice, because every value is representable in YAML.
 pub fn render_yaml(inputs: &KeyServerInputs) -> String {
-    // Convert to JSON first to sort the fields by name. This keeps the file identical to the one in
-    // existing deployments.
+    // Convert to a JSON value first, which sorts the fields by name. Existing deployments have this
+    // field order, and their files should not change.
     let document =
         serde_json::to_value(build_config(inputs)).expect("the configuration has only string keys");
     serde_saphyr::to_string(&document).expect("a JSON document can be written as YAML")

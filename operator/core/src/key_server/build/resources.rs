@@ -8,8 +8,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::labels::from_pairs;
 
-/// Returns the configured resources. The default is a small request, so that the scheduler accounts
-/// for the pod.
+/// Builds the container's resource requests and limits. If `configured` is empty, requests a little
+/// CPU and memory so that the scheduler accounts for the pod.
 pub(super) fn build_resource_requirements(configured: &Resources) -> ResourceRequirements {
     let defaults = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
     let requests = if configured.is_empty() {

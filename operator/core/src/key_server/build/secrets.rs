@@ -1,5 +1,4 @@
-//! Defines the names, types and keys of the Secrets in a group's namespace. The caller supplies the
-//! contents.
+//! Builds the key servers' Secrets from key material that the caller supplies.
 
 use std::collections::BTreeMap;
 
@@ -60,11 +59,10 @@ pub fn build_ike_secret(
     )
 }
 
-/// Builds the Secret for the hex-encoded sealing key, which encrypts the state on the key servers'
-/// volumes.
+/// Builds the Secret for the hex-encoded sealing key, which encrypts key server state at rest.
 ///
-/// If the volumes are retained after group deletion, the Secret must be retained too. It then gets
-/// no owner reference.
+/// With `retention: Retain`, the key server volumes outlive the group. The Secret then gets no
+/// owner reference, so that it is kept too.
 pub fn build_sealing_key_secret(inputs: &KeyServerInputs, key: &str) -> Secret {
     let entries = BTreeMap::from([(SEALING_KEY_FILE, key)]);
     let name = names::sealing_key_secret_name(&inputs.group);

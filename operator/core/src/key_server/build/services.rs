@@ -7,8 +7,9 @@ use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta, variant_name};
 use crate::key_server::inputs::KeyServerInputs;
 use crate::{labels, names};
 
-/// Builds the headless Service that gives the key servers DNS names. It publishes unready pods,
-/// because key servers must find each other to become ready.
+/// Builds the headless Service that provides DNS names for the key servers. Sets
+/// `publishNotReadyAddresses`, because key servers must reach each other before they can become
+/// ready.
 pub(super) fn build_peer_service(inputs: &KeyServerInputs) -> Service {
     Service {
         metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
@@ -27,8 +28,8 @@ pub(super) fn build_peer_service(inputs: &KeyServerInputs) -> Service {
     }
 }
 
-/// Builds the registration Service, which gives all key servers a single address. `ClientIP`
-/// session affinity pins each member to one key server per Service port.
+/// Builds the Service through which members register with any key server. `ClientIP` session
+/// affinity keeps a member on one key server. The affinity applies to each Service port separately.
 pub(super) fn build_registration_service(inputs: &KeyServerInputs) -> Service {
     let service = &inputs.key_servers.service;
     let mut metadata = meta::object_meta(inputs, names::registration_service_name(&inputs.group));

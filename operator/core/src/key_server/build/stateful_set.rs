@@ -28,8 +28,7 @@ const TERMINATION_GRACE_SECONDS: i64 = 30;
 /// servers.
 const POD_TEMPLATE_VERSION: u32 = 1;
 
-/// Builds the key server StatefulSet. Its replica count is the target to reach at the end of
-/// scaling.
+/// Builds the key server StatefulSet with the final desired replica count.
 pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
     StatefulSet {
         metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
@@ -85,8 +84,8 @@ pub fn with_existing_claims(mut stateful_set: StatefulSet, existing: &StatefulSe
 /// Hashes the group settings that affect key server pods. The operator replaces pods whose hash is
 /// outdated.
 ///
-/// The rendered pod template is not hashed, so upgrading the operator does not by itself replace
-/// any pods.
+/// The hash covers the settings rather than the rendered pod template. An operator upgrade alone
+/// therefore replaces no pods.
 pub fn template_hash(inputs: &KeyServerInputs) -> String {
     let key_servers = &inputs.key_servers;
     let mut hashed = vec![
@@ -97,8 +96,8 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
         match &inputs.certificate {
             None => json!(null),
             Some(IkeCertificateSource::Internal) => json!(""),
-            // Include the string "trust" in the hash, so that older pods that trust only the user's
-            // CAs are replaced.
+            // Add a constant string to change the hash. This forces the replacement of older pods,
+            // which trust the user's CAs but not the operator's CAs.
             Some(IkeCertificateSource::Secret(name)) => json!([name, "trust"]),
         },
         json!(inputs.pre_shared_keys.is_some()),
@@ -114,7 +113,8 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
         let ca_bundle = collector.ca_config_map.iter();
         hashed.extend(ca_bundle.map(|name| json!({ "collectorAuthorities": name })));
     }
-    // Hash the pull secrets, so that adding a secret recreates pods that cannot pull their image.
+    // Include the image pull Secrets in the hash. Adding a Secret then recreates the pods, which
+    // fixes failed image pulls.
     if !inputs.image_pull_secrets.is_empty() {
         hashed.push(json!(inputs.image_pull_secrets));
     }

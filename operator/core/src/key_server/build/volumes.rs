@@ -49,8 +49,8 @@ fn collector_ca_volume(inputs: &KeyServerInputs) -> Option<(Volume, &'static str
     inputs.traces.as_ref()?.ca_volume("collector")
 }
 
-/// Builds the key server container's volume mounts. The state volume is referenced by its name in
-/// `volumeClaimTemplates`.
+/// Builds the key server container's volume mounts. The persistent volume comes from the
+/// StatefulSet's `volumeClaimTemplates`.
 pub(super) fn build_mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
         name: name.to_owned(),
@@ -82,14 +82,14 @@ fn secret_volume(name: &str, secret: String) -> Volume {
     }
 }
 
-/// Builds the sources of the projected volume that holds the IKE credentials.
+/// Builds the projected volume sources for the IKE credentials.
 ///
-/// By default, all files come from the operator-managed Secret. If the user provides a certificate
-/// and key, those two files come from the user's Secret. They are renamed to what the key server
+/// By default, all files come from the operator-managed Secret. A user's Secret can supply the
+/// certificate and private key instead. Both are mounted under the file names that the key server
 /// expects.
 ///
-/// The CA bundle always comes from the operator-managed Secret. It contains both the operator's and
-/// the user's CAs.
+/// The CA bundle always comes from the operator-managed Secret. The bundle contains the operator's
+/// CAs and the user's CAs.
 fn build_ike_volume_sources(inputs: &KeyServerInputs) -> Vec<VolumeProjection> {
     let projection = |name: String, items: Option<Vec<KeyToPath>>| VolumeProjection {
         secret: Some(SecretProjection {

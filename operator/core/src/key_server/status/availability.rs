@@ -42,8 +42,8 @@ pub(super) fn build_availability_condition(inputs: &GroupStatusInputs<'_>) -> Co
         );
         return build_condition(ConditionStatus::True, "KeyServersCutOff", message);
     }
-    // Do not report `QuorumAtRisk` for a cluster with a single voter, because that configuration is
-    // deliberate.
+    // Report `QuorumAtRisk` if a voter is down and one more failure would break the Raft quorum.
+    // Skip single-voter clusters, which deliberately have no redundancy.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
         let message = format!("{summary}; losing one more key server stops rekeys");
         return build_condition(ConditionStatus::True, "QuorumAtRisk", message);
@@ -87,7 +87,7 @@ fn build_no_primary_condition(
     build_condition(ConditionStatus::Unknown, REASON_PROVISIONING, message)
 }
 
-/// Describes how a key server without a quorum treats new registrations.
+/// Returns a message that says whether new members can register while the Raft quorum is lost.
 fn describe_registration_without_quorum(inputs: &GroupStatusInputs<'_>) -> &'static str {
     match inputs.group.spec.registration.without_quorum {
         WithoutQuorum::Register => "new members get the current keys until they expire",

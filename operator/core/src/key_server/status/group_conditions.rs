@@ -29,8 +29,8 @@ pub const CONDITION_PODS_LEFT_BEHIND: &str = "PodsLeftBehind";
 /// Condition type: the group uses or allows GDOI, which is weaker than G-IKEv2.
 const CONDITION_SECURITY_REDUCED: &str = "SecurityReduced";
 
-/// Reason used in the `Ready` condition when every member is still unregistered after its startup
-/// grace period.
+/// `Ready` condition reason: all members are past their startup grace period, but no member has
+/// registered.
 const REASON_NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
 
 /// Returns all of the group's conditions, starting with `Ready`.
@@ -96,8 +96,7 @@ fn build_ready_condition(
         let message = format!("{ready} of {desired} key servers are ready");
         return ConditionUpdate::new(CONDITION_READY, false, REASON_PROVISIONING, message);
     }
-    // Report `Ready=False` if all expected members have failed to register. A group without members
-    // counts as ready.
+    // Report `Ready=False` if the group has members and all of them have failed to register.
     let missing = inputs.members.missing;
     if missing > 0 && missing == inputs.members.expected {
         let message = format!(
@@ -152,7 +151,7 @@ fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionU
     ConditionUpdate::new(CONDITION_POLICY_ACCEPTED, true, "Accepted", message)
 }
 
-/// Maps an object's rejection to the reason of the group's `PolicyAccepted` condition.
+/// Converts a validation error into a reason for the `PolicyAccepted` condition.
 fn condition_reason(rejection: &Rejection) -> &'static str {
     match rejection.reason {
         Reason::LimitExceeded => "TooManyPermitRules",
@@ -199,8 +198,8 @@ fn build_version_skew_condition(inputs: &GroupStatusInputs<'_>) -> Option<Condit
     })
 }
 
-/// Returns the `PodsLeftBehind` condition for pods whose GroupMember was deleted or renamed. Such
-/// pods keep receiving new keys.
+/// Builds the `PodsLeftBehind` condition, which lists member pods that no longer have a
+/// GroupMember. These pods still receive new keys.
 fn build_orphaned_pods_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
     let pods = inputs.members.orphaned_pods.iter();
     let pods = join_truncated(pods.map(|pod| format!("`{pod}`")))?;

@@ -7,16 +7,17 @@ use crate::conditions::{ConditionStatus, ConditionUpdate};
 
 /// Condition type: the rekey signing key is available.
 pub const CONDITION_SIGNING_KEY_READY: &str = "SigningKeyReady";
-/// Reason used in [`CONDITION_SIGNING_KEY_READY`] when a key server has the wrong signing key
-/// because it loaded another group's state.
+/// [`CONDITION_SIGNING_KEY_READY`] reason: a key server loaded another group's state and therefore
+/// has the wrong signing key.
 pub const REASON_KEY_SERVER_MISMATCH: &str = "KeyServerMismatch";
 /// Condition type: rekeys happen on schedule.
 pub const CONDITION_KEYS_CURRENT: &str = "KeysCurrent";
 
-/// Threshold for reporting `SenderSpaceLow`: 9/10 of the group's Sender-IDs are in use.
+/// Sender-ID usage that triggers the `SenderSpaceLow` status, in tenths of the group's Sender-ID
+/// space.
 const SENDER_ID_USAGE_THRESHOLD_TENTHS: u64 = 9;
-/// Delay in milliseconds after which a late rekey is reported. The delay allows for electing a new
-/// primary.
+/// Grace period before a late rekey is reported as overdue, in milliseconds. It leaves time for a
+/// Raft leader election.
 const REKEY_OVERDUE_THRESHOLD_MS: u64 = 60_000;
 
 pub(super) fn build_signing_key_ready_condition(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
@@ -42,7 +43,8 @@ pub(super) fn build_signing_key_ready_condition(inputs: &GroupStatusInputs<'_>) 
         }
         return ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, true, "Synchronized", message);
     }
-    // No primary responded. A signing key does not disappear, so report the previously known key.
+    // Report the last known signing key if the primary key server did not respond. An outage does
+    // not delete the key.
     let previous = inputs.previous.filter(|_| view.is_none());
     if let Some(key) = previous.and_then(|previous| previous.signing_key.as_ref()) {
         return ConditionUpdate::new(

@@ -34,23 +34,23 @@ pub struct GroupStatusInputs<'a> {
     pub policy_active: Option<bool>,
     /// The error message from the key servers, if they rejected the group policy.
     pub policy_rejection: Option<String>,
-    /// The group's key servers, which another group may own. `None` if the owning group does not
-    /// exist or has no key servers.
+    /// The key servers that serve this group. `None` if there are no such servers, for example
+    /// because `keyServersFrom` references a missing group.
     pub host: Option<KeyServerSetInfo<'a>>,
     pub members: MemberCounts,
     /// A permanent failure, which retrying cannot fix.
     pub failure: Option<PermanentFailure>,
     /// A transient error from this reconciliation, which will be retried.
     pub transient_error: Option<String>,
-    /// The error from applying a user-provided signing key, as `(condition reason, message)`.
+    /// The reason and message to report if a user-provided signing key could not be applied.
     pub signing_key_error: Option<(&'static str, String)>,
     /// The pod selectors of the group's GroupMembers.
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
-    /// The evicted members according to the key servers. `None` if the key servers did not report
-    /// them.
+    /// The key servers' list of members that were evicted from the group. `None` if the list is
+    /// unavailable.
     pub evicted: Option<EvictedStatus>,
-    /// The value of the `getvpn.dev/rekey-requested-at` annotation, if this reconciliation handled
-    /// a rekey request.
+    /// The rekey request that was just handled, if any. The value comes from the
+    /// `getvpn.dev/rekey-requested-at` annotation.
     pub handled_rekey_request: Option<String>,
 }
 
@@ -67,8 +67,8 @@ pub struct KeyServerSetInfo<'a> {
     pub step: Option<&'a RolloutStep>,
     /// Names of the PersistentVolumeClaims whose volumes are still being expanded.
     pub expanding_claims: Vec<String>,
-    /// Whether the operator was able to query the key servers. If not, missing responses do not
-    /// indicate a failure.
+    /// Whether the operator was able to send status requests to the key servers. If false, their
+    /// health is unknown.
     pub queried: bool,
 }
 
@@ -96,8 +96,8 @@ pub struct MemberCounts {
 }
 
 impl MemberCounts {
-    /// Adds a member pod to the counts. The pod's status report may be stale, so the `registered`
-    /// argument takes precedence.
+    /// Adds a member pod to the counts. Takes the registration state from `registered`, because
+    /// `report` may be stale.
     pub fn add_pod(
         &mut self,
         pod: &MemberPod,
@@ -121,8 +121,8 @@ impl MemberCounts {
 /// A reconciliation failure that retrying cannot fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PermanentFailure {
-    /// Reason of the condition `Stalled`: `InvalidReference`, `InvalidValue`, `NameTaken`,
-    /// `PolicyRejected`, `QuotaExceeded` or `StorageRejected`.
+    /// The reason for the `Stalled` condition. One of `InvalidReference`, `InvalidValue`,
+    /// `NameTaken`, `PolicyRejected`, `QuotaExceeded` or `StorageRejected`.
     pub reason: &'static str,
     /// A description of the problem and its remedy.
     pub message: String,

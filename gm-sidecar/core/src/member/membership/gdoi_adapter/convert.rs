@@ -21,7 +21,7 @@ const DEFAULT_REKEY_PORT: u16 = 848;
 #[error("SA {spi}: {problem}")]
 pub(super) struct UnsupportedTek {
     pub(super) spi: Spi,
-    /// The unsupported setting and the remedy.
+    /// An error message that names the unsupported setting and explains how to fix it.
     problem: &'static str,
 }
 
@@ -55,7 +55,8 @@ fn is_receive_only(teks: &[TekPolicy]) -> bool {
     teks.iter().all(|tek| tek.direction == Direction::Receive)
 }
 
-/// Converts `policy` to a GSA. The policy must not contain any [`unsupported_teks`].
+/// Converts a GDOI policy to a GSA payload. The policy must contain only supported TEKs (see
+/// [`find_unsupported_teks`]).
 pub(super) fn to_gsa(
     policy: &GroupPolicy,
     senders: Option<&SenderIds>,

@@ -27,13 +27,14 @@ const MAX_SAS_PER_RULE: usize = 8;
 /// Every packet that the original ACLs encrypt is still encrypted after the split.
 #[derive(Debug, Default)]
 pub(in crate::import::cisco_ios::convert) struct SplitPolicy {
-    /// Pairs of `sa ipsec` block index and permit rule. The rules contain no port ranges.
+    /// The permit rules, with port ranges expanded. Each rule is paired with the index of its
+    /// `sa ipsec` block in `ServerLocalBlock::associations`.
     pub(super) permits: Vec<(usize, Rule)>,
     /// Deny rules from the original ACLs. They exempt some of the permitted traffic from
     /// encryption.
     pub(crate) exemptions: Vec<Rule>,
-    /// Deny rules that exempt GDOI traffic with the new key servers from ESP. Present only where a
-    /// permit rule would match that traffic.
+    /// Deny rules that keep GDOI registration traffic out of ESP. They are added only if a permit
+    /// rule would match traffic to or from a new key server.
     pub(super) registrations: Vec<Rule>,
 }
 
@@ -181,8 +182,8 @@ fn collect_rules(
     lists.collect()
 }
 
-/// Removes rules that are fully shadowed by an earlier rule. Keeps a deny rule if only permit rules
-/// shadow it, so that the importer can report it later.
+/// Removes each rule that an earlier rule fully shadows. As an exception, a permit rule never
+/// removes a deny rule. The importer reports such deny rules to the user later.
 fn remove_shadowed(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
     let mut kept: Vec<(usize, Rule)> = Vec::new();
     for (sa_index, rule) in rules {

@@ -23,7 +23,8 @@ pub(super) fn is_acceptable_policy(policy: &IkePolicy) -> bool {
         && matches!(policy.group, Some(14 | 19))
 }
 
-/// A group as configured on a router, with placeholders if the router's configuration is unknown.
+/// A router's settings for one group. Contains placeholders if the router's configuration file was
+/// not provided.
 struct JoinedGroup<'a> {
     plan: &'a GroupPlan<'a>,
     split: &'a SplitPolicy,
@@ -71,10 +72,10 @@ const fn family_keyword(ipv6: bool) -> &'static str {
     if ipv6 { "ipv6 " } else { "" }
 }
 
-/// Collects the configuration changes for one router.
+/// A builder for one router's configuration changes.
 struct ChangeBuilder<'a> {
     device: &'a Device,
-    /// Whether `device` is the router's real configuration rather than an empty placeholder.
+    /// Whether the router's configuration file was provided. If not, `device` is empty.
     has_config: bool,
     /// Names of the router's ACLs.
     acl_names: BTreeSet<String>,
@@ -206,8 +207,8 @@ impl ChangeBuilder<'_> {
                 vec![format!("no {policy}")],
             );
         }
-        // If the router's configuration is unknown, assume that it uses the same ISAKMP identity
-        // type as its key server.
+        // Use the key server's ISAKMP identity type as a fallback if the router's configuration is
+        // unknown.
         let key_server_device = found.memberships.first().map(|it| it.plan.first_server().0);
         let identity = found
             .device
@@ -249,8 +250,8 @@ impl ChangeBuilder<'_> {
         }
     }
 
-    /// Replaces the local ACL of a crypto map entry. The new ACL starts with the existing entries.
-    /// It then lists the traffic that the old key servers exempted from encryption.
+    /// Gives a crypto map entry a new local ACL. The ACL contains the router's existing entries,
+    /// followed by the group's deny rules (traffic exempt from encryption).
     fn add_exemptions(&mut self, joined: &JoinedGroup<'_>, map: &CryptoMap) {
         let split = joined.split;
         if split.exemptions.is_empty() && split.registrations.is_empty() {

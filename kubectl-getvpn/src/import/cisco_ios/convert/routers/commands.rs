@@ -15,7 +15,8 @@ pub(super) const KEY_PLACEHOLDER: &str = "<NEW KEY>";
 pub struct RouterScript(String);
 
 impl RouterScript {
-    /// Renders the script with `key` substituted. Keeps the placeholder if `key` is `None`.
+    /// Renders the IOS script with the pre-shared key filled in. If `key` is `None`, the script
+    /// shows a placeholder instead.
     pub fn render(&self, key: Option<&str>) -> Zeroizing<String> {
         let key = key.unwrap_or(KEY_PLACEHOLDER);
         // Preallocate, because reallocation would leave copies of the key in freed memory.
@@ -64,8 +65,9 @@ impl ConfigChanges {
         });
     }
 
-    /// Adds a change that negates the commands in `old` and applies those in `new`. `mode` is the
-    /// IOS command that enters the required submode.
+    /// Records a configuration change that replaces IOS commands. Each command in `old` is removed
+    /// with `no`, and each command in `new` is added. `mode` is the command that enters the
+    /// submode.
     pub(super) fn replace(
         &mut self,
         comment: &'static str,

@@ -24,7 +24,8 @@ pub(super) struct DiscoveredRouter<'a> {
 /// A router's membership in one group.
 pub(super) struct Membership<'a> {
     pub(super) plan: &'a GroupPlan<'a>,
-    /// The group as configured on the router, and the crypto map entries that refer to it.
+    /// The router's `crypto gdoi group` block and the crypto map entries that use the group. `None`
+    /// if the router's configuration is unknown.
     pub(super) configured: Option<(&'a Group, Vec<&'a CryptoMap>)>,
 }
 
@@ -158,7 +159,7 @@ fn router_from_device<'a>(
     })
 }
 
-/// Returns the interfaces that provide a member's registration source addresses.
+/// Returns the interfaces that a router uses as the source of its registration requests.
 fn source_interfaces<'a>(device: &'a Device, group: &Group, map: &CryptoMap) -> Vec<&'a Interface> {
     let chosen = member::registration_interface(device, group, map);
     let interfaces = device.interfaces.iter().chain(&device.other_interfaces);

@@ -12,8 +12,8 @@ use crate::import::cisco_ios::device::ReplayProtection;
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
-/// Gap between the `order` fields of consecutive SecurityAssociations. This leaves room for exactly
-/// 100 SecurityAssociations.
+/// Increment of the `order` field between consecutive SecurityAssociations. Exactly 100
+/// SecurityAssociations fit in the field's range.
 const SA_ORDER_SPACING: i64 = 100;
 
 /// Builds a GetVpnGroup that accepts GDOI members.
@@ -114,8 +114,8 @@ fn build_authorization(
     let known: Vec<IpNet> = routers
         .iter()
         .filter(|router| router.is_member_of(plan))
-        // Skip a router that has no configuration file and could belong to several groups. Its real
-        // memberships are unknown.
+        // Skip routers whose group membership is uncertain. This is the case if a router has no
+        // configuration file and several groups are possible.
         .filter(|router| router.device.is_some() || router.memberships.len() == 1)
         .flat_map(|router| &router.addresses)
         .map(|address| IpNet::V4((*address).into()))
@@ -142,8 +142,8 @@ fn build_authorization(
     None
 }
 
-/// Builds one SecurityAssociation per permit rule, because with GDOI a GCM key may be used for only
-/// one rule.
+/// Builds one SecurityAssociation per permit rule, so that each rule gets its own key. With GDOI,
+/// rules must not share an AES-GCM key.
 pub(super) fn build_associations(
     plan: &GroupPlan<'_>,
     names: &mut NameAllocator,
