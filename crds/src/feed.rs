@@ -8,9 +8,9 @@
 //! Only the operator's leader replica serves the feed, so all subscribers see a group's changes in
 //! the same order. A node agent subscribes once and relays the stream to the members on its node.
 
-mod items;
 mod publisher;
 mod report;
+mod state;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use items::{Endpoint, FeedState, Frontend, PortMap, PortMapping, TopologyHints, Update};
 pub use publisher::Publisher;
 pub use report::{Flow, MigrationProblem, Report};
+pub use state::{Endpoint, FeedState, Frontend, PortMap, PortMapping, TopologyHints, Update};
 
 /// URL path of the endpoint that streams member addresses and Services.
 pub const ENDPOINT_PATH: &str = "/v1/feed";

@@ -4,18 +4,20 @@
 //! each rule with a valid and an invalid object. `operator-core` enforces the constraints that span
 //! several objects.
 
+mod common_fields;
 mod condition;
 mod exposure;
-mod field;
 mod group;
 mod group_member;
 mod migration;
 mod pod_flow;
 mod security_association;
 
+pub use common_fields::{
+    Cidr, GroupRef, LogLevel, Ordinal, PortRange, Resources, SecretRef, StringMap,
+};
 pub use condition::{MAX_CONDITION_MESSAGE_LEN, NEVER_OBSERVED};
 pub use exposure::*;
-pub use field::{Cidr, GroupRef, LogLevel, Ordinal, PortRange, Resources, SecretRef, StringMap};
 pub use group::*;
 pub use group_member::*;
 pub use migration::*;

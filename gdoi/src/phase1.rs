@@ -1,16 +1,16 @@
 //! Phase 1 code shared by initiator and responder: IKEv1 main mode with a pre-shared key or RSA
 //! signatures (RFC 2409).
 
-mod association;
 mod certificate;
+mod established_sa;
 pub(crate) mod keys;
 pub(crate) mod main_mode;
 pub(crate) mod nat;
 mod proposal;
 pub(crate) mod protection;
 
-pub(crate) use association::{InformationalMessage, Phase1Sa};
 pub use certificate::{CertificateAuthError, Credentials};
+pub(crate) use established_sa::{InformationalMessage, Phase1Sa};
 pub use proposal::Proposal;
 pub(crate) use proposal::{AuthMethod, build_offer, select_proposal};
 

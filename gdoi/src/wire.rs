@@ -17,7 +17,7 @@ mod payload;
 mod proposal;
 mod registry;
 mod tek_policy;
-mod traffic;
+mod traffic_selector;
 
 pub use delete::Delete;
 pub use endpoint::Endpoint;
@@ -34,4 +34,4 @@ pub use payload::{Payload, PayloadChain, Payloads, TrailingBytes};
 pub use proposal::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal};
 pub use registry::{ExchangeType, NotifyType, PayloadType};
 pub use tek_policy::{AddressPreservation, Direction, Encapsulation, EspTransform, TekPolicy};
-pub use traffic::TekSelector;
+pub use traffic_selector::TekSelector;

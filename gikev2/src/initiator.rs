@@ -10,7 +10,7 @@ mod config;
 mod error;
 mod established;
 mod event;
-mod inband;
+mod inband_rekey;
 #[cfg(debug_assertions)]
 mod key_export;
 mod registration;

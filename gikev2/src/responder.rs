@@ -12,7 +12,7 @@ mod error;
 mod event;
 pub mod half_open;
 mod ike_sa;
-mod inband;
+mod inband_rekey;
 mod informational;
 mod intermediate;
 pub mod peers;
@@ -32,7 +32,7 @@ pub use event::{
     RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey, RespondError,
 };
 
-pub use inband::{InbandRekey, InbandRekeyError};
+pub use inband_rekey::{InbandRekey, InbandRekeyError};
 
 use crate::exchange::ExchangeContext;
 use crate::exchange::cookie::CookieGenerator;

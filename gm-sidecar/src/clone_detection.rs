@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use gm_core::member::GroupMember;
 use runtime::clock;
-use runtime::suspension::ClockSnapshot;
+use runtime::suspend_detection::ClockSnapshot;
 use runtime::vm_generation::VmGenerationWatcher;
 use tokio::time::{Interval, MissedTickBehavior};
 

@@ -1,8 +1,8 @@
 //! Loads the configuration file and validates it once, so that later code needs no checks. Every
 //! error includes the file, the field or line, and the fix.
 
-mod fallback;
-mod flow;
+mod fallback_rules;
+mod flow_selectors;
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -19,8 +19,8 @@ use gm_core::sad::QueueCount;
 use gm_core::spd::Selector;
 use zeroize::Zeroizing;
 
-pub use fallback::FallbackRules;
-pub(crate) use flow::build_selectors;
+pub use fallback_rules::FallbackRules;
+pub(crate) use flow_selectors::build_selectors;
 
 use crate::datapath::MulticastReplication;
 

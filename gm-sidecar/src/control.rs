@@ -6,9 +6,9 @@
 
 pub mod access_list;
 pub mod client;
-pub mod offenders;
+pub mod drop_sources;
 pub mod report;
-pub mod table;
+pub mod status_text;
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};

@@ -7,22 +7,22 @@
 mod aead;
 mod busy_poll;
 mod config;
-mod delivery;
 mod events;
 mod fds;
-mod filter;
 mod handle;
-mod link;
 mod next_hop_cache;
-mod pmtu_reports;
+mod pmtu_listener;
 mod receiving;
 mod rx_fast_path;
 mod sending;
-mod shared;
+mod shared_state;
+mod socket_filter;
 mod sockets;
 mod steering;
 mod sys;
 mod transmitter;
+mod tun_netlink;
+mod tun_writer;
 
 pub use aead::CipherProvider;
 pub use config::{Config, StartError};
@@ -32,7 +32,7 @@ pub use handle::{
     CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };
 pub(crate) use rx_fast_path::remove as remove_diversion;
-pub use shared::MulticastReplication;
+pub use shared_state::MulticastReplication;
 pub(crate) use sys::{join_source_specific_multicast, send_ike};
 
 pub use gm_core::DataPlane;

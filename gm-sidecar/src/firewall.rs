@@ -10,9 +10,9 @@ mod counters;
 mod events;
 mod fragments;
 mod icmp_errors;
-mod matches;
+mod match_expressions;
 mod nat_forwarding;
-mod plaintext;
+mod plaintext_sources;
 pub(crate) mod raw_sockets;
 mod rule_order;
 mod ruleset;
@@ -29,11 +29,13 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 use crate::netfilter::is_table_missing;
 
 pub use events::{RuleEvents, RulesetChange};
-pub use plaintext::{PlaintextSource, PlaintextSources};
+pub use plaintext_sources::{PlaintextSource, PlaintextSources};
 pub use snat_exemption::{has_legacy_nat, sync_snat_exemption};
 
 pub(crate) use fragments::{fast_path_mark, fragment_mark, needs_fragment_marking};
-pub(crate) use matches::{MEMBER_TRAFFIC_MARK, family_keywords, selector_match, transport_match};
+pub(crate) use match_expressions::{
+    MEMBER_TRAFFIC_MARK, family_keywords, selector_match, transport_match,
+};
 pub(crate) use nat_forwarding::translated_mark;
 pub(crate) use ruleset::ND_AND_MLD_TYPES;
 
@@ -175,7 +177,7 @@ impl TableSnapshot {
                 match set_group_id {
                     Some(group_id) => snapshot
                         .plaintext_sources
-                        .extend(plaintext::parse_sources(group_id, line)),
+                        .extend(plaintext_sources::parse_sources(group_id, line)),
                     None => snapshot.unmatched.extend(parse_address_pairs(line)),
                 }
                 in_elements = !line.ends_with('}');
@@ -193,7 +195,7 @@ impl TableSnapshot {
                         _ => None,
                     };
                     if let ["set", name, "{"] = words {
-                        set_group_id = plaintext::parse_group_id(name);
+                        set_group_id = plaintext_sources::parse_group_id(name);
                     }
                     // Strip the element count that `nft` 1.1.4 and later print after a set's size.
                     let line = match words {

@@ -7,5 +7,5 @@ static ALLOCATOR: runtime::memory::ZeroizingAllocator = runtime::memory::Zeroizi
 
 fn main() -> std::process::ExitCode {
     runtime::set_version!();
-    gm_sidecar::program::main()
+    gm_sidecar::entry_point::main()
 }

@@ -1,7 +1,7 @@
 //! Netlink access to nftables and conntrack.
 
 pub(crate) mod conntrack;
-pub(crate) mod elements;
+pub(crate) mod set_elements;
 pub(crate) mod tcp_conntrack;
 
 use std::io;

@@ -22,7 +22,7 @@ use crate::firewall::{
     has_table, remove_table,
 };
 use crate::netfilter::conntrack;
-use crate::netfilter::elements::{Batch, Field, SetElementClient, Value};
+use crate::netfilter::set_elements::{Batch, Field, SetElementClient, Value};
 use crate::netfilter::tcp_conntrack::{ConntrackTable, Entry, TcpTuple};
 pub(crate) use sockets::TcpSockets;
 

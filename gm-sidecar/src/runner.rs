@@ -4,7 +4,7 @@
 //! privileges, creates the TUN device and registers, in that order. A failure at any step leaves
 //! the firewall rules active.
 
-mod drops;
+mod drop_log;
 mod enforcement;
 mod event_log;
 mod handover;
@@ -34,7 +34,7 @@ use crate::metrics::LatestReport;
 use crate::network::{Network, NetworkError};
 use crate::tables::{self, Tables};
 use crate::{await_or_pending, network_policies};
-use drops::DropLogLimiter;
+use drop_log::DropLogLimiter;
 use enforcement::PolicyEnforcer;
 use event_log::EventLog;
 use monitoring::{KernelEvents, TICK_INTERVAL};

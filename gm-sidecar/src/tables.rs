@@ -3,12 +3,12 @@
 //!
 //! The contents come from the operator's update stream, or from the Services in the configuration.
 
-mod connections;
-mod flows;
+mod member_addresses;
 mod monitor;
+mod plaintext_flows;
 mod probes;
-mod roster;
 mod services;
+mod stale_conntrack;
 #[cfg(test)]
 mod tests;
 
@@ -26,11 +26,11 @@ use tokio::sync::Notify;
 
 use crate::config::Config;
 use crate::firewall::{FirewallError, TableFamily, remove_table};
-use crate::netfilter::elements::SetElementClient;
+use crate::netfilter::set_elements::SetElementClient;
 use crate::{await_or_pending, open_connections};
-use flows::RuleInputs;
+use member_addresses::RosterTable;
 use monitor::Monitor;
-use roster::RosterTable;
+use plaintext_flows::RuleInputs;
 use services::ServiceTable;
 
 /// Name of the readiness check that fails if the nftables tables cannot be updated.
@@ -41,7 +41,7 @@ const ROSTER_READINESS_CHECK: &str = "roster";
 /// Removes the nftables tables for member addresses and Services, if they exist.
 pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Inet, &services::table_name(member))?;
-    remove_table(TableFamily::Inet, &roster::table_name(member))?;
+    remove_table(TableFamily::Inet, &member_addresses::table_name(member))?;
     open_connections::stop_tracking(member)
 }
 

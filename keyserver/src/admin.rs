@@ -4,12 +4,12 @@
 //! `admin.tls.clientTrustFile`. `admin.readers` and `admin.administrators` determine which clients
 //! are read-only.
 
+mod listener;
 mod peers;
 mod response;
 mod routes;
-mod serve;
 mod signing_keys;
 mod trail;
 
+pub use listener::{AdminBindError, CONNECTION_LIMITS, bind};
 pub use routes::build_router;
-pub use serve::{AdminBindError, CONNECTION_LIMITS, bind};

@@ -215,7 +215,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     ));
     // Notify the service manager now, without waiting for a Raft leader. The other key servers
     // might not start until this one has started.
-    runtime::notify::report_started(&health);
+    runtime::systemd_notify::report_started(&health);
 
     let store = consensus.handle.store.clone();
     let mut diverged = consensus.handle.diverged.subscribe();

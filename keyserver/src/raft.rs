@@ -5,15 +5,15 @@ mod cold_start;
 mod configured_servers;
 mod consensus;
 mod election;
-mod foreign_peers;
 mod handles;
-mod handover;
 mod join_requests;
 mod leader_priority;
+mod leadership_transfer;
 mod listener;
 mod membership;
 mod membership_changes;
 mod proposal;
+mod rejected_peers;
 mod removal;
 mod role;
 mod role_watcher;
@@ -25,12 +25,12 @@ pub mod transport;
 pub use configured_servers::{ConfiguredKeyServers, InitialMember};
 pub use consensus::{Consensus, ConsensusError, ConsensusSettings};
 pub use election::VoteTracker;
-pub use foreign_peers::{ForeignPeer, ForeignPeers};
 pub use handles::{RaftHandle, Timing};
 pub use membership_changes::{
     ClusterView, MembershipStep, RemovalBlocker, desired_voter_count, next_membership_change,
     next_removal_step,
 };
 pub use proposal::ProposeError;
+pub use rejected_peers::{ForeignPeer, ForeignPeers};
 pub use removal::RemovalError;
 pub use role::Role;

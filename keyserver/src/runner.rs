@@ -20,7 +20,7 @@ use keyserver_core::server::{self, KeyServer};
 use keyserver_core::state::State;
 use keyserver_core::state::command::CommandKey;
 use runtime::entropy;
-use runtime::suspension::ClockSnapshot;
+use runtime::suspend_detection::ClockSnapshot;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
 use zeroize::Zeroizing;

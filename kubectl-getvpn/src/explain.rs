@@ -12,7 +12,7 @@ use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
 use operator_core::bypass_pods::to_wildcard_flow;
 use operator_core::explain::{PolicyMatch, rules_in_order};
-use operator_core::group_member::coverage::bypass_flow_to_deny_rules;
+use operator_core::group_member::policy_coverage::bypass_flow_to_deny_rules;
 use serde::Serialize;
 
 pub(crate) use pods::{PacketEndpoint, explain_between};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand, ValueEnum};
 use operator_core::injection::TunDevice;
 use operator_core::key_server::admission::KeyServerRestrictions;
-use operator_core::traces::TraceCollector;
+use operator_core::trace_export::TraceCollector;
 use runtime::logging::LogArguments;
 
 /// Kubernetes operator for GET VPN groups: manages key servers, policy and members.

@@ -29,7 +29,7 @@ use crate::metrics::{ReconcileOutcomeLabels, ResourceKindLabel};
 use crate::node_agents;
 use crate::pki::ca_bundle;
 use crate::pki::certificate_requests;
-use crate::pki::serving::ServingTls;
+use crate::pki::serving_certificates::ServingTls;
 use queue::WorkQueues;
 use shared_state::ControllerState;
 

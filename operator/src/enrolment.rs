@@ -6,11 +6,11 @@
 
 mod bypass_pods;
 mod caller;
-mod changes;
+mod change_notifier;
 mod feed;
 mod member_config;
 mod network_policies;
-mod node;
+mod node_agent_poll;
 mod pod_environment;
 mod pod_events;
 mod tokens;
@@ -31,9 +31,9 @@ use crds::v1alpha1::GroupMember;
 use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::group_member::pods::is_finished_or_terminating;
+use operator_core::group_sharing::GroupKey;
 use operator_core::injection::OperatorIdentity;
-use operator_core::selection::is_gateway;
-use operator_core::sharing::GroupKey;
+use operator_core::pod_selection::is_gateway;
 use runtime::log_limiter::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -42,10 +42,10 @@ use crate::ca::CaError;
 use crate::context::Context;
 use crate::metrics::EnrolmentLabel;
 use caller::Caller;
-use changes::ChangeScope;
+use change_notifier::ChangeScope;
 
 pub use bypass_pods::BypassPodWatches;
-pub use changes::{ChangeNotifier, start_change_notifier};
+pub use change_notifier::{ChangeNotifier, start_change_notifier};
 pub use feed::FeedHandle;
 pub use pod_events::PodEventPublisher;
 pub use tokens::{ReviewCache, ReviewLimiter};
@@ -142,7 +142,8 @@ pub fn router(enrolment: EnrolmentState) -> Router {
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .route(
             node_member::CHANGES,
-            post(node::poll_changes).layer(DefaultBodyLimit::max(node::MAX_REQUEST_BYTES)),
+            post(node_agent_poll::poll_changes)
+                .layer(DefaultBodyLimit::max(node_agent_poll::MAX_REQUEST_BYTES)),
         )
         .with_state(enrolment)
 }

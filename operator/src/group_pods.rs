@@ -9,8 +9,8 @@ use kube::ResourceExt;
 use operator_core::group_member::pods::{
     group_members_for_pod, is_finished_or_terminating, uses_node_agent,
 };
+use operator_core::group_sharing::GroupKey;
 use operator_core::injection::injected_version;
-use operator_core::sharing::GroupKey;
 use operator_core::versions::{self, ReportedVersion};
 
 use crate::cache::sharing::group_namespaces;

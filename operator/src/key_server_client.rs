@@ -12,7 +12,7 @@ use crds::admin::client::Client;
 use crds::admin::status::ServerStatus;
 use futures::future::join_all;
 use operator_core::key_server::build::ADMIN_PORT;
-use operator_core::key_server::observed::{ObservedKeyServers, PodState, PodView};
+use operator_core::key_server::observed_state::{ObservedKeyServers, PodState, PodView};
 use operator_core::names;
 use runtime::pem;
 use rustls::ClientConfig;

@@ -3,4 +3,4 @@
 pub mod ca_bundle;
 pub mod certificate_requests;
 pub mod secrets;
-pub mod serving;
+pub mod serving_certificates;

@@ -24,7 +24,7 @@ use crate::install_check;
 use crate::k8s::crd_discovery;
 use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
-use crate::pki::serving::{self, ServingTls};
+use crate::pki::serving_certificates::{self, ServingTls};
 use crate::{enrolment, webhook};
 
 /// Connection limits of the webhook.
@@ -103,7 +103,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         "the webhook and the enrolment endpoint are not listening yet",
     );
     let serving = tokio::select! {
-        serving = serving::start(&context.client, &context.arguments, &mut tasks) => serving,
+        serving = serving_certificates::start(&context.client, &context.arguments, &mut tasks) => serving,
         () = async { shutdown.clone().wait().await } => return Ok(()),
     };
     let feeds = start_endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;

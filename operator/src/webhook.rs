@@ -1,7 +1,7 @@
 //! The mutating admission webhook, which injects the sidecar into new pods.
 
-mod live_namespaces;
-mod review;
+mod admission_review;
+mod uncached_reader;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,7 +28,7 @@ use crate::cli::{Arguments, FeatureToggle};
 use crate::context::Context;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::InjectionDecisionLabel;
-use live_namespaces::UncachedNamespaceReader;
+use uncached_reader::UncachedNamespaceReader;
 
 /// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates
 /// parts of the pod.
@@ -168,7 +168,7 @@ impl WebhookState {
         find: impl FnOnce(&str) -> Option<Arc<ValidatedNamespace>>,
     ) -> Result<(Value, Decision, Arc<ValidatedNamespace>), StatusCode> {
         let _permit = self.permits.acquire().await;
-        let review = review::parse(body).map_err(|error| {
+        let review = admission_review::parse(body).map_err(|error| {
             tracing::debug!(%error, "the request is not a valid AdmissionReview");
             StatusCode::BAD_REQUEST
         })?;

@@ -1,7 +1,6 @@
 //! Support for long-running services. Linux only.
 
 pub mod connection_limiter;
-pub mod exposition;
 pub mod file_watcher;
 pub mod hardening;
 pub mod health;
@@ -13,10 +12,11 @@ pub mod log_limiter;
 pub mod logging;
 pub mod memory;
 pub mod message;
-pub mod notify;
+pub mod metrics_format;
 pub mod observability;
 pub mod shutdown;
-pub mod suspension;
+pub mod suspend_detection;
+pub mod systemd_notify;
 pub mod traces;
 pub mod unix_http;
 pub mod vm_generation;

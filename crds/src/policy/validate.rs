@@ -7,8 +7,8 @@ use super::{GroupPolicy, RekeyTransport};
 
 use crate::identity::IdentityKind;
 
-mod association;
 mod gdoi;
+mod security_association;
 #[cfg(test)]
 mod tests;
 
@@ -101,7 +101,7 @@ impl GroupPolicy {
         self.validate_group(&mut errors);
         self.registration.validate(&mut errors);
         self.validate_rekey(&mut errors);
-        association::validate_associations(self, &mut errors);
+        security_association::validate_associations(self, &mut errors);
         gdoi::validate(self, &mut errors);
         if errors.0.is_empty() {
             Ok(())

@@ -1,8 +1,8 @@
 //! The GetVpnGroup resource: a group of members that share keys, and the key servers that
 //! distribute them.
 
-mod access;
-mod external;
+mod access_control;
+mod external_key_servers;
 mod key_servers;
 mod namespaces;
 mod placement;
@@ -13,14 +13,14 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::field::{
+use super::common_fields::{
     GroupRef, IMMUTABLE_RULE, default_i32, default_i64, default_is_empty_object,
     forbid_cross_namespace_group_ref,
 };
 use super::migration::Migration;
 
-pub use access::*;
-pub use external::*;
+pub use access_control::*;
+pub use external_key_servers::*;
 pub use key_servers::*;
 pub use namespaces::*;
 pub use placement::*;

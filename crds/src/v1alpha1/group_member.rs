@@ -7,15 +7,15 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::condition::{
-    conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
-};
-use super::exposure::{ExposureStatus, Outsiders};
-use super::field::{
+use super::common_fields::{
     Cidr, DNS_LABEL_RULE, GroupRef, IMMUTABLE_RULE, INTERFACE_NAMES_RULE, LogLevel,
     NO_DUPLICATES_RULE, Ordinal, PortRange, Resources, StringMap, allow_field_only_for_tcp_or_udp,
     allow_field_only_if, default_i32, default_is_empty_object, string_map_schema,
 };
+use super::condition::{
+    conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
+};
+use super::exposure::{ExposureStatus, Outsiders};
 use super::migration::MigrationStatus;
 use super::pod_flow::PodFlow;
 use super::security_association::Protocol;

@@ -5,8 +5,8 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::common_fields::{default_i32, default_is_empty_object};
 use super::condition::date_time_schema;
-use super::field::{default_i32, default_is_empty_object};
 
 /// Settings for a gradual migration between plaintext and encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]

@@ -6,7 +6,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::field::{
+use super::common_fields::{
     DNS_LABEL_RULE, PortRange, StringMap, allow_field_only_for_tcp_or_udp, string_map_schema,
 };
 use super::security_association::Protocol;

@@ -5,12 +5,12 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::condition::{
-    conditions_schema, default_observed_generation, observed_generation_schema,
-};
-use super::field::{
+use super::common_fields::{
     Cidr, DNS_LABEL_RULE, GroupRef, IMMUTABLE_RULE, PortRange, allow_field_only_for_tcp_or_udp,
     allow_field_only_if, default_is_empty_object,
+};
+use super::condition::{
+    conditions_schema, default_observed_generation, observed_generation_schema,
 };
 pub use crate::policy::Action;
 
@@ -43,7 +43,7 @@ pub use crate::policy::Action;
     printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Accepted')].reason", description = "Reason of the Accepted condition", priority = 1),
 )]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = super::field::forbid_cross_namespace_group_ref())]
+#[x_kube(validation = super::common_fields::forbid_cross_namespace_group_ref())]
 pub struct SecurityAssociationSpec {
     /// The group that these rules belong to. It cannot be changed.
     #[x_kube(validation = IMMUTABLE_RULE)]

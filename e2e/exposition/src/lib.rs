@@ -13,7 +13,7 @@ use keyserver::metrics::{CertificateLabel, GroupInfoLabel, GroupLabel};
 use keyserver::raft::transport::TrafficStats;
 use operator::metrics::{EnrolmentLabel, ResourceKindLabel};
 use prometheus_client::registry::Registry;
-use runtime::exposition::Format;
+use runtime::metrics_format::Format;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metric {

@@ -13,7 +13,7 @@ use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{Config, Eviction, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::Command;
-use runtime::suspension::ClockSnapshot;
+use runtime::suspend_detection::ClockSnapshot;
 
 use super::consensus::VoterState;
 use super::policy::GROUP_NAME;

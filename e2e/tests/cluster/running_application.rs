@@ -238,8 +238,9 @@ impl Application<'_> {
         let mut preview = Cluster::wait_for("three outsiders", TIMEOUT, || {
             let preview = Plugin::new(&db.namespace).json(&["exposure", "--if-strict"])[0].take();
             let flows = preview["flows"].as_array().into_iter().flatten();
-            let peers =
-                operator_core::lists::sorted_unique(flows.filter_map(|it| it["peer"].as_str()));
+            let peers = operator_core::list_utils::sorted_unique(
+                flows.filter_map(|it| it["peer"].as_str()),
+            );
             ensure!(
                 peers == [0, 1, 2].map(|it| format!("{GROUP_NAMESPACE}/pod-{it}")),
                 "{preview}"

@@ -3,10 +3,10 @@
 //! Revocation checks use only locally configured CRLs. getvpn relies on short-lived certificates
 //! instead of downloading CRLs.
 
-mod constraint;
+mod distinguished_name;
 mod error;
 mod local;
-mod name;
+mod name_constraints;
 mod peer;
 mod revocation;
 mod validation;
@@ -15,9 +15,9 @@ use x509_parser::certificate::X509Certificate;
 
 use super::digest::sha1;
 
-use constraint::check_name_constraints;
 pub use error::CertificateError;
 pub use local::LocalCertificateError;
+use name_constraints::check_name_constraints;
 pub use peer::PeerCertificate;
 
 pub(crate) use local::check_local_certificate;

@@ -15,7 +15,7 @@ use crate::wire::{
 };
 
 use super::authentication::build_registration_payloads;
-use super::inband;
+use super::inband_rekey;
 use super::state::{KeyedSa, PendingRequest, State};
 use super::{Event, ExchangeContext, Initiator, InitiatorError, RegistrationParameters};
 
@@ -234,7 +234,7 @@ impl Initiator {
         let request = match Payloads::parse(&chain, peer.private_use_mode()) {
             Ok(request) if header.exchange == ExchangeType::GSA_INBAND_REKEY => {
                 let received_policy = request.policy.clone();
-                let event = match inband::parse_rekey(schedule, header.message_id, request) {
+                let event = match inband_rekey::parse_rekey(schedule, header.message_id, request) {
                     Ok(rekey) => Event::Rekeyed(Box::new(rekey)),
                     Err(reason) => {
                         self.rejected_policy = received_policy;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::exchange::key_download::{build_key_download, wrap_with_default_key};
 use crate::exchange::payloads::Payloads;
 use crate::keys::wrap::WrapError;
-use crate::wire::idg::is_valid_group_id;
+use crate::wire::group_id::is_valid_group_id;
 use crate::wire::{Header, KeyDownload, MemberKeyBag, Notify, NotifyType, Payload};
 use crate::{Entropy, Secret};
 

@@ -4,7 +4,7 @@
 
 pub mod checksum;
 pub mod coalesce;
-pub mod congestion;
+pub mod ecn;
 pub mod flow;
 pub mod fragment;
 pub mod header;

@@ -9,7 +9,7 @@
 //! * [`event`] and [`GroupReport`] supply logs, metrics and status.
 //! * [`jitter`] randomizes timers so that members do not all act at once.
 
-mod active_list;
+mod active_access_list;
 mod capabilities;
 mod clock_skew;
 pub mod event;

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 mod lifecycle;
-mod takeover;
+mod rolling_restart;
 
 pub use lifecycle::{Lifecycle, StartAction, StopAction};
-pub use takeover::Takeover;
+pub use rolling_restart::Takeover;
 
 /// Maximum time to wait for a new member process to receive its keys. During a rolling restart of
 /// the node's members, this limits the total wait.

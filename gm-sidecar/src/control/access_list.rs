@@ -33,7 +33,7 @@ fn action_label(treatment: FlowAction) -> &'static str {
 mod tests {
     use super::*;
     use crate::control::report::Report;
-    use crate::control::table::render;
+    use crate::control::status_text::render;
     use gm_core::ip::Family;
     use gm_core::spd::{AddressRange, Selector};
 

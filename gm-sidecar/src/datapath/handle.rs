@@ -17,13 +17,13 @@ use tokio::sync::mpsc;
 use super::aead::CipherProvider;
 use super::events::{IkeDatagram, UnknownSpi};
 use super::fds::DatapathFds;
-use super::pmtu_reports::PmtuListener;
+use super::pmtu_listener::PmtuListener;
 use super::receiving::Receiver;
 use super::rx_fast_path::RxFastPath;
 use super::sending::Sender;
-use super::shared::{DatapathState, MulticastReplication};
+use super::shared_state::{DatapathState, MulticastReplication};
 use super::sockets::Sockets;
-use super::{Config, StartError, link, sys};
+use super::{Config, StartError, sys, tun_netlink};
 
 /// Maximum number of anti-replay windows. Each window uses
 /// [`gm_core::sad::ReplayTable::BYTES_PER_WINDOW`] bytes.
@@ -198,10 +198,10 @@ impl Handle {
             source,
         };
         if let Some(socket) = self.any_socket() {
-            if let Err(error) = link::set_queue_length(self.tun_index, TUN_QUEUE_LEN) {
+            if let Err(error) = tun_netlink::set_queue_length(self.tun_index, TUN_QUEUE_LEN) {
                 tracing::warn!(%error, "cannot increase the TUN device's queue length; bursts may lose packets");
             }
-            if let Err(error) = link::disable_link_local(self.tun_index) {
+            if let Err(error) = tun_netlink::disable_link_local(self.tun_index) {
                 tracing::debug!(%error, "cannot disable the TUN device's IPv6 link-local address");
             }
             sys::bring_up(socket, &self.tun_name).map_err(tun_error)?;

@@ -22,7 +22,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{LinkAddr, MsgFlags, recv, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::filter::{JUMP_UNLESS_EQUAL, LOAD_16_BITS, LOAD_BYTE, build_filter};
+use super::socket_filter::{JUMP_UNLESS_EQUAL, LOAD_16_BITS, LOAD_BYTE, build_filter};
 use super::sockets::set_send_buffer;
 use super::sys;
 

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags};
 
 use super::busy_poll::BusyPoll;
-use super::shared::{DatapathState, ThreadRole};
+use super::shared_state::{DatapathState, ThreadRole};
 use super::sockets::Sockets;
 use super::transmitter::Transmitter;
 

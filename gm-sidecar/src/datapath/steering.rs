@@ -17,7 +17,7 @@ use libc::sock_filter;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{SockFilter, Socket};
 
-use super::filter::{
+use super::socket_filter::{
     Instruction, JUMP_UNLESS_EQUAL, LOAD_32_BITS, LOAD_32_BITS_INDEXED, LOAD_IPV4_HEADER_LEN,
     build_filter,
 };

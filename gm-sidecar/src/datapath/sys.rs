@@ -7,7 +7,7 @@
 mod descriptors;
 mod receive;
 mod send;
-mod source_multicast;
+mod source_specific_multicast;
 mod tun;
 
 use std::io;
@@ -20,7 +20,7 @@ pub(super) use receive::{
 };
 pub(crate) use send::send_ike;
 pub(super) use send::{SendOptions, send, send_frames, send_without_gso};
-pub(crate) use source_multicast::join_source_specific_multicast;
+pub(crate) use source_specific_multicast::join_source_specific_multicast;
 pub(super) use tun::{bring_up, enable_offloads, open_tun, set_mtu};
 
 /// Size of the control message (cmsg) buffer, in bytes. It has ample room for two `pktinfo`

@@ -12,7 +12,7 @@ use gm_core::ip::virtio;
 use gm_core::sad::{PacketSink, Route, SendOutcome};
 
 use super::next_hop_cache::NextHopCache;
-use super::shared::DatapathState;
+use super::shared_state::DatapathState;
 use super::sockets::Sockets;
 use super::sys::{self, SendOptions};
 

@@ -6,7 +6,9 @@
 
 use gm_core::member::traffic_plan::{FlowAction, TrafficPlan};
 
-use super::matches::{has_ports, non_initial_fragment_match, selector_match, without_ports};
+use super::match_expressions::{
+    has_ports, non_initial_fragment_match, selector_match, without_ports,
+};
 
 /// Name of the prerouting base chain that detects fragments.
 pub(super) const FRAGMENT_BASE_CHAIN: &str = "fragments";

@@ -11,7 +11,7 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, PlanEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
-use super::matches::MEMBER_TRAFFIC_MARK;
+use super::match_expressions::MEMBER_TRAFFIC_MARK;
 use super::rule_order::{Direction, ordered_entries};
 
 /// Name of the chain that checks the packet quoted in an ICMP error.

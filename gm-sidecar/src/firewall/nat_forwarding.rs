@@ -14,7 +14,7 @@ use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
 
 use super::fragments::fast_path_mark;
-use super::matches::{family_keywords, format_range};
+use super::match_expressions::{family_keywords, format_range};
 
 /// Name of the chain that drops a packet after NAT and records its source.
 pub(super) const DROP_CHAIN: &str = "translated_drop";

@@ -14,14 +14,14 @@ use gm_core::ip::Family;
 use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
-use super::matches::{
+use super::match_expressions::{
     address_match, family_keywords, format_range, has_ports, interface_set,
     non_initial_fragment_match, selector_match, without_ports,
 };
 use super::rule_order::{Direction, ordered_entries};
 use super::{
     BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_PREFIX,
-    delete_table_commands, fragments, icmp_errors, nat_forwarding, plaintext, table_name,
+    delete_table_commands, fragments, icmp_errors, nat_forwarding, plaintext_sources, table_name,
 };
 
 /// Netfilter priority for a chain that runs after source NAT and all other filters. Only
@@ -69,7 +69,7 @@ impl Firewall {
                 "\tset {UNMATCHED_SOURCE_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
             );
         }
-        text.push_str(&plaintext::declare_sets(plan));
+        text.push_str(&plaintext_sources::declare_sets(plan));
         // Omit the NAT chains while failing closed. That state allows only the locally configured
         // plaintext flows, which use pre-NAT addresses.
         let has_nat = self.host_has_nat && !plan.closed;
@@ -88,7 +88,7 @@ impl Firewall {
             icmp_errors::QUOTED_PACKET_CHAIN,
             &icmp_errors::build_quoted_packet_rules(plan),
         );
-        for (chain_name, rules) in plaintext::build_drop_chains(plan) {
+        for (chain_name, rules) in plaintext_sources::build_drop_chains(plan) {
             add_chain(&chain_name, &rules);
         }
         let mut stage = CheckStage::Only;
@@ -380,7 +380,7 @@ fn entry_rules(
     }
     let drop_action = match (direction, entry.origin) {
         (Direction::Inbound, Origin::Group(group_id)) => {
-            format!("jump {}", plaintext::chain_name(group_id))
+            format!("jump {}", plaintext_sources::chain_name(group_id))
         }
         (Direction::Outbound, _) if stage == CheckStage::AfterNat => {
             format!("jump {}", nat_forwarding::DROP_CHAIN)

@@ -8,7 +8,7 @@
 
 mod fail_close;
 mod forwarded_registrations;
-mod transit;
+mod transit_esp;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -212,7 +212,7 @@ impl RoutingPlan {
                 desired.by_source.extend(list(true));
             }
         }
-        transit::add_routes(&mut desired, plan, params, host);
+        transit_esp::add_routes(&mut desired, plan, params, host);
         for (protect, selector) in plan.outbound_rules() {
             if protect && !source_prefixes_to_match(selector, host, false).is_empty() {
                 desired.add_tunnel_routes(&to_routing_selector(selector), params, host);
@@ -300,7 +300,7 @@ fn build_rules(
             .into_iter()
             .filter(|rule| rule.family == family),
     );
-    rules.extend(transit::build_rules(plan, params, host, family));
+    rules.extend(transit_esp::build_rules(plan, params, host, family));
     if host.forwarding_families.contains(&family) && needs_fragment_marking(plan) {
         rules.push(Rule {
             mark: Some(fragment_mark(params.mark)),

@@ -4,7 +4,7 @@ use runtime::clock;
 
 use super::Runner;
 use crate::control::access_list::build_access_list_report;
-use crate::control::offenders;
+use crate::control::drop_sources;
 use crate::control::report::{
     DeviceReport, Report, fill_packet_counts, packet_report, replay_window_report,
 };
@@ -20,7 +20,8 @@ impl Runner {
         let mut groups = self.member.status(now);
         for group in &mut groups {
             fill_packet_counts(&mut group.traffic_keys, &statistics);
-            group.last_offenders = offenders::build_group_report(group.group_id, &offenders, now);
+            group.last_offenders =
+                drop_sources::build_group_report(group.group_id, &offenders, now);
         }
         Report {
             name: self.config.name.clone(),

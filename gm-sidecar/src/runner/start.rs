@@ -13,7 +13,7 @@ use runtime::health::Health;
 use runtime::shutdown::{Shutdown, Trigger};
 use tokio::sync::mpsc;
 
-use super::drops::DropLogLimiter;
+use super::drop_log::DropLogLimiter;
 use super::enforcement::PolicyEnforcer;
 use super::event_log::EventLog;
 use super::monitoring::KernelEvents;
@@ -271,7 +271,7 @@ pub async fn run(
     };
     // Notify systemd now, without waiting for registration. At boot, networking starts only after
     // this unit, so waiting would deadlock.
-    runtime::notify::report_started(&runner.health);
+    runtime::systemd_notify::report_started(&runner.health);
     if let Some(predecessor) = predecessor {
         runner.take_over(predecessor).await;
     }

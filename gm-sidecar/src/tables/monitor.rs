@@ -12,7 +12,7 @@ use gm_core::feed::{ProbeTracker, report_unencrypted_flows};
 use runtime::clock;
 use tokio::time::MissedTickBehavior;
 
-use super::flows::FlowReader;
+use super::plaintext_flows::FlowReader;
 use super::probes::ProbeSocket;
 use super::{State, Tables};
 use crate::agent_api::{self, Request};

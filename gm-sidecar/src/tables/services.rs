@@ -19,12 +19,12 @@ use gm_core::feed::{DnatChange, DnatTable, ReplicaChanges, ServiceFrontend};
 use gm_core::ip::Family;
 use ipnet::IpNet;
 
-use super::connections;
+use super::stale_conntrack;
 use crate::firewall::{
     FirewallError, TableFamily, apply_nft_script, delete_table_commands, family_keywords,
     has_table, remove_table,
 };
-use crate::netfilter::elements::{Batch, Field, SetElementClient, Value};
+use crate::netfilter::set_elements::{Batch, Field, SetElementClient, Value};
 
 /// Maximum number of attempts to pick a random Service endpoint by rejection sampling. Each attempt
 /// succeeds more than half the time. Stopping at this limit therefore skews load balancing by less
@@ -126,7 +126,7 @@ impl ServiceTable {
             self.install()?;
         }
         self.is_current = true;
-        connections::delete_stale(&changed, &self.nodes);
+        stale_conntrack::delete_stale(&changed, &self.nodes);
         Ok(changed.iter().any(|it| it.before.is_none()))
     }
 

@@ -251,8 +251,8 @@ fn roster_is_installed_only_while_a_rule_needs_it() {
         });
         let mut plan = member_to_member_plan();
         let listed = || {
-            let text =
-                run_nft_list(&["table", "inet", &roster::table_name("pod")]).unwrap_or_default();
+            let text = run_nft_list(&["table", "inet", &member_addresses::table_name("pod")])
+                .unwrap_or_default();
             ["10.1.0.1", "10.1.0.2", "fd00::1"].map(|it| text.contains(it))
         };
         assert_eq!(listed(), [false; 3]);

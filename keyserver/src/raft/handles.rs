@@ -8,8 +8,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::configured_servers::ConfiguredKeyServers;
 use super::election::VoteTracker;
-use super::foreign_peers::ForeignPeers;
 use super::join_requests::JoinRequests;
+use super::rejected_peers::ForeignPeers;
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::state_machine::Application;

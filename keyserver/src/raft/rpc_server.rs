@@ -20,7 +20,7 @@ use super::transport::frame::{
 };
 use crate::messages;
 use crate::raft::RaftHandle;
-use crate::raft::foreign_peers::ForeignPeer;
+use crate::raft::rejected_peers::ForeignPeer;
 use crate::raft::state_machine::Application;
 use crate::raft_types::{
     NodeId, RaftClusterId, Snapshot, SnapshotBytes, Types, iter_removed_nodes,

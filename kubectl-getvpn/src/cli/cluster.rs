@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use operator_core::protection::GroupName;
+use operator_core::namespace_protection::GroupName;
 
 use crate::cluster::arguments::parse_duration;
 use crate::cluster::gateway_config::CONFIG_DIRECTORY;
 use crate::cluster::object_reference;
-use crate::cluster::protection::Placement;
+use crate::cluster::protect_preflight::Placement;
 
 /// Arguments shared by the list commands.
 #[derive(Args, Debug)]

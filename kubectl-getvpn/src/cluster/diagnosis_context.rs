@@ -14,7 +14,7 @@ use operator_core::{labels, names, rbac};
 use super::connection::{Connection, NamespacedResource};
 use super::diagnosis::{OperatorObjects, Resource, Snapshot};
 use super::error::{ClusterError, is_forbidden};
-use super::system_dump::OPERATOR_SELECTOR;
+use super::support_bundle::OPERATOR_SELECTOR;
 
 /// The namespace in which the operator is installed by default.
 const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";

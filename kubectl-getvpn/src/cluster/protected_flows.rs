@@ -4,7 +4,7 @@
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
 use operator_core::explain::{Flow, PolicyMatch, explain};
-use operator_core::group_member::coverage::bypass_flow_to_deny_rules;
+use operator_core::group_member::policy_coverage::bypass_flow_to_deny_rules;
 use operator_core::migration::networks;
 use operator_core::{namespace, policy};
 

@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::ListParams;
 use operator_core::group_member::pods::group_members_for_pod;
+use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
-use operator_core::lists::sorted_unique;
-use operator_core::selection::SelectorIndex;
-use operator_core::sharing::GroupKey;
+use operator_core::list_utils::sorted_unique;
+use operator_core::pod_selection::SelectorIndex;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -1,11 +1,10 @@
 //! Implementation of the subcommands that operate on a cluster.
 
-mod check;
 mod completion;
 mod connectivity;
+mod diagnostics;
 mod explain;
 mod exposure;
-mod inspect;
 mod list;
 mod logs;
 mod migration;
@@ -13,6 +12,7 @@ mod network_policies;
 mod protect;
 mod reregister;
 mod signing_key;
+mod status;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -20,10 +20,10 @@ use std::process::ExitCode;
 use crds::admin::request::{AdmitRequest, EvictRequest, RekeyAccepted, RekeyRequest};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
-use operator_core::lists::sorted_unique;
+use operator_core::group_sharing::{GroupKey, is_cross_namespace};
+use operator_core::list_utils::sorted_unique;
 use operator_core::member_configuration::external_key_servers;
 use operator_core::names;
-use operator_core::sharing::{GroupKey, is_cross_namespace};
 
 pub(crate) use self::completion::fetch_completion_names;
 use self::list::ListKind;

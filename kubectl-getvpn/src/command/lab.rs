@@ -2,7 +2,7 @@
 
 mod capture;
 mod membership;
-mod show;
+mod output;
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -84,7 +84,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Status { which: selector } => {
-            show::print_status(&open_lab(&selector)?, output)?;
+            output::print_status(&open_lab(&selector)?, output)?;
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Ping {

@@ -4,9 +4,9 @@ use crds::policy::{Action, Direction, GroupPolicy};
 use crds::v1alpha1::{GroupMember, MigrationStep};
 use operator_core::conditions::find;
 use operator_core::explain::rules_in_order;
+use operator_core::group_sharing::GroupKey;
 use operator_core::migration::pods::denies_non_members;
 use operator_core::services::ALL_NETWORKS;
-use operator_core::sharing::GroupKey;
 
 use super::{PacketQuery, RuleMatch, describe_verdict};
 

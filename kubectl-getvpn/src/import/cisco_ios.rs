@@ -14,15 +14,15 @@
 //! [`convert_for_routers`] produces groups that the existing routers can join. It also generates
 //! the IOS commands to migrate the routers.
 
+mod acl_entry;
 mod address;
 mod convert;
 mod device;
-mod entry;
+mod device_parser;
 mod grammar;
 mod line;
 mod note;
 mod port;
-mod read;
 mod rule;
 mod running_config;
 mod service;
@@ -100,7 +100,7 @@ impl Import {
 /// configuration becomes a GroupMember.
 pub fn convert(sources: &[Source<'_>]) -> Import {
     let mut notes = note::Notes::default();
-    let devices = read::parse_devices(sources, false, &mut notes);
+    let devices = device_parser::parse_devices(sources, false, &mut notes);
     let objects = convert::build_objects(&devices, &mut notes);
     let mut import = Import {
         objects,
@@ -121,7 +121,7 @@ pub fn convert_for_routers(
     addresses: &MigrationAddresses,
 ) -> Result<(Import, Vec<Router>), Vec<Note>> {
     let mut notes = note::Notes::default();
-    let devices = read::parse_devices(sources, true, &mut notes);
+    let devices = device_parser::parse_devices(sources, true, &mut notes);
     let (objects, routers) = convert::routers::build_migration(&devices, addresses, &mut notes);
     if !notes.blockers.is_empty() {
         return Err(notes.blockers);

@@ -17,9 +17,9 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::group_member::pods::{
     addresses, containers, group_members_for_pod, is_finished, is_finished_or_terminating,
 };
-use crate::selection::SelectorIndex;
+use crate::group_sharing::GroupKey;
+use crate::pod_selection::SelectorIndex;
 use crate::services::{FeedService, parse_protocol, port_number};
-use crate::sharing::GroupKey;
 use crate::{fingerprint, labels};
 
 pub use topic::{PodState, Subscriber, Topic};

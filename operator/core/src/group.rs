@@ -10,11 +10,11 @@ use crds::policy::{Action, MAX_ENTRIES, MAX_RULES, Rule};
 use crds::v1alpha1::{AuthorizationMode, GetVpnGroup, RekeyTransport, SecurityAssociation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::expand::{covers, expand_rule};
+use crate::group_sharing::namespace;
 use crate::labels;
 use crate::rejection::Rejectable as _;
 pub use crate::rejection::{Reason, Rejection};
-use crate::sharing::namespace;
+use crate::rule_expansion::{covers, expand_rule};
 use crate::warnings::{AssociationRules, policy_warnings};
 
 /// Maximum number of user-defined permit rules across all SecurityAssociations of a group.

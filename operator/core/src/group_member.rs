@@ -2,11 +2,11 @@
 //! are not pods.
 
 pub mod certificate;
-pub mod coverage;
 pub mod events;
 pub mod gateway;
 pub mod orphans;
 pub mod pods;
+pub mod policy_coverage;
 pub mod selector;
 pub mod status;
 pub mod warnings;

@@ -18,10 +18,10 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
-use crate::lists::join;
-use crate::selection::{self, PodLabels, SelectorIndex, is_injectable};
-use crate::sharing::{self, GroupKey};
-use crate::{fingerprint, labels, protection};
+use crate::group_sharing::{self, GroupKey};
+use crate::list_utils::join;
+use crate::pod_selection::{self, PodLabels, SelectorIndex, is_injectable};
+use crate::{fingerprint, labels, namespace_protection};
 
 pub use conflict::{Conflict, find_conflict};
 pub use memberships::{PodMemberships, resolve_memberships};
@@ -101,11 +101,12 @@ impl<'a> ResourceIndex<'a> {
         let key = GroupKey::from_member(member);
         let groups: &BTreeMap<GroupKey<'_>, &'a GetVpnGroup> = &self.groups;
         let group = groups.get(&key).copied();
-        if sharing::is_cross_namespace(member) {
-            return sharing::check_cross_namespace_ref(member, group).map_err(Conflict::NotAllowed);
+        if group_sharing::is_cross_namespace(member) {
+            return group_sharing::check_cross_namespace_ref(member, group)
+                .map_err(Conflict::NotAllowed);
         }
         group.ok_or_else(|| Conflict::NoGroup {
-            member: selection::name(member),
+            member: pod_selection::name(member),
             group: key.name.to_owned(),
         })
     }
@@ -221,7 +222,7 @@ pub fn decide_injection_in_protected_namespace(
         Decision::NotSelected
             if catalog
                 .members
-                .get(protection::DEFAULT_GROUP_MEMBER_NAME)
+                .get(namespace_protection::DEFAULT_GROUP_MEMBER_NAME)
                 .is_none() =>
         {
             let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` shows the cause. The label does not work with `watchNamespaces`";
@@ -303,15 +304,15 @@ pub fn decide_injection(
     if let Some((container, volume)) = sidecar::find_reserved_mount(pod) {
         let message = format!(
             "container `{}` mounts `{}`, which is reserved for the sidecar; give your volume another name",
-            selection::sanitize_name(container),
-            selection::sanitize_name(volume)
+            pod_selection::sanitize_name(container),
+            pod_selection::sanitize_name(volume)
         );
         return reject(InjectionFailureReason::NameTaken, message, &members);
     }
     if let Some(volume) = sidecar::find_extra_token_volume(pod) {
         let message = format!(
             "volume `{}` requests a token for the audience `{}`, which is reserved for the sidecar; remove it",
-            selection::sanitize_name(volume),
+            pod_selection::sanitize_name(volume),
             crds::pod::TOKEN_AUDIENCE
         );
         return reject(InjectionFailureReason::NameTaken, message, &members);
@@ -410,7 +411,7 @@ fn build_injection_failure(
 fn member_names(members: &[&GroupMember]) -> Vec<String> {
     members
         .iter()
-        .map(|member| selection::name(member))
+        .map(|member| pod_selection::name(member))
         .collect()
 }
 

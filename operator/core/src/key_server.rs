@@ -7,7 +7,7 @@ pub mod warnings;
 
 pub mod events;
 pub mod inputs;
-pub mod observed;
+pub mod observed_state;
 pub mod ownership;
 pub mod pre_shared_keys;
 pub mod rollout;

@@ -9,7 +9,7 @@ use crds::v1alpha1::{
 };
 use ipnet::IpNet;
 
-use crate::lists::sorted_unique;
+use crate::list_utils::sorted_unique;
 
 /// UDP port for registration with NAT traversal.
 const NAT_TRAVERSAL_PORT: u16 = 4500;

@@ -29,12 +29,12 @@ use crds::v1alpha1::{
 
 use crate::fingerprint;
 use crate::flow::ValueError;
-use crate::lists::sorted_unique;
+use crate::group_sharing::GroupKey;
+use crate::list_utils::sorted_unique;
 use crate::member::{
     MemberEnvironment, allows_kubelet_probes, expand_preset, fail_close_exemptions, preset_flows,
     service_port,
 };
-use crate::sharing::GroupKey;
 pub use common::{
     LocalGroupSettings, build_group_config, build_host_config, external_key_servers, identity,
     key_server_identity,

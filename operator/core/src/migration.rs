@@ -197,5 +197,5 @@ fn format_problem_with_names(
     problem: &str,
     names: impl IntoIterator<Item = String>,
 ) -> Option<String> {
-    crate::lists::join_truncated(names).map(|names| format!("{problem}: {names}"))
+    crate::list_utils::join_truncated(names).map(|names| format!("{problem}: {names}"))
 }

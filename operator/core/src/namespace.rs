@@ -13,9 +13,9 @@ use crate::group::{
     self, Reason, Rejection, ValidatedGroup, creation_order_key, in_same_namespace, name_or_empty,
     references_group,
 };
+use crate::group_sharing::{self, GroupKey};
 use crate::labels::{self, Labels};
 use crate::rejection::Rejectable;
-use crate::sharing::{self, GroupKey};
 
 /// Path of the field through which an object references its group.
 const GROUP_REF_FIELD_PATH: &str = "spec.groupRef.name";
@@ -122,13 +122,13 @@ pub fn validate_with_shared_groups<'a>(
             .iter_mut()
             .find(|it| GroupKey::from_group(it.group) == group_ref);
         let given = validation.as_ref().map(|it| it.group);
-        let group = if sharing::is_cross_namespace(member) {
-            let member_namespace = sharing::namespace(&member.metadata);
+        let group = if group_sharing::is_cross_namespace(member) {
+            let member_namespace = group_sharing::namespace(&member.metadata);
             let mut shared = shared.iter().map(Borrow::borrow);
             let group = given
-                .filter(|group| sharing::could_allow_namespace(group, member_namespace))
+                .filter(|group| group_sharing::could_allow_namespace(group, member_namespace))
                 .or_else(|| shared.find(|group| GroupKey::from_group(group) == group_ref));
-            sharing::check_cross_namespace_ref(member, group)
+            group_sharing::check_cross_namespace_ref(member, group)
         } else {
             given.ok_or_else(|| {
                 reject_for_missing_group(member, GROUP_REF_FIELD_PATH, group_ref.name)

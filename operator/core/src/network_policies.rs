@@ -24,7 +24,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::{Selector, SelectorExt};
 
 use crate::labels;
-use crate::lists::sorted_unique;
+use crate::list_utils::sorted_unique;
 use crate::services::parse_protocol;
 
 pub use crate::labels::Labels;

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::group_member::pods::containers;
 use crate::labels;
-use crate::lists::sorted_unique;
+use crate::list_utils::sorted_unique;
 use crate::services::{PodLocation, SERVICE_NAME_LABEL, port_number, resolve_port};
 
 /// CNI-specific Node annotations that hold the node's IP address on the pod network. Kubelet probes

@@ -16,11 +16,11 @@ use crds::v1alpha1::{
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::expand::expand_rule;
 use crate::fingerprint;
 use crate::flow::ValueError;
 use crate::group::ValidatedGroup;
-use crate::lists::join;
+use crate::list_utils::join;
+use crate::rule_expansion::expand_rule;
 pub use authorization::restrict_to_namespaces;
 
 /// Default window for time-based anti-replay, in milliseconds.

@@ -22,7 +22,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::labels;
-use crate::lists::sorted_unique;
+use crate::list_utils::sorted_unique;
 
 pub use node_ports::node_port_flows;
 pub use ports::{FeedService, build_feed_services};

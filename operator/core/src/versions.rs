@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, MulticastDelivery};
 
-use crate::lists::join_truncated;
+use crate::list_utils::join_truncated;
 
 /// A `MAJOR.MINOR.PATCH` version. Pre-release and build suffixes are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use crds::policy::{Action, Rule};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::expand::covers;
 use crate::flow::format_port_ranges;
-use crate::lists::join;
+use crate::list_utils::join;
+use crate::rule_expansion::covers;
 
 /// Non-public IPv4 networks: special-purpose ranges (RFC 6890) and multicast.
 const NOT_PUBLIC_V4: [([u8; 4], u8); 12] = [

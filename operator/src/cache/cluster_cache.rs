@@ -13,7 +13,7 @@ use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
 use operator_core::group_member::pods::addresses;
 use operator_core::labels;
-use operator_core::lists::sorted_unique;
+use operator_core::list_utils::sorted_unique;
 use tokio::task::JoinSet;
 
 use crate::cli::Arguments;

@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
+use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::inputs::MAX_REPLICAS;
-use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::key_server::storage::ClaimView;
-use operator_core::sharing::GroupKey;
 use operator_core::{labels, names};
 
 use crate::cache::cluster_cache::ClusterCache;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use kube::ResourceExt;
+use operator_core::group_sharing::{self, GroupKey};
 use operator_core::labels::Labels;
-use operator_core::sharing::{self, GroupKey};
 
 use crate::cache::cluster_cache::ClusterCache;
 
@@ -36,7 +36,9 @@ pub(crate) fn shared_groups_for(
     namespace: &str,
     members: &[Arc<GroupMember>],
 ) -> Vec<Arc<GetVpnGroup>> {
-    let cross_namespace = members.iter().filter(|it| sharing::is_cross_namespace(it));
+    let cross_namespace = members
+        .iter()
+        .filter(|it| group_sharing::is_cross_namespace(it));
     let keys: BTreeSet<_> = cross_namespace
         .map(|it| GroupKey::from_member(it))
         .collect();
@@ -48,7 +50,7 @@ pub(crate) fn shared_groups_for(
 }
 
 fn allows_namespace(cache: &ClusterCache, group: &GetVpnGroup, namespace: &str) -> bool {
-    sharing::allows_namespace(group, namespace, &namespace_labels(cache, namespace))
+    group_sharing::allows_namespace(group, namespace, &namespace_labels(cache, namespace))
 }
 
 /// Returns all GroupMembers whose `groupRef` satisfies the predicate. Does not check the group's
@@ -97,7 +99,7 @@ pub(crate) fn authorized_namespaces(
     cache: &ClusterCache,
     group: &GetVpnGroup,
 ) -> Option<BTreeSet<String>> {
-    if !sharing::was_shared(group) {
+    if !group_sharing::was_shared(group) {
         return None;
     }
     let names: BTreeSet<String> = match &cache.namespaces {
@@ -106,5 +108,5 @@ pub(crate) fn authorized_namespaces(
     };
     let labels = names.iter().map(|name| namespace_labels(cache, name));
     let labels: Vec<Labels> = labels.collect();
-    sharing::authorized_namespaces(group, names.iter().map(String::as_str).zip(&labels))
+    group_sharing::authorized_namespaces(group, names.iter().map(String::as_str).zip(&labels))
 }

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, MigrationStep};
+use operator_core::group_sharing::GroupKey;
 use operator_core::injection::ResourceIndex;
 use operator_core::namespace::{self, ValidationReport};
+use operator_core::pod_selection::is_gateway;
 use operator_core::policy::{self, BuildError};
-use operator_core::selection::is_gateway;
-use operator_core::sharing::GroupKey;
 use runtime::lock;
 use self_cell::self_cell;
 

@@ -24,6 +24,7 @@ use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
 use operator_core::group::Rejection;
+use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::events::events_for_status_change;
 use operator_core::key_server::inputs::find_groups_sharing_key_servers;
 use operator_core::key_server::ownership::ConflictingObject;
@@ -33,8 +34,7 @@ use operator_core::key_server::status::{
 };
 use operator_core::migration::networks;
 use operator_core::namespace::GroupValidation;
-use operator_core::selection::pod_selectors;
-use operator_core::sharing::GroupKey;
+use operator_core::pod_selection::pod_selectors;
 use operator_core::{labels, policy};
 
 use super::shared_state::{CachedGroupState, ControllerState};

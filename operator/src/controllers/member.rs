@@ -12,22 +12,22 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use kube::runtime::controller::Action;
 use operator_core::conditions::{ConditionUpdate, find};
-use operator_core::group_member::coverage::{self, PodAddresses};
 use operator_core::group_member::events::events_for_status_change;
 use operator_core::group_member::gateway;
 use operator_core::group_member::pods::{
     MemberPod, belongs_to_member, count_uninjectable_pods, uninjected_pod_names,
 };
+use operator_core::group_member::policy_coverage::{self, PodAddresses};
 use operator_core::group_member::selector;
 use operator_core::group_member::status::{
     CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING, compute_status_with_conditions,
 };
+use operator_core::group_sharing::GroupKey;
 use operator_core::injection::{
     InjectionInputs, build_injection_allowed_condition, can_inject_pods,
 };
 use operator_core::labels;
-use operator_core::selection::{SelectorIndex, has_membership_label};
-use operator_core::sharing::GroupKey;
+use operator_core::pod_selection::{SelectorIndex, has_membership_label};
 use runtime::lock;
 
 use super::shared_state::ControllerState;
@@ -107,7 +107,11 @@ pub(super) async fn reconcile(
     let policy = group_validation
         .and_then(|(validated, name)| validated.borrow_dependent().policies.get(name));
     let plaintext_warning = policy.and_then(|policy| {
-        coverage::build_unencrypted_traffic_condition(policy.as_ref().ok()?, &object, &locations)
+        policy_coverage::build_unencrypted_traffic_condition(
+            policy.as_ref().ok()?,
+            &object,
+            &locations,
+        )
     });
     let reports: BTreeMap<_, _> = pods
         .iter()

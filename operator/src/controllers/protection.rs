@@ -16,7 +16,7 @@ use kube::api::{ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
 use operator_core::labels;
-use operator_core::protection::{
+use operator_core::namespace_protection::{
     self, DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
 };
 use serde::Serialize;
@@ -112,7 +112,7 @@ async fn protect_namespace(
             .api_context(|| format!("read group {operator_namespace}/{DEFAULT_GROUP_NAME}"))?
             .items
             .pop(),
-        placement: protection::default_placement(
+        placement: namespace_protection::default_placement(
             context.arguments.node_agents == FeatureToggle::Enabled,
         ),
         operator_namespace: operator_namespace.clone(),
@@ -123,7 +123,7 @@ async fn protect_namespace(
     if plan.existing.is_none() {
         let classes = Api::<StorageClass>::all(context.client.clone());
         let classes = classes.list(&ListParams::default()).await;
-        problems.extend(protection::check_storage(
+        problems.extend(namespace_protection::check_storage(
             &classes
                 .api_context(|| "list StorageClasses".to_owned())?
                 .items,
@@ -177,7 +177,7 @@ async fn disallow_namespace(context: &Context, namespace: &str) -> Result<(), Er
         .get(&context.arguments.namespace, DEFAULT_GROUP_NAME);
     patch_group(
         context,
-        group.and_then(|it| protection::build_disallow_namespace_patch(&it, namespace)),
+        group.and_then(|it| namespace_protection::build_disallow_namespace_patch(&it, namespace)),
     )
     .await
 }
@@ -216,7 +216,7 @@ pub(super) async fn reconcile_transport_policies(context: Context, applier: Appl
     // Add NetworkPolicies that admit ESP only if getvpn enforces the user's NetworkPolicies itself.
     // Otherwise all encrypted traffic would bypass the user's policies.
     let needs_policies = |member: &GroupMember| {
-        protection::is_created_by_protect(&member.metadata)
+        namespace_protection::is_created_by_protect(&member.metadata)
             && member.spec.network_policies == NetworkPolicyMode::Enforce
     };
     let (mut members, mut changed) = (cache.members.subscribe(), change_filter(needs_policies));
@@ -227,7 +227,7 @@ pub(super) async fn reconcile_transport_policies(context: Context, applier: Appl
             let namespace_policies = cache.network_policies.in_namespace(&namespace);
             for desired in namespace_policies
                 .iter()
-                .filter_map(|it| protection::build_owned_vpn_traffic_policy(it))
+                .filter_map(|it| namespace_protection::build_owned_vpn_traffic_policy(it))
             {
                 let existing = cache.network_policies.get(&namespace, &desired.name_any());
                 match applier

@@ -6,9 +6,9 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::group_member::pods::group_members_for_pod;
+use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
-use operator_core::selection::SelectorIndex;
-use operator_core::sharing::GroupKey;
+use operator_core::pod_selection::SelectorIndex;
 use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
 

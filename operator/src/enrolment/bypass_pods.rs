@@ -18,7 +18,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
-use super::changes::{ChangeNotifier, DEBOUNCE_INTERVAL, pod_change_filter};
+use super::change_notifier::{ChangeNotifier, DEBOUNCE_INTERVAL, pod_change_filter};
 use crate::cache::sharing;
 use crate::context::Context;
 use crate::k8s::watch_store::{self, WatchStore};
@@ -241,7 +241,7 @@ mod tests {
     use serde_json::{Value, json};
     use tokio::sync::Semaphore;
 
-    use super::super::changes::ChangeScope;
+    use super::super::change_notifier::ChangeScope;
     use super::*;
     use crate::cli::Arguments;
     use crate::metrics::Metrics;

@@ -16,8 +16,8 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::feed::{ClusterState, Subscriber, Topic};
+use operator_core::group_sharing::GroupKey;
 use operator_core::node_context::pod_location;
-use operator_core::sharing::GroupKey;
 use runtime::{clock, json_lines, lock};
 use tokio::sync::{broadcast, mpsc};
 

@@ -15,22 +15,22 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use operator_core::bypass_pods::resolve_to_addresses;
 use operator_core::group_member::pods::{MemberPod as MemberState, addresses, uses_node_agent};
+use operator_core::group_sharing::{GroupKey, requires_node_agent};
 use operator_core::injection::{PodMemberships, ResourceIndex, resolve_memberships};
 use operator_core::key_server::{build, ownership};
 use operator_core::member_configuration::{
     ConfigNotReady, KeyServer, Membership, PodIdentity, build_pod_config,
 };
 use operator_core::migration::pods::{configured_direction, denies_non_members};
-use operator_core::selection::PodLabels;
+use operator_core::pod_selection::PodLabels;
 use operator_core::services::{
     ALL_NETWORKS, MemberPod, ServiceCandidate, cluster_addresses, dnat_exempt_addresses,
     find_services_for_dnat, node_port_flows, resolve_for_pod_location, rule_networks,
 };
-use operator_core::sharing::{GroupKey, requires_node_agent};
 use operator_core::{fingerprint, labels, names};
 
 use super::caller::Caller;
-use super::changes::{ChangeScope, ChangeSubscription};
+use super::change_notifier::{ChangeScope, ChangeSubscription};
 use super::pod_environment::{is_pod_address, resolve_environment, source_addresses_of_node};
 use super::{EnrolmentError, EnrolmentState, network_policies};
 use crate::cache::cluster_cache::ClusterCache;

@@ -13,7 +13,7 @@ use operator_core::network_policies::{
 
 use super::EnrolmentError;
 use super::caller::Caller;
-use super::changes::{ChangeScope, ChangeSubscription};
+use super::change_notifier::{ChangeScope, ChangeSubscription};
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing::namespace_labels;
 

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use operator_core::lists::sorted_unique;
+use operator_core::list_utils::sorted_unique;
 use operator_core::member::MemberEnvironment;
 use operator_core::node_context::{
     first_pod_cidr_addresses, kubelet_probe_source_addresses, name_servers, node_source_addresses,
@@ -12,7 +12,7 @@ use operator_core::node_context::{
 use operator_core::services::PodLocation;
 
 use super::caller::Caller;
-use super::changes::API_SERVER_SERVICE;
+use super::change_notifier::API_SERVER_SERVICE;
 use crate::cache::cluster_cache::ClusterCache;
 use crate::context::Context;
 use crate::k8s::watch_store::IndexKey;

@@ -12,7 +12,7 @@ use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, ResourceExt};
 use operator_core::injection::{self, OperatorIdentity, ResourceIndex};
 use operator_core::labels;
-use operator_core::selection::PodLabels;
+use operator_core::pod_selection::PodLabels;
 use serde_json::Value;
 
 use super::{nodes_with_ready_agent, readiness_gate};

@@ -23,7 +23,7 @@ use crate::error::{ApiContext as _, Error};
 use crate::k8s::apply::Applier;
 use crate::k8s::kube_requests;
 use crate::k8s::watch_store::WatchStore;
-use crate::pki::serving::ServingTls;
+use crate::pki::serving_certificates::ServingTls;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);

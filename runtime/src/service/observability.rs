@@ -15,8 +15,8 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 use super::http;
-use crate::exposition::Format;
 use crate::health::Health;
+use crate::metrics_format::Format;
 use crate::shutdown::Shutdown;
 
 /// Connection limits of the metrics endpoint, which is unauthenticated and always responds

@@ -6,11 +6,11 @@ mod audit;
 mod classify;
 mod file;
 mod frame;
-mod live;
+mod live_capture;
 mod offload;
 
 pub use audit::{AuditReport, PlaintextFlow, TrafficAuditor};
 pub use classify::{Classifier, PacketKind};
 pub use file::CaptureFile;
 pub use frame::{Packet, protocol};
-pub use live::{Frame, LiveCapture};
+pub use live_capture::{Frame, LiveCapture};

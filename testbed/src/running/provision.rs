@@ -3,11 +3,11 @@
 //! The files are stored in subdirectories of the lab's directory. Files have mode 0600, and
 //! directories have mode 0700.
 
+mod bypass_flows;
 pub mod certificates;
 mod flow;
 mod key_server;
 mod member;
-mod transit;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -4,7 +4,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{
+use super::super::common_fields::{
     LogLevel, NO_DUPLICATES_RULE, Ordinal, POSITIVE_QUANTITY_RULE, Resources, StringMap,
     default_i32, default_is_empty_object, string_map_schema,
 };

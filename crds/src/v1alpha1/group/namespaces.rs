@@ -4,7 +4,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::allow_field_only_if;
+use super::super::common_fields::allow_field_only_if;
 use super::super::group_member::MemberPlacement;
 use super::super::pod_flow::LabelSelector;
 

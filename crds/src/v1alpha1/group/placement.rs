@@ -6,7 +6,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{
+use super::super::common_fields::{
     StringMap, default_i32, default_is_empty_object, require_field_iff, string_map_schema,
 };
 

@@ -4,7 +4,9 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{SecretRef, default_i32, default_is_empty_object, require_field_iff};
+use super::super::common_fields::{
+    SecretRef, default_i32, default_is_empty_object, require_field_iff,
+};
 
 /// Settings for delivering new keys to the members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]

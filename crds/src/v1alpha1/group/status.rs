@@ -7,10 +7,10 @@ use kube::KubeSchema;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
+use super::super::common_fields::{Ordinal, StringMap, default_is_empty_object, string_map_schema};
 use super::super::condition::{
     conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
 };
-use super::super::field::{Ordinal, StringMap, default_is_empty_object, string_map_schema};
 use super::super::migration::MigrationStatus;
 
 /// State of a group.

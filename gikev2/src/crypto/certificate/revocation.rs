@@ -9,7 +9,7 @@ use x509_parser::revocation_list::CertificateRevocationList;
 use crate::crypto::public_key::{PublicKey, sequence_contents};
 
 use super::CertificateError;
-use super::name;
+use super::distinguished_name;
 use super::validation::{parse_signature_algorithm, public_key, subject};
 
 /// The parts of a CRL that revocation checks need.
@@ -42,7 +42,7 @@ impl RevocationList {
             });
         };
         let crl_error = |problem| CertificateError::RevocationList {
-            issuer: name::format_dn(list.issuer()),
+            issuer: distinguished_name::format_dn(list.issuer()),
             problem,
         };
         // Reject a CRL that has a critical extension. This rules out delta CRLs and partitioned

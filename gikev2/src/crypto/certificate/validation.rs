@@ -11,7 +11,7 @@ use x509_parser::prelude::FromDer;
 use crate::crypto::public_key::{PublicKey, sequence_contents};
 use crate::crypto::signature::SignatureAlgorithm;
 
-use super::{CertificateError, name};
+use super::{CertificateError, distinguished_name};
 
 /// Maximum size of a certificate in bytes.
 const MAX_CERTIFICATE_LEN: usize = 16 * 1024;
@@ -30,7 +30,7 @@ pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, 
 
 /// Returns the certificate's subject as an RFC 4514 string.
 pub(super) fn subject(certificate: &X509Certificate<'_>) -> String {
-    name::format_dn(certificate.subject())
+    distinguished_name::format_dn(certificate.subject())
 }
 
 /// Returns the certificate's public key, or an error if the key is unsupported.
@@ -88,7 +88,7 @@ pub(super) fn build_issuer_error<'a, 'c: 'a>(
     certificate: &X509Certificate<'_>,
     mut known: impl Iterator<Item = &'a X509Certificate<'c>>,
 ) -> CertificateError {
-    let issuer = name::format_dn(certificate.issuer());
+    let issuer = distinguished_name::format_dn(certificate.issuer());
     let subject = subject(certificate);
     if known.any(|ca| issuer_name_matches(certificate, ca)) {
         return CertificateError::BadSignature { subject, issuer };

@@ -12,21 +12,21 @@
 //!
 //! RFC 9838 §2.3 (registration), §2.4 (rekey), §2.4.1.4 (rollover), §2.4.3 (deletion).
 
-mod attempts;
+mod access_list_updates;
 mod clone_recovery;
-mod flows;
 mod gdoi_adapter;
 mod keep_alive;
-mod limits;
 mod local_address;
 mod protocol;
+mod pseudotime_query;
 mod reconfiguration;
 mod registration;
+mod registration_attempts;
 mod registration_check;
 mod rekeying;
 mod reporting;
+mod reregistration_triggers;
 mod session;
-mod time_check;
 
 use crds::member_config::FailureMode;
 use std::collections::{BTreeMap, VecDeque};
@@ -39,11 +39,11 @@ use gikev2::{Entropy, Transmit};
 
 use keep_alive::KeepAlive;
 use protocol::{RekeyPosition, RekeyReceiver};
+use pseudotime_query::TimeQuery;
 use registration_check::RegistrationCheck;
 use session::Session;
-use time_check::TimeQuery;
 
-use super::active_list::ActiveAccessList;
+use super::active_access_list::ActiveAccessList;
 use super::event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 use super::jitter::{self, BackOff};
 use super::key_servers::KeyServerList;

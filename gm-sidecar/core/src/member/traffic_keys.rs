@@ -4,10 +4,10 @@
 //! predecessor then stops being used for sending, but is still accepted for the deactivation delay.
 //! An SA without a successor is used until it expires, after which protected traffic is dropped.
 
-mod candidate;
-mod epoch;
-mod senders;
-mod volume;
+mod group_reset;
+mod key_validation;
+mod sender_ids;
+mod volume_limits;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +15,9 @@ use std::time::{Duration, Instant};
 
 use gikev2::Secret;
 
-pub(super) use self::candidate::{CandidateKey, KeyDelays, UnusablePolicy, compute_soft_expiry};
+pub(super) use self::key_validation::{
+    CandidateKey, KeyDelays, UnusablePolicy, compute_soft_expiry,
+};
 
 use super::pseudotime::ClockCorrection;
 use super::{KeyPhase, TrafficKeyReport};

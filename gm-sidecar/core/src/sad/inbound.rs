@@ -13,7 +13,7 @@ use crate::drop_sources::{Offence, Offender};
 use crate::esp::open::{EspHeader, open};
 use crate::esp::timestamp_header;
 use crate::esp::{SenderId, SequenceNumbering, Spi};
-use crate::ip::congestion;
+use crate::ip::ecn;
 use crate::ip::flow::{Flow, address_to_u128};
 use crate::ip::header::Header;
 use crate::spd::{FlowCache, Verdict};
@@ -224,10 +224,10 @@ impl Inbound {
             return Err(DropReason::AddressMismatch);
         }
         self.check_selectors(installed, sa, &Flow::from_header(&header))?;
-        let field = congestion::combine_ecn(header.traffic_class, outer.traffic_class)
+        let field = ecn::combine_ecn(header.traffic_class, outer.traffic_class)
             .ok_or(DropReason::IllegalCongestionMark)?;
         if field != header.traffic_class & 0b11 {
-            congestion::set_ecn(inner, field);
+            ecn::set_ecn(inner, field);
         }
         self.record_accepted_packet(sa, header.total_length as u64);
         // Strip any traffic flow confidentiality padding after the inner packet (RFC 4303 §2.7).

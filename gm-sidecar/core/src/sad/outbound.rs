@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::black_hole::{BlackHoleDetector, LARGE_PACKET_THRESHOLD, Segment, SegmentAction};
-use super::burst::BurstPool;
+use super::gso_batch::BurstPool;
 use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
+use super::pmtu_black_hole::{BlackHoleDetector, LARGE_PACKET_THRESHOLD, Segment, SegmentAction};
 use super::pmtu_probes::PmtuProbes;
 use super::send_stats::SendStats;
 use super::{InstalledDataPlane, InstalledSa, PacketSink, Route, SenderCounter};

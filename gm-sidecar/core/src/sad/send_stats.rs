@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::burst::Burst;
+use super::gso_batch::Burst;
 use super::{PacketSink, PathMtuCache, SendOutcome};
 use crate::drop_reason::{DropCounters, DropReason};
 

@@ -8,7 +8,7 @@ use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, Origin, TrafficPlan};
 
-use super::transit::ESP_IN_UDP_PORT;
+use super::transit_esp::ESP_IN_UDP_PORT;
 use super::{HostNetwork, MAIN_TABLE, RoutingParams, Rule};
 
 /// Builds the routing rules that forward registration traffic to key servers. These rules must

@@ -6,7 +6,7 @@
 
 mod gdoi;
 mod message;
-mod timeline;
+mod traffic_keys;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

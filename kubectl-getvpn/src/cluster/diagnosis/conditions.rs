@@ -3,8 +3,10 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use operator_core::association::ACCEPTED;
 use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_RECONCILING};
-use operator_core::group_member::coverage::{CONDITION_TRAFFIC_UNENCRYPTED, REASON_NO_PERMIT_RULE};
 use operator_core::group_member::pods::REASON_NODE_AGENT_UNAVAILABLE;
+use operator_core::group_member::policy_coverage::{
+    CONDITION_TRAFFIC_UNENCRYPTED, REASON_NO_PERMIT_RULE,
+};
 use operator_core::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 use operator_core::group_member::status::{
     CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,

@@ -7,8 +7,8 @@ use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
 use operator_core::group_member::pods::{is_orphaned, uninjected_pod_names};
 use operator_core::labels;
-use operator_core::protection::DEFAULT_GROUP_MEMBER_NAME;
-use operator_core::selection::SelectorIndex;
+use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
+use operator_core::pod_selection::SelectorIndex;
 
 use super::finding::{Finding, FindingRecorder};
 use super::snapshot::Snapshot;

@@ -14,7 +14,7 @@ use operator_core::services::resolve_for_pod_location;
 use serde_json::json;
 
 use super::Session;
-use super::check::to_json_values;
+use super::diagnostics::to_json_values;
 use crate::cluster::connectivity::{
     Participant, Probe, all_passed, compute_counter_delta, count_plaintext_packets, probe,
 };

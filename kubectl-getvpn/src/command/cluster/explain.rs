@@ -8,9 +8,9 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt;
 use operator_core::group_member::pods::{addresses, group_members_for_pod};
-use operator_core::selection::SelectorIndex;
+use operator_core::group_sharing::GroupKey;
+use operator_core::pod_selection::SelectorIndex;
 use operator_core::services::{PodLocation, cluster_addresses, resolve_for_pod_location};
-use operator_core::sharing::GroupKey;
 use serde::Serialize;
 
 use super::Session;

@@ -14,12 +14,12 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::uses_node_agent;
+use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
-use operator_core::protection::{
+use operator_core::namespace_protection::{
     CREATED_BY_LABEL, DEFAULT_GROUP_MEMBER_NAME, build_disallow_namespace_patch,
     is_created_by_protect, managed_namespace_names,
 };
-use operator_core::sharing::GroupKey;
 use runtime::clock;
 use serde_json::{Value, json};
 
@@ -27,7 +27,7 @@ use super::Session;
 use crate::cli::{NamespaceArgs, ProtectArgs};
 use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
-use crate::cluster::protection;
+use crate::cluster::protect_preflight;
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};
 use progress::{
@@ -46,7 +46,8 @@ impl Session {
         } = arguments;
         let connection = &self.connection;
         let mut plan =
-            protection::build_plan(connection, &targets.namespaces, group, placement).await?;
+            protect_preflight::build_plan(connection, &targets.namespaces, group, placement)
+                .await?;
         let namespaces = BTreeSet::from_iter(targets.namespaces);
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
@@ -119,7 +120,7 @@ impl Session {
             )
             .await?;
             if !labels::has_injection(
-                protection::get_namespace(connection, namespace)
+                protect_preflight::get_namespace(connection, namespace)
                     .await?
                     .labels(),
             ) {
@@ -162,7 +163,7 @@ impl Session {
         let (connection, deadline) = (&self.connection, clock::now() + targets.timeout);
         let mut members = Vec::new();
         for namespace in &targets.namespaces {
-            protection::get_namespace(connection, namespace).await?;
+            protect_preflight::get_namespace(connection, namespace).await?;
             let found: Vec<GroupMember> = connection
                 .with_namespace(namespace)
                 .list(None, "list GroupMembers")

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::show;
+use super::output;
 use crate::cli::OutputFormat;
 use crate::cluster::table::render_structured;
 use crate::command::exit_code_for_checks;
@@ -97,7 +97,7 @@ pub(super) fn capture(
     if output.is_structured() {
         try_print!("{}", render_structured(output, &report));
     } else {
-        show::print_capture_report(&report)?;
+        output::print_capture_report(&report)?;
     }
     Ok(exit_code_for_checks(report.is_clean()))
 }

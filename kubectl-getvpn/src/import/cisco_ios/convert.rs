@@ -1,6 +1,6 @@
 //! Converts parsed IOS devices to getvpn resources.
 
-mod access;
+mod access_control;
 mod association;
 mod bypass;
 mod group;

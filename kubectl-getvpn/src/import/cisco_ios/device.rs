@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
-use super::entry::AclEntry;
+use super::acl_entry::AclEntry;
 use super::service::Service;
 
 #[derive(Clone, Debug, Default)]

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use operator_core::expand::{covers_ports, networks_overlap, ports_overlap};
+use operator_core::rule_expansion::{covers_ports, networks_overlap, ports_overlap};
 
+use super::acl_entry::{AclEndpoint, AclEntry};
 use super::address;
 use super::device::{AccessList, Device, ObjectGroup};
-use super::entry::{AclEndpoint, AclEntry};
 use super::note::{Notes, Severity};
 use super::service::Service;
 

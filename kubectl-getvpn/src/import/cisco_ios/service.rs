@@ -1,6 +1,6 @@
 //! Parses the protocols and ports in service object groups.
 
-use super::entry::{ParseError, UNEXPECTED_END, WordCursor, parse_ports};
+use super::acl_entry::{ParseError, UNEXPECTED_END, WordCursor, parse_ports};
 use super::port::{self, TCP, UDP};
 
 /// A protocol and its port ranges, which IOS calls a service.

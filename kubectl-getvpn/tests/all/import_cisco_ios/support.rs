@@ -84,7 +84,7 @@ pub(crate) fn encrypts(policy: &GroupPolicy, packet: &Rule) -> bool {
     let mut rules = associations
         .iter()
         .flat_map(|association| &association.rules);
-    let first = rules.find(|rule| operator_core::expand::covers(rule, packet));
+    let first = rules.find(|rule| operator_core::rule_expansion::covers(rule, packet));
     first.is_some_and(|rule| rule.action == Action::Permit)
 }
 

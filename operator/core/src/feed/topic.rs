@@ -2,8 +2,8 @@
 //!
 //! Before a new pod may start, it waits for the other members to acknowledge its addresses.
 
+mod member_pods;
 mod reports;
-mod roster;
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -54,7 +54,7 @@ pub struct Topic {
     /// The group's member pods, by UID.
     pods: HashMap<String, PodEntry>,
     /// The group's member pods, by namespace.
-    namespaces: BTreeMap<String, roster::NamespaceRoster>,
+    namespaces: BTreeMap<String, member_pods::NamespaceRoster>,
     /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
     /// `true` if the pod has a new address.
     changed: Vec<(String, bool)>,

@@ -115,7 +115,7 @@ pub fn authorize<'a>(
         );
         return Err(CsrDenial::new("NameInUse", message));
     }
-    if crate::sharing::is_cross_namespace(object) {
+    if crate::group_sharing::is_cross_namespace(object) {
         let message = format!(
             "GroupMember `{member}` references a group in another namespace; create the GroupMember of a gateway or VM in the group's namespace"
         );

@@ -3,8 +3,8 @@
 
 use crds::v1alpha1::GroupMemberStatus;
 
-use super::coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use super::pods::REASON_NODE_AGENT_UNAVAILABLE;
+use super::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use super::status::{CONDITION_INJECTION_ALLOWED, CONDITION_REGISTERED, REASON_NO_SIDECAR};
 use crate::conditions::{CONDITION_STALLED, REASON_MIGRATION_FAILED, find_transition};
 use crate::events::{EventReason, PendingEvent};

@@ -7,7 +7,7 @@
 use crds::v1alpha1::GroupMember;
 
 use crate::conditions::ConditionUpdate;
-use crate::selection::{CONDITION_GATEWAY, is_gateway};
+use crate::pod_selection::{CONDITION_GATEWAY, is_gateway};
 
 /// Builds the status condition that marks `member` as a gateway or VM. Returns `None` for any other
 /// GroupMember.

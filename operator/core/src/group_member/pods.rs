@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::labels;
-use crate::selection::{PodLabels, SelectorIndex};
+use crate::pod_selection::{PodLabels, SelectorIndex};
 
 /// Grace period in seconds during which a new pod may be without keys.
 const STARTUP_GRACE_SECONDS: i64 = 60;

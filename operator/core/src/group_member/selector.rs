@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::conditions::ConditionUpdate;
 use crate::labels;
-use crate::lists::{join, join_truncated, sorted_unique};
+use crate::list_utils::{join, join_truncated, sorted_unique};
 
 /// Condition type reporting that no pod in the namespace matches the GroupMember's selector. The
 /// condition is omitted when false.

@@ -10,8 +10,8 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::coverage::{REASON_ADDRESS_WITHOUT_PERMIT_RULE, REASON_NO_PERMIT_RULE};
 use super::pods::{MemberPod, REASON_NODE_AGENT_UNAVAILABLE};
+use super::policy_coverage::{REASON_ADDRESS_WITHOUT_PERMIT_RULE, REASON_NO_PERMIT_RULE};
 use super::selector::CONDITION_NO_MATCHING_PODS;
 use super::warnings::member_warnings;
 use crate::conditions::{
@@ -19,7 +19,7 @@ use crate::conditions::{
     build_conditions, find, truncate_to_seconds,
 };
 use crate::labels;
-use crate::lists::{join, join_truncated};
+use crate::list_utils::{join, join_truncated};
 use crate::rejection::{Reason, Rejection};
 use crate::versions::{self, ReportedVersion};
 

@@ -4,10 +4,10 @@ use crds::policy::{Action, Rule};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MemberPlacement};
 
 use super::ResourceIndex;
-use crate::expand::{expand_rule, rules_overlap};
+use crate::group_sharing::GroupKey;
+use crate::pod_selection::name;
 use crate::rejection::Rejection;
-use crate::selection::name;
-use crate::sharing::GroupKey;
+use crate::rule_expansion::{expand_rule, rules_overlap};
 
 /// The reason why several GroupMembers cannot apply to the same pod. The webhook rejects such a pod
 /// rather than choosing between the GroupMembers.

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::ResourceIndex;
 use crate::group::creation_order_key;
 use crate::group_member::pods::containers;
-use crate::selection::{has_membership_label, name};
+use crate::pod_selection::{has_membership_label, name};
 
 /// The GroupMembers that select a running pod. Those in `members` take effect, and those in
 /// `skipped` do not.

@@ -16,7 +16,7 @@ use super::{
     sidecar,
 };
 use crate::labels;
-use crate::selection::name;
+use crate::pod_selection::name;
 
 /// Default user ID of the injected init container. Used if the pod does not specify a non-root
 /// user.

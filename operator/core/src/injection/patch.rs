@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{InjectionTemplate, ResourceIndex, format_injection_annotation, sidecar};
 use crate::labels;
-use crate::selection::name;
+use crate::pod_selection::name;
 
 /// A JSON Patch `add` operation. It inserts `value` before the array element at `path`, or sets the
 /// object field at `path`.

@@ -9,10 +9,10 @@ use crds::v1alpha1::{
 use serde_json::{Map, Value, json};
 
 use super::ResourceIndex;
-use crate::lists::sorted_unique;
+use crate::group_sharing::GroupKey;
+use crate::list_utils::sorted_unique;
 use crate::member::allows_kubelet_probes;
-use crate::sharing::GroupKey;
-use crate::traces::TraceCollector;
+use crate::trace_export::TraceCollector;
 
 /// Name of the volume for certificate enrolment. It holds a service account token and the
 /// operator's address and CA bundle.

@@ -9,9 +9,9 @@ use crds::v1alpha1::{
 };
 
 use crate::group::{Reason, Rejection, creation_order_key, name_or_empty};
-use crate::lists::sorted_unique;
+use crate::list_utils::sorted_unique;
 use crate::rejection::Rejectable as _;
-use crate::traces::TraceCollector;
+use crate::trace_export::TraceCollector;
 
 /// Maximum number of key servers in a group.
 pub const MAX_REPLICAS: usize = 8;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::observed::{ObservedKeyServers, PodState, PodView, RaftCluster, RaftMember};
+use super::observed_state::{ObservedKeyServers, PodState, PodView, RaftCluster, RaftMember};
 
 /// Replication lag limit, in Raft log entries. A key server within this limit counts as caught up.
 const MAX_REPLICATION_LAG_ENTRIES: u64 = 1000;

@@ -14,13 +14,13 @@ use crds::v1alpha1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::inputs::MAX_REPLICAS;
-use super::observed::{ObservedKeyServers, PodState};
+use super::observed_state::{ObservedKeyServers, PodState};
 use crate::conditions::{
     CONDITION_READY, ConditionStatus, ConditionUpdate, build_conditions, time_from_millis,
     truncate_to_seconds,
 };
 use crate::policy::PolicySummary;
-use crate::{fingerprint, labels, sharing};
+use crate::{fingerprint, group_sharing, labels};
 
 pub use availability::CONDITION_KEY_SERVERS_AVAILABLE;
 pub use group_conditions::{
@@ -95,7 +95,7 @@ pub fn compute_status_with_conditions(
             None => previous.signing_key,
         },
         pod_selectors: inputs.pod_selectors.clone(),
-        namespaces: sharing::was_shared(inputs.group).then(|| {
+        namespaces: group_sharing::was_shared(inputs.group).then(|| {
             let namespaces = inputs.members.namespaces.iter();
             namespaces.take(MAX_NAMESPACES).cloned().collect()
         }),

@@ -3,7 +3,7 @@
 //! The operator first resizes the PersistentVolumeClaims. It then recreates the StatefulSet,
 //! because `volumeClaimTemplates` is immutable. The pods keep running.
 
-use super::observed::StatefulSetView;
+use super::observed_state::StatefulSetView;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimView {

@@ -14,7 +14,7 @@ use crds::v1alpha1::{
 };
 
 use crate::flow::{self, ValueError};
-use crate::lists::sorted_unique;
+use crate::list_utils::sorted_unique;
 use crate::names;
 use crate::policy::registration;
 

@@ -12,8 +12,8 @@ use crate::conditions::{
     CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find, is_condition_true,
 };
 use crate::group_member::status::CONDITION_REGISTERED;
-use crate::lists::sorted_unique;
-use crate::selection::name;
+use crate::list_utils::sorted_unique;
+use crate::pod_selection::name;
 
 /// Returns the target migration step for the group's `direction`.
 pub fn target_step(group: &GetVpnGroup) -> MigrationStep {

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::{MigrationBlockers, MigrationPlanner, format_problem_with_names, networks};
 use crate::feed::PodState;
 use crate::group_member::pods::{is_active_with_address, is_finished_or_terminating};
-use crate::lists::sorted_unique;
+use crate::list_utils::sorted_unique;
 
 /// Number of connectivity checks that each pod must run before the migration advances. A pod probes
 /// its peers once per second.

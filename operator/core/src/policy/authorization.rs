@@ -11,7 +11,7 @@ use crds::v1alpha1::{AuthorizationMode, GdoiMode, GetVpnGroup};
 
 use super::BuildError;
 use crate::group::name_or_empty;
-use crate::{flow, names, sharing};
+use crate::{flow, group_sharing, names};
 
 /// Builds the authorization rules from the group's `spec.authorization`. In `PreSharedKey` mode, a
 /// member that authenticates with a certificate is denied even if its name is allowed.
@@ -54,7 +54,7 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
 /// unknown.
 pub(super) fn restrict_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
     let by_subject = group.spec.authorization.mode == AuthorizationMode::Certificate;
-    if by_subject && sharing::has_internal_certificates(group) {
+    if by_subject && group_sharing::has_internal_certificates(group) {
         authorization.identities =
             narrow_subjects(group, &authorization.identities, &[String::new()]);
     }

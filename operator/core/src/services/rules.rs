@@ -8,9 +8,9 @@ use crds::v1alpha1::{Action, GroupMember, SecurityAssociation};
 use ipnet::IpNet;
 
 use crate::flow::parse_prefix;
-use crate::lists::sorted_unique;
+use crate::group_sharing::GroupKey;
+use crate::list_utils::sorted_unique;
 use crate::member::MemberEnvironment;
-use crate::sharing::GroupKey;
 
 /// Every address of both IP versions.
 pub const ALL_NETWORKS: [IpNet; 2] = [

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::conditions::{CONDITION_READY, find, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
-use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_SIGNING_KEY_READY,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts, REASON_KEY_SERVER_MISMATCH, compute_status,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::support::load;
 use operator_core::conditions::{find, time_from_millis};
-use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
     CONDITION_POLICY_ACCEPTED, GroupStatusInputs, KeyServerSetInfo, MemberCounts, compute_status,
 };

@@ -15,7 +15,7 @@ use operator_core::key_server::ownership::{
     ConflictingObject, conflict_message, is_owned, owner_references,
 };
 use operator_core::labels;
-use operator_core::traces::TraceCollector;
+use operator_core::trace_export::TraceCollector;
 use serde_json::{Value, json};
 
 /// Returns the key server inputs for a group with `extra_spec` and the given operator settings.

@@ -7,7 +7,7 @@ use operator_core::group_member::certificate::{
     CertificateSubject, CsrAuthorizationInputs, authorize,
 };
 use operator_core::group_member::gateway::build_gateway_condition;
-use operator_core::selection::is_gateway;
+use operator_core::pod_selection::is_gateway;
 
 const EXTERNAL_CA_SPEC: &str = "  authentication: { mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }\n";
 const PRE_SHARED_KEY_SPEC: &str =

@@ -8,11 +8,11 @@ use crds::enrolment::{GroupReport, MemberReport};
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::conditions::{CONDITION_READY, find, time_from_millis};
-use operator_core::group_member::coverage::{
-    CONDITION_TRAFFIC_UNENCRYPTED, PodAddresses, build_unencrypted_traffic_condition,
-};
 use operator_core::group_member::pods::{
     MemberPod, belongs_to_member, count_uninjectable_pods, uninjected_pod_names,
+};
+use operator_core::group_member::policy_coverage::{
+    CONDITION_TRAFFIC_UNENCRYPTED, PodAddresses, build_unencrypted_traffic_condition,
 };
 use operator_core::group_member::status::{
     CONDITION_MULTICAST_UNAVAILABLE, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
@@ -20,7 +20,7 @@ use operator_core::group_member::status::{
 };
 use operator_core::group_member::warnings::member_warnings;
 use operator_core::key_server::status::MemberCounts;
-use operator_core::selection::SelectorIndex;
+use operator_core::pod_selection::SelectorIndex;
 use operator_core::{group::validate, policy::build};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crds::admin::status::ServerStatus;
-use operator_core::key_server::observed::{ObservedKeyServers, StatefulSetView};
+use operator_core::key_server::observed_state::{ObservedKeyServers, StatefulSetView};
 use operator_core::key_server::rollout::{
     RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
 };

@@ -12,7 +12,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod, Subscriber, Topic};
 use operator_core::labels;
 use operator_core::member::MemberEnvironment;
-use operator_core::selection::SelectorIndex;
+use operator_core::pod_selection::SelectorIndex;
 use operator_core::services::{
     MemberPod, PodLocation, build_feed_services, dnat_exempt_addresses, find_services_for_dnat,
     resolve_for_pod_location, rule_networks,

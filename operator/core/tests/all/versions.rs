@@ -9,7 +9,7 @@ use crds::v1alpha1::{GetVpnGroupStatus, GroupMemberStatus};
 use operator_core::conditions::{find, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
 use operator_core::group_member::status::{self as member_status, CONDITION_SIDECAR_TOO_OLD};
-use operator_core::key_server::observed::{ObservedKeyServers, PodState, PodView};
+use operator_core::key_server::observed_state::{ObservedKeyServers, PodState, PodView};
 use operator_core::key_server::status::{
     self as group_status, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_PODS_LEFT_BEHIND,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts,

@@ -6,7 +6,9 @@ use crds::v1alpha1::SecurityAssociationStatus;
 use operator_core::association::{ACCEPTED, AssociationOutcome, build_status};
 use operator_core::conditions::{find, time_from_millis};
 use operator_core::group::validate;
-use operator_core::group_member::coverage::{PodAddresses, UncoveredPod, find_uncovered_pods};
+use operator_core::group_member::policy_coverage::{
+    PodAddresses, UncoveredPod, find_uncovered_pods,
+};
 use operator_core::member::{MemberEnvironment, fail_close_exemptions};
 use operator_core::namespace;
 use operator_core::policy::{build, revision, summarize};

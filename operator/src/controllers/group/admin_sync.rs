@@ -13,7 +13,7 @@ use crds::policy::{GroupPolicy, Rule};
 use crds::v1alpha1::{EvictedStatus, GetVpnGroup, SigningKeySource};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
-use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_request};
 use operator_core::{labels, names, policy};
 

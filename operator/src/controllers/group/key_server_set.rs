@@ -11,7 +11,7 @@ use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
 use operator_core::key_server::build::{self, build_objects, with_existing_claims, with_replicas};
 use operator_core::key_server::inputs::KeyServerInputs;
-use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::ownership::{ConflictingObject, is_key_server_claim};
 use operator_core::key_server::rollout::{
     RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,

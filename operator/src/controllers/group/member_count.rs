@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use kube::ResourceExt;
 use operator_core::group_member::pods::{MemberPod, group_members_for_pod, is_orphaned};
+use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::status::MemberCounts;
-use operator_core::sharing::GroupKey;
 
 use crate::cache::member_lists::MemberRows;
 use crate::cache::sharing;

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use operator_core::group_member::orphans::find_orphaned_members;
 use operator_core::group_member::pods::{is_finished, is_former_member};
-use operator_core::sharing::{namespace_of_member, was_shared};
+use operator_core::group_sharing::{namespace_of_member, was_shared};
 
 use super::admin_sync::PrimaryAdminSession;
 use crate::cache::member_lists::MemberRows;

@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::conditions::{CONDITION_STALLED, ConditionUpdate};
 use operator_core::group_member::pods::is_active_with_address;
+use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
-use operator_core::sharing::GroupKey;
 use runtime::{clock, lock};
 
 use crate::cache::sharing;

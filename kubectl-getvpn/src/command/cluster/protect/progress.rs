@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use operator_core::conditions::CONDITION_MIGRATED;
-use operator_core::group_member::coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::group_member::pods::is_finished_or_terminating;
-use operator_core::protection::DEFAULT_GROUP_MEMBER_NAME;
+use operator_core::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
+use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use runtime::clock;
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@ use operator_core::group_member::pods::{
     is_finished, is_finished_or_terminating, owning_workload, uses_node_agent,
 };
 use operator_core::labels;
-use operator_core::selection::{PodLabels, is_injectable};
+use operator_core::pod_selection::{PodLabels, is_injectable};
 use runtime::clock;
 use serde_json::json;
 

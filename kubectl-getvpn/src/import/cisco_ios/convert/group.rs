@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::timing::{self, TimingSettings};
-use super::{GroupPlan, access, registration};
+use super::{GroupPlan, access_control, registration};
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::device::{Device, Group, GroupIdentity, ServerLocalBlock};
 use crate::import::cisco_ios::note::{Notes, Severity};
@@ -53,7 +53,7 @@ pub(super) fn build_group(plan: &GroupPlan<'_>, devices: &[Device], notes: &mut 
         );
         notes.add(device.source, *line, Severity::Hint, message);
     }
-    let access = access::convert(plan, notes);
+    let access = access_control::convert(plan, notes);
     let joins = |it: &Group| it.server.is_none() && it.identity == Some(plan.identity);
     let is_member = |device: &&Device| device.groups.iter().any(joins);
     let members: Vec<&Device> = devices.iter().filter(is_member).collect();

@@ -6,7 +6,7 @@ use crds::v1alpha1::WithoutQuorum;
 use super::status_inputs::{GroupStatusInputs, KeyServerSetInfo};
 use super::{REASON_PROVISIONING, was_bootstrapped};
 use crate::conditions::{ConditionStatus, ConditionUpdate};
-use crate::key_server::observed::PodProblem;
+use crate::key_server::observed_state::PodProblem;
 
 /// Condition type: the group has key servers with the quorum needed to rekey.
 pub const CONDITION_KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";

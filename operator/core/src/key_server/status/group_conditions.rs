@@ -12,7 +12,7 @@ use crate::conditions::{
 };
 use crate::key_server::rollout::{RolloutStep, WaitReason};
 use crate::key_server::warnings::group_warnings;
-use crate::lists::{join, join_truncated};
+use crate::list_utils::{join, join_truncated};
 use crate::names;
 use crate::rejection::{Reason, Rejection};
 use crate::versions::{ReportedVersion, describe_newer_members};

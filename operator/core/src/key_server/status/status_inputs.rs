@@ -8,7 +8,7 @@ use crds::v1alpha1::{EvictedStatus, GetVpnGroup, GetVpnGroupStatus, MemberSelect
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::group_member::pods::MemberPod;
-use crate::key_server::observed::ObservedKeyServers;
+use crate::key_server::observed_state::ObservedKeyServers;
 use crate::key_server::rollout::RolloutStep;
 use crate::policy::PolicySummary;
 use crate::rejection::Rejection;

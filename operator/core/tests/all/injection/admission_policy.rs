@@ -3,7 +3,7 @@
 use crds::v1alpha1::GroupMember;
 use kube::core::cel::{KubeCelExt, cel};
 use operator_core::injection::{ADMISSION_POLICIES, Decision, find_sidecar_defect};
-use operator_core::selection::pod_selectors;
+use operator_core::pod_selection::pod_selectors;
 use serde_json::{Value, json};
 
 use super::{

@@ -4,7 +4,7 @@ use operator_core::injection::{
     Decision, InjectionFailureReason, OperatorIdentity, TunDevice, build_group_join_patch,
     build_group_leave_patch, find_sidecar_defect,
 };
-use operator_core::traces::TraceCollector;
+use operator_core::trace_export::TraceCollector;
 use serde_json::{Value, json};
 
 use super::{

@@ -3,7 +3,7 @@
 use axum::{Json, Router};
 use http::{StatusCode, Uri};
 use operator_core::key_server::inputs::KeyServerDefaults;
-use operator_core::key_server::observed::StatefulSetView;
+use operator_core::key_server::observed_state::StatefulSetView;
 
 use super::*;
 use crate::test_support::fixtures::group;

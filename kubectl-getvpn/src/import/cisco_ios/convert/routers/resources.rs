@@ -7,7 +7,7 @@ use super::discovery::DiscoveredRouter;
 use crate::import::cisco_ios::convert::bypass::build_bypass;
 use crate::import::cisco_ios::convert::name::NameAllocator;
 use crate::import::cisco_ios::convert::rules::{self, GroupRule};
-use crate::import::cisco_ios::convert::{GroupPlan, access, association, group, timing};
+use crate::import::cisco_ios::convert::{GroupPlan, access_control, association, group, timing};
 use crate::import::cisco_ios::device::ReplayProtection;
 use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
@@ -43,7 +43,7 @@ pub(super) fn build_group(
         )
         .with_field(
             "authentication",
-            access::build_psk_authentication(&plan.name),
+            access_control::build_psk_authentication(&plan.name),
         )
         .with_optional_field("authorization", build_authorization(plan, routers, notes))
         .with_field("registration", Node::mapping().with_field("gdoi", gdoi))
@@ -102,14 +102,14 @@ fn build_authorization(
     let by_name = server.authorization_identity.as_ref();
     let (line, _) = by_name.or(by_address)?;
     let listed = by_address.and_then(|(_, name)| device.access_lists.get(name));
-    let listed = listed.map(access::permitted_sources);
+    let listed = listed.map(access_control::permitted_sources);
     let within_limit =
-        |nets: &[IpNet]| (1..=access::MAX_AUTHORIZATION_ENTRIES).contains(&nets.len());
+        |nets: &[IpNet]| (1..=access_control::MAX_AUTHORIZATION_ENTRIES).contains(&nets.len());
     if let Some(nets) = listed
         .as_ref()
         .filter(|it| by_name.is_none() && within_limit(it))
     {
-        return Some(access::build_address_authorization(nets));
+        return Some(access_control::build_address_authorization(nets));
     }
     let known: Vec<IpNet> = routers
         .iter()
@@ -132,11 +132,11 @@ fn build_authorization(
             "{reason}; only the routers of this import may join: add other members to `authorization.addresses`"
         );
         notes.add(device.source, *line, Severity::Changed, message);
-        return Some(access::build_address_authorization(&known));
+        return Some(access_control::build_address_authorization(&known));
     }
     let message = format!(
         "{reason}; every member with a pre-shared key could join; replace this line with `authorization address ipv4 LIST` (1 to {} prefixes), or also import the configurations of the group's routers",
-        access::MAX_AUTHORIZATION_ENTRIES
+        access_control::MAX_AUTHORIZATION_ENTRIES
     );
     notes.add_fatal_error(device.source, *line, message);
     None

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::protection::{
+use operator_core::namespace_protection::{
     DEFAULT_GROUP_NAME, GroupName, NamespaceProtection, check_storage, default_placement,
     has_dns_label_chars,
 };

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::conditions::is_condition_true;
-use crate::{labels, sharing};
+use crate::{group_sharing, labels};
 
 /// Condition type that marks the GroupMember of a gateway or VM. Once set, it stays until the
 /// GroupMember is deleted.
@@ -162,7 +162,7 @@ pub fn pod_selectors<'a>(
     const MAX_SELECTORS: usize = 5_000;
     let group_members = members
         .into_iter()
-        .filter(|member| sharing::references_local_group(member, group));
+        .filter(|member| group_sharing::references_local_group(member, group));
     let selectors = SelectorIndex::new(group_members.take(MAX_SELECTORS));
     let selector = |member: &&GroupMember| {
         let selector = member.spec.pod_selector.clone();

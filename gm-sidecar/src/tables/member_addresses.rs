@@ -13,12 +13,12 @@ use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, ReplicaChanges};
 use gm_core::ip::Family;
 
-use super::flows::{self, RuleInputs};
+use super::plaintext_flows::{self, RuleInputs};
 use crate::firewall::{
     FirewallError, MEMBER_TRAFFIC_MARK, ND_AND_MLD_TYPES, TableFamily, apply_nft_script,
     family_keywords, has_table, remove_table, selector_match,
 };
-use crate::netfilter::elements::{Batch, SetElementClient};
+use crate::netfilter::set_elements::{Batch, SetElementClient};
 
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
 const MAX_LEARNED_ADDRESSES: usize = 16_384;
@@ -96,7 +96,7 @@ impl RosterTable {
     /// `Some`. Dynamic sets, which the kernel fills from traffic, keep their contents.
     fn install(&self, active: &[&GroupReplica]) -> Result<(), FirewallError> {
         let (table, seconds) = (&self.name, LEARNED_MEMBER_TIMEOUT.as_secs());
-        let (mut sets, mut commands) = (flows::render_sets(), String::new());
+        let (mut sets, mut commands) = (plaintext_flows::render_sets(), String::new());
         for (_, version) in [Family::V4, Family::V6].map(family_keywords) {
             let _ = writeln!(
                 sets,
@@ -108,7 +108,7 @@ impl RosterTable {
             }
         }
         if let Some(rules) = &self.rules {
-            let chains = render_chains(rules) + &flows::render_chains(rules);
+            let chains = render_chains(rules) + &plaintext_flows::render_chains(rules);
             let _ = writeln!(
                 commands,
                 "flush table inet {table}\ntable inet {table} {{\n{chains}}}"

@@ -5,7 +5,7 @@ use x509_parser::extensions::{GeneralName, GeneralSubtree};
 use x509_parser::x509::X509Name;
 
 use super::validation::subject;
-use super::{CertificateError, name};
+use super::{CertificateError, distinguished_name};
 
 /// Checks a certificate's subject and subjectAltNames against a CA's name constraints. The CA can
 /// be a direct or an indirect issuer.
@@ -107,6 +107,6 @@ fn host_matches_constraint(name: &str, base: &str, allow_subdomains: bool) -> bo
 /// string type.
 fn normalize_rdns(name: &X509Name<'_>) -> Vec<String> {
     name.iter()
-        .map(|part| name::format_rdn(part).to_lowercase())
+        .map(|part| distinguished_name::format_rdn(part).to_lowercase())
         .collect()
 }

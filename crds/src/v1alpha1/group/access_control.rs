@@ -4,7 +4,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{
+use super::super::common_fields::{
     Cidr, SecretRef, allow_field_only_if, default_i32, default_is_empty_object, require_field_iff,
 };
 pub use crate::key_server_config::ExpiredMembers;

@@ -3,7 +3,7 @@
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{allow_field_only_if, default_i32};
+use super::super::common_fields::{allow_field_only_if, default_i32};
 pub use crate::member_config::KeyProtocol;
 
 /// Connection settings for key servers that the operator does not manage.

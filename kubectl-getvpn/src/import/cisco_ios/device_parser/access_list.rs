@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use ipnet::{IpNet, Ipv4Net};
 
 use super::DeviceParser;
+use crate::import::cisco_ios::acl_entry;
 use crate::import::cisco_ios::address;
-use crate::import::cisco_ios::entry;
 use crate::import::cisco_ios::service;
 use crate::import::cisco_ios::statement::Statement;
 
@@ -24,9 +24,9 @@ impl DeviceParser<'_> {
             let sequence = line.parse::<u32>(0);
             let at = usize::from(sequence.is_some());
             let read = if standard {
-                entry::parse_standard(line.line, sequence, line.words_from(at))
+                acl_entry::parse_standard(line.line, sequence, line.words_from(at))
             } else {
-                entry::parse_extended(line.line, sequence, line.words_from(at), ipv6)
+                acl_entry::parse_extended(line.line, sequence, line.words_from(at), ipv6)
             };
             match read {
                 Ok(entry) => list.entries.push(entry),

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::{addresses, is_finished_or_terminating, uses_node_agent};
 
-use super::changes::DEBOUNCE_INTERVAL;
+use super::change_notifier::DEBOUNCE_INTERVAL;
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
 use crate::context::Context;
 use crate::k8s::watch_store::{IndexKey, wait_for_change};

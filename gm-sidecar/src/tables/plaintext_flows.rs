@@ -19,7 +19,7 @@ use gm_core::member::traffic_plan::{FlowAction, Origin, TrafficPlan};
 use gm_core::spd::Selector;
 
 use crate::firewall::{ND_AND_MLD_TYPES, family_keywords, selector_match, transport_match};
-use crate::netfilter::elements::SetElementClient;
+use crate::netfilter::set_elements::SetElementClient;
 
 /// Maximum number of elements in each flow set.
 const SET_CAPACITY: usize = 512;

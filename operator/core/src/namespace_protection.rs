@@ -13,10 +13,10 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 
+use crate::group_sharing::{self, GroupKey};
 use crate::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use crate::network_policies::build_vpn_traffic_policy;
-use crate::selection;
-use crate::sharing::{self, GroupKey};
+use crate::pod_selection;
 
 /// The name of the default group, which is in the operator's namespace.
 pub const DEFAULT_GROUP_NAME: &str = "cluster";
@@ -106,28 +106,29 @@ impl NamespaceProtection {
                 ));
             }
             if self.managed_namespaces().is_none()
-                && !sharing::allows_namespace(existing, name, labels::get_all(namespace))
+                && !group_sharing::allows_namespace(existing, name, labels::get_all(namespace))
             {
                 problems.push(format!(
                     "GetVpnGroup `{group}` does not allow namespace `{name}`; ask its owner to add it to `spec.allowedNamespaces`"
                 ));
             }
-            if has_sidecars && sharing::requires_node_agent(existing, name) {
+            if has_sidecars && group_sharing::requires_node_agent(existing, name) {
                 problems.push(format!("GetVpnGroup `{group}` allows `{name}` only through node agents; use those, or change its `spec.allowedNamespaces.placement`"));
             }
         }
-        let conflicts =
-            |member: &&GroupMember| match selection::name(member) == DEFAULT_GROUP_MEMBER_NAME {
-                true => {
-                    GroupKey::from_member(member).to_string() != group.to_string()
-                        || member.spec.placement != self.placement
-                }
-                false => member.spec.pod_selector.is_some(),
-            };
+        let conflicts = |member: &&GroupMember| match pod_selection::name(member)
+            == DEFAULT_GROUP_MEMBER_NAME
+        {
+            true => {
+                GroupKey::from_member(member).to_string() != group.to_string()
+                    || member.spec.placement != self.placement
+            }
+            false => member.spec.pod_selector.is_some(),
+        };
         if let Some(other) = members.into_iter().find(conflicts) {
             problems.push(format!(
                 "namespace `{name}` already has the GroupMember `{}`; edit that one, or remove it first",
-                selection::name(other)
+                pod_selection::name(other)
             ));
         }
         problems

@@ -23,7 +23,7 @@ pub fn build_group_report(group_id: u32, all: &[Offender], now: Instant) -> Vec<
 mod tests {
     use super::*;
     use crate::control::report::{GroupReport, Report};
-    use crate::control::table::render;
+    use crate::control::status_text::render;
     use gm_core::drop_sources::Offence;
     use gm_core::esp::SenderId;
     use std::time::Duration;

@@ -15,10 +15,10 @@ use gm_core::sad::IcmpPacketTooBig;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::filter::{
+use super::shared_state::{DatapathState, ThreadRole};
+use super::socket_filter::{
     JUMP_UNLESS_EQUAL, LOAD_16_BITS_INDEXED, LOAD_BYTE, LOAD_IPV4_HEADER_LEN, build_filter,
 };
-use super::shared::{DatapathState, ThreadRole};
 
 /// Maximum length of an ICMP error, in bytes (RFC 4443 §2.4).
 const MAX_ICMP_ERROR_LEN: usize = 1280;

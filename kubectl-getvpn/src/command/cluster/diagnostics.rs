@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
 use operator_core::labels::{ROLE_KEY_SERVER, ROLE_LABEL, ROLE_MEMBER};
-use operator_core::lists::sorted_unique;
+use operator_core::list_utils::sorted_unique;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ use super::Session;
 use super::logs::log_tail_params;
 use crate::cluster::diagnosis::{Finding, Resource, Snapshot, diagnose};
 use crate::cluster::error::{ClusterError, describe_api_error};
-use crate::cluster::system_dump::{OPERATOR_SELECTOR, SystemDump, getvpn_container};
+use crate::cluster::support_bundle::{OPERATOR_SELECTOR, SystemDump, getvpn_container};
 use crate::cluster::table::{Column, render};
 use crate::cluster::{addresses, diagnosis_context, member, resources};
 use crate::command::{CommandError, exit_code_for_checks};

@@ -21,7 +21,7 @@ use crate::cli::{
     StatusArguments,
 };
 use crate::config::{Config, FailureMode};
-use crate::control::{client, table};
+use crate::control::{client, status_text};
 use crate::credential_reload::CredentialWatcher;
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, other_tunnels};
@@ -315,7 +315,7 @@ fn print_status(arguments: &StatusArguments) -> Result<(), Failure> {
     let socket = control_socket(&arguments.which)?;
     let report = client::status(&socket).map_err(Failure::runtime)?;
     match arguments.output {
-        OutputFormat::Table => print_output(format_args!("{}", table::render(&report))),
+        OutputFormat::Table => print_output(format_args!("{}", status_text::render(&report))),
         OutputFormat::Json => {
             let text = serde_json::to_string_pretty(&report).map_err(Failure::runtime)?;
             print_output(format_args!("{text}\n"))

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::pods::addresses;
 use crate::conditions::ConditionUpdate;
-use crate::expand::{covers, expand_rule};
-use crate::lists::{join, join_truncated, sorted_unique};
+use crate::list_utils::{join, join_truncated, sorted_unique};
+use crate::rule_expansion::{covers, expand_rule};
 
 /// Condition type: pods send unencrypted traffic, and no setting explicitly allows that. The
 /// condition is omitted when false.
