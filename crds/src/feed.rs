@@ -19,7 +19,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use publisher::Publisher;
-pub use report::{Flow, MigrationProblem, Report};
+pub use report::{Flow, MigrationProblem, TrafficReport};
 pub use state::{Endpoint, FeedState, Frontend, PortMap, PortMapping, TopologyHints, Update};
 
 /// URL path of the endpoint that streams member addresses and Services.
@@ -126,7 +126,7 @@ pub enum Request {
     Leave(String),
     /// A traffic report from a subscribed pod. A report that results from an update is sent before
     /// that update is acknowledged.
-    Report(Report),
+    Report(TrafficReport),
 }
 
 /// A request to subscribe a pod to its group's updates.

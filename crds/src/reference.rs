@@ -18,12 +18,12 @@ pub fn reference_markdown() -> String {
          descriptions.\n"
     );
     for kind in Kind::ALL {
-        write_kind(&mut page, kind);
+        write_kind_section(&mut page, kind);
     }
     page
 }
 
-fn write_kind(page: &mut String, kind: Kind) {
+fn write_kind_section(page: &mut String, kind: Kind) {
     let (manifest, schema) = (crate::manifest(kind), kind.schema());
     let names = &manifest["spec"]["names"];
     page.push_str(&format!(
@@ -35,14 +35,14 @@ fn write_kind(page: &mut String, kind: Kind) {
     for (part, title) in [("spec", "Spec"), ("status", "Status")] {
         page.push_str(&format!("\n### {title}\n\n"));
         page.push_str("| Field | Type | Default | Meaning |\n|---|---|---|---|\n");
-        write_fields(page, &schema["properties"][part], part);
+        write_field_rows(page, &schema["properties"][part], part);
     }
     page.push_str("\n### Rules\n\n");
-    write_rules(page, schema, "");
+    write_cel_rules(page, schema, "");
 }
 
 /// Appends a table row for each field under `node`, recursively.
-fn write_fields(page: &mut String, node: &Value, path: &str) {
+fn write_field_rows(page: &mut String, node: &Value, path: &str) {
     for (name, child) in schema_properties(node) {
         let path = format!("{path}.{name}");
         let default = match child.get("default") {
@@ -54,9 +54,9 @@ fn write_fields(page: &mut String, node: &Value, path: &str) {
         page.push_str(&format!(
             "| `{path}` | {field_type} | {default} | {meaning} |\n"
         ));
-        write_fields(page, child, &path);
+        write_field_rows(page, child, &path);
         if let Some(items) = child.get("items") {
-            write_fields(page, items, &format!("{path}[]"));
+            write_field_rows(page, items, &format!("{path}[]"));
         }
     }
 }
@@ -106,7 +106,7 @@ fn format_as_inline_code(value: &Value) -> String {
 }
 
 /// Appends a list item for each CEL rule at or under `node`.
-fn write_rules(page: &mut String, node: &Value, path: &str) {
+fn write_cel_rules(page: &mut String, node: &Value, path: &str) {
     let validations = node["x-kubernetes-validations"].as_array();
     for rule in validations.into_iter().flatten() {
         let field = format!("{path}{}", str_or_empty(&rule["fieldPath"]));
@@ -117,13 +117,13 @@ fn write_rules(page: &mut String, node: &Value, path: &str) {
         page.push_str(&format!("- `{field}`: {message}.\n"));
     }
     for (name, child) in schema_properties(node) {
-        write_rules(page, child, &format!("{path}.{name}"));
+        write_cel_rules(page, child, &format!("{path}.{name}"));
     }
     if let Some(items) = node.get("items") {
-        write_rules(page, items, &format!("{path}[]"));
+        write_cel_rules(page, items, &format!("{path}[]"));
     }
     if let Some(values) = node.get("additionalProperties") {
-        write_rules(page, values, &format!("{path}{{}}"));
+        write_cel_rules(page, values, &format!("{path}{{}}"));
     }
 }
 

@@ -152,7 +152,7 @@ impl Cluster {
     /// Builds a command that runs `program` in the network namespace of the cluster machine
     /// `machine`.
     pub fn command_on_machine(&self, machine: &str, program: &str) -> Command {
-        processes::netns_command(&e2e_cluster::netns::name_for(&self.paths, machine), program)
+        processes::build_netns_command(&e2e_cluster::netns::name_for(&self.paths, machine), program)
     }
 
     /// Returns the operator's pods.

@@ -32,7 +32,7 @@ impl GdoiPeer {
     /// Starts a script in a network namespace.
     pub fn start(namespace: &str, name: &str, arguments: &[&str]) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let mut command = processes::netns_command(namespace, PYTHON);
+        let mut command = processes::build_netns_command(namespace, PYTHON);
         command.args(["-B", "-u"]).arg(script(name)).args(arguments);
         let process = processes::spawn(&mut command, &directory.path().join("log"))?;
         Ok(Self { process, directory })
@@ -118,7 +118,7 @@ impl Drop for GdoiPeer {
         if std::thread::panicking() {
             eprintln!(
                 "--- log of the GDOI peer\n{}",
-                processes::tail(&self.log(), 20)
+                processes::last_lines(&self.log(), 20)
             );
         }
     }

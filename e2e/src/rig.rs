@@ -44,7 +44,7 @@ impl AuditCapture {
     /// Stops the capture and returns the audit report.
     pub fn finish(self) -> Result<AuditReport> {
         let (audit, dropped) = self.0.finish()?;
-        Ok(audit.report(dropped))
+        Ok(audit.build_report(dropped))
     }
 }
 
@@ -113,7 +113,7 @@ impl Rig {
     /// Pings every ordered pair of members once. Returns the number of replies and the number of
     /// pairs.
     pub fn ping_all(&self) -> Result<(usize, usize)> {
-        let pairs = ping::all_pairs(&self.lab);
+        let pairs = ping::list_full_mesh_pairs(&self.lab);
         let failed = ping::find_unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS)?;
         Ok((pairs.len() - failed.len(), pairs.len()))
     }
@@ -127,7 +127,7 @@ impl Rig {
     /// Starts capturing and auditing the packets on the core network.
     pub fn start_audit(&self) -> Result<AuditCapture> {
         let audit = TrafficAuditor::new(&self.lab, CANARY);
-        let core = self.name.core_namespace();
+        let core = self.name.core_router_netns_name();
         let live = LiveCapture::start(&core, audit, |audit, frame| {
             audit.inspect_frame(frame.bytes);
             Ok(())
@@ -144,11 +144,11 @@ impl Rig {
     /// selects the core network.
     pub fn run(&self, node: &str, program: &[&str]) -> Result<String> {
         let namespace = match node {
-            "core" => self.name.core_namespace(),
+            "core" => self.name.core_router_netns_name(),
             node => self.lab.node_or_host(node)?.namespace.clone(),
         };
         let (program, arguments) = program.split_first().context("the command is empty")?;
-        let mut command = ::processes::netns_command(&namespace, program);
+        let mut command = ::processes::build_netns_command(&namespace, program);
         Ok(::processes::run(command.args(arguments))?)
     }
 
@@ -223,12 +223,12 @@ impl Rig {
     /// Returns a member's status from its control socket.
     pub fn member_status(&self, name: &str) -> Result<Value> {
         let node = self.lab.node(name)?;
-        let mut response = control::status(node);
+        let mut response = control::fetch_status(node);
         for _ in 0..STATUS_RETRIES {
             if response.is_ok() || !node.is_running() {
                 break;
             }
-            response = control::status(node);
+            response = control::fetch_status(node);
         }
         Ok(response?)
     }

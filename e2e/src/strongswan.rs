@@ -97,7 +97,7 @@ impl Drop for Charon {
 }
 
 fn strongswan_command(namespace: &str, directory: &Path, program: &str) -> Command {
-    let mut command = processes::netns_command(namespace, program);
+    let mut command = processes::build_netns_command(namespace, program);
     command
         .env("STRONGSWAN_CONF", directory.join("strongswan.conf"))
         .env("SWANCTL_DIR", directory);

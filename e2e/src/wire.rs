@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use testbed::capture::{Classifier, LiveCapture, Packet, PacketKind, protocol};
+use testbed::capture::{LiveCapture, Packet, PacketClassifier, PacketKind, protocol};
 use testbed::state::Lab;
 
 /// The NAT-T port, on which the non-ESP marker distinguishes IKE from ESP.
@@ -27,7 +27,7 @@ pub struct CapturedPacket {
 
 impl CapturedPacket {
     /// Parses a captured frame. Returns `None` if it is not an IP packet.
-    fn parse(classifier: &Classifier, frame: &[u8]) -> Option<Self> {
+    fn parse(classifier: &PacketClassifier, frame: &[u8]) -> Option<Self> {
         let packet = Packet::parse(frame)?;
         let kind = classifier.classify(&packet);
         let exchange = (kind == PacketKind::Ike)
@@ -73,8 +73,8 @@ pub struct Recording(LiveCapture<Vec<CapturedPacket>>);
 impl Recording {
     /// Starts recording. The capture is active when this function returns.
     pub fn start(lab: &Lab) -> anyhow::Result<Self> {
-        let classifier = Classifier::new(lab);
-        let core = lab.lab_name().core_namespace();
+        let classifier = PacketClassifier::new(lab);
+        let core = lab.lab_name().core_router_netns_name();
         let live = LiveCapture::start(&core, Vec::new(), move |packets, frame| {
             packets.extend(CapturedPacket::parse(&classifier, frame.bytes));
             Ok(())

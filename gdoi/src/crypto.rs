@@ -15,5 +15,5 @@ pub use cbc::{AesKeyLength, BLOCK_LEN, CbcKey, Iv};
 pub use hash::HashAlgorithm;
 pub use key_exchange::{KeyExchange, KeyExchangeGroup};
 #[cfg(test)]
-pub(crate) use modp::mod_pow_full_width;
+pub(crate) use modp::mod_pow_2048_bit_exponent;
 pub use signature::{DigestEncoding, SignatureError, SignatureFormat, SigningKey, VerifyingKey};

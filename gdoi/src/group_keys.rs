@@ -7,7 +7,7 @@ use crate::wire::{Direction, GroupPolicy, KeyDownload, TekPolicy};
 
 /// Kind of key download, which determines the keys that must be present.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DownloadKind {
+pub(crate) enum KeyDownloadKind {
     /// A key download during registration. It must contain a key for every SA in the policy.
     Full,
     /// A key download in a rekey (GROUPKEY-PUSH). It can omit unchanged keys.
@@ -19,7 +19,7 @@ pub(crate) enum DownloadKind {
 pub(crate) fn validate_key_download(
     policy: &GroupPolicy,
     keys: &KeyDownload,
-    kind: DownloadKind,
+    kind: KeyDownloadKind,
 ) -> Result<(), &'static str> {
     match (&policy.kek, &keys.kek) {
         (Some(kek), Some(key)) => {
@@ -31,11 +31,11 @@ pub(crate) fn validate_key_download(
                     "wrong KEK length: expected a 16-byte IV plus the key length from the KEK policy",
                 );
             }
-            if kind == DownloadKind::Full && key.signature_key.is_none() {
+            if kind == KeyDownloadKind::Full && key.signature_key.is_none() {
                 return Err("the public key for verifying rekey signatures is missing");
             }
         }
-        (Some(_), None) if kind == DownloadKind::Full => {
+        (Some(_), None) if kind == KeyDownloadKind::Full => {
             return Err("the Key Download payload has no key for the policy's KEK");
         }
         (None, Some(_)) => {
@@ -66,7 +66,7 @@ pub(crate) fn validate_key_download(
             );
         }
     }
-    if kind == DownloadKind::Incremental {
+    if kind == KeyDownloadKind::Incremental {
         return match keys.sender_ids {
             Some(_) => Err(
                 "the rekey contains Sender-IDs, but each member must get its own during registration",

@@ -140,9 +140,9 @@ impl Initiator {
         }
         let mut cx = ExchangeContext { now, entropy };
         match header.exchange {
-            ExchangeType::MAIN_MODE => self.handle_main_mode(&mut cx, &header, message),
+            ExchangeType::MAIN_MODE => self.handle_main_mode_message(&mut cx, &header, message),
             ExchangeType::INFORMATIONAL => self.handle_informational(&mut cx, &header, message),
-            ExchangeType::GROUPKEY_PULL => self.handle_pull(&mut cx, &header, message),
+            ExchangeType::GROUPKEY_PULL => self.handle_pull_message(&mut cx, &header, message),
             _ => {}
         }
     }
@@ -215,7 +215,7 @@ impl Initiator {
 
     /// Returns the local address and the key server's address. Both ports change when a NAT is
     /// detected.
-    pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
+    pub fn socket_addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
     }
 
@@ -308,7 +308,9 @@ impl Initiator {
 /// Returns the error type of an unencrypted notification, if `message` contains one.
 fn parse_unencrypted_error(header: &Header, message: &[u8]) -> Option<NotifyType> {
     let payloads = parse_unencrypted_payloads(header, message).ok()?;
-    let payload = payloads.at_most_one(PayloadType::NOTIFICATION).ok()??;
+    let payload = payloads
+        .find_at_most_one(PayloadType::NOTIFICATION)
+        .ok()??;
     let notify_type = Notification::parse(&payload).ok()?.notify_type;
     (notify_type < MIN_STATUS_NOTIFY_TYPE).then_some(notify_type)
 }

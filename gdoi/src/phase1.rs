@@ -17,7 +17,7 @@ pub(crate) use proposal::{AuthMethod, build_offer, select_proposal};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use gikev2::wire::{Field, Identification, WriteError};
+use gikev2::wire::{FieldLocation, Identification, WriteError};
 
 use crate::wire::{PayloadChain, PayloadType, Payloads, WireError};
 
@@ -46,12 +46,12 @@ pub(crate) fn push_vendor_ids(
 
 /// Returns the nonce of a message after validating its length.
 pub(crate) fn parse_nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> {
-    let payload = payloads.exactly_one(PayloadType::NONCE)?;
+    let payload = payloads.find_exactly_one(PayloadType::NONCE)?;
     let nonce = payload.body();
     if NONCE_LEN_RANGE.contains(&nonce.len()) {
         return Ok(nonce);
     }
-    let field = Field::new("nonce", payload.offset);
+    let field = FieldLocation::new("nonce", payload.offset);
     Err(field.length_error("8 to 256", nonce.len()).into())
 }
 

@@ -116,7 +116,7 @@ impl Responder {
         }
         if header.cookies.responder == IkeSpi::ZERO {
             if header.exchange == ExchangeType::MAIN_MODE && header.message_id == 0 {
-                self.handle_first_message(&mut cx, reply_path, &header, message);
+                self.handle_first_main_mode_message(&mut cx, reply_path, &header, message);
             }
             return;
         }
@@ -135,7 +135,8 @@ impl Responder {
         let mut disposition = SaDisposition::Keep;
         if header.exchange == ExchangeType::MAIN_MODE {
             let was_half_open = association.is_half_open();
-            association = self.handle_main_mode(&mut cx, association, reply_path, &header, message);
+            association =
+                self.handle_main_mode_message(&mut cx, association, reply_path, &header, message);
             if was_half_open && !association.is_half_open() {
                 self.mark_established(&mut cx, &mut association);
             }
@@ -166,7 +167,7 @@ impl Responder {
         let mut disposition = SaDisposition::Keep;
         let authentic = match header.exchange {
             ExchangeType::GROUPKEY_PULL => {
-                self.handle_pull(cx, established, reply_path, header, message)
+                self.handle_pull_message(cx, established, reply_path, header, message)
             }
             ExchangeType::INFORMATIONAL => {
                 let informational = established
@@ -201,7 +202,7 @@ impl Responder {
     }
 
     /// Removes a phase 1 SA and sends a Delete message to the member, without retransmission.
-    pub fn close(&mut self, association: AssociationHandle, entropy: &mut dyn Entropy) {
+    pub fn close_sa(&mut self, association: AssociationHandle, entropy: &mut dyn Entropy) {
         self.delete_sa(association.0, entropy);
     }
 
@@ -235,8 +236,8 @@ impl Responder {
     }
 
     /// Returns the total number of SAs and the number of half-open SAs.
-    pub fn association_counts(&self) -> (usize, usize) {
-        (self.associations.len(), self.half_open.total())
+    pub fn total_and_half_open_sa_counts(&self) -> (usize, usize) {
+        (self.associations.len(), self.half_open.sa_count())
     }
 
     fn queue_datagram(&mut self, reply_path: ReplyPath, message: Vec<u8>) {

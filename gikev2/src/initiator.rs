@@ -105,8 +105,8 @@ impl Initiator {
             rejected_policy: None,
             unix_time: 0,
         };
-        if let Err(error) = initiator.start(&mut ExchangeContext { now, entropy }) {
-            initiator.fail(error);
+        if let Err(error) = initiator.start_sa_init(&mut ExchangeContext { now, entropy }) {
+            initiator.close_with_error(error);
         }
         initiator
     }
@@ -187,7 +187,7 @@ impl Initiator {
                     _ => None,
                 };
                 if let Some(error) = unauthenticated_error {
-                    return self.fail(error);
+                    return self.close_with_error(error);
                 }
                 let datagrams = sent.outstanding.datagrams();
                 self.queue_datagrams(datagrams);
@@ -231,7 +231,7 @@ impl Initiator {
 
     /// Returns the current local and remote socket addresses. The ports may change to 4500,
     /// depending on [`Config::nat_traversal`].
-    pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
+    pub fn socket_addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
     }
 
@@ -240,14 +240,14 @@ impl Initiator {
         match &mut self.state {
             State::SaInit(sa_init) => {
                 let error = sa_init.unauthenticated_error.take();
-                self.fail(error.unwrap_or(InitiatorError::NoResponse { exchange }));
+                self.close_with_error(error.unwrap_or(InitiatorError::NoResponse { exchange }));
             }
             State::Established(_, PendingRequest::Delete) => self.close(Event::Deleted),
-            _ => self.fail(InitiatorError::NoResponse { exchange }),
+            _ => self.close_with_error(InitiatorError::NoResponse { exchange }),
         }
     }
 
-    fn fail(&mut self, error: InitiatorError) {
+    fn close_with_error(&mut self, error: InitiatorError) {
         self.close(Event::Failed(error));
     }
 

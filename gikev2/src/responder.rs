@@ -29,7 +29,7 @@ pub use config::{AdmissionSettings, Config, Credentials, Limits};
 pub use error::RejectReason;
 pub use event::{
     Event, IkeSaHandle, RegistrationHandle, RegistrationRequest, RegistrationResponse,
-    RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey, RespondError,
+    RegistrationResponseError, RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey,
 };
 
 pub use inband_rekey::{InbandRekey, InbandRekeyError};
@@ -176,7 +176,7 @@ impl Responder {
 
     /// Handles all timers that have expired at `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.cookies.rotate(now, entropy);
+        self.cookies.rotate_secret_if_expired(now, entropy);
         while let Some(&(due, serial)) = self.timers.first()
             && due <= now
         {
@@ -194,7 +194,7 @@ impl Responder {
     /// or the request times out.
     pub fn delete_ike_sa(&mut self, now: Instant, ike_sa: IkeSaHandle, entropy: &mut dyn Entropy) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
-            let disposition = self.close(&mut ExchangeContext { now, entropy }, &mut sa);
+            let disposition = self.close_ike_sa(&mut ExchangeContext { now, entropy }, &mut sa);
             self.reinsert_or_destroy_sa(sa, disposition);
         }
     }
@@ -229,7 +229,7 @@ impl Responder {
 
     /// Returns the total number of IKE SAs and the number of half-open IKE SAs.
     pub fn ike_sa_counts(&self) -> (usize, usize) {
-        (self.sas.len(), self.half_open.total())
+        (self.sas.len(), self.half_open.sa_count())
     }
 
     fn queue_datagrams(&mut self, reply_path: ReplyPath, messages: Vec<Vec<u8>>) {

@@ -36,7 +36,7 @@ pub use attribute::Attribute;
 pub use auth::Authentication;
 pub use cert::{Certificate, CertificateRequest};
 pub use delete::Delete;
-pub use error::{Field, ParseError, WriteError};
+pub use error::{FieldLocation, ParseError, WriteError};
 pub use gsa::{
     DataSaPolicy, Direction, Encapsulation, GroupSecurityAssociation, GroupWidePolicy,
     RekeySaPolicy, SaPolicy,

@@ -52,7 +52,8 @@ pub(crate) enum Request {
     /// Moves the NAT entries of a pod's open Service connections. They move from the node to the
     /// pod's network namespace.
     ///
-    /// `pod` is the pod's UID. The response is the result of [`crate::open_connections::adopt`].
+    /// `pod` is the pod's UID. The response is the result of
+    /// [`crate::open_connections::add_inherited_socket`].
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,
@@ -98,7 +99,7 @@ pub(crate) fn socket_path() -> PathBuf {
 }
 
 /// Sends a request to the local node agent and waits up to `timeout` for the response.
-pub(crate) fn call<T: DeserializeOwned>(
+pub(crate) fn call_node_agent<T: DeserializeOwned>(
     request: &Request,
     timeout: Duration,
 ) -> Result<T, RequestError> {

@@ -4,7 +4,7 @@
 use crate::config::NetworkConfig;
 use crate::datapath::remove_diversion;
 use crate::firewall::Firewall;
-use crate::network::Network;
+use crate::network::RoutingManager;
 use crate::runner::RunError;
 use crate::{network_policies, tables};
 
@@ -17,11 +17,11 @@ pub(crate) async fn remove_kernel_state(
 ) -> Result<(), RunError> {
     // Use an empty interface list. A configured interface might no longer exist, which would make
     // the cleanup fail.
-    let mut network = Network::open(routing, &[], device).await?;
+    let mut network = RoutingManager::open(routing, &[], device).await?;
     network.remove_routing().await?;
-    network.remove_device().await?;
-    network_policies::remove(name)?;
+    network.remove_stale_tun_device().await?;
+    network_policies::remove_rules(name)?;
     Firewall::remove(name)?;
-    tables::remove(name)?;
+    tables::remove_nftables_tables(name)?;
     Ok(remove_diversion(name)?)
 }

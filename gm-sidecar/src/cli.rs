@@ -56,14 +56,14 @@ pub enum Command {
     Wait,
     /// Run a subcommand as if inside a pod's sidecar; run this in the node agent's container on the
     /// same node
-    Inside(InsideArguments),
+    Inside(RunInPodArguments),
     /// Test whether a host is reachable, using the same data path as application traffic
-    Reach(ReachArguments),
+    Reach(ReachabilityArguments),
 }
 
 /// Arguments of the `reach` subcommand, which tests connectivity to a host.
 #[derive(Args, Clone, Debug)]
-pub struct ReachArguments {
+pub struct ReachabilityArguments {
     /// Address of the host
     pub address: IpAddr,
     /// Protocol to test. With TCP, a refused connection counts as reachable. With UDP, the target
@@ -105,7 +105,7 @@ pub struct NodeAgentArguments {
 
 /// Arguments of the `inside` subcommand, which runs a command for one pod's member.
 #[derive(Args, Clone, Debug)]
-pub struct InsideArguments {
+pub struct RunInPodArguments {
     /// `metadata.uid` of the pod
     pub uid: String,
     /// The command, such as `status --output json`

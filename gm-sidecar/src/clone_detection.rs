@@ -20,22 +20,22 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CloneEvent {
+pub enum CloneOrSuspendEvent {
     /// The VM was cloned or restored from a snapshot.
     Cloned,
     /// The machine was suspended for this duration and may be a clone.
     Suspended(Duration),
 }
 
-impl CloneEvent {
+impl CloneOrSuspendEvent {
     /// Logs this clone or suspend event and makes `member` re-register.
-    pub fn apply_to(self, member: &mut GroupMember) {
+    pub fn notify_member(self, member: &mut GroupMember) {
         match self {
             Self::Cloned => {
                 tracing::warn!(
                     "this machine was restored from a snapshot or cloned; discarding the old keys and registering again"
                 );
-                member.handle_clone(clock::now());
+                member.handle_vm_clone(clock::now());
             }
             Self::Suspended(time) => {
                 tracing::warn!(
@@ -61,22 +61,22 @@ impl CloneDetector {
         check_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             generation: VmGenerationWatcher::watch(),
-            clocks: ClockSnapshot::read(),
+            clocks: ClockSnapshot::capture(),
             check_interval,
         }
     }
 
     /// Waits for the next clone or suspension event. Cancel-safe.
-    pub async fn next(&mut self) -> CloneEvent {
+    pub async fn next(&mut self) -> CloneOrSuspendEvent {
         loop {
             tokio::select! {
-                () = self.generation.changed() => return CloneEvent::Cloned,
+                () = self.generation.changed() => return CloneOrSuspendEvent::Cloned,
                 _ = self.check_interval.tick() => {
-                    let clocks = ClockSnapshot::read();
-                    let suspended_for = clocks.suspended_since(&self.clocks);
+                    let clocks = ClockSnapshot::capture();
+                    let suspended_for = clocks.estimate_suspend_duration(&self.clocks);
                     self.clocks = clocks;
                     if suspended_for >= SUSPENSION_THRESHOLD {
-                        return CloneEvent::Suspended(suspended_for);
+                        return CloneOrSuspendEvent::Suspended(suspended_for);
                     }
                 }
             }
@@ -123,7 +123,7 @@ mod tests {
                 let name = "change@/devices/platform/vmgenid";
                 send_uevent(&[name, "ACTION=change", "OLD=NEW_VMGENID=1"]);
                 send_uevent(&[name, "ACTION=change", "NEW_VMGENID=1"]);
-                assert_eq!(detector.next().await, CloneEvent::Cloned);
+                assert_eq!(detector.next().await, CloneOrSuspendEvent::Cloned);
                 assert_eq!(detector.generation.changed().now_or_never(), None);
             });
         });
@@ -136,7 +136,7 @@ mod tests {
             let mut detector = CloneDetector::open();
             detector.clocks.wall -= Duration::from_secs(15);
             let event = detector.next().await;
-            let CloneEvent::Suspended(time) = event else {
+            let CloneOrSuspendEvent::Suspended(time) = event else {
                 panic!("{event:?}");
             };
             assert!(time >= Duration::from_secs(14), "{time:?}");

@@ -118,11 +118,11 @@ impl Config {
     }
 
     /// Resolves `file` against the configuration's directory if the path is relative.
-    pub fn resolve(&self, file: &Path) -> PathBuf {
+    pub fn resolve_path(&self, file: &Path) -> PathBuf {
         self.base.join(file)
     }
 
-    pub fn queues(&self) -> QueueCount {
+    pub fn queue_count(&self) -> QueueCount {
         // Fall back to one queue instead of panicking. This never happens, because `packet_queues`
         // is validated on load.
         QueueCount::new(self.packet_queues).unwrap_or(QueueCount::ONE)
@@ -154,7 +154,7 @@ impl Config {
     ///
     /// They come from the `allowClear` setting. With `localBypass: Include`, the bypass flows of
     /// all groups are added in front.
-    pub fn plaintext_before_registration(&self) -> Vec<Selector> {
+    pub fn flows_allowed_before_registration(&self) -> Vec<Selector> {
         let bypass = match self.local_bypass {
             LocalBypass::Include => self.groups.as_slice(),
             LocalBypass::Exclude => &[],

@@ -24,7 +24,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use prometheus_client::registry::Registry;
 use runtime::health::Health;
-use runtime::shutdown::{Shutdown, Trigger};
+use runtime::shutdown::{Shutdown, ShutdownTrigger};
 use serde::Deserialize;
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
@@ -91,14 +91,14 @@ pub async fn serve(
     commands: mpsc::Sender<Command>,
     health: Health,
     registry: Arc<Registry>,
-    trigger: Trigger,
+    trigger: ShutdownTrigger,
     mut shutdown: Shutdown,
 ) -> io::Result<()> {
     let endpoint = HandlerState { commands, trigger };
     let router = Router::new()
-        .route("/v1/status", get(status))
-        .route("/v1/reregister", post(reregister))
-        .route("/v1/shutdown", post(request_shutdown))
+        .route("/v1/status", get(handle_status_request))
+        .route("/v1/reregister", post(handle_reregister_request))
+        .route("/v1/shutdown", post(handle_shutdown_request))
         .with_state(endpoint)
         .merge(runtime::observability::router(health, registry));
     axum::serve(listener, router)
@@ -109,7 +109,7 @@ pub async fn serve(
 #[derive(Clone)]
 struct HandlerState {
     commands: mpsc::Sender<Command>,
-    trigger: Trigger,
+    trigger: ShutdownTrigger,
 }
 
 impl HandlerState {
@@ -131,14 +131,14 @@ fn shutting_down_response() -> Response {
         .into_response()
 }
 
-async fn status(State(endpoint): State<HandlerState>) -> Response {
+async fn handle_status_request(State(endpoint): State<HandlerState>) -> Response {
     match endpoint.send_command(Command::Status).await {
         Some(report) => Json(report).into_response(),
         None => shutting_down_response(),
     }
 }
 
-async fn reregister(State(endpoint): State<HandlerState>, body: Bytes) -> Response {
+async fn handle_reregister_request(State(endpoint): State<HandlerState>, body: Bytes) -> Response {
     let request = if body.is_empty() {
         Ok(ReregisterRequest::default())
     } else {
@@ -162,7 +162,7 @@ async fn reregister(State(endpoint): State<HandlerState>, body: Bytes) -> Respon
     }
 }
 
-async fn request_shutdown(State(endpoint): State<HandlerState>) -> Response {
+async fn handle_shutdown_request(State(endpoint): State<HandlerState>) -> Response {
     endpoint.trigger.request_shutdown();
     (StatusCode::ACCEPTED, "ending\n").into_response()
 }

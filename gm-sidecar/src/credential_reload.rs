@@ -26,7 +26,7 @@ impl CredentialWatcher {
     /// that no change is missed.
     pub fn new(config: &Config) -> Self {
         let files = config.groups.iter().flat_map(credential_files);
-        let files = files.map(|file| config.resolve(file)).collect();
+        let files = files.map(|file| config.resolve_path(file)).collect();
         Self {
             config: config.clone(),
             watched: FileWatcher::new(files),

@@ -37,7 +37,7 @@ pub fn load_group_settings(config: &Config) -> Result<Vec<GroupSettings>, Config
 /// pair for each failure. `unix_time` is in seconds.
 ///
 /// Callers should only warn about a failure, because the key server might trust additional CAs.
-pub fn certificate_warnings(
+pub fn collect_certificate_warnings(
     groups: &[GroupSettings],
     unix_time: u64,
 ) -> Vec<(u32, CertificateError)> {
@@ -62,7 +62,7 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
     ) {
         (_, Some(files)) => {
             let (own, key) = load_certificate_credentials(config, files)?;
-            let chain_file = config.resolve(&files.chain_file);
+            let chain_file = config.resolve_path(&files.chain_file);
             let unusable = |error: &dyn Display| ConfigError::new(&chain_file, error);
             if configured_identity.kind == IdentityKind::DistinguishedName {
                 identity = own.distinguished_name().map_err(|error| unusable(&error))?;
@@ -72,12 +72,12 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
             if group.protocol == KeyProtocol::Gdoi {
                 let result = gdoi::phase1::Credentials::new(identity.clone(), &own, key.as_bytes());
                 let problem = "GDOI needs an RSA key of at least 2048 bits";
-                let unusable = |_| ConfigError::new(&config.resolve(&files.key_file), problem);
+                let unusable = |_| ConfigError::new(&config.resolve_path(&files.key_file), problem);
                 gdoi_certificate = Some(result.map_err(unusable)?);
             }
             Credentials::Certificate(own)
         }
-        (Some(file), None) => load_pre_shared_key(&config.resolve(file))?,
+        (Some(file), None) => load_pre_shared_key(&config.resolve_path(file))?,
         (None, None) => {
             // Return an error instead of panicking. Validation should already have rejected a
             // configuration without credentials.
@@ -106,7 +106,7 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
         },
         bypass: build_selectors(&group.bypass),
         direction: group.direction,
-        queues: config.queues(),
+        queues: config.queue_count(),
         timing: RetryTiming::default(),
     })
 }
@@ -129,7 +129,7 @@ fn build_protocol_settings(group: &GroupConfig) -> Protocol {
     }
 }
 
-fn id_type(kind: IdentityKind) -> IdType {
+fn to_ike_id_type(kind: IdentityKind) -> IdType {
     match kind {
         IdentityKind::Fqdn => IdType::FQDN,
         IdentityKind::KeyId => IdType::KEY_ID,
@@ -138,11 +138,11 @@ fn id_type(kind: IdentityKind) -> IdType {
 }
 
 fn to_identification(identity: &IdentityConfig) -> Identification {
-    Identification::new(id_type(identity.kind), identity.value.as_bytes())
+    Identification::new(to_ike_id_type(identity.kind), identity.value.as_bytes())
 }
 
 fn to_identity_pattern(identity: &IdentityConfig) -> IdentityPattern {
-    IdentityPattern::new(id_type(identity.kind), identity.value.as_bytes())
+    IdentityPattern::new(to_ike_id_type(identity.kind), identity.value.as_bytes())
 }
 
 fn load_pre_shared_key(path: &Path) -> Result<Credentials, ConfigError> {
@@ -166,13 +166,13 @@ fn load_certificate_credentials(
     config: &Config,
     files: &CertificateFiles,
 ) -> Result<(CertificateCredentials, Secret), ConfigError> {
-    let chain = load_certificates(&config.resolve(&files.chain_file))?;
-    let key_file = config.resolve(&files.key_file);
+    let chain = load_certificates(&config.resolve_path(&files.chain_file))?;
+    let key_file = config.resolve_path(&files.key_file);
     let unusable_key = |error: &dyn Display| ConfigError::new(&key_file, error);
     let key = pem::read_private_key(&key_file).map_err(|error| unusable_key(&error))?;
     let key = Secret::from_slice(Zeroizing::new(key).secret_der());
     let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| unusable_key(&error))?;
-    let trust_file = config.resolve(&files.trust_file);
+    let trust_file = config.resolve_path(&files.trust_file);
     let unusable_trust = |error: &dyn Display| ConfigError::new(&trust_file, error);
     let crls = pem::read_revocation_lists(&trust_file).map_err(|error| unusable_trust(&error))?;
     let trust_anchors = TrustAnchors::new(load_certificates(&trust_file)?)
@@ -246,7 +246,10 @@ groups:
         let config = Config::load(&file).expect("valid");
         let groups = load_group_settings(&config).expect("credentials");
         assert_eq!(groups[0].identity, Identification::from_key_id(b"edge"));
-        assert_eq!(groups[1].identity, Identification::fqdn("edge.example"));
+        assert_eq!(
+            groups[1].identity,
+            Identification::from_fqdn("edge.example")
+        );
     }
 
     #[test]
@@ -281,7 +284,8 @@ groups:
             write("chain.pem", certificate);
             write("trust.pem", trust);
             // The timestamp is 2027-01-15.
-            load_group_settings(&config).map(|groups| certificate_warnings(&groups, 1_800_000_000))
+            load_group_settings(&config)
+                .map(|groups| collect_certificate_warnings(&groups, 1_800_000_000))
         };
         let good = issue("edge.example", 2030);
         assert!(doubts(&good, &good).expect("usable").is_empty());

@@ -17,28 +17,28 @@ use runtime::{exit, hardening, logging, standard_output, traces};
 use tokio::sync::mpsc;
 
 use crate::cli::{
-    Cli, Command, MemberArgs, OutputFormat, ReachArguments, ReregisterArguments, RunArguments,
-    StatusArguments,
+    Cli, Command, MemberArgs, OutputFormat, ReachabilityArguments, ReregisterArguments,
+    RunArguments, StatusArguments,
 };
 use crate::config::{Config, FailureMode};
 use crate::control::{client, status_text};
 use crate::credential_reload::CredentialWatcher;
 use crate::metrics::LatestReport;
-use crate::network::{NetworkError, other_tunnels};
+use crate::network::{NetworkError, list_other_tunnels};
 use crate::node::{agent, plugin, readiness, run_in_pod, wait_for_member};
 use crate::pod::{self, PodEnvironment, PodError, probe};
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
 use crate::{privileges, reachability};
 
 /// An exit code and the error message to print.
-struct Failure(u8, String);
+struct ExitError(u8, String);
 
-impl Failure {
-    fn usage(message: impl ToString) -> Self {
+impl ExitError {
+    fn usage_error(message: impl ToString) -> Self {
         Self(exit::USAGE, message.to_string())
     }
 
-    fn runtime(message: impl ToString) -> Self {
+    fn runtime_error(message: impl ToString) -> Self {
         Self(exit::FAILURE, message.to_string())
     }
 }
@@ -65,59 +65,61 @@ pub fn main() -> ExitCode {
         Some(Command::Reregister(arguments)) => run_reregister(&arguments),
         Some(Command::Pod) => run_pod(),
         Some(Command::Probe(arguments)) => {
-            probe::run(arguments.probe, &arguments.socket).map_err(Failure::runtime)
+            probe::run(arguments.probe, &arguments.socket).map_err(ExitError::runtime_error)
         }
         Some(Command::Reach(arguments)) => run_reachability_probe(arguments),
         Some(Command::NodeAgent(arguments)) if arguments.check => {
-            readiness::probe().map_err(Failure::runtime)
+            readiness::probe_agent().map_err(ExitError::runtime_error)
         }
-        Some(Command::NodeAgent(arguments)) => agent::run(&arguments).map_err(Failure::runtime),
-        Some(Command::Wait) => wait_for_member::run().map_err(Failure::runtime),
+        Some(Command::NodeAgent(arguments)) => {
+            agent::run(&arguments).map_err(ExitError::runtime_error)
+        }
+        Some(Command::Wait) => wait_for_member::run().map_err(ExitError::runtime_error),
         Some(Command::Inside(arguments)) => {
-            run_in_pod::run(&arguments.uid, &arguments.command).map_err(Failure::runtime)
+            run_in_pod::run(&arguments.uid, &arguments.command).map_err(ExitError::runtime_error)
         }
     };
     traces::flush_and_shut_down();
     match outcome {
         Ok(()) => ExitCode::from(exit::OK),
-        Err(Failure(code, message)) => {
+        Err(ExitError(code, message)) => {
             runtime::print_error!("gm-sidecar: {message}");
             ExitCode::from(code)
         }
     }
 }
 
-fn run(arguments: RunArguments) -> Result<(), Failure> {
+fn run(arguments: RunArguments) -> Result<(), ExitError> {
     let path = arguments.config.ok_or_else(|| {
-        Failure::usage("no configuration; give --config FILE, or see `gm-sidecar --help`")
+        ExitError::usage_error("no configuration; give --config FILE, or see `gm-sidecar --help`")
     })?;
     if std::io::stdin().is_terminal() {
         // When run from a terminal, validate the configuration before installing firewall rules.
         // Otherwise a mistake could lock out a remote user, because the member fails closed.
-        let config = Config::load(&path).map_err(preflight_failure)?;
-        check::validate_credentials(&config).map_err(preflight_failure)?;
-        let interfaces = runtime()?.block_on(check::validate_interfaces(&config));
-        interfaces.map_err(preflight_failure)?;
+        let config = Config::load(&path).map_err(to_preflight_error)?;
+        check::validate_credentials(&config).map_err(to_preflight_error)?;
+        let interfaces = build_tokio_runtime()?.block_on(check::validate_interfaces(&config));
+        interfaces.map_err(to_preflight_error)?;
     }
     // Install the firewall first, so that no protected traffic can leak during startup.
-    let (config, installed) = runtime()?.block_on(async {
+    let (config, installed) = build_tokio_runtime()?.block_on(async {
         match Config::load(&path) {
             Ok(config) => {
                 let installed = runner::install_initial_firewall(&config)
                     .await
-                    .map_err(Failure::usage)?;
+                    .map_err(ExitError::usage_error)?;
                 Ok((config, installed))
             }
             Err(error) => {
                 if let Err(cause) = runner::install_fallback_firewall(&path).await {
                     tracing::error!(%cause, "the firewall rules are unchanged");
                 }
-                Err(Failure::usage(error))
+                Err(ExitError::usage_error(error))
             }
         }
     })?;
     if !privileges::has_net_admin() {
-        return Err(Failure::usage(
+        return Err(ExitError::usage_error(
             "the capability CAP_NET_ADMIN is missing; run as root, or grant it to the container",
         ));
     }
@@ -133,13 +135,14 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
         ..RunOptions::default()
     };
     let credential_watcher = CredentialWatcher::new(&config);
-    runtime()?.block_on(async {
-        let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::runtime)?;
+    build_tokio_runtime()?.block_on(async {
+        let (trigger, shutdown) =
+            Shutdown::with_signal_handlers().map_err(ExitError::runtime_error)?;
         let (sender, updates) = mpsc::channel(1);
         let watch_task = tokio::spawn(credential_watcher.run(sender));
         let inputs = RunnerInputs {
             updates,
-            tables: crate::tables::Tables::default(),
+            tables: crate::tables::NftablesTables::default(),
             latest: LatestReport::default(),
             operator: None,
         };
@@ -151,19 +154,19 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
 
 /// Converts a failed preflight check into a usage error. The message tells the user that the host
 /// is unchanged.
-fn preflight_failure(error: impl Display) -> Failure {
-    Failure::usage(format!("{error}\nNothing was changed on this host."))
+fn to_preflight_error(error: impl Display) -> ExitError {
+    ExitError::usage_error(format!("{error}\nNothing was changed on this host."))
 }
 
 /// Classifies `error` as a usage error (configuration or environment) or a runtime failure.
-fn classify_error(error: RunError) -> Failure {
+fn classify_error(error: RunError) -> ExitError {
     match error {
         RunError::Firewall(_)
         | RunError::Network(
             NetworkError::Rejected { .. }
             | NetworkError::TooManyRules(_)
             | NetworkError::DeviceGone(_),
-        ) => Failure::runtime(error),
+        ) => ExitError::runtime_error(error),
         RunError::Network(
             NetworkError::Open(_)
             | NetworkError::Forbidden { .. }
@@ -176,21 +179,21 @@ fn classify_error(error: RunError) -> Failure {
         | RunError::Credentials(_)
         | RunError::Ike(_)
         | RunError::DataPath(_)
-        | RunError::Endpoint(_) => Failure::usage(error),
+        | RunError::Endpoint(_) => ExitError::usage_error(error),
     }
 }
 
 /// Runs the member for a pod.
-fn run_pod() -> Result<(), Failure> {
+fn run_pod() -> Result<(), ExitError> {
     // Unblock all signals, because this process may have inherited the node agent's signal mask.
     SigSet::empty()
         .thread_set_mask()
-        .map_err(Failure::runtime)?;
-    let pod_env = PodEnvironment::from_environment().map_err(Failure::usage)?;
+        .map_err(ExitError::runtime_error)?;
+    let pod_env = PodEnvironment::from_environment().map_err(ExitError::usage_error)?;
     // Install the firewall first, so that no protected traffic can leak during startup.
-    let installed = runtime()?
+    let installed = build_tokio_runtime()?
         .block_on(pod::install_initial_firewall(&pod_env))
-        .map_err(Failure::usage)?;
+        .map_err(ExitError::usage_error)?;
     let hardening = hardening::apply();
     tracing::info!(
         pod = pod_env.name,
@@ -198,29 +201,32 @@ fn run_pod() -> Result<(), Failure> {
         undumpable = hardening.undumpable,
         "firewall rules active, enrolling"
     );
-    let handover = runtime()?.block_on(async {
-        let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::runtime)?;
+    let handover = build_tokio_runtime()?.block_on(async {
+        let (trigger, shutdown) =
+            Shutdown::with_signal_handlers().map_err(ExitError::runtime_error)?;
         pod::run(pod_env, installed, trigger, shutdown)
             .await
             .map_err(|error| match error {
                 PodError::Run(error) => classify_error(error),
-                other => Failure::runtime(other),
+                other => ExitError::runtime_error(other),
             })
     })?;
     // Finish the handover after dropping the tokio runtime. The drop closes our sockets, so the
     // replacement process can bind the same ports.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
-    handed_over
-        .map_err(|error| Failure::runtime(format!("cannot hand over to the next process: {error}")))
+    handed_over.map_err(|error| {
+        ExitError::runtime_error(format!("cannot hand over to the next process: {error}"))
+    })
 }
 
-fn run_check(path: &Path, files_only: bool) -> Result<(), Failure> {
-    let config = Config::load(path).map_err(Failure::usage)?;
-    let certificate_warnings = check::validate_credentials(&config).map_err(Failure::usage)?;
+fn run_check(path: &Path, files_only: bool) -> Result<(), ExitError> {
+    let config = Config::load(path).map_err(ExitError::usage_error)?;
+    let certificate_warnings =
+        check::validate_credentials(&config).map_err(ExitError::usage_error)?;
     if !files_only {
-        runtime()?
+        build_tokio_runtime()?
             .block_on(check::validate_interfaces(&config))
-            .map_err(Failure::usage)?;
+            .map_err(ExitError::usage_error)?;
     }
     print_output(format_args!("{}: valid\n", path.display()))?;
     for warning in certificate_warnings
@@ -239,8 +245,8 @@ fn run_check(path: &Path, files_only: bool) -> Result<(), Failure> {
     }
     if config.failure_mode == FailureMode::FailClosed {
         // Ignore errors: failing to list the tunnels does not make the configuration invalid.
-        let devices = runtime()?
-            .block_on(other_tunnels(&config.tun_device))
+        let devices = build_tokio_runtime()?
+            .block_on(list_other_tunnels(&config.tun_device))
             .unwrap_or_default();
         if !devices.is_empty() {
             print_output(format_args!(
@@ -254,11 +260,11 @@ fn run_check(path: &Path, files_only: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn run_cleanup(path: &Path) -> Result<(), Failure> {
-    let config = Config::load(path).map_err(Failure::usage)?;
+fn run_cleanup(path: &Path) -> Result<(), ExitError> {
+    let config = Config::load(path).map_err(ExitError::usage_error)?;
     let socket = config.control_socket();
     if let Some(process) = client::describe_listener(&socket) {
-        return Err(Failure::runtime(format!(
+        return Err(ExitError::runtime_error(format!(
             "the member `{}` is running: {process} is listening on {}. Without its firewall rules protected traffic would leave unencrypted. Stop the member first, for example with `systemctl stop gm-sidecar`",
             config.name,
             socket.display()
@@ -266,20 +272,22 @@ fn run_cleanup(path: &Path) -> Result<(), Failure> {
     }
     let removed =
         crate::cleanup::remove_kernel_state(&config.name, &config.network, &config.tun_device);
-    runtime()?.block_on(removed).map_err(|error| match error {
-        RunError::Network(NetworkError::Open(_)) => Failure::usage(error),
-        _ => Failure::runtime(error),
-    })?;
+    build_tokio_runtime()?
+        .block_on(removed)
+        .map_err(|error| match error {
+            RunError::Network(NetworkError::Open(_)) => ExitError::usage_error(error),
+            _ => ExitError::runtime_error(error),
+        })?;
     match std::fs::remove_file(&socket) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(Failure::runtime(format!("{}: {error}", socket.display())))
-        }
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(
+            ExitError::runtime_error(format!("{}: {error}", socket.display())),
+        ),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-fn run_reachability_probe(arguments: ReachArguments) -> Result<(), Failure> {
-    let probe = reachability::ReachProbe {
+fn run_reachability_probe(arguments: ReachabilityArguments) -> Result<(), ExitError> {
+    let probe = reachability::ReachabilityProbe {
         target: SocketAddr::new(arguments.address, arguments.port),
         kind: arguments.protocol,
         source_port: arguments.source_port,
@@ -289,46 +297,51 @@ fn run_reachability_probe(arguments: ReachArguments) -> Result<(), Failure> {
     match &probe.through {
         Some(device) if arguments.watch => {
             let outcome = reachability::probe_and_count_plaintext(&probe, device)
-                .map_err(Failure::runtime)?;
-            let text = serde_json::to_string(&outcome).map_err(Failure::runtime)?;
+                .map_err(ExitError::runtime_error)?;
+            let text = serde_json::to_string(&outcome).map_err(ExitError::runtime_error)?;
             print_output(format_args!("{text}\n"))
         }
-        _ => reachability::probe_host(&probe).map_err(Failure::runtime),
+        _ => reachability::probe_host(&probe).map_err(ExitError::runtime_error),
     }
 }
 
 /// Returns the control socket path of the selected member.
-fn control_socket(member: &MemberArgs) -> Result<PathBuf, Failure> {
+fn resolve_control_socket_path(member: &MemberArgs) -> Result<PathBuf, ExitError> {
     match (&member.socket, &member.config) {
         (Some(socket), _) => Ok(socket.clone()),
-        (None, Some(path)) => Ok(Config::load(path).map_err(Failure::usage)?.control_socket()),
-        (None, None) => Err(Failure::usage("give --config FILE or --socket PATH")),
+        (None, Some(path)) => Ok(Config::load(path)
+            .map_err(ExitError::usage_error)?
+            .control_socket()),
+        (None, None) => Err(ExitError::usage_error(
+            "give --config FILE or --socket PATH",
+        )),
     }
 }
 
-fn run_reregister(arguments: &ReregisterArguments) -> Result<(), Failure> {
-    let socket = control_socket(&arguments.which)?;
-    client::reregister(&socket, arguments.fresh).map_err(Failure::runtime)
+fn run_reregister(arguments: &ReregisterArguments) -> Result<(), ExitError> {
+    let socket = resolve_control_socket_path(&arguments.which)?;
+    client::reregister(&socket, arguments.fresh).map_err(ExitError::runtime_error)
 }
 
-fn print_status(arguments: &StatusArguments) -> Result<(), Failure> {
-    let socket = control_socket(&arguments.which)?;
-    let report = client::status(&socket).map_err(Failure::runtime)?;
+fn print_status(arguments: &StatusArguments) -> Result<(), ExitError> {
+    let socket = resolve_control_socket_path(&arguments.which)?;
+    let report = client::fetch_status(&socket).map_err(ExitError::runtime_error)?;
     match arguments.output {
         OutputFormat::Table => print_output(format_args!("{}", status_text::render(&report))),
         OutputFormat::Json => {
-            let text = serde_json::to_string_pretty(&report).map_err(Failure::runtime)?;
+            let text = serde_json::to_string_pretty(&report).map_err(ExitError::runtime_error)?;
             print_output(format_args!("{text}\n"))
         }
     }
 }
 
 /// Writes to standard output.
-fn print_output(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
-    standard_output::print_output(text)
-        .map_err(|error| Failure::runtime(format!("cannot write to standard output: {error}")))
+fn print_output(text: std::fmt::Arguments<'_>) -> Result<(), ExitError> {
+    standard_output::print_output(text).map_err(|error| {
+        ExitError::runtime_error(format!("cannot write to standard output: {error}"))
+    })
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    crate::build_runtime().map_err(Failure::runtime)
+fn build_tokio_runtime() -> Result<tokio::runtime::Runtime, ExitError> {
+    crate::build_runtime().map_err(ExitError::runtime_error)
 }

@@ -28,15 +28,15 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 
 use crate::netfilter::is_table_missing;
 
-pub use events::{RuleEvents, RulesetChange};
-pub use plaintext_sources::{PlaintextSource, PlaintextSources};
+pub use events::{RulesetChange, RulesetWatcher};
+pub use plaintext_sources::{PlaintextSource, PlaintextSourceTracker};
 pub use snat_exemption::{has_legacy_nat, sync_snat_exemption};
 
 pub(crate) use fragments::{fast_path_mark, fragment_mark, needs_fragment_marking};
 pub(crate) use match_expressions::{
-    MEMBER_TRAFFIC_MARK, family_keywords, selector_match, transport_match,
+    MEMBER_TRAFFIC_MARK, family_keywords, format_selector_match, format_transport_match,
 };
-pub(crate) use nat_forwarding::translated_mark;
+pub(crate) use nat_forwarding::snat_traffic_mark;
 pub(crate) use ruleset::ND_AND_MLD_TYPES;
 
 /// Name prefix of the counters for packets that the access list allows in plaintext.
@@ -47,7 +47,7 @@ const FAIL_OPEN_COUNTER_PREFIX: &str = "exposed_";
 
 /// Name prefix of the nftables sets and counters that track gaps in the policy. They record packets
 /// whose destination matches a permit rule but whose source does not.
-const UNMATCHED_SOURCE_PREFIX: &str = "unmatched_";
+const UNMATCHED_SOURCE_NAME_PREFIX: &str = "unmatched_";
 
 /// A member's firewall settings. The nftables rules are generated from these settings and the
 /// traffic policy.
@@ -99,19 +99,19 @@ impl Firewall {
     /// even if an earlier process installed them. On a [`FirewallError`], the old rules stay
     /// active.
     pub fn install(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
-        apply_nft_script(&self.ruleset(plan))
+        apply_nft_script(&self.build_ruleset(plan))
     }
 
     /// Returns the expected number of nftables verdicts (such as `accept` or `drop`) for a traffic
     /// policy. Callers use it to check the installed rules if they have no saved listing to compare
     /// with.
     pub fn verdict_count(&self, plan: &TrafficPlan) -> usize {
-        count_verdicts(&self.ruleset(plan))
+        count_verdicts(&self.build_ruleset(plan))
     }
 
     /// Validates the nftables rules for a traffic policy with a dry run (`nft -c`).
-    pub fn check(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
-        run_nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
+    pub fn validate_ruleset(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
+        run_nft(&["-c", "-f", "-"], &self.build_ruleset(plan)).map(drop)
     }
 
     /// Reads the installed rules from the kernel. Returns `None` if the table does not exist.
@@ -126,7 +126,7 @@ impl Firewall {
     /// Returns each counter's packet count since the rules were last replaced, or an empty map if
     /// the table does not exist. This is a cheap netlink query.
     pub fn counters(&self) -> std::io::Result<BTreeMap<String, u64>> {
-        counters::read(&table_name(&self.member))
+        counters::read_packet_counts(&table_name(&self.member))
     }
 
     /// Returns whether this member's table exists and has a drop rule, regardless of which process
@@ -139,8 +139,8 @@ impl Firewall {
     /// Removes the rules of `member`; does nothing when there are none.
     pub fn remove(member: &str) -> Result<(), FirewallError> {
         remove_table(TableFamily::Inet, &table_name(member))?;
-        raw_sockets::remove(member)?;
-        snat_exemption::remove(member)
+        raw_sockets::remove_egress_filters(member)?;
+        snat_exemption::remove_snat_exemption(member)
     }
 }
 
@@ -248,7 +248,7 @@ pub fn is_bypass_counter(counter: &str) -> bool {
 /// encrypted, although its destination matches a permit rule. A common cause is source NAT upstream
 /// of this member.
 pub fn is_unmatched_source_counter(counter: &str) -> bool {
-    counter.starts_with(UNMATCHED_SOURCE_PREFIX)
+    counter.starts_with(UNMATCHED_SOURCE_NAME_PREFIX)
 }
 
 /// Returns whether the firewall also records source addresses for this counter.
@@ -282,7 +282,7 @@ pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), Firewa
         TableFamily::Inet => "inet",
         TableFamily::Netdev => "netdev",
     };
-    apply_nft_script(&delete_table_commands(family_name, name))
+    apply_nft_script(&format_delete_table_script(family_name, name))
 }
 
 /// Returns whether the nftables table exists. Also returns `true` if the query fails with an
@@ -297,7 +297,7 @@ pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
 
 /// Returns `nft` commands that delete a table. The commands declare the table first, so they
 /// succeed even if it does not exist. They can run alone or precede a new definition of the table.
-pub(crate) fn delete_table_commands(family: &str, table: &str) -> String {
+pub(crate) fn format_delete_table_script(family: &str, table: &str) -> String {
     format!("table {family} {table}\ndelete table {family} {table}\n")
 }
 

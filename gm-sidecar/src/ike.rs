@@ -28,7 +28,7 @@ pub use rekey_multicast::RekeyMulticastGroup;
 const RECEIVE_QUEUE_LEN: usize = 256;
 
 /// Text that follows "cannot" in the error message for a failed bind.
-const BIND_ACTION: &str = "bind the registration port";
+const BIND_ERROR_CONTEXT: &str = "bind the registration port";
 
 /// Upper bound on the length of a UDP payload.
 const MAX_DATAGRAM_LEN: usize = 65_535;
@@ -128,7 +128,9 @@ impl IkeSockets {
     /// to any source port.
     fn bind_with_fallback(&self, address: IpAddr) -> Result<Arc<UdpSocket>, IkeError> {
         match self.listen(SocketAddr::new(address, self.port)) {
-            Err(IkeError::Forbidden { action }) if action == BIND_ACTION && self.port != 0 => {
+            Err(IkeError::Forbidden { action })
+                if action == BIND_ERROR_CONTEXT && self.port != 0 =>
+            {
                 tracing::info!(
                     port = self.port,
                     "no permission to bind the registration port; using an ephemeral port"
@@ -141,7 +143,7 @@ impl IkeSockets {
 
     /// Returns the local port used for messages to `remote`.
     pub fn local_port(&self, remote: SocketAddr) -> u16 {
-        self.socket_to(remote)
+        self.socket_for_peer(remote)
             .and_then(|socket| socket.local_addr().ok())
             .map_or(self.port, |address| address.port())
     }
@@ -166,7 +168,7 @@ impl IkeSockets {
 
     /// Enables IKE on the NAT-T port (UDP 4500). The data path owns that socket, so it relays IKE
     /// messages through the given channel and sender.
-    pub fn share_esp_port(
+    pub fn enable_nat_t_port(
         &mut self,
         mut datagrams: mpsc::Receiver<IkeDatagram>,
         esp_sender: IkeSender,
@@ -198,7 +200,7 @@ impl IkeSockets {
         }
         let remote = transmit.remote;
         let socket = self
-            .socket_to(remote)
+            .socket_for_peer(remote)
             .ok_or(io::ErrorKind::AddrNotAvailable)?;
         let mut sources = self.sources.iter();
         match sources.find(|source| source.is_ipv4() == remote.is_ipv4()) {
@@ -207,7 +209,7 @@ impl IkeSockets {
         }
     }
 
-    fn socket_to(&self, remote: SocketAddr) -> Option<&Arc<UdpSocket>> {
+    fn socket_for_peer(&self, remote: SocketAddr) -> Option<&Arc<UdpSocket>> {
         if remote.is_ipv4() {
             self.v4.as_ref()
         } else {
@@ -242,7 +244,7 @@ impl IkeSockets {
             .map_err(with_context("make a socket non-blocking"))?;
         socket
             .bind(&address.into())
-            .map_err(with_context(BIND_ACTION))?;
+            .map_err(with_context(BIND_ERROR_CONTEXT))?;
         let socket = UdpSocket::from_std(socket.into())
             .map_err(with_context("register a socket with the async runtime"))?;
         let socket = Arc::new(socket);

@@ -5,7 +5,7 @@ use runtime::message::Message;
 use runtime::message::Severity::{Debug, Error, Info, Warning};
 
 /// Returns the log message for a membership event.
-pub(crate) fn for_event(event: &MemberEventKind) -> &'static Message {
+pub(crate) fn message_for_event(event: &MemberEventKind) -> &'static Message {
     match event {
         MemberEventKind::RegistrationStarted { .. } => &REGISTRATION_STARTED,
         MemberEventKind::Registered { .. } => &REGISTERED,

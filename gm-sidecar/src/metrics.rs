@@ -62,17 +62,17 @@ impl Collector for ReportCollector {
         scrape.encode_gauge(
             "ready",
             "Whether keys, receive path and firewall rules are in place",
-            unlabelled_sample(bool_to_f64(report.ready)),
+            build_unlabelled_sample(bool_to_f64(report.ready)),
         )?;
         scrape.encode_gauge(
             "fail_closed",
             "Whether all traffic that is not explicitly allowed is dropped because a group was never joined",
-            unlabelled_sample(bool_to_f64(report.guard.closed)),
+            build_unlabelled_sample(bool_to_f64(report.guard.closed)),
         )?;
         scrape.encode_gauge(
             "exposed",
             "Whether protected traffic may go unencrypted, because a group was never joined",
-            unlabelled_sample(bool_to_f64(report.guard.exposed)),
+            build_unlabelled_sample(bool_to_f64(report.guard.exposed)),
         )?;
         encode_packet_metrics(&mut scrape, &report)?;
         encode_group_metrics(&mut scrape, &report.groups)
@@ -114,12 +114,12 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     scrape.encode_gauge(
         "replay_windows",
         "Replay windows, one for each sender and key",
-        unlabelled_sample(count_to_f64(report.replay_windows.kept)),
+        build_unlabelled_sample(count_to_f64(report.replay_windows.kept)),
     )?;
     scrape.encode_counter(
         "replay_windows_evicted",
         "Replay windows evicted because the table was full",
-        unlabelled_sample(count_to_f64(report.replay_windows.evicted)),
+        build_unlabelled_sample(count_to_f64(report.replay_windows.evicted)),
     )?;
     let by_rule = report.guard.drops.iter();
     let by_rule = by_rule.map(|(rule, count)| (vec![("rule", rule.clone())], count_to_f64(*count)));
@@ -131,7 +131,7 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     scrape.encode_counter(
         "guard_unmatched",
         "Unencrypted packets that match a permit rule's destination but no permit rule's source",
-        unlabelled_sample(count_to_f64(report.guard.unmatched.values().sum())),
+        build_unlabelled_sample(count_to_f64(report.guard.unmatched.values().sum())),
     )
 }
 
@@ -220,7 +220,7 @@ impl ScrapeEncoder<'_> {
 }
 
 /// Returns the single sample of a metric without labels.
-fn unlabelled_sample(value: f64) -> Vec<Sample> {
+fn build_unlabelled_sample(value: f64) -> Vec<Sample> {
     vec![(Vec::new(), value)]
 }
 

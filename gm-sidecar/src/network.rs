@@ -30,27 +30,27 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use crate::config::NetworkConfig;
 use destination_tables::TableParity;
 use kernel::RtnetlinkClient;
-use routing_plan::{HostNetwork, Route, RouteKind, RoutingParams, RoutingPlan, Rule};
+use routing_plan::{HostNetwork, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule};
 
 pub use error::NetworkError;
 pub use events::NetworkEvents;
 pub use handover::RoutingIdsInUse;
 pub use multicast::MulticastMirror;
 pub use stacked_interfaces::StackedInterface;
-pub use tunnels::{check_interfaces, other_tunnels};
+pub use tunnels::{check_interfaces, list_other_tunnels};
 
 /// Returns whether IP forwarding is enabled for IPv4 or IPv6.
-pub fn is_forwarding() -> bool {
+pub fn is_ip_forwarding_enabled() -> bool {
     [Family::V4, Family::V6]
         .into_iter()
-        .any(sysctl::is_forwarding)
+        .any(sysctl::is_forwarding_enabled)
 }
 
 /// Maximum number of routing rules. Updates alternate between two `ip rule` preference ranges of
 /// this size.
 const MAX_ROUTING_RULES: u32 = 2000;
 /// Interface index that means no device. Kernel indices start at 1.
-const NO_DEVICE: u32 = 0;
+const NO_DEVICE_INDEX: u32 = 0;
 /// Maximum GSO size of the TUN device, in bytes.
 ///
 /// A packet of this size still fits in one UDP GSO batch (65,507 bytes) after segmentation and
@@ -81,12 +81,12 @@ pub async fn remove_stale_routing(config: &NetworkConfig) -> Result<(), NetworkE
 }
 
 /// Returns the next-hop addresses of this host's routes. Requires a tokio runtime.
-pub async fn next_hops() -> Result<Vec<IpAddr>, NetworkError> {
+pub async fn list_next_hops() -> Result<Vec<IpAddr>, NetworkError> {
     RtnetlinkClient::open()?.next_hops().await
 }
 
 /// Manager of the member's routes and routing rules.
-pub struct Network {
+pub struct RoutingManager {
     kernel: RtnetlinkClient,
     params: RoutingParams,
     preference: u32,
@@ -97,7 +97,7 @@ pub struct Network {
     plan: RoutingPlan,
     table_parity: TableParity,
     /// Installed routing rules, in order, with preferences starting at `first_preference`.
-    rules: Vec<Rule>,
+    rules: Vec<RoutingRule>,
     first_preference: u32,
     routes: Vec<Route>,
     /// Whether an update was started but not completed.
@@ -118,7 +118,7 @@ pub struct Network {
     saved_rp_filters: Vec<(u32, i32)>,
 }
 
-impl Network {
+impl RoutingManager {
     /// Opens the rtnetlink socket. Requires a tokio runtime.
     ///
     /// Keeps any routes of a previous process until the first routing update. Those routes prevent
@@ -168,7 +168,11 @@ impl Network {
     ///
     /// Returns a [`NetworkError`]. A failure cannot leak plaintext, because the firewall does not
     /// depend on routes.
-    pub async fn apply(&mut self, plan: &TrafficPlan, tun_index: u32) -> Result<(), NetworkError> {
+    pub async fn install_routing(
+        &mut self,
+        plan: &TrafficPlan,
+        tun_index: u32,
+    ) -> Result<(), NetworkError> {
         let (mut host, installed_count) = self.read_host_network().await?;
         if plan.member_to_member_group_ids().next().is_some() {
             host.main_routes = self.kernel.main_routes().await?;
@@ -215,7 +219,7 @@ impl Network {
             host,
             ipv6_disabled: false,
         };
-        self.reconcile(&inputs, NO_DEVICE).await
+        self.reconcile(&inputs, NO_DEVICE_INDEX).await
     }
 
     /// Reconciles the kernel's rules and routes with `inputs`.
@@ -249,7 +253,7 @@ impl Network {
                 .routes
                 .retain(|route| route.destination.addr().is_ipv4());
         }
-        if tun_index == NO_DEVICE {
+        if tun_index == NO_DEVICE_INDEX {
             let needs_device =
                 |kind| matches!(kind, RouteKind::Tunnel | RouteKind::TunnelMulticast);
             desired.routes.retain(|route| !needs_device(route.kind));
@@ -284,15 +288,18 @@ impl Network {
         (self.plan, self.table_parity) = (plan, parity);
         // Delete the old rules in reverse order, because they may take precedence over the new
         // rules. Each packet then matches its usual old rule or falls through to the new rules.
-        for index in known_sources::install_order(&old_rules).into_iter().rev() {
+        for index in known_sources::indices_in_install_order(&old_rules)
+            .into_iter()
+            .rev()
+        {
             if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
                 let preference = old_first.saturating_add(offset);
                 self.kernel.delete_rule(rule, preference).await?;
             }
         }
-        let kept: HashSet<_> = self.routes.iter().map(Route::key).collect();
+        let kept: HashSet<_> = self.routes.iter().map(Route::unique_key).collect();
         for route in old_routes {
-            if !kept.contains(&route.key()) {
+            if !kept.contains(&route.unique_key()) {
                 self.kernel.delete_route(&route, tun_index).await?;
             }
         }
@@ -349,7 +356,7 @@ impl Network {
 
     /// Removes the TUN device left by a dead process. Does nothing if the device is missing or is
     /// not a TUN device.
-    pub async fn remove_device(&self) -> Result<(), NetworkError> {
+    pub async fn remove_stale_tun_device(&self) -> Result<(), NetworkError> {
         self.kernel.delete_tun(&self.params.tun).await
     }
 
@@ -364,7 +371,7 @@ impl Network {
         if self.kernel.is_multihomed(&self.params.tun).await? {
             host.forwarding_families = vec![Family::V4, Family::V6];
             host.forwarding_families
-                .retain(|family| sysctl::is_forwarding(*family));
+                .retain(|family| sysctl::is_forwarding_enabled(*family));
         }
         Ok((host, rules + routes))
     }
@@ -394,13 +401,16 @@ impl Network {
     ///
     /// The new rules may take precedence immediately, so they are added in order. Each packet then
     /// matches the correct new rule or falls through to the old rules.
-    async fn add_rules(&mut self, desired: Vec<Rule>) -> Result<(Vec<Rule>, u32), NetworkError> {
+    async fn add_rules(
+        &mut self,
+        desired: Vec<RoutingRule>,
+    ) -> Result<(Vec<RoutingRule>, u32), NetworkError> {
         let first = if self.first_preference == self.preference {
             self.preference.saturating_add(MAX_ROUTING_RULES)
         } else {
             self.preference
         };
-        for index in known_sources::install_order(&desired) {
+        for index in known_sources::indices_in_install_order(&desired) {
             if let (Some(rule), Ok(offset)) = (desired.get(index), u32::try_from(index)) {
                 let preference = first.saturating_add(offset);
                 self.kernel.add_rule(rule, preference).await?;

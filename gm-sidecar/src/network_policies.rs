@@ -12,30 +12,30 @@ use gm_core::feed::HELLO_PORT;
 use ipnet::IpNet;
 
 use crate::firewall::{
-    FirewallError, MEMBER_TRAFFIC_MARK, TableFamily, apply_nft_script, delete_table_commands,
+    FirewallError, MEMBER_TRAFFIC_MARK, TableFamily, apply_nft_script, format_delete_table_script,
     has_table, remove_table,
 };
 
 /// Replaces the installed NetworkPolicy rules with `policies`. `None` allows all traffic. Errors:
 /// On a [`FirewallError`], the previous rules stay active.
-pub(crate) fn install(
+pub(crate) fn install_rules(
     member: &str,
     tun_device: &str,
     policies: Option<&NetworkPolicies>,
 ) -> Result<(), FirewallError> {
     match policies {
         Some(policies) => apply_nft_script(&render_ruleset(member, tun_device, policies)),
-        None => remove(member),
+        None => remove_rules(member),
     }
 }
 
 /// Removes the member's nftables table of NetworkPolicy rules, if it exists.
-pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
+pub(crate) fn remove_rules(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Inet, &table_name(member))
 }
 
 /// Returns whether the member's NetworkPolicy rules are installed in nftables.
-pub(crate) fn is_installed(member: &str) -> bool {
+pub(crate) fn has_installed_rules(member: &str) -> bool {
     has_table(TableFamily::Inet, &table_name(member))
 }
 
@@ -47,7 +47,7 @@ fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) ->
     let name = table_name(member);
     let mut text = format!(
         "{}table inet {name} {{\n",
-        delete_table_commands("inet", &name)
+        format_delete_table_script("inet", &name)
     );
     for (chain, hook, interface, address, allowed) in [
         ("ingress", "input", "iifname", "saddr", &policies.ingress),

@@ -18,19 +18,19 @@ use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::firewall::{
-    FirewallError, TableFamily, apply_nft_script, delete_table_commands, family_keywords,
+    FirewallError, TableFamily, apply_nft_script, family_keywords, format_delete_table_script,
     has_table, remove_table,
 };
 use crate::netfilter::conntrack;
-use crate::netfilter::set_elements::{Batch, Field, SetElementClient, Value};
-use crate::netfilter::tcp_conntrack::{ConntrackTable, Entry, TcpTuple};
+use crate::netfilter::set_elements::{ElementBatch, ElementField, ElementValue, SetElementClient};
+use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpConntrackEntry, TcpTuple};
 pub(crate) use sockets::TcpSockets;
 
 /// Name of the nftables table that pauses connections while their NAT entries are moved.
 const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
 
 /// The number of connections that are paused at a time.
-const BATCH_SIZE: usize = 16;
+const MAX_PAUSED_CONNECTIONS: usize = 16;
 
 fn table_name(member: &str) -> String {
     format!("getvpn_{member}_connections")
@@ -40,7 +40,7 @@ fn table_name(member: &str) -> String {
 ///
 /// Without these entries, the kernel would treat the connections as new and apply Service DNAT and
 /// NetworkPolicies to them.
-pub(crate) fn start_tracking(member: &str) -> io::Result<()> {
+pub(crate) fn start_connection_tracking(member: &str) -> io::Result<()> {
     let name = table_name(member);
     if has_table(TableFamily::Inet, &name) {
         return Ok(());
@@ -82,7 +82,7 @@ pub(crate) fn start_tracking(member: &str) -> io::Result<()> {
 
 /// Undoes [`start_connection_tracking`]. Keeps conntrack enabled if an open connection still needs
 /// the pod's NAT entries.
-pub(crate) fn stop_tracking(member: &str) -> Result<(), FirewallError> {
+pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
         // Delete the conntrack entries of DNATed UDP flows. Without a member, these flows would
         // stay pinned to their current Service endpoint.
@@ -181,8 +181,8 @@ fn move_nat_entries(
     connections: &[(TcpTuple, TcpTuple)],
 ) -> io::Result<()> {
     let mut writer = SetElementClient::default();
-    for chunk in connections.chunks(BATCH_SIZE) {
-        let (mut pause, mut resume) = (Batch::default(), Batch::default());
+    for chunk in connections.chunks(MAX_PAUSED_CONNECTIONS) {
+        let (mut pause, mut resume) = (ElementBatch::default(), ElementBatch::default());
         for (
             TcpTuple {
                 source,
@@ -196,17 +196,18 @@ fn move_nat_entries(
                 family_keywords(Family::from_address(source.ip())).1
             );
             let key = vec![
-                Field::Address(destination.ip()),
-                Field::Port(destination.port()),
-                Field::Port(source.port()),
+                ElementField::Address(destination.ip()),
+                ElementField::Port(destination.port()),
+                ElementField::Port(source.port()),
             ];
-            pause.add(set.clone(), key.clone(), Value::None);
-            resume.add(set.clone(), key.clone(), Value::None);
+            pause.add(set.clone(), key.clone(), ElementValue::None);
+            resume.add(set.clone(), key.clone(), ElementValue::None);
             resume.delete(set, key);
         }
         writer.commit(PAUSED_CONNECTIONS_TABLE, pause)?;
         for &(outgoing, after_pod_nat) in chunk {
-            if let Some(Entry { translated, .. }) = node.get(after_pod_nat)?.filter(Entry::is_open)
+            if let Some(TcpConntrackEntry { translated, .. }) =
+                node.get(after_pod_nat)?.filter(TcpConntrackEntry::is_open)
             {
                 pod.remove(outgoing)?;
                 pod.insert(outgoing, translated)?;
@@ -230,7 +231,7 @@ fn move_nat_entries(
 fn render_pause_ruleset() -> String {
     let mut text = format!(
         "{}table inet {PAUSED_CONNECTIONS_TABLE} {{\n",
-        delete_table_commands("inet", PAUSED_CONNECTIONS_TABLE)
+        format_delete_table_script("inet", PAUSED_CONNECTIONS_TABLE)
     );
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(

@@ -23,7 +23,7 @@ use crds::member_config::{check_interface, default_tun_device};
 use crds::node_member::PodName;
 use crds::pod as pod_layout;
 use gm_core::member::TrafficPlan;
-use runtime::shutdown::{Shutdown, Trigger};
+use runtime::shutdown::{Shutdown, ShutdownTrigger};
 
 use crate::await_or_pending;
 use crate::config::{FailureMode, NetworkConfig};
@@ -32,7 +32,7 @@ use crate::firewall::{Firewall, FirewallError, raw_sockets};
 use crate::metrics::LatestReport;
 use crate::network::remove_stale_routing;
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
-use crate::tables::{PodInfo, Tables};
+use crate::tables::{NftablesTables, PodInfo};
 use enrolment::Enrolment;
 use operator::OperatorClient;
 pub use trust::OperatorTrust;
@@ -42,11 +42,11 @@ pub(crate) const WAS_RUNNING_ENV: &str = "GETVPN_POD_WAS_RUNNING";
 
 /// How long a running pod may keep using plaintext after joining a group. This gives the member
 /// time to obtain keys without dropping requests.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+const PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Longer form of `PLAINTEXT_GRACE_PERIOD` for a pod in the first step of migrating to encryption.
 /// In that step, the pod sends plaintext even if it has keys.
-const MIGRATION_JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
+const MIGRATION_PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Settings that a pod's member reads from its environment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub enum PodError {
 }
 
 impl PodError {
-    fn file(path: &Path, cause: impl ToString) -> Self {
+    fn with_path(path: &Path, cause: impl ToString) -> Self {
         Self::File {
             path: path.to_owned(),
             cause: cause.to_string(),
@@ -161,13 +161,13 @@ impl PodEnvironment {
         })
     }
 
-    pub fn control_socket(&self) -> PathBuf {
+    pub fn control_socket_path(&self) -> PathBuf {
         self.state_dir.join(pod_layout::CONTROL_SOCKET_FILE)
     }
 
     /// Returns whether this pod still has a member process that the previous node agent started.
     fn has_predecessor(&self) -> bool {
-        self.on_node.is_some() && client::describe_listener(&self.control_socket()).is_some()
+        self.on_node.is_some() && client::describe_listener(&self.control_socket_path()).is_some()
     }
 }
 
@@ -196,7 +196,7 @@ pub async fn install_initial_firewall(
     // exist, the member is only restarting, so do not allow plaintext.
     let is_joining = pod_env.was_running && matches!(firewall.is_active(), Ok(false));
     let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
-    let plan = TrafficPlan::before_registration(closed, Vec::new());
+    let plan = TrafficPlan::for_unregistered_member(closed, Vec::new());
     // Leave the firewall unchanged during a handover, because the previous member process is still
     // handling packets.
     if !pod_env.has_predecessor() {
@@ -222,26 +222,26 @@ pub async fn install_initial_firewall(
 pub async fn run(
     pod_env: PodEnvironment,
     (mut firewall, mut plan): (Firewall, TrafficPlan),
-    trigger: Trigger,
+    trigger: ShutdownTrigger,
     mut shutdown: Shutdown,
 ) -> Result<Option<Handover>, PodError> {
     let mut trust = pod_env.operator_trust.clone();
     trust.update_pins(&trust::load_saved_pins(&pod_env.state_dir));
     let on_node = pod_env.on_node.clone();
     let operator =
-        OperatorClient::new(&pod_env.enrolment_dir, firewall.mark, trust).on_behalf_of(on_node);
-    let mut operator_address = operator.watch_address();
+        OperatorClient::new(&pod_env.enrolment_dir, firewall.mark, trust).on_behalf_of_pod(on_node);
+    let mut operator_address = operator.watch_operator_address();
     let latest = LatestReport::default();
     let is_joining = pod_env.failure_mode == FailureMode::FailClosed && !plan.closed;
-    let tables = Tables::new(PodInfo {
+    let tables = NftablesTables::new(PodInfo {
         name: format!("{}/{}", pod_env.namespace, pod_env.name),
         uid_on_node: pod_env.on_node.as_ref().map(|it| it.pod.uid.clone()),
         is_joining,
     });
     let mut enrolment = Enrolment::new(pod_env.clone(), operator, tables.clone(), latest.clone())?;
-    let mut open_until = is_joining.then(|| runtime::clock::now() + JOIN_TIMEOUT);
+    let mut open_until = is_joining.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
     let first = {
-        let mut first = std::pin::pin!(enrolment.initial_config());
+        let mut first = std::pin::pin!(enrolment.fetch_initial_config());
         loop {
             tokio::select! {
                 first = &mut first => break first?,
@@ -253,7 +253,7 @@ pub async fn run(
                     }
                 }
                 () = await_or_pending(open_until.map(|at| tokio::time::sleep_until(at.into()))) => {
-                    (open_until, plan) = (None, TrafficPlan::before_registration(true, Vec::new()));
+                    (open_until, plan) = (None, TrafficPlan::for_unregistered_member(true, Vec::new()));
                     firewall.install(&plan)?;
                 }
                 () = shutdown.wait() => return Ok(None),
@@ -264,15 +264,15 @@ pub async fn run(
         Some(_) => handover::set_up_handover(&pod_env, &first.config, trigger.clone())?,
         None => RunOptions::default(),
     };
-    options.open_until = match is_joining && tables.sends_unencrypted() {
-        true => Some(runtime::clock::now() + MIGRATION_JOIN_TIMEOUT),
+    options.open_until = match is_joining && tables.is_inbound_only_in_all_groups() {
+        true => Some(runtime::clock::now() + MIGRATION_PLAINTEXT_GRACE_PERIOD),
         false => open_until,
     };
     let (sender, updates) = tokio::sync::mpsc::channel(1);
     let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(enrolment.watch(sender));
+    tasks.spawn(enrolment.watch_config(sender));
     tasks.spawn(tables.clone().run_timers());
-    tasks.spawn(tables.clone().monitor());
+    tasks.spawn(tables.clone().run_flow_monitor());
     let inputs = RunnerInputs {
         updates,
         latest,
@@ -288,10 +288,10 @@ pub async fn run(
 /// Reads the address of the enrolment endpoint from `directory`.
 fn read_endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
     let path = directory.join(pod_layout::ENDPOINT_FILE);
-    let text = std::fs::read_to_string(&path).map_err(|error| PodError::file(&path, error))?;
+    let text = std::fs::read_to_string(&path).map_err(|error| PodError::with_path(&path, error))?;
     let text = text.trim();
     let unusable = |_| {
-        PodError::file(
+        PodError::with_path(
             &path,
             format!("`{text}` is not a valid IP address and port"),
         )

@@ -24,8 +24,8 @@ const PROBE_PAYLOAD: &[u8] = b"getvpn: are you there?";
 /// Time to wait for a response before retransmitting the probe.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// ICMP and ICMPv6 echo request types (RFC 792, RFC 4443 §4.1).
-const ECHO_REQUEST: u8 = 8;
-const ECHO_REQUEST_V6: u8 = 128;
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
 
 /// Protocol of a reachability probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -41,7 +41,7 @@ pub enum ProbeKind {
 
 /// Target and parameters of a reachability probe.
 #[derive(Clone, Debug)]
-pub struct ReachProbe {
+pub struct ReachabilityProbe {
     /// Address to probe. The port is ignored for ICMP.
     pub target: SocketAddr,
     pub kind: ProbeKind,
@@ -66,7 +66,7 @@ pub struct ProbeOutcome {
 /// Probes the host and counts the probe packets that bypass the TUN device. Fails if the nftables
 /// counters cannot be installed or read. An unreachable host is reported in `ProbeOutcome::error`.
 pub fn probe_and_count_plaintext(
-    probe: &ReachProbe,
+    probe: &ReachabilityProbe,
     device: &str,
 ) -> Result<ProbeOutcome, FirewallError> {
     let counter = PlaintextCounter::new(probe, device)?;
@@ -76,7 +76,7 @@ pub fn probe_and_count_plaintext(
 }
 
 /// Sends the probe and waits for a response.
-pub fn probe_host(probe: &ReachProbe) -> Result<(), String> {
+pub fn probe_host(probe: &ReachabilityProbe) -> Result<(), String> {
     let host = probe.target.ip();
     let seconds = probe.timeout.as_secs();
     send_probe(probe).map_err(|error| match (error.kind(), &probe.through) {
@@ -88,7 +88,7 @@ pub fn probe_host(probe: &ReachProbe) -> Result<(), String> {
     })
 }
 
-fn send_probe(probe: &ReachProbe) -> io::Result<()> {
+fn send_probe(probe: &ReachabilityProbe) -> io::Result<()> {
     let socket = open_socket(probe)?;
     if let Some(device) = &probe.through {
         filter_by_interface(&socket, if_nametoindex(device.as_str())?)?;
@@ -97,16 +97,16 @@ fn send_probe(probe: &ReachProbe) -> io::Result<()> {
         (ProbeKind::Tcp, _) => connect(&socket, probe),
         (ProbeKind::Udp, _) => send_until_response(socket, probe, PROBE_PAYLOAD),
         (ProbeKind::Icmp, SocketAddr::V4(_)) => {
-            send_until_response(socket, probe, &build_echo_request(ECHO_REQUEST))
+            send_until_response(socket, probe, &build_echo_request(ICMP_ECHO_REQUEST))
         }
         (ProbeKind::Icmp, SocketAddr::V6(_)) => {
-            send_until_response(socket, probe, &build_echo_request(ECHO_REQUEST_V6))
+            send_until_response(socket, probe, &build_echo_request(ICMPV6_ECHO_REQUEST))
         }
     }
 }
 
 /// Opens the probe's socket and binds it to the source port, if one is set.
-fn open_socket(probe: &ReachProbe) -> io::Result<Socket> {
+fn open_socket(probe: &ReachabilityProbe) -> io::Result<Socket> {
     let (kind, protocol) = match (probe.kind, probe.target) {
         (ProbeKind::Tcp, _) => (Type::STREAM, Protocol::TCP),
         (ProbeKind::Udp, _) => (Type::DGRAM, Protocol::UDP),
@@ -156,7 +156,7 @@ fn filter_by_interface(socket: &Socket, device: u32) -> io::Result<()> {
     ])
 }
 
-fn connect(socket: &Socket, probe: &ReachProbe) -> io::Result<()> {
+fn connect(socket: &Socket, probe: &ReachabilityProbe) -> io::Result<()> {
     // Close with a reset. `TIME_WAIT` would hold the source port for a minute, and the next probe
     // may need it.
     socket.set_linger(Some(Duration::ZERO))?;
@@ -174,7 +174,11 @@ fn build_echo_request(kind: u8) -> Vec<u8> {
 }
 
 /// Retransmits `message` until a datagram ending in `PROBE_PAYLOAD` arrives or the probe times out.
-fn send_until_response(socket: Socket, probe: &ReachProbe, message: &[u8]) -> io::Result<()> {
+fn send_until_response(
+    socket: Socket,
+    probe: &ReachabilityProbe,
+    message: &[u8],
+) -> io::Result<()> {
     socket.connect(&probe.target.into())?;
     let socket = UdpSocket::from(socket);
     socket.set_read_timeout(Some(RETRANSMIT_INTERVAL))?;
@@ -221,8 +225,8 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    fn test_probe(target: SocketAddr, kind: ProbeKind) -> ReachProbe {
-        ReachProbe {
+    fn test_probe(target: SocketAddr, kind: ProbeKind) -> ReachabilityProbe {
+        ReachabilityProbe {
             target,
             kind,
             source_port: 0,
@@ -247,7 +251,7 @@ mod tests {
     fn ignores_response_on_other_device() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
-        let probe = ReachProbe {
+        let probe = ReachabilityProbe {
             timeout: Duration::from_millis(100),
             ..test_probe(address, ProbeKind::Tcp)
         };
@@ -270,7 +274,7 @@ mod tests {
         // These ports are below the ephemeral range and are not used by the `keyserver` tests.
         let [one, other] = [31_510, 31_511].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let probe_from = |source: SocketAddr, target: SocketAddr| {
-            probe_host(&ReachProbe {
+            probe_host(&ReachabilityProbe {
                 source_port: source.port(),
                 ..test_probe(target, ProbeKind::Udp)
             })

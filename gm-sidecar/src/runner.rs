@@ -31,8 +31,8 @@ use crate::datapath::{Handle, UnknownSpi};
 use crate::firewall::Firewall;
 use crate::ike::{IkeSockets, ReceivedDatagram, RekeyMulticastGroup};
 use crate::metrics::LatestReport;
-use crate::network::{Network, NetworkError};
-use crate::tables::{self, Tables};
+use crate::network::{NetworkError, RoutingManager};
+use crate::tables::{self, NftablesTables};
 use crate::{await_or_pending, network_policies};
 use drop_log::DropLogLimiter;
 use enforcement::PolicyEnforcer;
@@ -45,7 +45,7 @@ pub use start::{RunError, install_fallback_firewall, install_initial_firewall, r
 
 /// Number of timer ticks to keep encrypting after flows switch to plaintext. This drains the
 /// packets still queued in the TUN device. Two ticks guarantee at least one full interval.
-const DRAIN_TICKS: u8 = 2;
+const TUN_DRAIN_TICKS: u8 = 2;
 
 /// Debounce delay for firewall and route updates, used while the firewall blocks all traffic.
 ///
@@ -53,7 +53,7 @@ const DRAIN_TICKS: u8 = 2;
 const KERNEL_UPDATE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeout for leaving the groups at shutdown.
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+const LEAVE_GROUPS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub struct RunOptions {
@@ -87,7 +87,7 @@ pub struct RunnerInputs {
     /// run for a pod.
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
     /// The nftables tables of member addresses and Services, filled from the operator's updates.
-    pub tables: Tables,
+    pub tables: NftablesTables,
 }
 
 /// State of a running member.
@@ -95,9 +95,9 @@ struct Runner {
     config: Config,
     member: GroupMember,
     ike: IkeSockets,
-    network: Network,
+    network: RoutingManager,
     enforcement: PolicyEnforcer,
-    tables: Tables,
+    tables: NftablesTables,
     /// Whether the installed NetworkPolicy rules differ from the configuration.
     policies_outdated: bool,
     kernel_events: KernelEvents,
@@ -119,7 +119,7 @@ struct Runner {
 }
 
 impl Runner {
-    async fn serve(
+    async fn run_event_loop(
         &mut self,
         mut unknown_spis: Option<mpsc::Receiver<UnknownSpi>>,
         mut commands: mpsc::Receiver<Command>,
@@ -143,9 +143,9 @@ impl Runner {
             let unknown = unknown_spis.as_mut().map(mpsc::Receiver::recv);
             tokio::select! {
                 () = shutdown.wait() => return Ok(()),
-                kernel_event = self.kernel_events.next() => self.handle_kernel_event(kernel_event).await,
+                kernel_event = self.kernel_events.next_event() => self.handle_kernel_event(kernel_event).await,
                 clone_event = clone_detector.next() => {
-                    clone_event.apply_to(&mut self.member);
+                    clone_event.notify_member(&mut self.member);
                     self.install_data_plane();
                 }
                 datagram = self.ike.receive() => self.handle_datagram(&datagram),
@@ -188,7 +188,7 @@ impl Runner {
         match command {
             Command::Status(reply) => {
                 self.enforcement.refresh_counters();
-                drop(reply.send(self.report()));
+                drop(reply.send(self.build_status_report()));
             }
             Command::Reregister {
                 group_id,
@@ -213,8 +213,8 @@ impl Runner {
     async fn process_outputs(&mut self) {
         loop {
             self.process_events().await;
-            if self.member.take_changed() {
-                self.schedule_enforcement();
+            if self.member.take_changed_flag() {
+                self.schedule_policy_update();
             }
             let due = self.enforce_at.is_some_and(|at| at <= clock::now());
             if due || self.enforcement.firewall_stale {
@@ -229,7 +229,7 @@ impl Runner {
 
     async fn process_events(&mut self) {
         while let Some((index, key_server)) = self.member.poll_connect() {
-            self.connect(index, key_server).await;
+            self.connect_to_key_server(index, key_server).await;
         }
         while let Some(event) = self.member.poll_event() {
             self.event_log.record(clock::now(), &event);
@@ -249,7 +249,7 @@ impl Runner {
         sent || self.member.poll_connect().is_some()
     }
 
-    async fn connect(&mut self, index: usize, key_server: SocketAddr) {
+    async fn connect_to_key_server(&mut self, index: usize, key_server: SocketAddr) {
         let from = self.config.local_interface.as_deref();
         let source = self.network.source_address_for(key_server.ip(), from).await;
         let local_port = self.ike.local_port(key_server);
@@ -262,22 +262,27 @@ impl Runner {
                 self.ike
                     .set_source_address(from.map(|_| address), key_server);
                 let local = SocketAddr::new(address, local_port);
-                membership.handle_connect(now, local, key_server, &mut entropy::fill);
+                membership.connect_to_key_server(now, local, key_server, &mut entropy::fill);
             }
             Err(error) => {
                 let cause = error.to_string();
-                membership.handle_unreachable(now, key_server, &cause, &mut entropy::fill);
+                membership.handle_key_server_unreachable(
+                    now,
+                    key_server,
+                    &cause,
+                    &mut entropy::fill,
+                );
             }
         }
     }
 
     /// Schedules a firewall and route update after the policy or keys change. New keys are
     /// installed without delay, because other members may already use them.
-    fn schedule_enforcement(&mut self) {
+    fn schedule_policy_update(&mut self) {
         let now = clock::now();
         if self
             .enforcement
-            .can_defer_update(&self.member.traffic_plan())
+            .can_defer_firewall_update(&self.member.build_traffic_plan())
         {
             self.install_data_plane();
             self.enforce_at
@@ -289,11 +294,11 @@ impl Runner {
 
     /// Applies the state machine's policy and keys to the data path, the routes and the firewall.
     async fn apply_policy_and_keys(&mut self) {
-        let mut plan = self.member.traffic_plan();
+        let mut plan = self.member.build_traffic_plan();
         let rekey_groups = self.join_rekey_groups();
         let mut control_ports = self.ike.ports();
         control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
-        if !self.tables.install_rosters(&plan, control_ports) {
+        if !self.tables.install_member_addresses(&plan, control_ports) {
             // Fail closed and retry later, because the member addresses could not be installed in
             // nftables. Without them, member-to-member traffic cannot be recognized.
             plan.closed = true;
@@ -313,7 +318,7 @@ impl Runner {
         // If flows switched to plaintext, keep encrypting for a few ticks. Some of their packets
         // may still be queued in the TUN device.
         self.drain_ticks = if loosens && !plan.closed {
-            DRAIN_TICKS
+            TUN_DRAIN_TICKS
         } else {
             0
         };
@@ -373,13 +378,13 @@ impl Runner {
         });
         let groups = RekeyMulticastGroup::merge(desired);
         self.ike
-            .set_rekey_groups(&groups, &self.enforcement.interfaces);
+            .set_rekey_multicast_groups(&groups, &self.enforcement.interfaces);
         groups.iter().map(|group| group.address).collect()
     }
 
     /// Installs the state machine's current SAs and policy in the data path.
     fn install_data_plane(&self) {
-        let mut data_plane = self.member.data_plane();
+        let mut data_plane = self.member.build_data_plane();
         if self.drain_ticks > 0 {
             for group in &mut data_plane.groups {
                 group.direction = Direction::Both;
@@ -405,7 +410,7 @@ impl Runner {
             leaving |= membership.leave(now, &mut entropy::fill);
         }
         if leaving {
-            let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
+            let deadline = tokio::time::Instant::now() + LEAVE_GROUPS_TIMEOUT;
             self.process_outputs().await;
             while let Ok(datagram) = tokio::time::timeout_at(deadline, self.ike.receive()).await {
                 self.handle_datagram(&datagram);
@@ -422,9 +427,9 @@ impl Runner {
         }
         self.data_path.shutdown();
         if remove_firewall {
-            network_policies::remove(&self.config.name)?;
+            network_policies::remove_rules(&self.config.name)?;
             Firewall::remove(&self.config.name)?;
-            tables::remove(&self.config.name)?;
+            tables::remove_nftables_tables(&self.config.name)?;
         } else {
             tracing::info!("the firewall rules stay active; `gm-sidecar cleanup` removes them");
         }

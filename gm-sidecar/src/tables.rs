@@ -28,28 +28,28 @@ use crate::config::Config;
 use crate::firewall::{FirewallError, TableFamily, remove_table};
 use crate::netfilter::set_elements::SetElementClient;
 use crate::{await_or_pending, open_connections};
-use member_addresses::RosterTable;
-use monitor::Monitor;
-use plaintext_flows::RuleInputs;
+use member_addresses::MemberAddressTable;
+use monitor::FlowMonitor;
+use plaintext_flows::FlowRuleParams;
 use services::ServiceTable;
 
 /// Name of the readiness check that fails if the nftables tables cannot be updated.
 const NFTABLES_READINESS_CHECK: &str = "services";
 /// Name of the readiness check that fails until the other members know this pod's address.
-const ROSTER_READINESS_CHECK: &str = "roster";
+const MEMBER_ADDRESSES_READINESS_CHECK: &str = "roster";
 
 /// Removes the nftables tables for member addresses and Services, if they exist.
-pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
+pub(crate) fn remove_nftables_tables(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Inet, &services::table_name(member))?;
     remove_table(TableFamily::Inet, &member_addresses::table_name(member))?;
-    open_connections::stop_tracking(member)
+    open_connections::stop_connection_tracking(member)
 }
 
 /// Shared handle to the nftables tables for member addresses and Services. The event loop and the
 /// tasks that receive operator updates both use it.
 #[derive(Clone, Default)]
-pub struct Tables {
-    state: Arc<Mutex<State>>,
+pub struct NftablesTables {
+    state: Arc<Mutex<TablesState>>,
     /// Notification that the state changed. It wakes [`Self::wait_until`] and [`Self::run_timers`].
     changed: Arc<Notify>,
 }
@@ -67,9 +67,9 @@ pub(crate) struct PodInfo {
 }
 
 #[derive(Default)]
-struct State {
+struct TablesState {
     pod: PodInfo,
-    monitor: Monitor,
+    monitor: FlowMonitor,
     /// Settings for the operator's update stream, or `None` if the member does not subscribe to it.
     settings: Option<SubscriptionSettings>,
     replicas: BTreeMap<u32, GroupReplica>,
@@ -77,10 +77,10 @@ struct State {
     configured_services: FeedState,
     /// IDs of the groups whose member addresses must be in nftables. These are the groups with a
     /// member-to-member rule.
-    roster_groups: BTreeSet<u32>,
+    member_to_member_groups: BTreeSet<u32>,
     /// Whether address announcements and path probes may be sent to other members. False while they
     /// would not be encrypted.
-    can_send: bool,
+    can_send_control_datagrams: bool,
     /// MTU of the TUN device. Path probes have this size, including the IP header.
     mtu: usize,
     /// State of the tables installed in nftables. `None` until the member starts, because the
@@ -95,37 +95,37 @@ struct KernelTables {
     mark: u32,
     writer: SetElementClient,
     services: ServiceTable,
-    roster: RosterTable,
+    roster: MemberAddressTable,
     /// Whether [`open_connections::start_connection_tracking`] has run.
     is_tracking: bool,
 }
 
-impl Tables {
+impl NftablesTables {
     pub(crate) fn new(pod: PodInfo) -> Self {
         let tables = Self::default();
-        tables.state().pod = pod;
+        tables.lock_state().pod = pod;
         tables
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, TablesState> {
         lock(&self.state)
     }
 
     /// Runs `change` on the state and writes the returned `ReplicaChanges` to nftables.
-    fn modify(
+    fn modify_and_write(
         &self,
-        change: impl FnOnce(&mut State) -> ReplicaChanges,
+        change: impl FnOnce(&mut TablesState) -> ReplicaChanges,
     ) -> Result<(), FirewallError> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let changes = change(&mut state);
         self.changed.notify_waiters();
-        state.write(&changes)
+        state.write_to_nftables(&changes)
     }
 
-    async fn wait(&self, condition: impl Fn(&State) -> bool) {
+    async fn wait_until(&self, condition: impl Fn(&TablesState) -> bool) {
         loop {
             let changed = self.changed.notified();
-            if condition(&self.state()) {
+            if condition(&self.lock_state()) {
                 return;
             }
             changed.await;
@@ -134,11 +134,11 @@ impl Tables {
 
     /// Sets the groups for which the member receives updates from the operator.
     pub(crate) fn set_feed_settings(&self, settings: Option<SubscriptionSettings>) {
-        if self.state().settings == settings {
+        if self.lock_state().settings == settings {
             return;
         }
         // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
-        let _ = self.modify(|state| {
+        let _ = self.modify_and_write(|state| {
             if let Some(settings) = &settings {
                 let step = match std::mem::take(&mut state.pod.is_joining) {
                     true => MigrationStep::InboundOnly,
@@ -163,15 +163,15 @@ impl Tables {
     }
 
     /// Waits until the operator has sent the initial state of every group.
-    pub(crate) async fn wait_for_sync(&self) {
-        self.wait(|state| state.first_unsynced_group().is_none())
+    pub(crate) async fn wait_for_initial_sync(&self) {
+        self.wait_until(|state| state.first_unsynced_group().is_none())
             .await;
     }
 
     /// Waits until the member has started. From then on, the operator's updates are written to
     /// nftables.
     pub(crate) async fn wait_until_started(&self) {
-        self.wait(|state| state.kernel.is_some()).await;
+        self.wait_until(|state| state.kernel.is_some()).await;
     }
 
     /// Applies an update from the operator to a group's state. Returns whether the update must be
@@ -182,7 +182,7 @@ impl Tables {
         response: Response,
     ) -> Result<bool, FirewallError> {
         let mut needs_ack = false;
-        self.modify(|state| {
+        self.modify_and_write(|state| {
             let replica = state.replicas.get_mut(&group_id);
             let changes = replica.and_then(|it| it.handle_response(response, clock::now()));
             needs_ack = changes.is_some();
@@ -196,7 +196,7 @@ impl Tables {
 
     /// Returns whether all members of the group have acknowledged this pod's addresses.
     pub(crate) fn is_confirmed_by_all_members(&self, group_id: u32) -> bool {
-        let state = self.state();
+        let state = self.lock_state();
         state
             .replicas
             .get(&group_id)
@@ -205,12 +205,12 @@ impl Tables {
 
     /// Takes ownership of the nftables tables and writes the current state to them.
     pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), FirewallError> {
-        let (roster, mark) = (RosterTable::new(&config.name), config.network.mark);
-        self.modify(|state| {
+        let (address_table, mark) = (MemberAddressTable::new(&config.name), config.network.mark);
+        self.modify_and_write(|state| {
             // If a previous process left a table of member addresses, keep it up to date. The old
             // firewall rules depend on it until we replace them.
-            if roster.exists() {
-                state.roster_groups = state.replicas.keys().copied().collect();
+            if address_table.exists() {
+                state.member_to_member_groups = state.replicas.keys().copied().collect();
             }
             state.configured_services = FeedState::from(&config.services);
             let kernel = state.kernel.insert(KernelTables {
@@ -220,7 +220,7 @@ impl Tables {
                 mark,
                 writer: SetElementClient::default(),
                 services: ServiceTable::new(&config.name, mark, state.pod.name.clone()),
-                roster,
+                roster: address_table,
                 is_tracking: false,
             });
             if config.network_policies.is_some() {
@@ -233,9 +233,9 @@ impl Tables {
     /// Loads the Services from a new configuration. Does nothing if the operator streams the
     /// Services instead.
     pub(crate) fn load_configured_services(&self, config: &Config) {
-        if self.state().settings.is_none() {
+        if self.lock_state().settings.is_none() {
             // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
-            let _ = self.modify(|state| {
+            let _ = self.modify_and_write(|state| {
                 state.configured_services = FeedState::from(&config.services);
                 ReplicaChanges::new_full_resync()
             });
@@ -244,19 +244,23 @@ impl Tables {
 
     /// Installs the member address sets that the policy's member-to-member rules need. Returns
     /// `false` on failure. The caller must then fail closed.
-    pub(crate) fn install_rosters(&self, plan: &TrafficPlan, control_ports: Vec<u16>) -> bool {
+    pub(crate) fn install_member_addresses(
+        &self,
+        plan: &TrafficPlan,
+        control_ports: Vec<u16>,
+    ) -> bool {
         let groups: BTreeSet<u32> = plan.member_to_member_group_ids().collect();
         if groups.is_empty() {
             return true;
         }
-        let _ = self.modify(|state| {
-            let is_new = !groups.is_subset(&state.roster_groups);
-            state.roster_groups.extend(&groups);
+        let _ = self.modify_and_write(|state| {
+            let is_new = !groups.is_subset(&state.member_to_member_groups);
+            state.member_to_member_groups.extend(&groups);
             // If a group was added, pause control datagrams to other members. They resume once the
             // new group's routes are installed.
-            state.can_send &= !is_new;
+            state.can_send_control_datagrams &= !is_new;
             if let Some(kernel) = &mut state.kernel {
-                let rules = Some(RuleInputs {
+                let rules = Some(FlowRuleParams {
                     plan: plan.clone(),
                     device: kernel.device.clone(),
                     own_mark: kernel.mark,
@@ -271,7 +275,7 @@ impl Tables {
             }
             ReplicaChanges::default()
         });
-        let state = self.state();
+        let state = self.lock_state();
         let has_snapshot = |id| {
             state
                 .replicas
@@ -287,24 +291,24 @@ impl Tables {
     pub(crate) fn finish_policy_update(&self, plan: &TrafficPlan, mtu: usize) {
         let groups: BTreeSet<u32> = plan.member_to_member_group_ids().collect();
         // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
-        let _ = self.modify(|state| {
-            (state.can_send, state.mtu) = (!plan.closed, mtu);
-            if state.roster_groups == groups {
+        let _ = self.modify_and_write(|state| {
+            (state.can_send_control_datagrams, state.mtu) = (!plan.closed, mtu);
+            if state.member_to_member_groups == groups {
                 return ReplicaChanges::default();
             }
-            state.roster_groups = groups;
+            state.member_to_member_groups = groups;
             state.remove_unused_groups();
             ReplicaChanges::new_full_resync()
         });
     }
 
     /// Reinstalls the nftables tables if they are missing or their last update failed.
-    pub(crate) fn restore_if_needed(&self) {
-        let _ = self.modify(|state| {
+    pub(crate) fn reinstall_tables_if_needed(&self) {
+        let _ = self.modify_and_write(|state| {
             if let Some(kernel) = &mut state.kernel {
                 kernel.services.invalidate_if_missing();
                 kernel.roster.is_current &=
-                    state.roster_groups.is_empty() || kernel.roster.exists();
+                    state.member_to_member_groups.is_empty() || kernel.roster.exists();
             }
             ReplicaChanges::default()
         });
@@ -314,18 +318,18 @@ impl Tables {
     pub(crate) async fn run_timers(self) {
         loop {
             let changed = self.changed.notified();
-            let due = self.state().next_timeout();
+            let due = self.lock_state().next_timeout();
             tokio::select! {
                 () = changed => {}
                 () = await_or_pending(due.map(|at| tokio::time::sleep_until(at.into()))) => {
-                    let _ = self.modify(|state| state.handle_timeout(clock::now()));
+                    let _ = self.modify_and_write(|state| state.handle_timeout(clock::now()));
                 }
             }
         }
     }
 }
 
-impl State {
+impl TablesState {
     fn is_subscribed(&self, group_id: u32) -> bool {
         let mut groups = self.settings.iter().flat_map(|it| &it.groups);
         groups.any(|it| it.group_id == group_id)
@@ -335,7 +339,8 @@ impl State {
     /// still has a member-to-member rule for it.
     fn remove_unused_groups(&mut self) {
         let mut replicas = std::mem::take(&mut self.replicas);
-        replicas.retain(|id, _| self.is_subscribed(*id) || self.roster_groups.contains(id));
+        replicas
+            .retain(|id, _| self.is_subscribed(*id) || self.member_to_member_groups.contains(id));
         self.replicas = replicas;
     }
 
@@ -347,9 +352,10 @@ impl State {
 
     fn next_timeout(&self) -> Option<Instant> {
         let timeouts = self.replicas.iter().flat_map(|(id, replica)| {
-            let sends = self.can_send && self.roster_groups.contains(id);
+            let sends =
+                self.can_send_control_datagrams && self.member_to_member_groups.contains(id);
             [
-                replica.next_expiry(),
+                replica.next_member_expiry(),
                 replica.next_hello_deadline().filter(|_| sends),
             ]
         });
@@ -359,15 +365,17 @@ impl State {
     fn handle_timeout(&mut self, now: Instant) -> ReplicaChanges {
         let mut changes = ReplicaChanges::default();
         for (id, replica) in &mut self.replicas {
-            changes.members.extend(replica.expire(now).members);
-            if self.can_send && self.roster_groups.contains(id) {
-                probes::send_hellos(&replica.poll_hello_recipients(now));
+            changes
+                .members
+                .extend(replica.remove_expired_members(now).members);
+            if self.can_send_control_datagrams && self.member_to_member_groups.contains(id) {
+                probes::send_address_announcements(&replica.poll_hello_recipients(now));
             }
         }
         changes
     }
 
-    fn write(&mut self, changes: &ReplicaChanges) -> Result<(), FirewallError> {
+    fn write_to_nftables(&mut self, changes: &ReplicaChanges) -> Result<(), FirewallError> {
         let waiting = self.first_unsynced_group();
         let followed: Vec<u32> = self
             .replicas
@@ -379,7 +387,7 @@ impl State {
             return Ok(());
         };
         let active: Vec<&GroupReplica> = self
-            .roster_groups
+            .member_to_member_groups
             .iter()
             .filter_map(|id| self.replicas.get(id))
             .collect();
@@ -389,17 +397,19 @@ impl State {
                     .get(id)
                     .is_some_and(GroupReplica::can_pod_start)
             };
-            self.roster_groups
+            self.member_to_member_groups
                 .iter()
                 .copied()
                 .find(|id| !is_admitted(id))
         });
         match waiting {
             Some(id) => kernel.health.block_readiness(
-                ROSTER_READINESS_CHECK,
+                MEMBER_ADDRESSES_READINESS_CHECK,
                 format!("waiting for the operator's updates for group {id}"),
             ),
-            None => kernel.health.unblock_readiness(ROSTER_READINESS_CHECK),
+            None => kernel
+                .health
+                .unblock_readiness(MEMBER_ADDRESSES_READINESS_CHECK),
         }
         let sources = followed
             .iter()
@@ -427,7 +437,7 @@ impl State {
             }
         }
         if (result? || changes.everything) && self.settings.is_some() {
-            self.take_over_node_nat();
+            self.move_nat_entries_into_pod();
             self.update_report(true);
         }
         Ok(())
@@ -437,7 +447,7 @@ impl State {
 impl KernelTables {
     fn track_connections(&mut self) {
         if !std::mem::replace(&mut self.is_tracking, true)
-            && let Err(error) = open_connections::start_tracking(&self.member)
+            && let Err(error) = open_connections::start_connection_tracking(&self.member)
         {
             tracing::warn!(%error, "cannot track the connections that are already open; they may be reset");
         }

@@ -11,5 +11,5 @@ mod routes;
 mod signing_keys;
 mod trail;
 
-pub use listener::{AdminBindError, CONNECTION_LIMITS, bind};
+pub use listener::{AdminBindError, CONNECTION_LIMITS, bind_listener};
 pub use routes::build_router;

@@ -19,7 +19,7 @@ pub struct CertificateDates {
 ///
 /// Renewal is due `renew_before` seconds before expiry. It is never due in the first half of the
 /// certificate's lifetime.
-pub fn read_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
+pub fn read_certificate_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
     let chain = runtime::pem::read_certificates(path).ok()?;
     let (_, certificate) = X509Certificate::from_der(chain.first()?).ok()?;
     let validity = certificate.validity();
@@ -37,7 +37,7 @@ pub fn read_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
 ///
 /// A missing certificate counts as expired. An unparsable certificate expires after
 /// `MAX_CERTIFICATE_VALIDITY`.
-pub fn peer_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant {
+pub fn peer_certificate_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     let now = runtime::clock::now();
     let Some(leaf) = chain.and_then(<[_]>::first) else {
         return now;
@@ -50,8 +50,8 @@ pub fn peer_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     let remaining =
         |expiry| Duration::from_secs(expiry).saturating_sub(runtime::clock::since_epoch());
     now + expiry
-        .map_or(MAX_REMAINING_VALIDITY, remaining)
-        .min(MAX_REMAINING_VALIDITY)
+        .map_or(MAX_CERTIFICATE_VALIDITY, remaining)
+        .min(MAX_CERTIFICATE_VALIDITY)
 }
 
 /// Returns whether the peer's leaf certificate allows the `serverAuth` extended key usage
@@ -74,13 +74,13 @@ pub fn allows_server_auth(chain: Option<&[CertificateDer<'_>]>) -> bool {
 }
 
 /// Returns the host part of `host:port`, which is the name to verify the certificate against.
-pub(crate) fn host_name(address: &str) -> &str {
+pub(crate) fn extract_host_name(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
 /// Longest time for which a peer certificate is treated as valid: ten years from now.
-const MAX_REMAINING_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
+const MAX_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 #[cfg(test)]
 mod tests {
@@ -101,10 +101,13 @@ mod tests {
         for (renew_before, remaining) in [(3600, 3600), (30 * 86_400, 86_400), (u64::MAX, 86_400)] {
             let renewal = expiry - remaining;
             assert_eq!(
-                read_dates(&path, renew_before),
+                read_certificate_dates(&path, renew_before),
                 Some(CertificateDates { renewal, expiry })
             );
         }
-        assert_eq!(read_dates(&directory.path().join("absent.pem"), 0), None);
+        assert_eq!(
+            read_certificate_dates(&directory.path().join("absent.pem"), 0),
+            None
+        );
     }
 }

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 pub use pre_shared_keys::{PreSharedKey, load_pre_shared_keys};
 
-use crate::raft::{ConfiguredKeyServers, InitialMember, Timing};
+use crate::raft::{ConfiguredKeyServers, InitialMember, RaftTiming};
 use crate::raft_types::KeyServerNode;
 pub use access::AccessRules;
 use file::resolve_settings;
@@ -50,7 +50,7 @@ pub struct Config {
     /// HTTP endpoint for health probes and Prometheus metrics.
     pub metrics: Option<MetricsConfig>,
     /// Raft intervals and timeouts.
-    pub timing: Timing,
+    pub timing: RaftTiming,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,14 +66,14 @@ pub struct IkeSettings {
 /// Settings read from environment variables, so that all replicas can share one configuration file.
 /// Values in the file take precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Environment {
+pub struct EnvironmentSettings {
     /// Name of this key server, from `GETVPN_NAME`.
     pub name: Option<String>,
     /// `GETVPN_ADDRESSES`: comma-separated IP addresses on which this key server serves members.
     pub addresses: Option<String>,
 }
 
-impl Environment {
+impl EnvironmentSettings {
     /// Reads the environment variables of this process. An empty variable is treated as unset.
     pub fn from_env() -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -138,12 +138,16 @@ pub enum ConfigError {
 impl Config {
     /// Reads and validates the configuration file at `path`. Relative paths in the file are
     /// resolved against its directory.
-    pub fn load(path: &Path, environment: &Environment) -> Result<Self, ConfigError> {
+    pub fn load(path: &Path, environment: &EnvironmentSettings) -> Result<Self, ConfigError> {
         Self::parse(&read_config_file(path)?, path, environment)
     }
 
     /// Parses and validates `text`, the contents of the file at `path`.
-    pub fn parse(text: &str, path: &Path, environment: &Environment) -> Result<Self, ConfigError> {
+    pub fn parse(
+        text: &str,
+        path: &Path,
+        environment: &EnvironmentSettings,
+    ) -> Result<Self, ConfigError> {
         let file: KeyServerConfig = parse(text, path)?;
         let resolved = resolve_settings(&file, environment).map_err(|(field, message)| {
             ConfigError::Field {
@@ -203,7 +207,7 @@ impl Config {
                 },
             },
             metrics: file.metrics,
-            timing: Timing {
+            timing: RaftTiming {
                 heartbeat: Duration::from_millis(file.timing.heartbeat_milliseconds),
                 election_minimum: Duration::from_millis(file.timing.election_minimum_milliseconds),
                 election_maximum: Duration::from_millis(file.timing.election_maximum_milliseconds),

@@ -62,7 +62,7 @@ pub struct GdoiCredentials {
 impl GdoiCredentials {
     /// Enables GDOI on the given key server, using these credentials.
     pub fn enable_gdoi(self, core: &mut KeyServer) {
-        core.serve_gdoi(Box::new(SharedPskTable(self.keys)));
+        core.enable_gdoi(Box::new(SharedPskTable(self.keys)));
         core.set_gdoi_certificate(self.certificate);
     }
 }
@@ -78,9 +78,13 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
     let identity = build_local_identity(&config.identity, certificate.as_ref())?;
     if let (Some(files), Some(own)) = (files, &certificate)
         && let Err(error) = own.check_identity(&identity)
-        && error.is_malformed_or_mismatched_file()
+        && error.is_parse_error_or_key_mismatch()
     {
-        return Err(certificate_error("chainFile", &files.chain_file, error));
+        return Err(build_certificate_error(
+            "chainFile",
+            &files.chain_file,
+            error,
+        ));
     }
     // Use the certificate for GDOI only if it has an RSA key. GDOI supports no other key type.
     let gdoi_certificate = certificate.as_ref().zip(key).and_then(|(own, key)| {
@@ -113,7 +117,7 @@ pub fn check_certificate(
     let Some((files, own)) = files.zip(credentials.certificate.as_ref()) else {
         return Ok(Vec::new());
     };
-    let to_error = |cause: String| certificate_error("chainFile", &files.chain_file, cause);
+    let to_error = |cause: String| build_certificate_error("chainFile", &files.chain_file, cause);
     let mut warnings = Vec::new();
     if let Err(error) = own.check_identity(&credentials.identity) {
         if credentials.pre_shared_keys.is_none() {
@@ -176,7 +180,9 @@ fn convert_to_ike_identity(identity: &IdentityPattern) -> Result<Identification,
         return Err("expected a single identity, not a wildcard pattern");
     }
     match identity.kind {
-        IdentityKind::Fqdn => Ok(Identification::fqdn(&identity.value.to_ascii_lowercase())),
+        IdentityKind::Fqdn => Ok(Identification::from_fqdn(
+            &identity.value.to_ascii_lowercase(),
+        )),
         IdentityKind::KeyId => Ok(Identification::from_key_id(identity.value.as_bytes())),
         IdentityKind::Address => identity
             .value
@@ -196,16 +202,17 @@ fn convert_to_ike_identity(identity: &IdentityPattern) -> Result<Identification,
 fn load_certificate(
     files: &CertificateFiles,
 ) -> Result<(CertificateCredentials, Secret), IkeError> {
-    let chain = read_chain("chainFile", &files.chain_file)?;
-    let key_error = |error: &dyn Display| certificate_error("keyFile", &files.key_file, error);
+    let chain = read_certificate_chain("chainFile", &files.chain_file)?;
+    let key_error =
+        |error: &dyn Display| build_certificate_error("keyFile", &files.key_file, error);
     let key = pem::read_private_key(&files.key_file).map_err(|error| key_error(&error))?;
     let key = Secret::from_slice(Zeroizing::new(key).secret_der());
     let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| key_error(&error))?;
     let trust_error =
-        |error: &dyn Display| certificate_error("trustFile", &files.trust_file, error);
+        |error: &dyn Display| build_certificate_error("trustFile", &files.trust_file, error);
     let crls =
         pem::read_revocation_lists(&files.trust_file).map_err(|error| trust_error(&error))?;
-    let trust_anchors = TrustAnchors::new(read_chain("trustFile", &files.trust_file)?)
+    let trust_anchors = TrustAnchors::new(read_certificate_chain("trustFile", &files.trust_file)?)
         .and_then(|anchors| anchors.with_revocation_lists(crls.iter().map(|it| it.to_vec())))
         .map_err(|error| trust_error(&error))?;
     let credentials = CertificateCredentials {
@@ -216,13 +223,13 @@ fn load_certificate(
     Ok((credentials, key))
 }
 
-fn read_chain(field: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, IkeError> {
-    let found =
-        pem::read_certificates(path).map_err(|error| certificate_error(field, path, error))?;
+fn read_certificate_chain(field: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, IkeError> {
+    let found = pem::read_certificates(path)
+        .map_err(|error| build_certificate_error(field, path, error))?;
     Ok(found.iter().map(|it| it.to_vec()).collect())
 }
 
-fn certificate_error(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
+fn build_certificate_error(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
     IkeError::Certificate {
         field,
         path: path.to_owned(),
@@ -269,7 +276,7 @@ impl PskTable {
         Ok(Self { keys, shared })
     }
 
-    fn key(&self, identity: &Identification) -> Option<&Secret> {
+    fn find_pre_shared_key(&self, identity: &Identification) -> Option<&Secret> {
         if identity.id_type != IdType::FQDN {
             return self.keys.get(identity);
         }
@@ -289,7 +296,7 @@ struct SharedPskTable(Arc<PskTable>);
 
 impl PreSharedKeys for SharedPskTable {
     fn key(&self, identity: &Identification) -> Option<&Secret> {
-        self.0.key(identity)
+        self.0.find_pre_shared_key(identity)
     }
 }
 
@@ -317,13 +324,17 @@ mod tests {
             .map_err(|error| error.to_string())
             .expect("loads");
         let found = table
-            .key(&Identification::fqdn("m-1.MEMBER"))
+            .find_pre_shared_key(&Identification::from_fqdn("m-1.MEMBER"))
             .expect("known");
         assert_eq!(found.as_bytes(), [11; 32]);
-        assert!(table.key(&Identification::fqdn("m-2.member")).is_none());
         assert!(
             table
-                .key(&Identification::from_key_id(b"m-1.member"))
+                .find_pre_shared_key(&Identification::from_fqdn("m-2.member"))
+                .is_none()
+        );
+        assert!(
+            table
+                .find_pre_shared_key(&Identification::from_key_id(b"m-1.member"))
                 .is_none()
         );
     }
@@ -341,7 +352,13 @@ mod tests {
         let table = PskTable::load(&path)
             .map_err(|error| error.to_string())
             .expect("loads");
-        let first = |name: &str| Some(table.key(&Identification::fqdn(name))?.as_bytes()[0]);
+        let first = |name: &str| {
+            Some(
+                table
+                    .find_pre_shared_key(&Identification::from_fqdn(name))?
+                    .as_bytes()[0],
+            )
+        };
         assert_eq!(first("web-0.wan.member.getvpn"), Some(12));
         assert_eq!(first("Edge.wan.member.getvpn"), Some(11));
         assert_eq!(first("web-0.lan.member.getvpn"), None);

@@ -19,8 +19,8 @@ use prometheus_client::registry::{Metric, Registry};
 use runtime::message::EventCountCollector;
 
 pub use labels::{
-    CertificateLabel, GroupInfoLabel, GroupLabel, PeerLabel, ReasonLabel, RegistrationResult,
-    RekeyResult, ResultLabel, StateLabel,
+    CertificateLabel, GroupInfoLabel, GroupLabel, PeerLabel, ReachabilityLabel, ReasonLabel,
+    RegistrationResult, RekeyResult, ResultLabel,
 };
 
 use crate::messages;
@@ -35,7 +35,7 @@ pub struct Metrics {
     pub quorum: Gauge,
     pub term: Gauge,
     pub commit_lag: Gauge,
-    pub voters: Family<StateLabel, Gauge>,
+    pub voters: Family<ReachabilityLabel, Gauge>,
     pub peers_rejected: Counter,
     pub connections_renewed: Counter,
     pub peer_messages: Family<PeerLabel, Counter>,
@@ -73,7 +73,7 @@ impl RegistryBuilder {
 }
 
 /// Converts a count to the `i64` that gauges and trace fields use, saturating at `i64::MAX`.
-pub(crate) fn saturating_i64(count: impl TryInto<i64>) -> i64 {
+pub(crate) fn saturating_cast_to_i64(count: impl TryInto<i64>) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }
 
@@ -110,7 +110,7 @@ registration_rejected: builder.register_default("registration_rejected", "Regist
 certificate_expiry: builder.register_default("certificate_expiry_timestamp_seconds", "When a certificate in use expires"),
 certificate_renewal: builder.register_default("certificate_renewal_timestamp_seconds", "When a certificate in use is due for renewal"),
 };
-        metrics.init_series();
+        metrics.init_labelled_series();
         let RegistryBuilder(mut registry) = builder;
         registry.register(
             "build",
@@ -125,7 +125,7 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
 
     /// Initializes every labelled series to zero. Otherwise Prometheus would miss the first
     /// increment of each series.
-    fn init_series(&self) {
+    fn init_labelled_series(&self) {
         for result in RekeyResult::LABELS {
             drop(self.rekeys.get_or_create(&ResultLabel { result }));
         }
@@ -153,8 +153,10 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
             return;
         };
         for (state, count) in [("reachable", reachable), ("unreachable", unreachable)] {
-            let label = StateLabel { state };
-            self.voters.get_or_create(&label).set(saturating_i64(count));
+            let label = ReachabilityLabel { state };
+            self.voters
+                .get_or_create(&label)
+                .set(saturating_cast_to_i64(count));
         }
     }
 
@@ -209,8 +211,8 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
             if let Some(gdoi) = &group.gdoi {
                 set(&self.gdoi_members, gdoi.members.into());
             }
-            set(&self.sender_ids_free, saturating_i64(free));
-            set(&self.sender_ids_capacity, saturating_i64(capacity));
+            set(&self.sender_ids_free, saturating_cast_to_i64(free));
+            set(&self.sender_ids_capacity, saturating_cast_to_i64(capacity));
             for (family, remaining_ms) in [
                 (&self.next_rekey, group.next_rekey_ms),
                 (&self.traffic_key_expiry, group.keys_left_ms),

@@ -20,7 +20,7 @@ pub struct MulticastOptions<'a> {
 ///
 /// Fails if the kernel rejects a socket option. Also fails if the interface does not exist or has
 /// no address in the socket's address family.
-pub(crate) fn configure_socket(
+pub(crate) fn set_multicast_options(
     socket: &UdpSocket,
     local: IpAddr,
     options: MulticastOptions<'_>,
@@ -81,7 +81,7 @@ mod tests {
             hop_limit: 9,
             interface,
         };
-        configure_socket(&any, Ipv4Addr::UNSPECIFIED.into(), options(Some("lo")))
+        set_multicast_options(&any, Ipv4Addr::UNSPECIFIED.into(), options(Some("lo")))
             .expect("lo exists");
         let socket = SockRef::from(&any);
         assert_eq!(
@@ -91,7 +91,8 @@ mod tests {
             ),
             (Some(Ipv4Addr::LOCALHOST), Some(9))
         );
-        let result = configure_socket(&any, Ipv4Addr::LOCALHOST.into(), options(Some("nowhere0")));
+        let result =
+            set_multicast_options(&any, Ipv4Addr::LOCALHOST.into(), options(Some("nowhere0")));
         let message = result
             .expect_err("the interface does not exist")
             .to_string();

@@ -14,16 +14,16 @@ use runtime::exit;
 use runtime::file_watcher::FileWatcher;
 use runtime::health::Health;
 use runtime::log_event;
-use runtime::shutdown::{Shutdown, Trigger};
+use runtime::shutdown::{Shutdown, ShutdownTrigger};
 use runtime::tls::TlsError;
 use runtime::vm_generation::VmGenerationWatcher;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::check::check_configuration;
-use self::credentials::{CertificateMetrics, CredentialSenders, CredentialSources, Credentials};
+use self::credentials::{CertificateMetrics, CredentialSenders, CredentialWatchers, Credentials};
 use crate::admin::{self, AdminBindError};
-use crate::config::{Config, ConfigError, Environment};
+use crate::config::{Config, ConfigError, EnvironmentSettings};
 use crate::ike::IkeError;
 use crate::messages;
 use crate::metrics::Metrics;
@@ -103,16 +103,16 @@ pub enum StopReason {
 /// Runs the key server with the configuration at `path` until it has to stop or fails.
 pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let mut generation = VmGenerationWatcher::watch();
-    let environment = Environment::from_env();
+    let environment = EnvironmentSettings::from_env();
     let watched = FileWatcher::new(vec![path.to_owned()]);
     let config = Config::load(path, &environment)?;
     tracing::info!(name = config.name, addresses = ?config.ike.addresses, version = runtime::version::number(), "key server starts");
-    let (trigger, shutdown) =
-        Shutdown::on_signals().map_err(|error| ProcessError::Environment(error.to_string()))?;
+    let (trigger, shutdown) = Shutdown::with_signal_handlers()
+        .map_err(|error| ProcessError::Environment(error.to_string()))?;
     let health = Health::new();
     health.block_readiness("group", "starting");
     let (metrics, registry) = Metrics::new();
-    let sources = CredentialSources::new(&config);
+    let sources = CredentialWatchers::new(&config);
     let credentials = Credentials::load(&config)?;
     let (renew_before, renew_before_rx) = watch::channel(config.certificate_renew_before_seconds());
     let certificate_metrics = CertificateMetrics {
@@ -140,7 +140,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         config.ike.port,
         config.ike.nat_traversal_port,
     )?;
-    let admin_listener = admin::bind(config.admin.listen).await?;
+    let admin_listener = admin::bind_listener(config.admin.listen).await?;
 
     let (runner_handle, request_rx) = RunnerHandle::channel();
     let (raft_handle_tx, raft_handle_rx) = tokio::sync::oneshot::channel();
@@ -191,7 +191,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         ..
     } = &consensus.handle;
     let (role, waiting) = (role.clone(), waiting.subscribe());
-    tasks.spawn(readiness::update_on_role_change(
+    tasks.spawn(readiness::update_readiness_on_role_change(
         health.clone(),
         role,
         waiting,
@@ -207,7 +207,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         configured_servers_tx,
         renew_before,
     ));
-    watchers.spawn(credentials::watch_files(
+    watchers.spawn(credentials::watch_credential_files(
         config,
         sources,
         credential_senders,
@@ -215,7 +215,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     ));
     // Notify the service manager now, without waiting for a Raft leader. The other key servers
     // might not start until this one has started.
-    runtime::systemd_notify::report_started(&health);
+    runtime::systemd_notify::notify_ready(&health);
 
     let store = consensus.handle.store.clone();
     let mut diverged = consensus.handle.diverged.subscribe();
@@ -247,7 +247,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         }
         _ => None,
     };
-    stop(consensus, trigger, tasks).await;
+    stop_raft_and_tasks(consensus, trigger, tasks).await;
     runner_task.abort();
     if let Some(evictions) = evictions {
         log_event!(&messages::LOG_DIVERGED, evictions = evictions.len());
@@ -293,7 +293,11 @@ async fn wait_for_shutdown(
 
 /// Stops Raft and all tasks. Leadership is transferred first so that peers need not wait for an
 /// election timeout.
-async fn stop(consensus: Consensus<RunnerApplication>, trigger: Trigger, mut tasks: JoinSet<()>) {
+async fn stop_raft_and_tasks(
+    consensus: Consensus<RunnerApplication>,
+    trigger: ShutdownTrigger,
+    mut tasks: JoinSet<()>,
+) {
     consensus.shutdown().await;
     trigger.request_shutdown();
     let finished = async { while tasks.join_next().await.is_some() {} };

@@ -51,7 +51,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::from(exit::OK),
         Err(error) => {
-            runtime::print_error!("keyserver: {}", runtime::error_chain(&error));
+            runtime::print_error!("keyserver: {}", runtime::format_error_chain(&error));
             ExitCode::from(error.exit_code())
         }
     }

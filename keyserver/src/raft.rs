@@ -25,12 +25,12 @@ pub mod transport;
 pub use configured_servers::{ConfiguredKeyServers, InitialMember};
 pub use consensus::{Consensus, ConsensusError, ConsensusSettings};
 pub use election::VoteTracker;
-pub use handles::{RaftHandle, Timing};
+pub use handles::{RaftHandle, RaftTiming};
 pub use membership_changes::{
     ClusterView, MembershipStep, RemovalBlocker, desired_voter_count, next_membership_change,
     next_removal_step,
 };
 pub use proposal::ProposeError;
-pub use rejected_peers::{ForeignPeer, ForeignPeers};
+pub use rejected_peers::{RejectedKeyServer, RejectedKeyServers};
 pub use removal::RemovalError;
 pub use role::Role;

@@ -23,7 +23,7 @@ use crate::raft_types::{
 /// An error decoding a Raft record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed Raft record: {0}")]
-pub(crate) struct LayoutError(String);
+pub(crate) struct RecordDecodeError(String);
 
 /// Conversion between an openraft type and a serializable form that stays stable across openraft
 /// versions.
@@ -31,18 +31,18 @@ pub(crate) trait StableEncoding: Sized {
     type Record: Serialize + DeserializeOwned;
 
     fn to_record(&self) -> Self::Record;
-    fn from_record(record: Self::Record) -> Result<Self, LayoutError>;
+    fn from_record(record: Self::Record) -> Result<Self, RecordDecodeError>;
 }
 
 pub(crate) fn encode(value: &impl StableEncoding) -> Zeroizing<Vec<u8>> {
     Zeroizing::new(postcard::to_stdvec(&value.to_record()).expect("records serialise to memory"))
 }
 
-pub(crate) fn decode<T: StableEncoding>(bytes: &[u8]) -> Result<T, LayoutError> {
+pub(crate) fn decode<T: StableEncoding>(bytes: &[u8]) -> Result<T, RecordDecodeError> {
     match postcard::take_from_bytes(bytes) {
         Ok((record, [])) => T::from_record(record),
-        Ok((_, rest)) => Err(LayoutError(format!("{} trailing bytes", rest.len()))),
-        Err(error) => Err(LayoutError(error.to_string())),
+        Ok((_, rest)) => Err(RecordDecodeError(format!("{} trailing bytes", rest.len()))),
+        Err(error) => Err(RecordDecodeError(error.to_string())),
     }
 }
 
@@ -98,7 +98,7 @@ impl<T: StableEncoding> StableEncoding for Option<T> {
         self.as_ref().map(T::to_record)
     }
 
-    fn from_record(record: Self::Record) -> Result<Self, LayoutError> {
+    fn from_record(record: Self::Record) -> Result<Self, RecordDecodeError> {
         record.map(T::from_record).transpose()
     }
 }
@@ -111,7 +111,7 @@ impl StableEncoding for LogId {
         (leader.term, leader.node_id, self.index())
     }
 
-    fn from_record((term, node_id, index): SerializedLogId) -> Result<Self, LayoutError> {
+    fn from_record((term, node_id, index): SerializedLogId) -> Result<Self, RecordDecodeError> {
         Ok(Self::new(CommittedLeaderId { term, node_id }, index))
     }
 }
@@ -123,7 +123,7 @@ impl StableEncoding for Vote {
         (self.leader_id.term, self.leader_id.node_id, self.committed)
     }
 
-    fn from_record((term, node_id, committed): SerializedVote) -> Result<Self, LayoutError> {
+    fn from_record((term, node_id, committed): SerializedVote) -> Result<Self, RecordDecodeError> {
         Ok(Self {
             leader_id: CommittedLeaderId { term, node_id },
             committed,
@@ -139,11 +139,11 @@ impl StableEncoding for Membership {
         (self.get_joint_config().clone(), nodes.collect())
     }
 
-    fn from_record((voters, nodes): SerializedMembership) -> Result<Self, LayoutError> {
+    fn from_record((voters, nodes): SerializedMembership) -> Result<Self, RecordDecodeError> {
         if voters.is_empty() && nodes.is_empty() {
             return Ok(Self::default());
         }
-        Self::new(voters, nodes).map_err(|error| LayoutError(error.to_string()))
+        Self::new(voters, nodes).map_err(|error| RecordDecodeError(error.to_string()))
     }
 }
 
@@ -161,7 +161,7 @@ impl StableEncoding for Entry {
         (self.log_id.to_record(), payload)
     }
 
-    fn from_record((position, payload): Self::Record) -> Result<Self, LayoutError> {
+    fn from_record((position, payload): Self::Record) -> Result<Self, RecordDecodeError> {
         let log_id = LogId::from_record(position)?;
         let payload = match payload {
             SerializedEntryPayload::Blank => EntryPayload::Blank,
@@ -187,7 +187,7 @@ impl StableEncoding for SnapshotMeta {
         (self.last_log_id.to_record(), since, membership)
     }
 
-    fn from_record((last, since, membership): Self::Record) -> Result<Self, LayoutError> {
+    fn from_record((last, since, membership): Self::Record) -> Result<Self, RecordDecodeError> {
         let (since, membership) = (
             StableEncoding::from_record(since)?,
             StableEncoding::from_record(membership)?,
@@ -215,7 +215,7 @@ impl StableEncoding for AppendEntriesRequest<Types> {
 
     fn from_record(
         (vote, previous, entries, committed): Self::Record,
-    ) -> Result<Self, LayoutError> {
+    ) -> Result<Self, RecordDecodeError> {
         let entries = entries.into_iter().map(Entry::from_record);
         Ok(Self {
             vote: StableEncoding::from_record(vote)?,
@@ -240,7 +240,7 @@ impl StableEncoding for AppendEntriesResponse<Types> {
         }
     }
 
-    fn from_record(record: SerializedAppendResponse) -> Result<Self, LayoutError> {
+    fn from_record(record: SerializedAppendResponse) -> Result<Self, RecordDecodeError> {
         Ok(match record {
             SerializedAppendResponse::Success => Self::Success,
             SerializedAppendResponse::PartialSuccess(matched) => {
@@ -262,7 +262,9 @@ impl StableEncoding for VoteRequest<Types> {
         (self.vote.to_record(), last, self.leadership_transfer)
     }
 
-    fn from_record((vote, last, leadership_transfer): Self::Record) -> Result<Self, LayoutError> {
+    fn from_record(
+        (vote, last, leadership_transfer): Self::Record,
+    ) -> Result<Self, RecordDecodeError> {
         Ok(Self {
             vote: StableEncoding::from_record(vote)?,
             last_log_id: StableEncoding::from_record(last)?,
@@ -279,7 +281,7 @@ impl StableEncoding for VoteResponse<Types> {
         (self.vote.to_record(), self.vote_granted, last)
     }
 
-    fn from_record((vote, granted, last): Self::Record) -> Result<Self, LayoutError> {
+    fn from_record((vote, granted, last): Self::Record) -> Result<Self, RecordDecodeError> {
         let vote = Vote::from_record(vote)?;
         Ok(Self::new(vote, StableEncoding::from_record(last)?, granted))
     }
@@ -293,7 +295,7 @@ impl StableEncoding for TransferLeaderRequest<Types> {
         (self.from_leader().to_record(), *self.to_node_id(), last)
     }
 
-    fn from_record((from, to, last): Self::Record) -> Result<Self, LayoutError> {
+    fn from_record((from, to, last): Self::Record) -> Result<Self, RecordDecodeError> {
         Ok(Self::new(
             Vote::from_record(from)?,
             to,
@@ -316,7 +318,7 @@ impl StableEncoding for TransferLeaderResponse<Types> {
         })
     }
 
-    fn from_record(record: Self::Record) -> Result<Self, LayoutError> {
+    fn from_record(record: Self::Record) -> Result<Self, RecordDecodeError> {
         let Err(record) = record else {
             return Ok(Ok(()));
         };
@@ -344,7 +346,7 @@ impl StableEncoding for SnapshotResponse<Types> {
         self.vote.to_record()
     }
 
-    fn from_record(vote: SerializedVote) -> Result<Self, LayoutError> {
+    fn from_record(vote: SerializedVote) -> Result<Self, RecordDecodeError> {
         Vote::from_record(vote).map(Self::new)
     }
 }

@@ -48,7 +48,7 @@ pub type Metrics = openraft::RaftMetrics<Types>;
 
 /// Returns whether a node has acknowledged a Raft heartbeat within the given duration. Returns
 /// `false` if this node is not the leader.
-pub(crate) fn responded_within(metrics: &Metrics, id: NodeId, window: Duration) -> bool {
+pub(crate) fn has_recent_heartbeat_ack(metrics: &Metrics, id: NodeId, window: Duration) -> bool {
     let last_ack = metrics
         .heartbeat
         .as_ref()

@@ -31,23 +31,23 @@ pub use application::{RunnerApplication, StateMachineCall};
 use crate::config::{Config, ExpiredMembers};
 use crate::ike;
 use crate::messages;
-use crate::metrics::{Metrics, saturating_i64};
+use crate::metrics::{Metrics, saturating_cast_to_i64};
 use crate::multicast::MulticastOptions;
 use crate::raft::Role;
 use crate::raft_types::{CommandBytes, SigningKeyFingerprints};
 use crate::shared::send_if_changed;
 use crate::signing_key;
 use crate::udp::{Datagram, Sockets};
-use application::ApplicationStatus;
+use application::StateMachineStatus;
 use audit::{AuditLog, SigningKeyRequest};
 use volume::VolumeMonitor;
 
 /// Maximum time to wait for a proposal to commit before reporting it as failed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of datagrams handled before other event sources are polled.
-const MAX_DATAGRAM_BURST: usize = 32;
+const MAX_DATAGRAM_BATCH_SIZE: usize = 32;
 /// Interval between updates of slowly changing metrics.
-const METRICS_INTERVAL: Duration = Duration::from_secs(2);
+const METRICS_UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The event loop's handle to the Raft node. The event loop starts first and receives the handle
 /// once Raft is running.
@@ -66,7 +66,7 @@ pub struct Runner {
     sockets: Sockets,
     metrics: Metrics,
     audit_log: AuditLog,
-    pending_changes: admin::PendingChanges,
+    pending_changes: admin::PendingAdminRequests,
     name: String,
     started: Instant,
     clocks: ClockSnapshot,
@@ -74,7 +74,7 @@ pub struct Runner {
     failed_proposals: ResultChannel<CommandKey>,
     generated_keys: ResultChannel<GeneratedSigningKey>,
     signing_keys: watch::Sender<SigningKeyFingerprints>,
-    application_status: watch::Sender<ApplicationStatus>,
+    application_status: watch::Sender<StateMachineStatus>,
     /// The Raft term in which this key server last became the primary (Raft leader).
     primary_term: u64,
     /// Whether member evictions are saved on disk and still have to be reapplied. A key server
@@ -128,10 +128,10 @@ impl Runner {
             sockets,
             audit_log: AuditLog::new(metrics.clone()),
             metrics,
-            pending_changes: admin::PendingChanges::new(),
+            pending_changes: admin::PendingAdminRequests::new(),
             name: config.name.clone(),
             started: now,
-            clocks: ClockSnapshot::read(),
+            clocks: ClockSnapshot::capture(),
             volume: VolumeMonitor::new(config.data_directory.clone()),
             failed_proposals: ResultChannel::new(),
             generated_keys: ResultChannel::new(),
@@ -171,13 +171,13 @@ impl Runner {
         };
         // Discard the audit events from replaying the Raft log. They were already logged and
         // counted before the restart.
-        while self.core.poll_audit().is_some() {}
+        while self.core.poll_audit_event().is_some() {}
         let saved = handle.store.saved_evictions();
         self.has_saved_evictions = !saved.is_empty();
-        self.core.restore_evictions(saved.to_vec());
+        self.core.queue_lost_evictions(saved.to_vec());
         self.update_role(&mut handle);
         send_if_changed(&self.signing_keys, self.core.signing_key_fingerprints());
-        let mut metrics_interval = tokio::time::interval(METRICS_INTERVAL);
+        let mut metrics_interval = tokio::time::interval(METRICS_UPDATE_INTERVAL);
         metrics_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.drain_output_queues(&handle);
@@ -200,12 +200,12 @@ impl Runner {
                 Some(key) = self.failed_proposals.receiver.recv() => {
                     self.core.handle_proposal_failed(runtime::clock::now(), &key);
                 }
-                Some(key) = self.generated_keys.receiver.recv() => self.install_generated_key(key),
+                Some(key) = self.generated_keys.receiver.recv() => self.install_generated_signing_key(key),
                 // Run the next admin request. Ignore a closed channel, because the admin API shuts
                 // down shortly before Raft does.
                 Some(call) = admin_calls.recv() => call(&mut self, &handle),
                 Some(credentials) = reloaded_credentials.recv() => {
-                    self.core.handle_credentials(credentials.gikev2);
+                    self.core.handle_new_credentials(credentials.gikev2);
                     credentials.gdoi.enable_gdoi(&mut self.core);
                 }
                 // Poll the timer before the sockets so that a datagram flood cannot starve it.
@@ -252,10 +252,10 @@ impl Runner {
     /// Detects whether this host was suspended, by comparing the system clocks. Reports the result
     /// to the `KeyServer` state machine.
     fn detect_suspension(&mut self) {
-        let clocks = ClockSnapshot::read();
-        let suspended_for = clocks.suspended_since(&self.clocks);
+        let clocks = ClockSnapshot::capture();
+        let suspended_for = clocks.estimate_suspend_duration(&self.clocks);
         self.core
-            .handle_suspension(clocks.monotonic, suspended_for, &mut entropy::fill);
+            .handle_clock_jump(clocks.monotonic, suspended_for, &mut entropy::fill);
         self.clocks = clocks;
     }
 
@@ -286,9 +286,12 @@ impl Runner {
         // be sent from stale state.
         self.detect_suspension();
         let now = runtime::clock::now();
-        let application_status = ApplicationStatus {
-            current: self.core.is_state_up_to_date(),
-            accepting_term: self.core.accepts_commands().then_some(self.primary_term),
+        let application_status = StateMachineStatus {
+            up_to_date: self.core.is_state_up_to_date(),
+            accepting_term: self
+                .core
+                .accepts_forwarded_commands()
+                .then_some(self.primary_term),
         };
         send_if_changed(&self.application_status, application_status);
         if self.has_saved_evictions && !self.core.is_restoring_evictions() {
@@ -301,12 +304,13 @@ impl Runner {
         while let Some(proposal) = self.core.poll_proposal() {
             self.audit_log
                 .record_proposal(now, &proposal.command.action, &self.core);
-            self.propose(handle, proposal);
+            self.spawn_raft_proposal(handle, proposal);
         }
         while let Some(transmit) = self.core.poll_transmit() {
             let to = transmit.remote.ip();
             let multicast = to.is_multicast().then(|| {
-                let (hop_limit, interface) = self.core.multicast_route(to).unwrap_or((1, None));
+                let (hop_limit, interface) =
+                    self.core.find_multicast_options(to).unwrap_or((1, None));
                 MulticastOptions {
                     hop_limit,
                     interface,
@@ -314,15 +318,15 @@ impl Runner {
             });
             self.sockets.send(&transmit, multicast);
         }
-        while let Some(event) = self.core.poll_audit() {
-            if let Some(request) = self.audit_log.record(now, event) {
+        while let Some(event) = self.core.poll_audit_event() {
+            if let Some(request) = self.audit_log.record_event(now, event) {
                 self.spawn_signing_key_generation(request);
             }
         }
         self.send_admin_responses(handle);
     }
 
-    fn propose(&self, handle: &RaftHandle, proposal: server::Proposal) {
+    fn spawn_raft_proposal(&self, handle: &RaftHandle, proposal: server::Proposal) {
         let (failed, handle) = (self.failed_proposals.sender.clone(), handle.clone());
         let key = proposal.key;
         let bytes = match proposal.command.encode() {
@@ -364,14 +368,17 @@ impl Runner {
         });
     }
 
-    fn install_generated_key(&mut self, mut key: GeneratedSigningKey) {
+    fn install_generated_signing_key(&mut self, mut key: GeneratedSigningKey) {
         let private_key = SecretBytes::new(std::mem::take(&mut *key.private_key));
         let now = runtime::clock::now();
         let label = key.group.clone();
-        if let Err(error) =
-            self.core
-                .handle_signing_key(now, key.group_id, label, private_key, &mut entropy::fill)
-        {
+        if let Err(error) = self.core.handle_generated_signing_key(
+            now,
+            key.group_id,
+            label,
+            private_key,
+            &mut entropy::fill,
+        ) {
             tracing::info!(group = key.group, %error, "discarding a generated signing key that is not needed");
         }
     }
@@ -380,12 +387,12 @@ impl Runner {
         send_if_changed(&self.signing_keys, self.core.signing_key_fingerprints());
         let now = runtime::clock::now();
         let (term, lag) = status::read_term_and_unapplied_count(&handle.raft);
-        self.metrics.term.set(saturating_i64(term));
-        self.metrics.commit_lag.set(saturating_i64(lag));
+        self.metrics.term.set(saturating_cast_to_i64(term));
+        self.metrics.commit_lag.set(saturating_cast_to_i64(lag));
         self.metrics
-            .update_voter_metrics(status::voter_counts(handle));
+            .update_voter_metrics(status::count_voters_by_reachability(handle));
         self.metrics
-            .update_peer_metrics(&status::peer_traffic(handle));
+            .update_peer_metrics(&status::collect_peer_traffic_stats(handle));
         let unix_seconds = runtime::clock::since_epoch().as_secs_f64();
         self.metrics
             .update_group_metrics(&self.group_statuses(now), unix_seconds);
@@ -398,7 +405,7 @@ impl Runner {
 fn take_datagram_batch<T>(first: T, next: impl FnMut() -> Option<T>) -> impl Iterator<Item = T> {
     std::iter::once(first)
         .chain(std::iter::from_fn(next))
-        .take(MAX_DATAGRAM_BURST)
+        .take(MAX_DATAGRAM_BATCH_SIZE)
 }
 
 fn current_unix_time_ms() -> u64 {
@@ -432,10 +439,10 @@ mod tests {
     fn burst_leaves_excess_items_queued() {
         let mut queue: std::collections::VecDeque<usize> = (1..100).collect();
         let taken: Vec<usize> = take_datagram_batch(0, || queue.pop_front()).collect();
-        assert_eq!(taken, (0..MAX_DATAGRAM_BURST).collect::<Vec<_>>());
+        assert_eq!(taken, (0..MAX_DATAGRAM_BATCH_SIZE).collect::<Vec<_>>());
         assert_eq!(
             queue.front(),
-            Some(&MAX_DATAGRAM_BURST),
+            Some(&MAX_DATAGRAM_BATCH_SIZE),
             "items beyond the limit stay queued"
         );
     }

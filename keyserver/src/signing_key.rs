@@ -86,13 +86,14 @@ pub enum SigningKeyError {
 pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, SigningKeyError> {
     match algorithm {
         SignatureAlgorithm::RsaPss3072 => {
-            let key = PrivateKey::new(&mut KernelRandom, RSA_BITS).map_err(generation_error)?;
-            let private_key = key.to_pkcs8_der().map_err(generation_error)?;
+            let key =
+                PrivateKey::new(&mut KernelRandom, RSA_BITS).map_err(build_key_generation_error)?;
+            let private_key = key.to_pkcs8_der().map_err(build_key_generation_error)?;
             build_rsa_key_material(&key, private_key.as_bytes())
         }
         SignatureAlgorithm::Ed25519 => {
-            let document =
-                Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new()).map_err(generation_error)?;
+            let document = Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new())
+                .map_err(build_key_generation_error)?;
             build_ed25519_key_material(document.as_ref())
         }
     }
@@ -109,12 +110,12 @@ pub fn export(private_key: &[u8], passphrase: &str) -> Result<String, SigningKey
         &runtime::entropy::bytes::<16>(),
         runtime::entropy::bytes(),
     )
-    .map_err(invalid_key_error)?;
-    let info = PrivateKeyInfoRef::try_from(private_key).map_err(invalid_key_error)?;
+    .map_err(build_invalid_key_error)?;
+    let info = PrivateKeyInfoRef::try_from(private_key).map_err(build_invalid_key_error)?;
     let pem = info
         .encrypt_with_params(parameters, passphrase)
         .and_then(|document| Ok(document.to_pem("ENCRYPTED PRIVATE KEY", LineEnding::LF)?))
-        .map_err(invalid_key_error)?;
+        .map_err(build_invalid_key_error)?;
     Ok(pem.to_string())
 }
 
@@ -140,7 +141,8 @@ pub fn import(
         PrivateKeyInfoRef::try_from(document.as_bytes()).map_err(|_| SigningKeyError::Decrypt)?;
     let algorithm = info.algorithm.oid;
     if algorithm == RSA_ENCRYPTION_OID {
-        let key = PrivateKey::from_pkcs8_der(document.as_bytes()).map_err(invalid_key_error)?;
+        let key =
+            PrivateKey::from_pkcs8_der(document.as_bytes()).map_err(build_invalid_key_error)?;
         let bits = key.n().bit_width_vartime() as usize;
         if !(MIN_RSA_BITS..=MAX_RSA_BITS).contains(&bits) {
             return Err(SigningKeyError::Size(bits));
@@ -153,11 +155,11 @@ pub fn import(
     }
 }
 
-fn generation_error(error: impl ToString) -> SigningKeyError {
+fn build_key_generation_error(error: impl ToString) -> SigningKeyError {
     SigningKeyError::Generate(error.to_string())
 }
 
-fn invalid_key_error(error: impl ToString) -> SigningKeyError {
+fn build_invalid_key_error(error: impl ToString) -> SigningKeyError {
     SigningKeyError::Invalid(error.to_string())
 }
 
@@ -168,7 +170,7 @@ fn build_rsa_key_material(
     let public_key = key
         .to_public_key()
         .to_public_key_der()
-        .map_err(invalid_key_error)?;
+        .map_err(build_invalid_key_error)?;
     Ok(SigningKeyMaterial {
         algorithm: SignatureAlgorithm::RsaPss3072,
         private_key: Zeroizing::new(der.to_vec()),
@@ -177,10 +179,10 @@ fn build_rsa_key_material(
 }
 
 fn build_ed25519_key_material(der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
-    let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(invalid_key_error)?;
+    let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(build_invalid_key_error)?;
     let mut public_key = ED25519_SPKI_PREFIX.to_vec();
     public_key.extend_from_slice(pair.public_key().as_ref());
-    SubjectPublicKeyInfoRef::from_der(&public_key).map_err(invalid_key_error)?;
+    SubjectPublicKeyInfoRef::from_der(&public_key).map_err(build_invalid_key_error)?;
     Ok(SigningKeyMaterial {
         algorithm: SignatureAlgorithm::Ed25519,
         private_key: Zeroizing::new(der.to_vec()),

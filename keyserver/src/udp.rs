@@ -163,7 +163,7 @@ impl Sockets {
             return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, error));
         };
         if let Some(route) = multicast {
-            multicast::configure_socket(socket, local.ip(), route)?;
+            multicast::set_multicast_options(socket, local.ip(), route)?;
         }
         // Bypass tokio and send directly on the OS socket. tokio may not know yet that the socket
         // is writable.

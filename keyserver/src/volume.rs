@@ -10,7 +10,7 @@ use nix::sys::statvfs::statvfs;
 const LOW_SPACE_DIVISOR: u64 = 10;
 /// Free disk space, in bytes, that always counts as sufficient. Even the largest group needs far
 /// less.
-const SUFFICIENT_FREE_BYTES: u64 = 1 << 30;
+const SUFFICIENT_FREE_DISK_BYTES: u64 = 1 << 30;
 
 /// Free and total space of a volume, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +34,8 @@ impl DiskSpace {
     }
 
     /// Returns whether free space is below both 10% of the volume and 1 GiB.
-    pub fn is_low(&self) -> bool {
-        self.free < SUFFICIENT_FREE_BYTES && self.free < self.size / LOW_SPACE_DIVISOR
+    pub fn is_nearly_full(&self) -> bool {
+        self.free < SUFFICIENT_FREE_DISK_BYTES && self.free < self.size / LOW_SPACE_DIVISOR
     }
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for DiskSpace {
         let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         let (free, size) = (mebibytes(self.free), mebibytes(self.size));
         write!(formatter, "{free:.1} MiB of {size:.1} MiB are free")?;
-        if self.is_low() {
+        if self.is_nearly_full() {
             write!(
                 formatter,
                 "; free up space, because the key server exits when the volume is full"
@@ -61,10 +61,18 @@ mod tests {
     #[test]
     fn less_than_a_tenth_free_is_low_except_on_large_volumes() {
         let space = |free, size| DiskSpace { free, size };
-        assert!(!space(200_000, 2_000_000).is_low());
-        assert!(space(199_999, 2_000_000).is_low());
-        assert!(!space(SUFFICIENT_FREE_BYTES, 100 * SUFFICIENT_FREE_BYTES).is_low());
-        assert!(space(SUFFICIENT_FREE_BYTES - 1, 100 * SUFFICIENT_FREE_BYTES).is_low());
+        assert!(!space(200_000, 2_000_000).is_nearly_full());
+        assert!(space(199_999, 2_000_000).is_nearly_full());
+        assert!(
+            !space(SUFFICIENT_FREE_DISK_BYTES, 100 * SUFFICIENT_FREE_DISK_BYTES).is_nearly_full()
+        );
+        assert!(
+            space(
+                SUFFICIENT_FREE_DISK_BYTES - 1,
+                100 * SUFFICIENT_FREE_DISK_BYTES
+            )
+            .is_nearly_full()
+        );
         let message = space(1 << 19, 10 << 20).to_string();
         assert_eq!(
             message,

@@ -15,7 +15,7 @@ use operator_core::explain::{PolicyMatch, rules_in_order};
 use operator_core::group_member::policy_coverage::bypass_flow_to_deny_rules;
 use serde::Serialize;
 
-pub(crate) use pods::{PacketEndpoint, explain_between};
+pub(crate) use pods::{PacketEndpoint, explain_packet_between};
 pub(crate) use query::{PacketQuery, parse_protocol};
 
 use query::RuleMatch;
@@ -29,7 +29,7 @@ const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
 /// An explanation of how a group member handles an outbound packet.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Explanation {
+pub(crate) struct PacketExplanation {
     groups: Vec<String>,
     /// Name of the GroupMember that sends the packet. `None` if the explanation is not specific to
     /// one GroupMember.
@@ -37,7 +37,7 @@ pub(crate) struct Explanation {
     result: String,
 }
 
-impl fmt::Display for Explanation {
+impl fmt::Display for PacketExplanation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.groups.join(" and "))?;
         if let Some(member) = &self.group_member {
@@ -54,7 +54,7 @@ impl fmt::Display for Explanation {
 pub(crate) fn explain(
     resources: &ValidatedManifests,
     query: &PacketQuery,
-) -> Result<Vec<Explanation>, LabError> {
+) -> Result<Vec<PacketExplanation>, LabError> {
     query.validate()?;
     let policies = resources
         .groups
@@ -63,10 +63,10 @@ pub(crate) fn explain(
         .collect::<Result<Vec<_>, _>>()?;
     let mut lines = Vec::new();
     for policy in &policies {
-        lines.extend(explain_for_members(resources, &[policy], query));
+        lines.extend(explain_outbound_packet(resources, &[policy], query));
     }
-    for combination in group_combinations(resources, &policies) {
-        lines.extend(explain_for_members(resources, &combination, query));
+    for combination in find_group_combinations(resources, &policies) {
+        lines.extend(explain_outbound_packet(resources, &combination, query));
     }
     Ok(lines)
 }
@@ -75,7 +75,7 @@ pub(crate) fn explain(
 /// that member's configured order.
 ///
 /// If no member belongs to several groups, returns a single combination of all groups.
-fn group_combinations<'a>(
+fn find_group_combinations<'a>(
     resources: &ValidatedManifests,
     policies: &'a [GroupPolicy],
 ) -> Vec<Vec<&'a GroupPolicy>> {
@@ -103,12 +103,12 @@ fn group_combinations<'a>(
 
 /// Explains how members of the given groups handle an outbound packet. Returns one explanation per
 /// GroupMember if the results differ.
-fn explain_for_members(
+fn explain_outbound_packet(
     resources: &ValidatedManifests,
     policies: &[&GroupPolicy],
     query: &PacketQuery,
-) -> Vec<Explanation> {
-    let explanation = |group_member, result: &str| Explanation {
+) -> Vec<PacketExplanation> {
+    let explanation = |group_member, result: &str| PacketExplanation {
         groups: policies.iter().map(|policy| policy.name.clone()).collect(),
         group_member,
         result: result.to_owned(),
@@ -120,12 +120,12 @@ fn explain_for_members(
     };
     let members: Vec<&GroupMember> = resources.members.iter().filter(joins).collect();
     if policies.len() > 1 || members.is_empty() {
-        let verdict = describe_verdict(policies, &members, query);
+        let verdict = describe_packet_verdict(policies, &members, query);
         return vec![explanation(None, &verdict)];
     }
     let verdicts: Vec<String> = members
         .iter()
-        .map(|member| describe_verdict(policies, &[*member], query))
+        .map(|member| describe_packet_verdict(policies, &[*member], query))
         .collect();
     match verdicts.split_first() {
         Some((first, others)) if others.iter().all(|other| other == first) => {
@@ -144,7 +144,7 @@ fn explain_for_members(
 ///
 /// A match can depend on unknown details, such as the packet's ports. The description then states
 /// the condition and continues with the next match.
-fn describe_verdict(
+fn describe_packet_verdict(
     policies: &[&GroupPolicy],
     members: &[&GroupMember],
     query: &PacketQuery,
@@ -169,7 +169,7 @@ fn describe_verdict(
             match rule_match(flow) {
                 RuleMatch::Yes => return output + &outcome,
                 RuleMatch::Conditional(condition) => {
-                    output += &conditional_clause(&condition, &outcome)
+                    output += &format_conditional_outcome(&condition, &outcome)
                 }
                 RuleMatch::No => {}
             }
@@ -184,7 +184,7 @@ fn describe_verdict(
                 }
                 RuleMatch::No => continue,
             };
-            output += &conditional_clause(&condition, &outcome(&flow.name, "bypassPods"));
+            output += &format_conditional_outcome(&condition, &outcome(&flow.name, "bypassPods"));
         }
     }
     for policy in policies {
@@ -200,7 +200,7 @@ fn describe_verdict(
             let outcome = format!("{}{caveat}", PolicyMatch::Rule { association, rule });
             match rule_match {
                 RuleMatch::Conditional(condition) => {
-                    output += &conditional_clause(&condition, &outcome)
+                    output += &format_conditional_outcome(&condition, &outcome)
                 }
                 _ => return output + &outcome,
             }
@@ -209,7 +209,7 @@ fn describe_verdict(
     output + &describe_no_match(policies, query)
 }
 
-fn conditional_clause(condition: &str, outcome: &str) -> String {
+fn format_conditional_outcome(condition: &str, outcome: &str) -> String {
     format!("{outcome} if {condition}; otherwise ")
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 /// Creates a file that only its owner can read. On Windows, the file inherits its directory's
 /// permissions. Fails if the file already exists.
-pub(crate) fn create(path: &Path) -> io::Result<File> {
+pub(crate) fn create_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]

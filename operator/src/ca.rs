@@ -207,7 +207,7 @@ impl CaStore {
         }
         ca_bundle
             .filter(|ca_bundle| pem::parse_certificates(&ca_bundle.0, TLS_CA_BUNDLE_FILE).is_ok())
-            .map(|ca_bundle| format!("{}\n", text::decode_ascii(&ca_bundle.0).trim_end()))
+            .map(|ca_bundle| format!("{}\n", text::decode_lenient(&ca_bundle.0).trim_end()))
             .ok_or_else(|| CaError::InvalidUserSecret(secret.to_owned()))
     }
 
@@ -241,7 +241,7 @@ impl CaStore {
         let seconds = u64::try_from(source.duration_seconds)
             .unwrap_or(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS)
             .min(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS);
-        let chain = cas.ike.sign_request(
+        let chain = cas.ike.sign_csr(
             request,
             identity,
             &names::organizational_unit(&namespace, &name),
@@ -298,7 +298,7 @@ fn generate_ca_secret(namespace: &str, group: &str) -> Result<Secret, CaError> {
 }
 
 /// Returns a Secret's entry as a string, or `None` if the entry is missing or not UTF-8.
-pub(crate) fn secret_string(secret: &Secret, entry: &str) -> Option<Zeroizing<String>> {
+pub(crate) fn read_secret_entry(secret: &Secret, entry: &str) -> Option<Zeroizing<String>> {
     let value = secret.data.as_ref()?.get(entry)?;
     String::from_utf8(value.0.clone()).ok().map(Zeroizing::new)
 }
@@ -309,7 +309,7 @@ fn parse_ca_secret(name: &str, secret: &Secret) -> Result<GroupCas, CaError> {
         cause,
     };
     let text = |entry: &str| {
-        secret_string(secret, entry)
+        read_secret_entry(secret, entry)
             .ok_or_else(|| invalid_secret(format!("key `{entry}` is missing or not UTF-8")))
     };
     let load = |certificate: &str, key: &str| {

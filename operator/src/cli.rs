@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use operator_core::injection::TunDevice;
+use operator_core::injection::TunDeviceSource;
 use operator_core::key_server::admission::KeyServerRestrictions;
 use operator_core::trace_export::TraceCollector;
 use runtime::logging::LogArguments;
@@ -75,7 +75,7 @@ pub struct Arguments {
         default_value = "HostPath",
         value_name = "SOURCE"
     )]
-    pub tun_device: TunDevice,
+    pub tun_device: TunDeviceSource,
     /// ConfigMap with the trace collector's CA bundle in `ca.crt`. It is read from each group's
     /// namespace. If unset, key servers and sidecars trust public CAs
     #[arg(long, env = "GETVPN_TRACES_AUTHORITIES", value_name = "CONFIGMAP")]
@@ -213,11 +213,11 @@ mod tests {
             Arguments::try_parse_from(["operator", "--tun-device", source])
                 .map(|arguments| arguments.tun_device)
         };
-        assert_eq!(parse("HostPath").ok(), Some(TunDevice::HostPath));
-        assert_eq!(parse("Runtime").ok(), Some(TunDevice::Runtime));
+        assert_eq!(parse("HostPath").ok(), Some(TunDeviceSource::HostPath));
+        assert_eq!(parse("Runtime").ok(), Some(TunDeviceSource::Runtime));
         assert_eq!(
             parse("example.com/tun").ok(),
-            Some(TunDevice::Resource("example.com/tun".to_owned()))
+            Some(TunDeviceSource::Resource("example.com/tun".to_owned()))
         );
         let error = parse("hostpath").expect_err("no such source").to_string();
         assert!(error.contains("example.com/tun"), "{error}");

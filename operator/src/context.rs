@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
 
 use kube::Client;
-use operator_core::feed::Topic;
+use operator_core::feed::MembershipTopic;
 use runtime::health::Health;
 use tokio::task::JoinSet;
 
@@ -34,7 +34,7 @@ pub struct Context {
     pub reports: MemberReports,
     /// The publish/subscribe topics for membership updates, keyed by the group's `NAMESPACE/NAME`.
     /// Only the operator's leader replica publishes updates.
-    pub topics: Arc<Mutex<BTreeMap<String, Topic>>>,
+    pub topics: Arc<Mutex<BTreeMap<String, MembershipTopic>>>,
     /// UIDs of the GroupMembers for which this operator replica issued a gateway certificate. The
     /// set bridges the delay until the GroupMember's status gets the `Gateway` condition.
     pub certified_gateways: Arc<Mutex<HashSet<String>>>,

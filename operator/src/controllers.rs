@@ -84,13 +84,13 @@ pub fn start_controllers(
         .key_server_restrictions(serving.is_restricted);
     let state = Arc::new(state);
     triggers::start(context, &queues, &mut triggers);
-    triggers.spawn(ca_bundle::run_publisher(
+    triggers.spawn(ca_bundle::run_ca_bundle_publisher(
         context.clone(),
         serving.clone(),
         state.applier.clone(),
     ));
     triggers.spawn(protection::protect_namespaces(context.clone()));
-    triggers.spawn(protection::reconcile_transport_policies(
+    triggers.spawn(protection::reconcile_companion_network_policies(
         context.clone(),
         state.applier.clone(),
     ));
@@ -202,13 +202,13 @@ async fn run_controller<K: StaticResource, F>(
                 .reconciles
                 .get_or_create(&ReconcileOutcomeLabels { kind, outcome })
                 .inc();
-            runtime::traces::record("reconcile", started, |span| {
+            runtime::traces::record_span("reconcile", started, |span| {
                 span.set_attribute("getvpn.kind", kind);
                 span.set_attribute("k8s.namespace.name", namespace);
                 span.set_attribute("getvpn.name", meta.name.clone().unwrap_or_default());
                 span.set_attribute("getvpn.outcome", outcome);
                 if let Err(error) = &result {
-                    span.set_error(runtime::error_chain(error));
+                    span.set_error(runtime::format_error_chain(error));
                 }
             });
             result
@@ -224,7 +224,7 @@ async fn run_controller<K: StaticResource, F>(
             kind,
             namespace = meta.namespace,
             name = meta.name,
-            error = runtime::error_chain(error),
+            error = runtime::format_error_chain(error),
             again_in_seconds = delay.as_secs_f64(),
             "reconciling an object failed"
         );

@@ -41,14 +41,14 @@ use tokio::time::{Instant, timeout_at};
 use crate::ca::CaError;
 use crate::context::Context;
 use crate::metrics::EnrolmentLabel;
-use caller::Caller;
+use caller::AuthenticatedPod;
 use change_notifier::ChangeScope;
 
 pub use bypass_pods::BypassPodWatches;
 pub use change_notifier::{ChangeNotifier, start_change_notifier};
 pub use feed::FeedHandle;
 pub use pod_events::PodEventPublisher;
-pub use tokens::{ReviewCache, ReviewLimiter};
+pub use tokens::{TokenReviewCache, TokenReviewLimiter};
 
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Re-enrolment interval for a member that uses only pre-shared keys.
@@ -57,7 +57,7 @@ const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 ///
 /// Each poll reports why the member's pod is not starting. Only the operator leader acts on these
 /// reports, but a poll can reach any replica. A short timeout gets a report to the leader sooner.
-const MAX_WAIT_SECONDS_WITHOUT_KEYS: u32 = 10;
+const POLL_TIMEOUT_SECONDS_WITHOUT_KEYS: u32 = 10;
 
 /// State shared by the enrolment request handlers.
 #[derive(Clone)]
@@ -73,8 +73,8 @@ pub struct EnrolmentState {
     /// Publisher of deduplicated Kubernetes Events for pods that have no keys yet.
     pub pod_events: PodEventPublisher,
     /// Limits the number of concurrent TokenReviews.
-    pub review_limiter: ReviewLimiter,
-    pub agent_reviews: ReviewCache,
+    pub review_limiter: TokenReviewLimiter,
+    pub agent_reviews: TokenReviewCache,
     /// Rate limiter for logging unauthenticated requests.
     pub rejection_log_limiter: Arc<LogRateLimiter>,
 }
@@ -142,7 +142,7 @@ pub fn router(enrolment: EnrolmentState) -> Router {
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .route(
             node_member::CHANGES,
-            post(node_agent_poll::poll_changes)
+            post(node_agent_poll::long_poll_membership_changes)
                 .layer(DefaultBodyLimit::max(node_agent_poll::MAX_REQUEST_BYTES)),
         )
         .with_state(enrolment)
@@ -153,7 +153,7 @@ async fn enrol(
     headers: HeaderMap,
     Json(request): Json<EnrolRequest>,
 ) -> Result<Json<EnrolResponse>, EnrolmentError> {
-    let caller = Caller::authenticate(&enrolment, &headers).await;
+    let caller = AuthenticatedPod::authenticate(&enrolment, &headers).await;
     let caller = caller.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "enrol", None, Some(rejection))
     })?;
@@ -170,7 +170,7 @@ async fn enrol(
 
 async fn issue_certificates(
     enrolment: &EnrolmentState,
-    caller: &Caller,
+    caller: &AuthenticatedPod,
     request: &EnrolRequest,
 ) -> Result<EnrolResponse, EnrolmentError> {
     let context = &enrolment.context;
@@ -228,7 +228,7 @@ async fn watch_config(
     Json(request): Json<WatchRequest>,
 ) -> Result<Response, EnrolmentError> {
     let context = &enrolment.context;
-    let caller = Caller::authenticate(&enrolment, &headers).await;
+    let caller = AuthenticatedPod::authenticate(&enrolment, &headers).await;
     let mut caller = caller.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
@@ -240,15 +240,19 @@ async fn watch_config(
     context.reports.record(caller.key.clone(), report);
     let mut wait = long_poll_timeout(&request);
     if !enrolment.feeds.is_serving() {
-        wait = wait.min(MAX_FOLLOWER_WAIT);
+        wait = wait.min(FOLLOWER_POLL_TIMEOUT);
     }
     let deadline = Instant::now() + wait;
     let mut subscription = enrolment.changes.new_subscription();
     subscription.subscribe(ChangeScope::Pod(caller.key.uid.clone()));
     loop {
         caller.reload_pod(context);
-        match member_config::build_and_subscribe(&enrolment, &caller, &group_ids, &mut subscription)
-        {
+        match member_config::build_config_and_subscribe(
+            &enrolment,
+            &caller,
+            &group_ids,
+            &mut subscription,
+        ) {
             Ok(pod_member) if !pod_member.response.matches_revision(&request.revision) => {
                 return Ok(Json(pod_member.response).into_response());
             }
@@ -271,7 +275,7 @@ async fn watch_config(
 ///
 /// Each poll carries a member's status report, which only the leader publishes. After the timeout,
 /// the member polls again and may reach the leader.
-const MAX_FOLLOWER_WAIT: Duration = Duration::from_secs(60);
+const FOLLOWER_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the timeout for a member's configuration long poll. After the timeout, the member polls
 /// again with a new status report.
@@ -282,7 +286,7 @@ fn long_poll_timeout(request: &WatchRequest) -> Duration {
     let max_seconds = if has_keys {
         MAX_WAIT_SECONDS
     } else {
-        MAX_WAIT_SECONDS_WITHOUT_KEYS
+        POLL_TIMEOUT_SECONDS_WITHOUT_KEYS
     };
     Duration::from_secs(request.wait_seconds.clamp(1, max_seconds).into())
 }
@@ -290,7 +294,7 @@ fn long_poll_timeout(request: &WatchRequest) -> Duration {
 fn log_and_count_request(
     enrolment: &EnrolmentState,
     request: &'static str,
-    caller: Option<&Caller>,
+    caller: Option<&AuthenticatedPod>,
     rejection: Option<&EnrolmentError>,
 ) {
     let outcome = rejection.map_or("Accepted", |rejection| rejection.reason);

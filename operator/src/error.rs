@@ -7,7 +7,7 @@ use operator_core::key_server::ownership::{self, ConflictingObject};
 use crate::ca::CaError;
 
 /// Message prefix that identifies a PVC expansion error.
-pub(crate) const EXPAND_CLAIM_PREFIX: &str = "expand volume claim";
+pub(crate) const PVC_EXPANSION_ERROR_PREFIX: &str = "expand volume claim";
 
 /// An error from reconciling an object.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum Error {
     #[error("{0}")]
     UserSecret(String),
     /// The operator cannot create some objects, because unrelated objects already have their names.
-    #[error("{}", ownership::conflict_message(.0))]
+    #[error("{}", ownership::format_name_conflicts(.0))]
     NameConflict(Vec<ConflictingObject>),
     /// Required data is missing and must not be regenerated. An example is the key servers' volume
     /// encryption key.
@@ -72,12 +72,12 @@ impl From<finalizer::Error<Error>> for Error {
 }
 
 /// Extension trait that adds the failed operation to a Kubernetes API error.
-pub(crate) trait ApiContext<T> {
+pub(crate) trait KubeResultExt<T> {
     /// Prefixes the error with a description of the operation.
     fn api_context(self, operation: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
-impl<T> ApiContext<T> for Result<T, kube::Error> {
+impl<T> KubeResultExt<T> for Result<T, kube::Error> {
     fn api_context(self, operation: impl FnOnce() -> String) -> Result<T, Error> {
         self.map_err(|source| Error::Kubernetes {
             operation: operation(),
@@ -87,11 +87,11 @@ impl<T> ApiContext<T> for Result<T, kube::Error> {
 }
 
 /// Extension trait that adds the failed operation to a key server admin API error.
-pub(crate) trait AdminContext<T> {
+pub(crate) trait AdminResultExt<T> {
     fn admin_context(self, operation: &str) -> Result<T, Error>;
 }
 
-impl<T> AdminContext<T> for Result<T, ClientError> {
+impl<T> AdminResultExt<T> for Result<T, ClientError> {
     fn admin_context(self, operation: &str) -> Result<T, Error> {
         let operation = operation.to_owned();
         self.map_err(|source| Error::KeyServer { operation, source })
@@ -139,7 +139,9 @@ impl Error {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
                 // Do not retry a rejected PVC expansion. The StorageClass does not allow the
                 // requested size.
-                403 | 422 if operation.starts_with(EXPAND_CLAIM_PREFIX) => Some("StorageRejected"),
+                403 | 422 if operation.starts_with(PVC_EXPANSION_ERROR_PREFIX) => {
+                    Some("StorageRejected")
+                }
                 // Treat a validation error as permanent. The invalid value comes from the group's
                 // spec (pod resources or labels, for example), so retries fail until the spec
                 // changes.

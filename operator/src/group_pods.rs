@@ -10,7 +10,7 @@ use operator_core::group_member::pods::{
     group_members_for_pod, is_finished_or_terminating, uses_node_agent,
 };
 use operator_core::group_sharing::GroupKey;
-use operator_core::injection::injected_version;
+use operator_core::injection::injecting_operator_version;
 use operator_core::versions::{self, ReportedVersion};
 
 use crate::cache::sharing::group_namespaces;
@@ -47,7 +47,8 @@ pub(crate) fn describe_outdated_pods(context: &Context, group: &GetVpnGroup) -> 
             name,
             uid,
         });
-        let injected = || injected_version(&pod.metadata).filter(|_| !uses_node_agent(pod));
+        let injected =
+            || injecting_operator_version(&pod.metadata).filter(|_| !uses_node_agent(pod));
         Some((
             display_name,
             reported.map(|it| it.version).or_else(injected)?,
@@ -59,7 +60,7 @@ pub(crate) fn describe_outdated_pods(context: &Context, group: &GetVpnGroup) -> 
         .filter(|pod| !is_finished_or_terminating(pod))
         .filter_map(version)
         .collect();
-    versions::describe_unsupported_members_rule(
+    versions::describe_members_too_old_for_rule(
         pod_versions
             .iter()
             .map(|(name, version)| ReportedVersion { name, version }),

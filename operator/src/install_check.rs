@@ -30,7 +30,7 @@ const API_VERSION: &str = "getvpn.dev/v1alpha1";
 /// Checks each component installed in the operator's namespace and prints one result line per
 /// check. Fails if a component is missing or does not respond within 20 seconds.
 pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
-    let installation = Installation {
+    let installation = InstallationChecker {
         client,
         namespace: &arguments.namespace,
     };
@@ -82,12 +82,12 @@ async fn retry_until_timeout<F: Future<Output = anyhow::Result<()>>>(
     }
 }
 
-struct Installation<'a> {
+struct InstallationChecker<'a> {
     client: &'a Client,
     namespace: &'a str,
 }
 
-impl Installation<'_> {
+impl InstallationChecker<'_> {
     async fn check_crds(&self) -> anyhow::Result<()> {
         let served = self
             .client
@@ -108,7 +108,7 @@ impl Installation<'_> {
 
     /// Reads the CA bundle of the operator's endpoints, in PEM.
     async fn read_ca_bundle(&self) -> anyhow::Result<Vec<u8>> {
-        let name = rbac::SERVING_SECRET;
+        let name = rbac::SERVING_CERT_SECRET_NAME;
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), self.namespace);
         let secret = secrets.get(name).await.with_context(|| {
             format!(

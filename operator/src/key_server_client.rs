@@ -29,19 +29,19 @@ const CLIENT_CERT_RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);
 /// Timeout for the TCP connection and, separately, for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a status request.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
+const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a write request, which must be committed by a Raft majority.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
+const WRITE_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A factory for key server admin API clients, with a cache of TLS credentials. Clones share the
 /// cache.
 #[derive(Clone)]
 pub struct KeyServerConnector {
     ca_store: CaStore,
-    credentials: Arc<Mutex<HashMap<(String, String), Credentials>>>,
+    credentials: Arc<Mutex<HashMap<(String, String), CachedTlsCredentials>>>,
 }
 
-struct Credentials {
+struct CachedTlsCredentials {
     tls: Arc<ClientConfig>,
     cas: Arc<GroupCas>,
     issued_at: Instant,
@@ -83,7 +83,7 @@ impl KeyServerConnector {
             None => {
                 let tls = build_tls_client_config(&cas.tls)
                     .map_err(|error| Error::Credentials(error.to_string()))?;
-                let issued = Credentials {
+                let issued = CachedTlsCredentials {
                     tls: tls.clone(),
                     cas,
                     issued_at: runtime::clock::now(),
@@ -116,7 +116,9 @@ impl KeyServerClient {
             if pod.state == PodState::NotRunning {
                 return None;
             }
-            let client = self.pod_client(*ordinal, pod)?.with_timeout(STATUS_TIMEOUT);
+            let client = self
+                .client_for_pod(*ordinal, pod)?
+                .with_timeout(STATUS_REQUEST_TIMEOUT);
             Some(async move {
                 match client.status().await {
                     Ok(status) if status.name == pod.name => Some((*ordinal, status)),
@@ -126,7 +128,7 @@ impl KeyServerClient {
                     Err(error) => {
                         tracing::debug!(
                             pod = pod.name,
-                            error = runtime::error_chain(&error),
+                            error = runtime::format_error_chain(&error),
                             "key server status request failed"
                         );
                         None
@@ -139,16 +141,16 @@ impl KeyServerClient {
 
     /// Returns the StatefulSet ordinal and a client for the primary key server (Raft leader).
     /// Returns `None` if no primary responded.
-    pub fn primary_client(&self, observed: &ObservedKeyServers) -> Option<(usize, Client)> {
+    pub fn client_for_primary(&self, observed: &ObservedKeyServers) -> Option<(usize, Client)> {
         let (ordinal, _) = observed.primary()?;
         Some((
             ordinal,
-            self.pod_client(ordinal, observed.pods.get(&ordinal)?)?,
+            self.client_for_pod(ordinal, observed.pods.get(&ordinal)?)?,
         ))
     }
 
     /// Returns a client for one pod, with the timeout for write requests.
-    pub fn pod_client(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
+    pub fn client_for_pod(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
         let address = SocketAddr::new(pod.address?, ADMIN_PORT);
         let host = names::key_server_dns_name(&self.group, &self.namespace, ordinal);
         let name = ServerName::try_from(host).ok()?;
@@ -156,7 +158,7 @@ impl KeyServerClient {
             Client::new(vec![address.to_string()], self.tls.clone())
                 .with_server_name(name)
                 .with_connect_timeout(CONNECT_TIMEOUT)
-                .with_timeout(WRITE_TIMEOUT),
+                .with_timeout(WRITE_REQUEST_TIMEOUT),
         )
     }
 }

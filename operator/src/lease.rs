@@ -67,14 +67,15 @@ impl KubernetesLease {
         loop {
             let before = self.renewed_at;
             self.renewed_at = match before {
-                None => self.acquire_or_renew().await,
+                None => self.acquire_or_renew_with_retry().await,
                 // Give up leadership as soon as the Lease expires, even during a renewal request.
                 // Another replica can acquire an expired Lease.
-                Some(renewed) => {
-                    timeout_at((renewed + self.duration).into(), self.acquire_or_renew())
-                        .await
-                        .unwrap_or_default()
-                }
+                Some(renewed) => timeout_at(
+                    (renewed + self.duration).into(),
+                    self.acquire_or_renew_with_retry(),
+                )
+                .await
+                .unwrap_or_default(),
             };
             let held = self.renewed_at.is_some();
             if held != before.is_some() {
@@ -107,7 +108,7 @@ impl KubernetesLease {
     ///
     /// Returns the time at which the successful attempt started. Returns `None` if another replica
     /// holds the Lease.
-    async fn acquire_or_renew(&mut self) -> Option<Instant> {
+    async fn acquire_or_renew_with_retry(&mut self) -> Option<Instant> {
         loop {
             self.ticker.tick().await;
             let started = runtime::clock::now();
@@ -149,7 +150,7 @@ impl KubernetesLease {
         self.observed = Some((version.clone(), since));
         let spec = lease.spec.unwrap_or_default();
         let is_holder = spec.holder_identity.as_ref() == Some(&self.identity);
-        if !is_holder && !is_free(&spec, now.saturating_duration_since(since)) {
+        if !is_holder && !is_lease_available(&spec, now.saturating_duration_since(since)) {
             return Ok(false);
         }
         let time = Some(MicroTime(status::now().0));
@@ -177,7 +178,7 @@ impl KubernetesLease {
 
 /// Returns whether the Lease is unheld or expired. `unchanged_for` is the time since its last
 /// observed update.
-fn is_free(spec: &coordination::LeaseSpec, unchanged_for: Duration) -> bool {
+fn is_lease_available(spec: &coordination::LeaseSpec, unchanged_for: Duration) -> bool {
     let holder = spec.holder_identity.as_deref().unwrap_or_default();
     let seconds = spec.lease_duration_seconds.unwrap_or_default();
     holder.is_empty()
@@ -313,8 +314,11 @@ mod tests {
             lease_duration_seconds: Some(15),
             ..coordination::LeaseSpec::default()
         };
-        assert!(!is_free(&held, Duration::from_millis(14_999)));
-        assert!(is_free(&held, Duration::from_secs(15)));
-        assert!(is_free(&coordination::LeaseSpec::default(), Duration::ZERO));
+        assert!(!is_lease_available(&held, Duration::from_millis(14_999)));
+        assert!(is_lease_available(&held, Duration::from_secs(15)));
+        assert!(is_lease_available(
+            &coordination::LeaseSpec::default(),
+            Duration::ZERO
+        ));
     }
 }

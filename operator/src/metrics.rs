@@ -64,7 +64,7 @@ struct FlowLabel {
 }
 
 /// Number of seconds that an idle unencrypted flow remains in the metrics.
-const FLOW_WINDOW_SECONDS: i64 = 300;
+const FLOW_IDLE_TIMEOUT_SECONDS: i64 = 300;
 
 /// All metrics of the operator. Clones update the same values.
 #[derive(Clone, Debug)]
@@ -186,7 +186,7 @@ impl Metrics {
             .iter()
             .filter_map(|it| it.status.as_ref()?.exposure.as_ref());
         let recent = exposures.flat_map(|it| {
-            let since = it.update_time.0.as_second() - FLOW_WINDOW_SECONDS;
+            let since = it.update_time.0.as_second() - FLOW_IDLE_TIMEOUT_SECONDS;
             it.flows
                 .iter()
                 .filter(move |flow| flow.last_seen_time.0.as_second() >= since)

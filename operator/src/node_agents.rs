@@ -19,7 +19,7 @@ use operator_core::labels;
 use serde_json::json;
 
 use crate::context::Context;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests;
 use crate::k8s::watch_store::{WatchEvent, wait_for_change};
 

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::context::Context;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::NamespacedResource;
 use crate::metrics::ResourceKindLabel;
 
@@ -21,7 +21,7 @@ use crate::metrics::ResourceKindLabel;
 ///
 /// Returns `Ok(false)` if the object was deleted or the write hit a conflict. Returns all other API
 /// errors.
-pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
+pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
     context: &Context,
     object: &K,
     current: Option<&S>,

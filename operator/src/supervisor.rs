@@ -11,7 +11,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use runtime::api_timeout::TimeoutLayer;
 use runtime::health::Health;
-use runtime::https::{self, DEFAULT_IDLE_TIMEOUT, Endpoint};
+use runtime::https::{self, DEFAULT_IDLE_TIMEOUT, EndpointLimits};
 use runtime::shutdown::Shutdown;
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
@@ -32,14 +32,14 @@ use crate::{enrolment, webhook};
 /// The API server closes idle connections after 90 s (client-go, `SetTransportDefaults`). The
 /// webhook's idle timeout must be longer. If the webhook closed first, an admission request could
 /// fail, and the API server would not retry it.
-const WEBHOOK_CONNECTION_LIMITS: Endpoint = Endpoint {
+const WEBHOOK_CONNECTION_LIMITS: EndpointLimits = EndpointLimits {
     name: "webhook",
     max_connections: 256,
     idle_timeout: Duration::from_secs(120),
     max_connection_age: Duration::from_secs(300),
 };
 /// Connection limits of the enrolment endpoint, where members long-poll for configuration changes.
-const ENROLMENT_CONNECTION_LIMITS: Endpoint = Endpoint {
+const ENROLMENT_CONNECTION_LIMITS: EndpointLimits = EndpointLimits {
     name: "enrolment",
     max_connections: 4096,
     idle_timeout: DEFAULT_IDLE_TIMEOUT,
@@ -58,7 +58,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     if arguments.command == Some(Command::Check) {
         return install_check::run(&create_client(&arguments).await?, &arguments).await;
     }
-    let (trigger, shutdown) = Shutdown::on_signals().context("cannot install signal handlers")?;
+    let (trigger, shutdown) =
+        Shutdown::with_signal_handlers().context("cannot install signal handlers")?;
     let health = Health::new();
     health.block_readiness(
         "watches",
@@ -86,7 +87,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         shutdown.clone(),
     ));
     let cache = context.cache.clone();
-    unblock_readiness_after(&mut tasks, &health, "watches", async move {
+    spawn_readiness_task(&mut tasks, &health, "watches", async move {
         cache.wait_until_synced().await;
     });
     health.block_readiness(
@@ -95,7 +96,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     );
     let client = context.client.clone();
     let namespace = context.arguments.namespace.clone();
-    unblock_readiness_after(&mut tasks, &health, "definitions", async move {
+    spawn_readiness_task(&mut tasks, &health, "definitions", async move {
         crd_discovery::wait_until_discovered(&client, &namespace).await;
     });
     health.block_readiness(
@@ -150,7 +151,7 @@ fn unexpected_exit_error(task: &str, result: Result<(), JoinError>) -> anyhow::E
 /// Spawns a task that marks a readiness check as passed once the `done` future completes.
 ///
 /// The task then waits forever, because a finished background task makes the operator exit.
-fn unblock_readiness_after(
+fn spawn_readiness_task(
     tasks: &mut JoinSet<()>,
     health: &Health,
     name: &'static str,
@@ -215,8 +216,8 @@ async fn start_endpoints(
             changes,
             feeds,
             pod_events: enrolment::PodEventPublisher::default(),
-            review_limiter: enrolment::ReviewLimiter::default(),
-            agent_reviews: enrolment::ReviewCache::default(),
+            review_limiter: enrolment::TokenReviewLimiter::default(),
+            agent_reviews: enrolment::TokenReviewCache::default(),
             rejection_log_limiter: Arc::default(),
         });
         let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
@@ -314,12 +315,12 @@ async fn create_client(arguments: &Arguments) -> anyhow::Result<Client> {
     let name = format!("getvpn-operator/{}", runtime::version::number());
     let name = HeaderValue::try_from(name).unwrap_or(HeaderValue::from_static("getvpn-operator"));
     config.headers.push((USER_AGENT, name));
-    client_with_timeout(config, TimeoutLayer::default())
+    create_client_with_timeout(config, TimeoutLayer::default())
         .context("cannot create a client for the API server")
 }
 
 /// Creates a Kubernetes client with a response timeout.
-fn client_with_timeout(config: Config, timeout_layer: TimeoutLayer) -> kube::Result<Client> {
+fn create_client_with_timeout(config: Config, timeout_layer: TimeoutLayer) -> kube::Result<Client> {
     let builder = ClientBuilder::try_from(config)?;
     Ok(builder.with_layer(&timeout_layer).build())
 }
@@ -339,7 +340,7 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", server.local_addr().expect("an address"));
         let config = Config::new(url.parse().expect("a URL"));
-        let client = client_with_timeout(config, TimeoutLayer(Duration::from_millis(200)))
+        let client = create_client_with_timeout(config, TimeoutLayer(Duration::from_millis(200)))
             .expect("a client");
         let objects: Api<ConfigMap> = Api::namespaced(client.clone(), "shop");
         let parameters = WatchParams::default();

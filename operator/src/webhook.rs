@@ -15,7 +15,7 @@ use crds::v1alpha1::{GroupMember, Resources};
 use k8s_openapi::ByteString;
 use kube::ResourceExt as _;
 use operator_core::injection::{
-    Decision, InjectionFailure, InjectionTemplate, OperatorIdentity, PROTECT_WEBHOOK_PATH,
+    InjectionDecision, InjectionFailure, InjectionTemplate, OperatorIdentity, PROTECT_WEBHOOK_PATH,
     ResourceIndex, WEBHOOK_PATH, decide_injection, decide_injection_in_protected_namespace,
 };
 use runtime::message::Message;
@@ -45,7 +45,7 @@ struct WebhookState {
     identity: watch::Receiver<Arc<OperatorIdentity>>,
     live_namespaces: UncachedNamespaceReader,
     permits: Arc<Semaphore>,
-    decide: fn(&Value, &ResourceIndex<'_>, &InjectionTemplate) -> Decision,
+    decide: fn(&Value, &ResourceIndex<'_>, &InjectionTemplate) -> InjectionDecision,
 }
 
 /// Builds the webhook's router. `identity` is injected into pods, so that members can verify the
@@ -119,7 +119,10 @@ async fn handle_admission_review(
         is_synced.then(|| context.validations.for_namespace(cache, namespace))
     };
     let (review, decision, resources) = webhook.decide_injection(&body, &from_cache).await?;
-    if !matches!(decision, Decision::NotSelected | Decision::Reject(_)) {
+    if !matches!(
+        decision,
+        InjectionDecision::NotSelected | InjectionDecision::Reject(_)
+    ) {
         return Ok(Json(build_response(
             context, &review, &decision, &resources, started,
         )));
@@ -128,8 +131,8 @@ async fn handle_admission_review(
     // wrongly skipped pod would send plaintext.
     //
     // Drop the parsed request during the wait, to save memory.
-    let namespace = review_namespace(&review).to_owned();
-    let rejected = matches!(decision, Decision::Reject(_));
+    let namespace = namespace_from_admission_review(&review).to_owned();
+    let rejected = matches!(decision, InjectionDecision::Reject(_));
     drop((review, decision, resources));
     let unavailable = |error: String| {
         tracing::warn!(
@@ -150,7 +153,10 @@ async fn handle_admission_review(
     } else {
         let add_shared =
             |resources: NamespaceResources| resources.with_shared_groups(cache, &namespace);
-        let resources = webhook.live_namespaces.fetch(&namespace, add_shared).await;
+        let resources = webhook
+            .live_namespaces
+            .fetch_resources(&namespace, add_shared)
+            .await;
         let resources = resources.map_err(unavailable)?;
         webhook.decide_injection(&body, |_| Some(resources)).await?
     };
@@ -166,13 +172,13 @@ impl WebhookState {
         &self,
         body: &[u8],
         find: impl FnOnce(&str) -> Option<Arc<ValidatedNamespace>>,
-    ) -> Result<(Value, Decision, Arc<ValidatedNamespace>), StatusCode> {
+    ) -> Result<(Value, InjectionDecision, Arc<ValidatedNamespace>), StatusCode> {
         let _permit = self.permits.acquire().await;
         let review = admission_review::parse(body).map_err(|error| {
             tracing::debug!(%error, "the request is not a valid AdmissionReview");
             StatusCode::BAD_REQUEST
         })?;
-        let namespace = review_namespace(&review);
+        let namespace = namespace_from_admission_review(&review);
         if !is_valid_name_prefix(namespace) || namespace.contains('.') {
             // Reject an invalid namespace, because it would become part of the operator's own API
             // request paths.
@@ -187,7 +193,7 @@ impl WebhookState {
     }
 }
 
-fn review_namespace(review: &Value) -> &str {
+fn namespace_from_admission_review(review: &Value) -> &str {
     review["request"]["namespace"].as_str().unwrap_or_default()
 }
 
@@ -196,32 +202,32 @@ fn review_namespace(review: &Value) -> &str {
 fn build_response(
     context: &Context,
     review: &Value,
-    decision: &Decision,
+    decision: &InjectionDecision,
     resources: &ValidatedNamespace,
     started: Instant,
 ) -> Value {
     let request = &review["request"];
-    let namespace = review_namespace(review);
+    let namespace = namespace_from_admission_review(review);
     let dry_run = request["dryRun"].as_bool().unwrap_or(false);
     let pod = &request["object"];
     let mut response = json!({ "uid": request["uid"], "allowed": true });
     let (label, patch) = match decision {
-        Decision::NotSelected => ("NotSelected", None),
-        Decision::AlreadyInjected => ("AlreadyInjected", None),
-        Decision::Inject(injection) => {
+        InjectionDecision::NotSelected => ("NotSelected", None),
+        InjectionDecision::AlreadyInjected => ("AlreadyInjected", None),
+        InjectionDecision::Inject(injection) => {
             if !injection.warnings.is_empty() {
                 response["warnings"] = json!(injection.warnings);
             }
             ("Injected", Some(&injection.patch))
         }
-        Decision::Skip { notice, patch } => {
+        InjectionDecision::Skip { notice, patch } => {
             response["warnings"] = json!([format!("getvpn: {}", notice.message)]);
             if !dry_run {
                 report_injection_failure(context, resources, namespace, pod, notice, &NOT_INJECTED);
             }
             ("Skipped", Some(patch))
         }
-        Decision::Reject(notice) => {
+        InjectionDecision::Reject(notice) => {
             response["allowed"] = json!(false);
             response["status"] = json!({
                 "code": 403,
@@ -243,19 +249,21 @@ fn build_response(
     let metrics = &context.metrics;
     let metric_label = InjectionDecisionLabel { decision: label };
     metrics.injections.get_or_create(&metric_label).inc();
-    runtime::traces::record("admission", started, |span| {
+    runtime::traces::record_span("admission", started, |span| {
         span.set_attribute("k8s.namespace.name", namespace.to_owned());
         span.set_attribute("k8s.pod.name", pod_name(pod).to_owned());
         span.set_attribute("getvpn.decision", label);
         match decision {
-            Decision::Skip { notice, .. } => {
+            InjectionDecision::Skip { notice, .. } => {
                 span.set_attribute("getvpn.reason", notice.reason.as_str())
             }
-            Decision::Reject(notice) => {
+            InjectionDecision::Reject(notice) => {
                 span.set_attribute("getvpn.reason", notice.reason.as_str());
                 span.set_error(notice.message.clone());
             }
-            Decision::NotSelected | Decision::AlreadyInjected | Decision::Inject(_) => {}
+            InjectionDecision::NotSelected
+            | InjectionDecision::AlreadyInjected
+            | InjectionDecision::Inject(_) => {}
         }
     });
     let seconds = runtime::clock::now().duration_since(started).as_secs_f64();

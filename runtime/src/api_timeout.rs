@@ -28,7 +28,7 @@ impl Default for TimeoutLayer {
 /// The error returned when the API server does not respond within the timeout.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the API server did not respond within {0:?}")]
-struct ResponseTimeout(Duration);
+struct ResponseTimeoutError(Duration);
 
 impl<S> Layer<S> for TimeoutLayer {
     type Service = TimeoutService<S>;
@@ -68,7 +68,7 @@ where
         let response = self.inner.call(request);
         Box::pin(async move {
             let response = timeout(limit, response).await;
-            let response = response.map_err(|_| ResponseTimeout(limit))??;
+            let response = response.map_err(|_| ResponseTimeoutError(limit))??;
             Ok(response.map(|body| {
                 if streaming {
                     body.map_err(Into::into).boxed_unsync()
@@ -123,7 +123,7 @@ where
             self.deadline.as_mut().reset(deadline);
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let error = ResponseTimeout(self.limit);
+        let error = ResponseTimeoutError(self.limit);
         let deadline = self.deadline.as_mut().poll(context);
         deadline.map(|()| Some(Err(error.into())))
     }

@@ -22,7 +22,7 @@ pub mod yaml;
 pub use service::*;
 
 /// Formats an error and its sources on one line, skipping sources whose text is already included.
-pub fn error_chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |cause| cause.source()) {
         let message = cause.to_string();

@@ -13,7 +13,7 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 use zeroize::Zeroizing;
 
 use crate::text;
-use block::Block;
+use block::PemBlock;
 use der_detection::DerKind;
 
 /// An error from reading a PEM file, with a suggested fix. The message never includes the file's
@@ -29,12 +29,12 @@ const CRL_LABEL: &str = "X509 CRL";
 /// Reads all certificates from a PEM file. Fails if the file has no certificate. The caller should
 /// add the file name to any [`PemError`].
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    parse_certificates(&read(path)?, &path.display().to_string())
+    parse_certificates(&read_file(path)?, &path.display().to_string())
 }
 
 /// Reads the private key from a PEM file. The caller should add the file name to any [`PemError`].
 pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
-    parse_private_key(&read(path)?, &path.display().to_string())
+    parse_private_key(&read_file(path)?, &path.display().to_string())
 }
 
 /// Reads zero or more CRLs from a PEM file. The caller should add the file name to any
@@ -42,10 +42,10 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError>
 pub fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
-    parse_revocation_lists(&read(path)?)
+    parse_revocation_lists(&read_file(path)?)
 }
 
-fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
+fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
     let bytes = std::fs::read(path).map_err(|error| PemError(error.to_string()))?;
     Ok(Zeroizing::new(bytes))
 }
@@ -58,11 +58,11 @@ pub fn parse_certificates(
     bytes: &[u8],
     file: &str,
 ) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    if let Some(der_kind) = DerKind::detect(bytes) {
+    if let Some(der_kind) = DerKind::from_der(bytes) {
         return Err(PemError(der_kind.certificate_error_message(file)));
     }
-    let text = text::decode_ascii(bytes);
-    let blocks = block::parse_all(&text)?;
+    let text = text::decode_lenient(bytes);
+    let blocks = block::parse_blocks(&text)?;
     let mut found = Vec::new();
     for block in &blocks {
         let command = match block.label {
@@ -74,7 +74,7 @@ pub fn parse_certificates(
             "PKCS7" => format!("openssl pkcs7 -print_certs -in {file} -out {file}.pem"),
             _ => continue,
         };
-        let Block { label, line, .. } = block;
+        let PemBlock { label, line, .. } = block;
         return Err(PemError(format!(
             "unsupported {label} block at line {line}; extract its certificates with `{command}`"
         )));
@@ -89,7 +89,7 @@ pub fn parse_certificates(
 pub fn parse_revocation_lists(
     bytes: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
-    block::parse_all(&text::decode_ascii(bytes))?
+    block::parse_blocks(&text::decode_lenient(bytes))?
         .iter()
         .filter(|block| block.label == CRL_LABEL)
         .map(|block| Ok(block.decode_der()?.to_vec().into()))
@@ -100,11 +100,11 @@ pub fn parse_revocation_lists(
 ///
 /// `file` is the file name, used only in error messages.
 pub fn parse_private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
-    if let Some(der_kind) = DerKind::detect(bytes) {
+    if let Some(der_kind) = DerKind::from_der(bytes) {
         return Err(PemError(der_kind.private_key_error_message(file)));
     }
-    let text = text::decode_ascii(bytes);
-    let blocks = block::parse_all(&text)?;
+    let text = text::decode_lenient(bytes);
+    let blocks = block::parse_blocks(&text)?;
     let key = blocks.iter().find(|it| it.label.ends_with("PRIVATE KEY"));
     let key = key.ok_or_else(|| missing_block_error("private key", &blocks))?;
     if key.encrypted || key.label == "ENCRYPTED PRIVATE KEY" {
@@ -125,9 +125,9 @@ pub fn parse_private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'stat
         })
 }
 
-fn missing_block_error(expected: &str, blocks: &[Block<'_>]) -> PemError {
+fn missing_block_error(expected: &str, blocks: &[PemBlock<'_>]) -> PemError {
     PemError(match blocks.first() {
-        Some(Block { label, .. }) => {
+        Some(PemBlock { label, .. }) => {
             format!("contains no PEM {expected}; found a {label} block instead")
         }
         None => format!("contains no PEM {expected}"),

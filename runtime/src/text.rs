@@ -38,7 +38,7 @@ pub fn read(path: &Path) -> io::Result<Zeroizing<String>> {
 ///
 /// Accepts legacy 8-bit encodings such as Latin-1 only in `#` comments.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
-    let text = match Utf16::detect(bytes) {
+    let text = match Utf16Input::detect(bytes) {
         // Reject UTF-32LE first. Its BOM begins with the same bytes as the UTF-16LE BOM.
         Some(_) if bytes.starts_with(&[0xff, 0xfe, 0, 0]) => return Err(TextError::Binary),
         Some(utf16) if utf16.is_malformed() => return Err(TextError::InvalidUtf16),
@@ -55,8 +55,8 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
 /// configurations.
 ///
 /// Input that is neither UTF-8 nor UTF-16 is read as Latin-1. Line endings are preserved.
-pub fn decode_ascii(bytes: &[u8]) -> Zeroizing<String> {
-    if let Some(utf16) = Utf16::detect(bytes) {
+pub fn decode_lenient(bytes: &[u8]) -> Zeroizing<String> {
+    if let Some(utf16) = Utf16Input::detect(bytes) {
         return utf16.decode_lossy();
     }
     let bytes = strip_utf8_bom(bytes);
@@ -74,7 +74,7 @@ fn allocate_output_buffer(bytes: &[u8]) -> Zeroizing<String> {
 }
 
 /// UTF-16 input, with its BOM removed.
-struct Utf16<'a> {
+struct Utf16Input<'a> {
     bytes: &'a [u8],
     decode_unit: CodeUnitDecoder,
 }
@@ -82,7 +82,7 @@ struct Utf16<'a> {
 /// A function that converts two bytes to a UTF-16 code unit in the input's byte order.
 type CodeUnitDecoder = fn([u8; 2]) -> u16;
 
-impl<'a> Utf16<'a> {
+impl<'a> Utf16Input<'a> {
     /// Detects UTF-16 from a BOM or from alternating zero bytes, as in ASCII text. Returns `None`
     /// for other encodings.
     fn detect(bytes: &'a [u8]) -> Option<Self> {
@@ -101,19 +101,19 @@ impl<'a> Utf16<'a> {
         Some(Self { bytes, decode_unit })
     }
 
-    fn characters(&self) -> impl Iterator<Item = Option<char>> {
+    fn decode_chars(&self) -> impl Iterator<Item = Option<char>> {
         let units = self.bytes.as_chunks::<2>().0.iter();
         let characters = char::decode_utf16(units.map(|pair| (self.decode_unit)(*pair)));
         characters.map(Result::ok)
     }
 
     fn is_malformed(&self) -> bool {
-        !self.bytes.len().is_multiple_of(2) || self.characters().any(|it| it.is_none())
+        !self.bytes.len().is_multiple_of(2) || self.decode_chars().any(|it| it.is_none())
     }
 
     fn decode_lossy(&self) -> Zeroizing<String> {
         let mut text = allocate_output_buffer(self.bytes);
-        let characters = self.characters();
+        let characters = self.decode_chars();
         text.extend(characters.map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)));
         text
     }
@@ -131,7 +131,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
     let end = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
     let mut text = allocate_output_buffer(bytes);
     for (index, line) in bytes.split_inclusive(|byte| *byte == end).enumerate() {
-        let (code, comment) = line.split_at(comment_start(line));
+        let (code, comment) = line.split_at(find_comment_start(line));
         let code = std::str::from_utf8(code);
         text.push_str(code.map_err(|_| TextError::LegacyEncoding { line: index + 1 })?);
         match std::str::from_utf8(comment) {
@@ -146,7 +146,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
 /// comment.
 ///
 /// The `#` must be outside quotes. It must also begin the line or follow whitespace.
-fn comment_start(line: &[u8]) -> usize {
+fn find_comment_start(line: &[u8]) -> usize {
     let starts_comment = |at: usize| {
         let before = line.get(..at).unwrap_or_default();
         let quotes = |quote| before.iter().filter(|byte| **byte == quote).count();
@@ -225,7 +225,7 @@ mod tests {
         ] {
             assert_eq!(decode(bytes), Err(TextError::LegacyEncoding { line: 2 }));
         }
-        let router = decode_ascii(b"hostname K\xf6ln\r\n");
+        let router = decode_lenient(b"hostname K\xf6ln\r\n");
         assert_eq!(*router, "hostname Köln\r\n");
     }
 

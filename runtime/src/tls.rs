@@ -74,16 +74,16 @@ pub fn build_server_config(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
         .with_crls(load_crls(&files.trust)?)
         .allow_unknown_revocation_status()
         .build()
-        .map_err(|error| file_error(&files.trust, error))?;
+        .map_err(|error| build_file_error(&files.trust, error))?;
     let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| credentials_error(files, error))?
+        .map_err(|error| build_credentials_error(files, error))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(
             load_certificates(&files.certificate)?,
             load_private_key(&files.key)?,
         )
-        .map_err(|error| credentials_error(files, error))?;
+        .map_err(|error| build_credentials_error(files, error))?;
     // Disable session tickets. A resumed session skips client verification, and the certificate may
     // have expired since.
     config.send_tls13_tickets = 0;
@@ -95,13 +95,13 @@ pub fn build_server_config(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
 pub fn build_client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
     ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| credentials_error(files, error))?
+        .map_err(|error| build_credentials_error(files, error))?
         .with_webpki_verifier(build_server_verifier(files)?)
         .with_client_auth_cert(
             load_certificates(&files.certificate)?,
             load_private_key(&files.key)?,
         )
-        .map_err(|error| credentials_error(files, error))
+        .map_err(|error| build_credentials_error(files, error))
 }
 
 /// Verifies the local certificate for `host` against the local CA bundle, as a peer would.
@@ -130,7 +130,7 @@ pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<Stri
         | CertificateError::ExpiredContext { .. }
         | CertificateError::NotValidYet
         | CertificateError::NotValidYetContext { .. } => {
-            Err(file_error(&files.certificate, certificate_error))
+            Err(build_file_error(&files.certificate, certificate_error))
         }
         CertificateError::UnknownIssuer => Ok(Some(format!(
             "{} does not chain to a CA in {}; if an intermediate CA issued it, append that CA's \
@@ -151,24 +151,24 @@ fn build_server_verifier(files: &TlsFiles) -> Result<Arc<WebPkiServerVerifier>, 
         .with_crls(load_crls(&files.trust)?)
         .allow_unknown_revocation_status()
         .build()
-        .map_err(|error| file_error(&files.trust, error))
+        .map_err(|error| build_file_error(&files.trust, error))
 }
 
 fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    pem::read_revocation_lists(path).map_err(|error| file_error(path, error))
+    pem::read_revocation_lists(path).map_err(|error| build_file_error(path, error))
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    pem::read_certificates(path).map_err(|error| file_error(path, error))
+    pem::read_certificates(path).map_err(|error| build_file_error(path, error))
 }
 
 fn load_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    pem::read_private_key(path).map_err(|error| file_error(path, error))
+    pem::read_private_key(path).map_err(|error| build_file_error(path, error))
 }
 
 /// Loads the CA certificates in a PEM file as a root store.
 pub fn load_root_store(path: &Path) -> Result<RootCertStore, TlsError> {
-    build_root_store(load_certificates(path)?).map_err(|error| file_error(path, error))
+    build_root_store(load_certificates(path)?).map_err(|error| build_file_error(path, error))
 }
 
 /// Builds a root store from CA certificates.
@@ -192,14 +192,14 @@ pub fn client_builder(
     Ok(builder.with_root_certificates(build_root_store(ca_certificates)?))
 }
 
-fn file_error(path: &Path, cause: impl ToString) -> TlsError {
+fn build_file_error(path: &Path, cause: impl ToString) -> TlsError {
     TlsError::File {
         path: path.to_owned(),
         cause: cause.to_string(),
     }
 }
 
-fn credentials_error(files: &TlsFiles, error: Error) -> TlsError {
+fn build_credentials_error(files: &TlsFiles, error: Error) -> TlsError {
     TlsError::Credentials {
         certificate: files.certificate.clone(),
         key: files.key.clone(),

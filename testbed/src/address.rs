@@ -32,16 +32,16 @@ pub struct NodeAddresses {
 
 impl NodeAddresses {
     /// Returns the addresses of the key server with this 0-based index.
-    pub fn key_server(index: u16) -> Self {
-        Self::from_prefixes([172, 20, low_byte(index)], [0xfd00, 0x20, index])
+    pub fn for_key_server(index: u16) -> Self {
+        Self::from_subnet_prefixes([172, 20, low_byte(index)], [0xfd00, 0x20, index])
     }
 
     /// Returns the addresses of the member with this 1-based number.
-    pub fn member(number: u16) -> Self {
+    pub fn for_member(number: u16) -> Self {
         let position = number.saturating_sub(1);
         let block = low_byte(1 + position / MEMBER_SUBNETS_PER_SLASH_16);
         let network = low_byte(1 + position % MEMBER_SUBNETS_PER_SLASH_16);
-        Self::from_prefixes([10, block, network], [0xfd00, 0x1, number])
+        Self::from_subnet_prefixes([10, block, network], [0xfd00, 0x1, number])
     }
 
     /// Returns the node's IPv4 and IPv6 addresses.
@@ -49,7 +49,7 @@ impl NodeAddresses {
         [self.ipv4.into(), self.ipv6.into()]
     }
 
-    fn from_prefixes(v4: [u8; 3], v6: [u16; 3]) -> Self {
+    fn from_subnet_prefixes(v4: [u8; 3], v6: [u16; 3]) -> Self {
         let ipv4 = |host| Ipv4Addr::new(v4[0], v4[1], v4[2], host);
         let ipv6 = |host| Ipv6Addr::new(v6[0], v6[1], v6[2], 0, 0, 0, 0, host);
         Self {
@@ -74,9 +74,9 @@ mod tests {
 
     #[test]
     fn the_first_nodes_have_the_documented_addresses() {
-        let key_server = NodeAddresses::key_server(0);
+        let key_server = NodeAddresses::for_key_server(0);
         assert_eq!(key_server.ipv4, Ipv4Addr::new(172, 20, 0, 2));
-        let member = NodeAddresses::member(1);
+        let member = NodeAddresses::for_member(1);
         assert_eq!(member.ipv4, Ipv4Addr::new(10, 1, 1, 2));
         assert_eq!(member.gateway_ipv4, Ipv4Addr::new(10, 1, 1, 1));
         assert_eq!(
@@ -87,8 +87,8 @@ mod tests {
 
     #[test]
     fn no_two_nodes_share_an_address() {
-        let key_servers = (0..MAX_KEY_SERVERS).map(NodeAddresses::key_server);
-        let members = (1..=MAX_MEMBERS).map(NodeAddresses::member);
+        let key_servers = (0..MAX_KEY_SERVERS).map(NodeAddresses::for_key_server);
+        let members = (1..=MAX_MEMBERS).map(NodeAddresses::for_member);
         let all: Vec<_> = key_servers.chain(members).collect();
         let ipv4: BTreeSet<_> = all.iter().map(|node| node.ipv4).collect();
         let ipv6: BTreeSet<_> = all.iter().map(|node| node.ipv6).collect();

@@ -16,7 +16,7 @@ pub enum LabError {
     Usage(String),
     /// A value in a resource is invalid.
     #[error(transparent)]
-    Value(#[from] operator_core::flow::ValueError),
+    Value(#[from] operator_core::flow::FlowParseError),
     /// The lab's name is malformed.
     #[error(transparent)]
     Name(#[from] InvalidLabName),
@@ -104,7 +104,7 @@ impl LabError {
     }
 
     /// Returns a `map_err` adapter that adds the operation and path to a file error.
-    pub fn file_context(
+    pub fn wrap_file_error(
         action: &'static str,
         path: impl AsRef<Path>,
     ) -> impl FnOnce(std::io::Error) -> Self {
@@ -117,7 +117,7 @@ impl LabError {
     }
 
     /// Returns a `map_err` adapter that adds the operation to a system call error.
-    pub fn syscall_context<E: Into<std::io::Error>>(
+    pub fn wrap_syscall_error<E: Into<std::io::Error>>(
         action: impl Into<String>,
     ) -> impl FnOnce(E) -> Self {
         let action = action.into();

@@ -57,7 +57,7 @@ pub(super) fn read(files: &[PathBuf]) -> Result<LoadedManifests, LabError> {
             Err(errors) => messages.push(errors.to_string()),
         }
     }
-    messages.extend(find_duplicates(&loaded.manifests));
+    messages.extend(find_duplicate_objects(&loaded.manifests));
     if messages.is_empty() {
         Ok(loaded)
     } else {
@@ -104,14 +104,14 @@ fn read_files(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, Lab
 }
 
 fn read_text(reader: impl Read) -> std::io::Result<Zeroizing<String>> {
-    let bytes = Zeroizing::new(read_limited(reader)?);
+    let bytes = Zeroizing::new(read_with_size_limit(reader)?);
     text::decode(&bytes).map_err(|error| std::io::Error::new(ErrorKind::InvalidData, error))
 }
 
 /// Reads a whole input file, stopping as soon as it exceeds the size limit.
 ///
 /// Fails on an I/O error or if the file is too large.
-pub fn read_limited(reader: impl Read) -> std::io::Result<Vec<u8>> {
+pub fn read_with_size_limit(reader: impl Read) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -128,7 +128,7 @@ fn blank_unrelated_documents(text: &str) -> (String, Vec<String>) {
     let mut kept = Vec::new();
     let mut skipped = Vec::new();
     for document in lines.chunk_by(|_, next| !begins_document(next)) {
-        match unrelated_object_name(&document.join("\n")) {
+        match describe_non_getvpn_object(&document.join("\n")) {
             Some(object) => {
                 skipped.push(object);
                 kept.extend(document.iter().map(|_| ""));
@@ -143,7 +143,7 @@ fn blank_unrelated_documents(text: &str) -> (String, Vec<String>) {
 ///
 /// Returns `None` for a getvpn object or invalid YAML. Invalid YAML is reported later, when the
 /// manifests are loaded.
-fn unrelated_object_name(document: &str) -> Option<String> {
+fn describe_non_getvpn_object(document: &str) -> Option<String> {
     // Return early if a text search finds getvpn's `apiVersion`. This avoids slowly parsing
     // thousands of YAML documents.
     let own = format!("apiVersion: {}/", crds::GROUP);
@@ -163,7 +163,7 @@ fn unrelated_object_name(document: &str) -> Option<String> {
 
 /// Returns an error message for each object that two different files define. `crds::load` already
 /// rejects duplicates within one file.
-fn find_duplicates(manifests: &Manifests) -> Vec<String> {
+fn find_duplicate_objects(manifests: &Manifests) -> Vec<String> {
     let groups = manifests.groups.iter();
     let groups = groups.map(|it| ("GetVpnGroup", &it.metadata));
     let associations = manifests.security_associations.iter();

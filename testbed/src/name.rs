@@ -11,7 +11,7 @@ use std::str::FromStr;
 pub const STATE_ROOT: &str = "/run/getvpn-lab";
 
 /// Directory where iproute2 keeps named network namespaces.
-pub const NAMESPACE_ROOT: &str = "/run/netns";
+pub const NETNS_DIRECTORY: &str = "/run/netns";
 
 /// Name prefix of all lab network namespaces.
 const NAMESPACE_PREFIX: &str = "gvl-";
@@ -72,14 +72,14 @@ impl LabName {
         self.directory().join("lab.json")
     }
 
-    pub fn namespace(&self, node: &str) -> String {
+    pub fn node_netns_name(&self, node: &str) -> String {
         format!("{NAMESPACE_PREFIX}{}.{node}", self.0)
     }
 
     /// Returns the name of the core router's network namespace. The core router connects all lab
     /// nodes.
-    pub fn core_namespace(&self) -> String {
-        self.namespace(CORE_ROUTER_NAMESPACE_SUFFIX)
+    pub fn core_router_netns_name(&self) -> String {
+        self.node_netns_name(CORE_ROUTER_NAMESPACE_SUFFIX)
     }
 
     /// Returns whether the named network namespace belongs to this lab.
@@ -109,9 +109,9 @@ mod tests {
     fn lab_owns_only_its_own_namespaces() {
         let short: LabName = "demo".parse().expect("valid");
         let long: LabName = "demo-core".parse().expect("valid");
-        assert!(short.owns_namespace(&short.core_namespace()));
-        assert!(!short.owns_namespace(&long.core_namespace()));
-        assert!(!long.owns_namespace(&short.namespace("m-1")));
+        assert!(short.owns_namespace(&short.core_router_netns_name()));
+        assert!(!short.owns_namespace(&long.core_router_netns_name()));
+        assert!(!long.owns_namespace(&short.node_netns_name("m-1")));
         assert!(!short.owns_namespace("demo.m-1"));
     }
 }

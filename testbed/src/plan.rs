@@ -104,7 +104,7 @@ impl LabPlan {
 
     /// Returns the names of a node's gateways. The list is empty if the node connects directly to
     /// the lab's core router.
-    pub fn gateways_for(&self, name: &str) -> Vec<String> {
+    pub fn gateway_names_for_node(&self, name: &str) -> Vec<String> {
         let site = self.sites.iter().find(|site| site.name == name);
         let gateways = site.into_iter().flat_map(|site| &site.gateways);
         gateways.map(|gateway| gateway.member.clone()).collect()
@@ -135,7 +135,7 @@ fn plan_sites(members: &[MemberPlan], clusters: &[ClusterPlan]) -> Result<Vec<Si
     for member in members {
         for (_, resource) in &member.memberships {
             let annotations = resource.metadata.annotations.as_ref();
-            if let Some(annotation) = annotation(annotations, BEHIND_ANNOTATION) {
+            if let Some(annotation) = get_annotation(annotations, BEHIND_ANNOTATION) {
                 gateways.push(GatewaySpec {
                     member: &member.name,
                     addresses: member.addresses,
@@ -171,7 +171,7 @@ fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
                 .and_then(|priority| u8::try_from(priority.priority).ok());
             planned.push(KeyServerPlan {
                 name: format!("{prefix}-{ordinal}"),
-                addresses: NodeAddresses::key_server(index),
+                addresses: NodeAddresses::for_key_server(index),
                 priority: configured.unwrap_or(FIRST_KEY_SERVER_PRIORITY.saturating_sub(decrement)),
             });
             index += 1;
@@ -205,7 +205,7 @@ fn plan_group(
             "group `{name}` uses the key servers of `{owner}`, but the manifests define no key servers for `{owner}`"
         )));
     };
-    if let Some(text) = annotation(group.metadata.annotations.as_ref(), TIME_SCALE_ANNOTATION) {
+    if let Some(text) = get_annotation(group.metadata.annotations.as_ref(), TIME_SCALE_ANNOTATION) {
         let factor = parse_time_scale(name, text)?;
         scale_timers(&mut policy, factor);
     }
@@ -216,7 +216,7 @@ fn plan_group(
     })
 }
 
-fn annotation<'a>(all: Option<&'a BTreeMap<String, String>>, name: &str) -> Option<&'a str> {
+fn get_annotation<'a>(all: Option<&'a BTreeMap<String, String>>, name: &str) -> Option<&'a str> {
     all?.get(name).map(String::as_str)
 }
 
@@ -272,7 +272,7 @@ fn plan_members(
                 "GroupMember `{name}` references group `{group_ref}`, which the manifests do not define"
             )));
         };
-        let numbers = member_numbers(resource, count, last)?;
+        let numbers = assign_member_numbers(resource, count, last)?;
         last = numbers.iter().copied().max().unwrap_or(0).max(last);
         if last > MAX_MEMBERS {
             return Err(LabError::Usage(format!(
@@ -288,20 +288,20 @@ fn plan_members(
         .into_iter()
         .map(|(number, memberships)| MemberPlan {
             name: format!("m-{number}"),
-            addresses: NodeAddresses::member(number),
+            addresses: NodeAddresses::for_member(number),
             memberships,
         })
         .collect())
 }
 
 /// Assigns node numbers for one GroupMember. For example, number 3 stands for the lab node `m-3`.
-fn member_numbers(
+fn assign_member_numbers(
     resource: &GroupMember,
     count: Option<u16>,
     last: u16,
 ) -> Result<Vec<u16>, LabError> {
     let text =
-        annotation(resource.metadata.annotations.as_ref(), MEMBERS_ANNOTATION).map(str::trim);
+        get_annotation(resource.metadata.annotations.as_ref(), MEMBERS_ANNOTATION).map(str::trim);
     let following = |count: u16| (last + 1..=last.saturating_add(count)).collect();
     let named = text.filter(|text| text.starts_with("m-"));
     if let (Some(count), None) = (count, named) {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
-use operator_core::group::Reason;
+use operator_core::group::RejectionReason;
 use operator_core::{namespace, policy};
 
 use super::error::LabError;
@@ -44,10 +44,10 @@ impl ValidatedManifests {
                 "{names}: there is no GetVpnGroup in the manifests"
             )));
         }
-        let validation = resources.validate();
+        let validation = resources.validate_resources();
         let mut errors: Vec<_> = validation.rejections().collect();
         // Sort `NoSecurityAssociations` errors last, so that their root causes are shown first.
-        errors.sort_by_key(|rejection| rejection.reason == Reason::NoSecurityAssociations);
+        errors.sort_by_key(|rejection| rejection.reason == RejectionReason::NoSecurityAssociations);
         let errors: Vec<String> = errors
             .into_iter()
             .map(|rejection| format!("{names}: {rejection}"))
@@ -79,8 +79,8 @@ impl ValidatedManifests {
         notes
     }
 
-    fn validate(&self) -> namespace::ValidationReport<'_> {
-        namespace::validate(&self.groups, &self.security_associations, &self.members)
+    fn validate_resources(&self) -> namespace::ValidationReport<'_> {
+        namespace::validate_resources(&self.groups, &self.security_associations, &self.members)
     }
 
     /// Builds a group's policy from its GetVpnGroup and SecurityAssociations. Fails if the group
@@ -95,7 +95,7 @@ impl ValidatedManifests {
                 "GetVpnGroup `{name}` has `externalKeyServers`, so its policy cannot be built locally; remove this group from the input"
             )));
         }
-        let validation = self.validate();
+        let validation = self.validate_resources();
         let validated = validation.group(name).ok_or_else(|| {
             LabError::Usage(format!("there is no GetVpnGroup `{name}` in the manifests"))
         })?;

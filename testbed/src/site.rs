@@ -31,7 +31,7 @@ const MAX_PREFIX_LENS: (u8, u8) = (27, 120);
 const MAX_NAME_LEN: usize = 15;
 /// Names that are not allowed for a site. They are already used for interfaces, network namespaces
 /// or lab commands.
-const RESERVED_NAMES: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "lo"];
+const RESERVED_SITE_NAMES: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "lo"];
 
 /// A network behind one or more gateway members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,7 +97,9 @@ pub(super) fn parse_sites(
                 None => {
                     let node = nodes.iter().find(|(node, _)| *node == name);
                     let site = match (network, node) {
-                        (None, Some((_, addresses))) => Ok(Site::for_node(name, *addresses)),
+                        (None, Some((_, addresses))) => {
+                            Ok(Site::for_existing_node(name, *addresses))
+                        }
                         (Some(_), None) if is_valid_host_name(name) => {
                             Ok(Site::new(name, sites.len()))
                         }
@@ -140,7 +142,7 @@ fn is_valid_host_name(name: &str) -> bool {
     (1..=MAX_NAME_LEN).contains(&name.len())
         && name.bytes().all(is_valid_char)
         && name.starts_with(|first: char| first.is_ascii_lowercase())
-        && !RESERVED_NAMES.contains(&name)
+        && !RESERVED_SITE_NAMES.contains(&name)
 }
 
 impl Site {
@@ -158,19 +160,22 @@ impl Site {
                 ipv6,
                 gateway_ipv6: ipv6,
             },
-            networks: (Ipv4Net::default(), network_v6(ipv6, NODE_PREFIX_LENS.1)),
+            networks: (
+                Ipv4Net::default(),
+                ipv6_subnet_containing(ipv6, NODE_PREFIX_LENS.1),
+            ),
             gateways: Vec::new(),
         }
     }
 
-    fn for_node(name: &str, addresses: NodeAddresses) -> Self {
+    fn for_existing_node(name: &str, addresses: NodeAddresses) -> Self {
         Self {
             name: name.to_owned(),
             has_host: false,
             addresses,
             networks: (
-                network_v4(addresses.ipv4, NODE_PREFIX_LENS.0),
-                network_v6(addresses.ipv6, NODE_PREFIX_LENS.1),
+                ipv4_subnet_containing(addresses.ipv4, NODE_PREFIX_LENS.0),
+                ipv6_subnet_containing(addresses.ipv6, NODE_PREFIX_LENS.1),
             ),
             gateways: Vec::new(),
         }
@@ -223,13 +228,13 @@ impl Site {
     }
 }
 
-fn network_v4(address: Ipv4Addr, length: u8) -> Ipv4Net {
+fn ipv4_subnet_containing(address: Ipv4Addr, length: u8) -> Ipv4Net {
     Ipv4Net::new(address, length)
         .map(|network| network.trunc())
         .unwrap_or_default()
 }
 
-fn network_v6(address: Ipv6Addr, length: u8) -> Ipv6Net {
+fn ipv6_subnet_containing(address: Ipv6Addr, length: u8) -> Ipv6Net {
     Ipv6Net::new(address, length)
         .map(|network| network.trunc())
         .unwrap_or_default()
@@ -245,12 +250,12 @@ fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(),
     let mut taken: Vec<(&str, Ipv4Net, Ipv6Net)> = nodes
         .iter()
         .map(|(node, addresses)| {
-            let own = Site::for_node(node, *addresses).networks;
+            let own = Site::for_existing_node(node, *addresses).networks;
             (*node, own.0, own.1)
         })
         .collect();
     for site in sites {
-        if transitive_gateways(sites, &site.name).contains(site.name.as_str()) {
+        if find_upstream_gateways(sites, &site.name).contains(site.name.as_str()) {
             return usage(format!(
                 "`{}` is behind itself; its gateways form a cycle",
                 site.name
@@ -282,7 +287,7 @@ fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(),
 
 /// Returns every gateway between the named node and the core router, including gateways of
 /// gateways.
-pub fn transitive_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
+pub fn find_upstream_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     let mut next = vec![name];
     while let Some(name) = next.pop() {
@@ -311,7 +316,7 @@ pub struct SiteRoute<'a> {
 }
 
 /// Returns the routes to all sites, with each site's preferred routes first.
-pub fn routes(sites: &[Site]) -> Vec<SiteRoute<'_>> {
+pub fn compute_site_routes(sites: &[Site]) -> Vec<SiteRoute<'_>> {
     let mut found = Vec::new();
     for site in sites {
         for gateway in &site.gateways {

@@ -102,7 +102,7 @@ impl Client {
     /// # Errors
     /// The [`ClientError`] for the last address tried, if no key server responded.
     pub async fn status(&self) -> Result<ServerStatus, ClientError> {
-        self.request(Method::GET, path::STATUS, &()).await
+        self.send_request(Method::GET, path::STATUS, &()).await
     }
 
     /// Sets the policy of a group, creating the group if it does not exist.
@@ -110,7 +110,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::InvalidPolicy`] if the policy fails validation.
     pub async fn put_group(&self, policy: &GroupPolicy) -> Result<GroupStatus, ClientError> {
-        self.request(Method::PUT, &path::group(&policy.name), policy)
+        self.send_request(Method::PUT, &path::group(&policy.name), policy)
             .await
     }
 
@@ -119,7 +119,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn group(&self, name: &str) -> Result<GroupStatus, ClientError> {
-        self.request(Method::GET, &path::group(name), &()).await
+        self.send_request(Method::GET, &path::group(name), &())
+            .await
     }
 
     /// Returns the active policy of a group.
@@ -127,7 +128,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn policy(&self, name: &str) -> Result<GroupPolicy, ClientError> {
-        self.request(Method::GET, &path::policy(name), &()).await
+        self.send_request(Method::GET, &path::policy(name), &())
+            .await
     }
 
     /// Deletes a group and its keys from the key servers. Members keep working until their keys
@@ -136,7 +138,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn delete_group(&self, name: &str) -> Result<(), ClientError> {
-        self.request(Method::DELETE, &path::group(name), &()).await
+        self.send_request(Method::DELETE, &path::group(name), &())
+            .await
     }
 
     /// Lists the members of a group.
@@ -144,7 +147,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn members(&self, name: &str) -> Result<Vec<MemberRow>, ClientError> {
-        self.request(Method::GET, &path::members(name), &()).await
+        self.send_request(Method::GET, &path::members(name), &())
+            .await
     }
 
     /// Triggers a rekey that activates the next traffic key immediately.
@@ -156,7 +160,7 @@ impl Client {
         name: &str,
         request: &RekeyRequest,
     ) -> Result<RekeyAccepted, ClientError> {
-        self.request(Method::POST, &path::rekey(name), request)
+        self.send_request(Method::POST, &path::rekey(name), request)
             .await
     }
 
@@ -170,7 +174,7 @@ impl Client {
         name: &str,
         request: &EvictRequest,
     ) -> Result<RekeyAccepted, ClientError> {
-        self.request(Method::POST, &path::evict(name), request)
+        self.send_request(Method::POST, &path::evict(name), request)
             .await
     }
 
@@ -185,7 +189,7 @@ impl Client {
         name: &str,
         request: &EvictTogetherRequest,
     ) -> Result<RekeyAccepted, ClientError> {
-        self.request(Method::POST, &path::evict_together(name), request)
+        self.send_request(Method::POST, &path::evict_together(name), request)
             .await
     }
 
@@ -195,7 +199,8 @@ impl Client {
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`], or with
     /// [`ErrorCode::BadRequest`] if the key server predates this endpoint.
     pub async fn evicted(&self, name: &str) -> Result<Vec<EvictedIdentity>, ClientError> {
-        self.request(Method::GET, &path::evicted(name), &()).await
+        self.send_request(Method::GET, &path::evicted(name), &())
+            .await
     }
 
     /// Lets an evicted identity register again.
@@ -204,7 +209,7 @@ impl Client {
     /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`] when no such identity was
     /// evicted.
     pub async fn admit(&self, name: &str, request: &AdmitRequest) -> Result<(), ClientError> {
-        self.request(Method::POST, &path::admit(name), request)
+        self.send_request(Method::POST, &path::admit(name), request)
             .await
     }
 
@@ -218,7 +223,7 @@ impl Client {
         name: &str,
         request: &DepartedRequest,
     ) -> Result<(), ClientError> {
-        self.request(Method::POST, &path::departed(name), request)
+        self.send_request(Method::POST, &path::departed(name), request)
             .await
     }
 
@@ -237,7 +242,7 @@ impl Client {
         name: &str,
         request: &SigningKeyExportRequest,
     ) -> Result<SigningKeyExport, ClientError> {
-        self.request(Method::POST, &path::signing_key_export(name), request)
+        self.send_request(Method::POST, &path::signing_key_export(name), request)
             .await
     }
 
@@ -251,7 +256,7 @@ impl Client {
         name: &str,
         request: &SigningKeyRotationRequest,
     ) -> Result<SigningKeyStatus, ClientError> {
-        self.request(Method::POST, &path::signing_key_rotation(name), request)
+        self.send_request(Method::POST, &path::signing_key_rotation(name), request)
             .await
     }
 
@@ -265,7 +270,7 @@ impl Client {
         name: &str,
         request: &SigningKeyImportRequest,
     ) -> Result<SigningKeyStatus, ClientError> {
-        self.request(Method::POST, &path::signing_key_import(name), request)
+        self.send_request(Method::POST, &path::signing_key_import(name), request)
             .await
     }
 
@@ -274,7 +279,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`].
     pub async fn step_down(&self) -> Result<(), ClientError> {
-        self.request(Method::POST, path::STEP_DOWN, &()).await
+        self.send_request(Method::POST, path::STEP_DOWN, &()).await
     }
 
     /// Removes a key server from the Raft cluster. The removed server cannot rejoin with the same
@@ -284,11 +289,12 @@ impl Client {
     /// [`ClientError::Refused`] with [`ErrorCode::PeerNotFound`], or with [`ErrorCode::NoQuorum`]
     /// if no other key server could take over.
     pub async fn remove_peer(&self, name: &str) -> Result<(), ClientError> {
-        self.request(Method::DELETE, &path::peer(name), &()).await
+        self.send_request(Method::DELETE, &path::peer(name), &())
+            .await
     }
 
     /// Sends a request to the first address that responds, following `NotPrimary` redirects.
-    async fn request<B: Serialize + Sync, A: DeserializeOwned>(
+    async fn send_request<B: Serialize + Sync, A: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,

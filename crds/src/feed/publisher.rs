@@ -36,7 +36,7 @@ struct Snapshot<'a> {
 
 impl Publisher {
     /// Returns the published state, or `None` before the first call to [`Self::publish_snapshot`].
-    pub fn items(&self) -> Option<&FeedState> {
+    pub fn published_state(&self) -> Option<&FeedState> {
         self.items.as_ref()
     }
 

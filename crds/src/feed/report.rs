@@ -11,7 +11,7 @@ use crate::v1alpha1::{ExposureReason, FlowDirection};
 /// group policy protects member-to-member traffic. Each report replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Report {
+pub struct TrafficReport {
     /// UID of the reporting pod. Set by the node agent that relays the report.
     pub pod: String,
     /// How long the member has been recording unencrypted flows, in seconds.
@@ -33,7 +33,7 @@ pub struct Report {
     pub denies_outsiders: bool,
 }
 
-impl Report {
+impl TrafficReport {
     /// The maximum length of `flows` and of `problems`.
     pub const MAX_LIST_LEN: usize = 64;
 

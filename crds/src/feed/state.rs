@@ -194,7 +194,7 @@ pub struct Update {
 
 impl Update {
     /// Returns the update that turns `old` into `new`.
-    pub fn between(old: &FeedState, new: &FeedState) -> Self {
+    pub fn diff(old: &FeedState, new: &FeedState) -> Self {
         Self::diff_with_ports(
             old,
             new,

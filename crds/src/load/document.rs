@@ -68,14 +68,14 @@ pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, L
         .enumerate()
         .flat_map(|(index, node)| {
             let mut lines = BTreeMap::new();
-            let value = into_value(node, String::new(), &source, &mut lines);
+            let value = convert_yaml_to_json(node, String::new(), &source, &mut lines);
             let document = Document {
                 number: index + 1,
                 item: String::new(),
                 value,
                 lines: Rc::new(lines),
             };
-            document.into_objects()
+            document.expand_list_items()
         })
         .collect())
 }
@@ -128,7 +128,7 @@ fn classify_parse_error(error: &Error, source: &str) -> Problem {
 impl Document {
     /// Expands a `List`, as printed by `kubectl get -o yaml`, into its items. Any other document is
     /// returned unchanged.
-    fn into_objects(mut self) -> Vec<Self> {
+    fn expand_list_items(mut self) -> Vec<Self> {
         let is_list = self.value["apiVersion"] == "v1" && self.value["kind"] == "List";
         let items = self.value.get_mut("items").and_then(Value::as_array_mut);
         let Some(items) = items.filter(|_| is_list).map(std::mem::take) else {
@@ -190,7 +190,7 @@ enum YamlNode {
     Object(Vec<(Spanned<String>, Spanned<YamlNode>)>),
 }
 
-fn into_value(
+fn convert_yaml_to_json(
     node: Spanned<YamlNode>,
     path: String,
     source: &[&str],
@@ -209,7 +209,9 @@ fn into_value(
         YamlNode::List(items) => items
             .into_iter()
             .enumerate()
-            .map(|(index, item)| into_value(item, format!("{path}[{index}]"), source, lines))
+            .map(|(index, item)| {
+                convert_yaml_to_json(item, format!("{path}[{index}]"), source, lines)
+            })
             .collect(),
         YamlNode::Object(entries) => Value::Object(
             entries
@@ -220,7 +222,7 @@ fn into_value(
                     } else {
                         format!("{path}.{}", key.value)
                     };
-                    let value = into_value(entry, path.clone(), source, lines);
+                    let value = convert_yaml_to_json(entry, path.clone(), source, lines);
                     lines.insert(path, key.referenced.line());
                     (key.value, value)
                 })

@@ -135,7 +135,7 @@ impl NetworkConfig {
 }
 
 impl GroupConfig {
-    fn check_for_gikev2(&self, field: &str) -> Result<(), InvalidField> {
+    fn check_gikev2_settings(&self, field: &str) -> Result<(), InvalidField> {
         if self.group_address.is_some() {
             return Err(InvalidField::new(
                 format!("{field}.groupAddress"),
@@ -153,7 +153,7 @@ impl GroupConfig {
 
     /// Returns an error if the group uses a setting that GDOI does not support. The setting would
     /// otherwise be silently ignored.
-    fn check_for_gdoi(&self, field: &str) -> Result<(), InvalidField> {
+    fn check_gdoi_settings(&self, field: &str) -> Result<(), InvalidField> {
         let reject = |name: &str, problem: &str| {
             Err(InvalidField::new(
                 format!("{field}.{name}"),
@@ -192,8 +192,8 @@ impl GroupConfig {
 
     fn check(&self, field: &str) -> Result<(), InvalidField> {
         match self.protocol {
-            KeyProtocol::GIkev2 => self.check_for_gikev2(field)?,
-            KeyProtocol::Gdoi => self.check_for_gdoi(field)?,
+            KeyProtocol::GIkev2 => self.check_gikev2_settings(field)?,
+            KeyProtocol::Gdoi => self.check_gdoi_settings(field)?,
         }
         if self.group_id > MAX_GROUP_ID {
             return Err(InvalidField::new(

@@ -93,7 +93,7 @@ impl RegistrationPolicy {
     pub(super) fn validate(&self, errors: &mut PolicyErrors) {
         let proposals = &self.proposals;
         if !(1..=MAX_PROPOSALS).contains(&proposals.len()) && !self.is_gdoi_only() {
-            errors.add(
+            errors.add_error(
                 "registration.proposals",
                 format!("{} proposals", proposals.len()),
                 format!("there must be 1 to {MAX_PROPOSALS}"),

@@ -56,7 +56,7 @@ impl TryFrom<GroupPolicy> for ValidatedPolicy {
 pub(super) struct PolicyErrors(Vec<PolicyError>);
 
 impl PolicyErrors {
-    pub(super) fn add(
+    pub(super) fn add_error(
         &mut self,
         field: impl Into<String>,
         value: impl Display,
@@ -81,7 +81,7 @@ impl PolicyErrors {
     pub(super) fn check_range(&mut self, field: &str, value: impl Into<u64>, low: u64, high: u64) {
         let value = value.into();
         if !(low..=high).contains(&value) {
-            self.add(
+            self.add_error(
                 field,
                 value,
                 format!("it must be between {low} and {high}"),
@@ -128,7 +128,7 @@ impl GroupPolicy {
 
     fn validate_group(&self, errors: &mut PolicyErrors) {
         if !is_dns_label(&self.name, 49) {
-            errors.add(
+            errors.add_error(
                 "name",
                 &self.name,
                 "it must start with a letter and contain at most 49 lower-case letters, digits and '-'",
@@ -137,7 +137,7 @@ impl GroupPolicy {
         }
         errors.check_range("groupId", self.group_id, 0, 2_147_483_647);
         if ![8, 12, 16, 24, 32].contains(&self.sender_id_bits) {
-            errors.add(
+            errors.add_error(
                 "senderIdBits",
                 self.sender_id_bits,
                 "it must be 8, 12, 16, 24 or 32",
@@ -153,7 +153,7 @@ impl GroupPolicy {
             600_000,
         );
         if self.deactivation_delay_ms < self.activation_delay_ms {
-            errors.add(
+            errors.add_error(
                 "deactivationDelayMs",
                 self.deactivation_delay_ms,
                 format!(
@@ -166,7 +166,7 @@ impl GroupPolicy {
         for (index, identity) in self.authorization.identities.iter().enumerate() {
             let field = format!("authorization.identities[{index}].value");
             if identity.value.is_empty() {
-                errors.add(
+                errors.add_error(
                     field,
                     "",
                     "an identity pattern may not be empty",
@@ -176,7 +176,7 @@ impl GroupPolicy {
                 && !identity.value.contains('*')
                 && identity.value.parse::<IpAddr>().is_err()
             {
-                errors.add(
+                errors.add_error(
                     field,
                     &identity.value,
                     "it must be an IP address",
@@ -213,7 +213,7 @@ impl GroupPolicy {
         let kek_lifetime_ms = u64::from(rekey.kek_lifetime_seconds).saturating_mul(1_000);
         let max_tek_lifetime_ms = self.max_lifetime_ms();
         if kek_lifetime_ms < max_tek_lifetime_ms {
-            errors.add(
+            errors.add_error(
                 "rekey.kekLifetimeSeconds",
                 rekey.kek_lifetime_seconds,
                 format!("the key encryption key must live at least as long as the longest traffic key ({max_tek_lifetime_ms} ms)"),
@@ -221,7 +221,7 @@ impl GroupPolicy {
             );
         }
         if u64::from(rekey.lead_time_seconds).saturating_mul(1_000) >= kek_lifetime_ms {
-            errors.add(
+            errors.add_error(
                 "rekey.leadTimeSeconds",
                 rekey.lead_time_seconds,
                 format!(
@@ -243,7 +243,7 @@ impl GroupPolicy {
                 IpAddr::V6(v6) => v6.is_multicast(),
             };
             if !routable {
-                errors.add(
+                errors.add_error(
                     "rekey.transport.Multicast.address",
                     address,
                     "it must be a routable multicast address: IPv4 in 224.0.1.0-239.255.255.255 or IPv6 in ff00::/8",

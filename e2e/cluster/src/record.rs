@@ -62,7 +62,7 @@ impl Process {
 
     /// Sends `signal` unless the process has exited or its PID was reused.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let sent = self.record().signal(signal);
+        let sent = self.record().send_signal(signal);
         sent.with_context(|| self.name.clone())
     }
 

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, bail};
 use crate::files;
 use crate::lock::FileLock;
 use crate::paths::ClusterPaths;
-use processes::{find_executable, run, tail};
+use processes::{find_executable, last_lines, run};
 
 /// Kubernetes version. Must match `go.mod`.
 pub(crate) const KUBERNETES_VERSION: &str = "v1.34.4";
@@ -157,7 +157,7 @@ fn compile(go: &Path, out_dir: &Path) -> Result<()> {
         .and_then(|reader| reader.join().ok())
         .unwrap_or_default();
     if !status.success() {
-        bail!("failed to build Kubernetes:\n{}", tail(&output, 20));
+        bail!("failed to build Kubernetes:\n{}", last_lines(&output, 20));
     }
     println!("Kubernetes: built in {} s", start.elapsed().as_secs());
     Ok(())

@@ -13,7 +13,7 @@ use keyserver::metrics::{CertificateLabel, GroupInfoLabel, GroupLabel};
 use keyserver::raft::transport::TrafficStats;
 use operator::metrics::{EnrolmentLabel, ResourceKindLabel};
 use prometheus_client::registry::Registry;
-use runtime::metrics_format::Format;
+use runtime::metrics_format::MetricsFormat;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metric {
@@ -37,7 +37,7 @@ pub fn render_classic_format() -> Result<Vec<(&'static str, String)>> {
         ("operator", operator_registry()),
     ];
     all.into_iter()
-        .map(|(name, registry)| Ok((name, Format::Classic.encode(&registry)?)))
+        .map(|(name, registry)| Ok((name, MetricsFormat::Classic.encode(&registry)?)))
         .collect()
 }
 
@@ -118,7 +118,7 @@ fn operator_registry() -> Arc<Registry> {
 }
 
 fn collect_metrics(registry: &Registry) -> Result<Metrics> {
-    parse(&Format::OpenMetrics.encode(registry)?)
+    parse(&MetricsFormat::OpenMetrics.encode(registry)?)
 }
 
 /// Parses the OpenMetrics text format.

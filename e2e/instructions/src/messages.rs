@@ -58,7 +58,7 @@ impl PreSharedKeys for SinglePsk {
 }
 
 fn member_identity() -> Identification {
-    Identification::fqdn("m-1.member.getvpn")
+    Identification::from_fqdn("m-1.member.getvpn")
 }
 
 fn shared_key() -> Secret {
@@ -67,7 +67,7 @@ fn shared_key() -> Secret {
 
 /// Returns a responder configuration with the pre-shared key of one member.
 pub(crate) fn responder_config() -> responder::Config {
-    let mut config = responder::Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
+    let mut config = responder::Config::new(Identification::from_fqdn("ks-0.keyserver.getvpn"));
     config.pre_shared_keys = Some(Box::new(SinglePsk {
         identity: member_identity(),
         key: shared_key(),
@@ -79,17 +79,17 @@ pub(crate) fn responder_config() -> responder::Config {
 fn policy(data_sa_count: u32) -> GroupSecurityAssociation {
     let udp_selector = |address: [u8; 4]| TrafficSelector {
         protocol: 17,
-        ports: PortRange::single(848),
-        addresses: AddressRange::single(IpAddr::V4(Ipv4Addr::from(address))),
+        ports: PortRange::from_port(848),
+        addresses: AddressRange::from_address(IpAddr::V4(Ipv4Addr::from(address))),
     };
     let rekey = SaPolicy::Rekey(RekeySaPolicy {
         spi: RekeySpi(*b"REKEYSA1REKEYSA2"),
         source: udp_selector([192, 0, 2, 10]),
         destination: udp_selector([239, 192, 0, 1]),
         transforms: vec![
-            Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Transform::key_wrap(KeyWrapId::KW_5649_256),
-            Transform::digital_signature(&ED25519),
+            Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Transform::new_key_wrap(KeyWrapId::KW_5649_256),
+            Transform::new_signature_authentication(&ED25519),
         ],
         lifetime_seconds: Some(86_400),
         initial_message_id: None,
@@ -97,13 +97,13 @@ fn policy(data_sa_count: u32) -> GroupSecurityAssociation {
         unknown: Vec::new(),
     });
     let esp = |index: u32| {
-        let mut policy = DataSaPolicy::esp(
+        let mut policy = DataSaPolicy::new_esp(
             Spi(0xc0ff_ee00 + index),
             TrafficSelector::from_addresses(AddressRange::ANY_V4),
             TrafficSelector::from_addresses(AddressRange::ANY_V4),
             vec![
-                Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-                Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+                Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+                Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
             ],
         );
         policy.lifetime_seconds = Some(3600);

@@ -78,7 +78,10 @@ impl Primary {
         // Advance time until the registrations cached for retransmitted requests have expired.
         primary.advance_time(Duration::from_secs(3_600));
         let group = primary.server.state().group(GROUP_ID).expect("the group");
-        assert_eq!(group.current_members().count(), count as usize);
+        assert_eq!(
+            group.members_with_valid_registration().count(),
+            count as usize
+        );
         primary
     }
 
@@ -101,7 +104,7 @@ impl Primary {
 
     fn send_admin_request(&mut self, request: AdminRequest) {
         self.server
-            .handle_admin(self.now, request, &mut self.entropy)
+            .handle_admin_request(self.now, request, &mut self.entropy)
             .expect("admin request is accepted");
         self.run_until_idle();
     }
@@ -114,7 +117,7 @@ impl Primary {
     }
 
     fn register(&mut self, number: u32) {
-        let name = Identification::fqdn(&format!("m-{number}.member.getvpn"));
+        let name = Identification::from_fqdn(&format!("m-{number}.member.getvpn"));
         let mut key = [0; 16];
         self.entropy.fill(&mut key);
         let register = RegisterParams {
@@ -133,7 +136,7 @@ impl Primary {
         };
         self.commit(&Command {
             key: CommandKey(key),
-            time: self.server.log_time(self.now),
+            time: self.server.cluster_time(self.now),
             unix_ms: 0,
             proposer: "ks-0".to_owned(),
             action: command::Action::Register(Box::new(register)),
@@ -166,17 +169,23 @@ impl Primary {
                 black_box(&datagram.payload);
                 self.datagrams_sent += 1;
             }
-            while let Some(event) = self.server.poll_audit() {
+            while let Some(event) = self.server.poll_audit_event() {
                 if let AuditEvent::SigningKeyNeeded { group_id, .. } = event {
                     let key = SecretBytes::new(SIGNING_KEY.to_vec());
                     let label = "rekey".to_owned();
                     self.server
-                        .handle_signing_key(self.now, group_id, label, key, &mut self.entropy)
+                        .handle_generated_signing_key(
+                            self.now,
+                            group_id,
+                            label,
+                            key,
+                            &mut self.entropy,
+                        )
                         .expect("a usable key");
                     idle = false;
                 }
             }
-            while self.server.poll_admin().is_some() {}
+            while self.server.poll_admin_response().is_some() {}
             if idle {
                 return;
             }

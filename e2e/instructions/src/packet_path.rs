@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gm_core::data_plane::{
-    AntiReplay, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
+    AntiReplaySettings, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
 };
 use gm_core::drop_reason::DropCounters;
 use gm_core::esp::aead::ICV_LEN;
@@ -15,7 +15,7 @@ use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAea
 use gm_core::esp::{Algorithm, Encapsulation, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 use gm_core::ip::flow::{Flow, address_to_u128};
-use gm_core::ip::virtio::{Segmentation, VirtioHeader};
+use gm_core::ip::virtio::{GsoType, VirtioHeader};
 use gm_core::sad::{
     CounterRegistry, Inbound, InstalledDataPlane, Outbound, OutboundOutcome, OuterHeader,
     PacketSink, ReplayTable, Route, SendOutcome,
@@ -64,7 +64,7 @@ pub struct Features {
     pub rules: u32,
     /// The number of additional SAs in the group.
     pub other_associations: u8,
-    pub anti_replay: AntiReplay,
+    pub anti_replay: AntiReplaySettings,
 }
 
 /// All features enabled: 100 rules, seven SAs, time-based anti-replay and a replay bitmap per
@@ -72,14 +72,14 @@ pub struct Features {
 pub const ALL_FEATURES: Features = Features {
     rules: 100,
     other_associations: 6,
-    anti_replay: AntiReplay::with_time_window(Duration::from_secs(5)),
+    anti_replay: AntiReplaySettings::with_time_window(Duration::from_secs(5)),
 };
 
 /// The baseline configuration: one rule, one SA and no anti-replay.
 pub const BASELINE: Features = Features {
     rules: 0,
     other_associations: 0,
-    anti_replay: AntiReplay::NONE,
+    anti_replay: AntiReplaySettings::NONE,
 };
 
 /// Returns [`BASELINE`] with `rules` non-matching rules before the matching rule.
@@ -207,11 +207,7 @@ fn build_tun_frame(gso: bool) -> Vec<u8> {
     let (protocol, transport) = if gso { (6, 20) } else { (17, 8) };
     let virtio = VirtioHeader {
         needs_checksum: true,
-        segmentation: if gso {
-            Segmentation::TcpV4
-        } else {
-            Segmentation::None
-        },
+        segmentation: if gso { GsoType::TcpV4 } else { GsoType::None },
         header_length: 20 + transport,
         segment_size: if gso { SEGMENT_SIZE } else { 0 },
         checksum_start: 20,
@@ -237,7 +233,7 @@ fn build_tun_frame(gso: bool) -> Vec<u8> {
         packet.extend([0, 72, 0, 0]);
     }
     packet.resize(20 + usize::from(transport) + payload, 9);
-    let mut frame = virtio.write().to_vec();
+    let mut frame = virtio.encode().to_vec();
     frame.extend(packet);
     frame
 }
@@ -338,7 +334,7 @@ fn bench_replay_check() -> Box<dyn FnMut()> {
     let mut counter = 0;
     Box::new(move || {
         counter += 1;
-        assert!(table.check(Spi(1), SenderId(1), counter));
+        assert!(table.check_replay(Spi(1), SenderId(1), counter));
         assert!(table.accept(Spi(1), SenderId(1), counter));
     })
 }
@@ -371,7 +367,7 @@ pub fn cases() -> Vec<Case> {
             })
         }),
         batch("seal-and-open-batch-pseudotime", || {
-            let anti_replay = AntiReplay {
+            let anti_replay = AntiReplaySettings {
                 sender_window: false,
                 ..ALL_FEATURES.anti_replay
             };
@@ -382,7 +378,7 @@ pub fn cases() -> Vec<Case> {
         }),
         batch("seal-and-open-batch-replay-bitmap", || {
             bench_seal_and_open_batch(Features {
-                anti_replay: AntiReplay::COUNTER_BASED,
+                anti_replay: AntiReplaySettings::COUNTER_BASED,
                 ..BASELINE
             })
         }),

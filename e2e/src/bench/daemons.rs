@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use processes::{Daemon, netns_command};
+use processes::{Daemon, build_netns_command};
 use runtime::shutdown::Shutdown;
 use tempfile::TempDir;
 
@@ -62,7 +62,7 @@ impl Daemons {
         environment: &[(&str, &str)],
     ) -> Result<()> {
         let log = self.directory().join(format!("{}.log", endpoint.letter));
-        let mut command = netns_command(endpoint.namespace, program);
+        let mut command = build_netns_command(endpoint.namespace, program);
         command.args(arguments).envs(environment.iter().copied());
         self.running.push(Daemon::start(&mut command, &log)?);
         Ok(())

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use processes::netns_command;
+use processes::build_netns_command;
 use runtime::shutdown::Shutdown;
 
 use super::child::run;
@@ -72,7 +72,7 @@ fn swanctl(
     shutdown: &Shutdown,
 ) -> Result<()> {
     let settings = directory.join(format!("{}.conf", endpoint.letter));
-    let mut command = netns_command(endpoint.namespace, "swanctl");
+    let mut command = build_netns_command(endpoint.namespace, "swanctl");
     command.env("STRONGSWAN_CONF", settings).args(arguments);
     command.args(["--uri", &vici_uri(endpoint, directory)]);
     run(&mut command, SWANCTL_TIMEOUT, shutdown).map(drop)

@@ -93,14 +93,14 @@ fn remove_namespaces() {
         .map(|(endpoint, _)| endpoint.namespace.to_owned())
         .to_vec();
     names.push(format!("{}-ks", CLIENT.namespace));
-    let mut remaining = namespace::pids(&names);
+    let mut remaining = namespace::list_pids(&names);
     for pid in &remaining {
         let _ = kill(Pid::from_raw(*pid), Signal::SIGTERM);
     }
     let deadline = Instant::now() + TERMINATION_GRACE_PERIOD;
     while !remaining.is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
-        remaining = namespace::pids(&names);
+        remaining = namespace::list_pids(&names);
     }
     for pid in remaining {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);

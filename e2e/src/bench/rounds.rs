@@ -81,7 +81,7 @@ fn measure_data_path(
     let tunnel = Tunnel::start(round.path, &plan.bin_dir, installed, shutdown)?;
     for load in Load::ALL {
         check_interrupted(shutdown)?;
-        progress.update(&format!("({})", load.title()));
+        progress.update_step_text(&format!("({})", load.title()));
         let sample = sample_when_idle(&plan.settings, &tunnel, load, shutdown)?;
         round.samples.push(sample);
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use processes::{Daemon, netns_command};
+use processes::{Daemon, build_netns_command};
 use runtime::shutdown::Shutdown;
 use serde_json::Value;
 
@@ -97,7 +97,7 @@ pub(super) fn with_background_stream<T>(
 }
 
 fn client_command(destination: Ipv4Addr, seconds: u16) -> Command {
-    let mut command = netns_command(CLIENT.namespace, "iperf3");
+    let mut command = build_netns_command(CLIENT.namespace, "iperf3");
     command.args(["-c", &destination.to_string(), "-p", &PORT.to_string()]);
     command.args(["-t", &seconds.to_string()]);
     command.args(["-C", "cubic", "--connect-timeout", "3000"]);
@@ -112,7 +112,7 @@ fn create_temp_dir() -> Result<tempfile::TempDir> {
 /// Starts a one-shot `iperf3` server and waits until it listens. Polls `/proc`, because a probe
 /// connection would use up the server's only session.
 fn start_server(directory: &Path, shutdown: &Shutdown) -> Result<Daemon> {
-    let mut command = netns_command(SERVER.namespace, "iperf3");
+    let mut command = build_netns_command(SERVER.namespace, "iperf3");
     command.args(["-s", "-1", "-p", &PORT.to_string()]);
     let server = Daemon::start(&mut command, &directory.join("log"))?;
     wait_for_sockets(&server, LISTENING, 1, shutdown)?;

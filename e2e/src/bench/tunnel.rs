@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use processes::netns_command;
+use processes::build_netns_command;
 use runtime::shutdown::Shutdown;
 
 use super::child::{check_interrupted, run};
@@ -110,7 +110,7 @@ impl Tunnel {
     fn wait_for_connectivity(&self, shutdown: &Shutdown) -> Result<()> {
         let deadline = Instant::now() + CONNECTIVITY_TIMEOUT;
         loop {
-            let mut ping = netns_command(CLIENT.namespace, "ping");
+            let mut ping = build_netns_command(CLIENT.namespace, "ping");
             ping.args(["-c", "3", "-i", "0.2", "-W", "1", "-q"])
                 .arg(self.destination().to_string());
             let result = run(&mut ping, CONNECTIVITY_TIMEOUT, shutdown);

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use processes::netns_command;
+use processes::build_netns_command;
 use runtime::shutdown::Shutdown;
 
 use super::child::run;
@@ -95,7 +95,7 @@ fn configure(
             control_socket_path(endpoint).exists(),
             "the WireGuard control socket does not exist"
         );
-        let mut command = netns_command(endpoint.namespace, "wg");
+        let mut command = build_netns_command(endpoint.namespace, "wg");
         command
             .args(["set", &device, "private-key"])
             .arg(&key)

@@ -55,7 +55,7 @@ struct Arguments {
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = async {
-        let (_trigger, shutdown) = Shutdown::on_signals()?;
+        let (_trigger, shutdown) = Shutdown::with_signal_handlers()?;
         // `run` checks for an interrupt whenever it waits and cleans up after itself, so it needs
         // no cancellation.
         tokio::task::spawn_blocking(move || run(&arguments, &shutdown)).await?
@@ -82,7 +82,7 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         bin_dir: resolve_bin_dir(arguments.programs.as_deref())?,
     };
     let machine = Machine::detect(shutdown)?;
-    let rounds = rounds::run(&plan, &mut Progress::on_stderr(), shutdown)?;
+    let rounds = rounds::run(&plan, &mut Progress::with_stderr_output(), shutdown)?;
     println!(
         "\n{}, {} processors, {}, {}, getvpn {}\n",
         machine.cpu_model, machine.cpu_count, machine.kernel, machine.iperf3, machine.commit

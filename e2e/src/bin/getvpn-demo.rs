@@ -46,7 +46,7 @@ fn main() -> ExitCode {
 
 #[tokio::main(worker_threads = 1)]
 async fn run_until_interrupted(file: PathBuf) -> Result<bool> {
-    let (_trigger, shutdown) = Shutdown::on_signals()?;
+    let (_trigger, shutdown) = Shutdown::with_signal_handlers()?;
     let mut interrupted = shutdown.clone();
     tokio::spawn(async move {
         interrupted.wait().await;
@@ -58,7 +58,7 @@ async fn run_until_interrupted(file: PathBuf) -> Result<bool> {
 /// Returns the traffic rate in packets per second. In a user namespace, `net.core.rmem_max` limits
 /// the size of socket buffers.
 fn packet_rate(rmem_max: Option<u64>) -> u32 {
-    if user_namespace::is_entered()
+    if user_namespace::is_in_lab_user_namespace()
         && rmem_max.is_none_or(|rmem_max| rmem_max < MIN_SOCKET_BUFFER_SIZE)
     {
         REDUCED_PACKET_RATE
@@ -74,7 +74,7 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
         ensure!(!shutdown.is_requested(), "interrupted");
         Ok(())
     };
-    let mut progress = Progress::on_stderr();
+    let mut progress = Progress::with_stderr_output();
     let mut rig = Rig::up_with_progress(file, "demo", None, &mut progress)?;
     check_interrupted()?;
     let members = rig.members();
@@ -150,7 +150,7 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     progress.finish_step("");
     println!("total: {:.0} s", progress.elapsed().as_secs_f64());
     Ok(rekeys.lost() + loss.lost() == 0
-        && audit.is_clean()
+        && audit.has_passed_audit()
         && replies == pairs
         && reregistrations == 0)
 }

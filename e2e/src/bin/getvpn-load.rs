@@ -198,7 +198,7 @@ async fn main() -> ExitCode {
 
 /// Runs `command` and cancels it on a signal, so that the key servers are also stopped then.
 async fn run_until_interrupted(command: &Command) -> Result<bool> {
-    let (_trigger, mut shutdown) = Shutdown::on_signals()?;
+    let (_trigger, mut shutdown) = Shutdown::with_signal_handlers()?;
     tokio::select! {
         () = shutdown.wait() => bail!("interrupted"),
         result = run(command) => result,

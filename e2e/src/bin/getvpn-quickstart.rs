@@ -19,8 +19,8 @@ fn main() -> ExitCode {
 fn run() -> Result<bool> {
     let cluster = Cluster::connect()?;
     let plugin = e2e::program::bin_dir(None)?.join("kubectl-getvpn");
-    let report =
-        Quickstart::prepare(&cluster, SHOP)?.protect(&plugin, &mut Progress::on_stderr())?;
+    let report = Quickstart::prepare(&cluster, SHOP)?
+        .protect(&plugin, &mut Progress::with_stderr_output())?;
     println!("\npackets between its pods   encrypted   unencrypted");
     for (phase, counts) in [("before", &report.before), ("after", &report.after)] {
         println!("{phase:<24} {:>11} {:>13}", counts.esp, counts.plaintext);

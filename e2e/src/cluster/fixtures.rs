@@ -10,7 +10,7 @@ use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::network::Node;
 use e2e_cluster::paths::ClusterPaths;
 use e2e_cluster::topology::ClusterTopology;
-use processes::tail;
+use processes::last_lines;
 use serde_json::{Value, json};
 
 use super::{Cluster, TOOLS_IMAGE, parse_pod_ip};
@@ -153,7 +153,7 @@ impl<'a> Namespace<'a> {
             "deploy/getvpn-operator",
         ];
         if let Ok(text) = self.cluster.kubectl(&logs) {
-            eprintln!("--- the operator\n{}", tail(&text, DIAGNOSTIC_LINES));
+            eprintln!("--- the operator\n{}", last_lines(&text, DIAGNOSTIC_LINES));
         }
     }
 
@@ -162,7 +162,7 @@ impl<'a> Namespace<'a> {
             eprintln!(
                 "--- {}\n{}",
                 arguments.join(" "),
-                tail(&text, DIAGNOSTIC_LINES)
+                last_lines(&text, DIAGNOSTIC_LINES)
             );
         }
     }

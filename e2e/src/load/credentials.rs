@@ -7,7 +7,7 @@ use gikev2::Secret;
 use gikev2::crypto::TrustAnchors;
 use gikev2::crypto::signature::PrivateKey;
 use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
-use testbed::provision::certificates::{LabCa, Subject};
+use testbed::provision::certificates::{CertificateSubject, LabCa};
 
 /// The authentication method of simulated members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -25,8 +25,8 @@ pub fn member_name(index: usize) -> String {
 }
 
 /// Returns the certificate subject for the host name `name`.
-pub(super) fn subject(name: &str) -> Subject {
-    Subject {
+pub(super) fn subject(name: &str) -> CertificateSubject {
+    CertificateSubject {
         common_name: name.to_owned(),
         dns_names: vec![name.to_owned()],
         addresses: Vec::new(),

@@ -122,7 +122,7 @@ impl Member {
             used_traffic_keys: Vec::new(),
         };
         let mut config = Config::new(
-            Identification::fqdn(&plan.name),
+            Identification::from_fqdn(&plan.name),
             plan.credentials,
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
             IkeSaPurpose::Registration(parameters.clone()),

@@ -20,7 +20,7 @@ use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use processes::Daemon;
 use runtime::tls::TlsFiles;
 use serde_json::json;
-use testbed::provision::certificates::{LabCa, Subject};
+use testbed::provision::certificates::{CertificateSubject, LabCa};
 
 use super::credentials::{member_name, subject};
 use super::ports::PortReservations;
@@ -323,7 +323,7 @@ fn write_config_files(
             }
             MemberTrust::Certificates(ca) => {
                 let (chain, key) = (format!("ike-{name}.pem"), format!("ike-{name}.key"));
-                ca.issue(
+                ca.issue_certificate(
                     &subject(&identity),
                     &directory.join(&chain),
                     &directory.join(&key),
@@ -394,7 +394,7 @@ fn write_config_files(
 }
 
 fn issue(tls: &LabCa, directory: &Path, name: &str) -> Result<TlsFiles> {
-    let subject = Subject {
+    let subject = CertificateSubject {
         addresses: vec![Ipv4Addr::LOCALHOST.into()],
         ..subject(name)
     };
@@ -403,7 +403,7 @@ fn issue(tls: &LabCa, directory: &Path, name: &str) -> Result<TlsFiles> {
         key: directory.join(format!("tls-{name}.key")),
         trust: directory.join("tls-ca.pem"),
     };
-    tls.issue(&subject, &files.certificate, &files.key)?;
+    tls.issue_certificate(&subject, &files.certificate, &files.key)?;
     Ok(files)
 }
 

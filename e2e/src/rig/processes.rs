@@ -27,7 +27,7 @@ impl Rig {
 
     /// Restarts a killed node and waits until it is ready.
     pub fn heal(&mut self, node: &str) -> Result<()> {
-        match node_control::heal(&mut self.lab, node) {
+        match node_control::recover_node(&mut self.lab, node) {
             // The lab's timeout is meant for interactive use, so keep waiting with the longer test
             // timeout.
             Err(LabError::Deadline { .. }) => {

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use crds::feed::{EncodedMessage, JoinRequest, Request, Response};
 use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{GroupReplica, LEARNED_MEMBER_TIMEOUT, Relay, RelayOutput};
-use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod, Subscriber, Topic};
+use operator_core::feed::{
+    ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
+};
 
 use super::rng::Rng;
 
@@ -60,7 +62,7 @@ struct RosterSimulation {
     rng: Rng,
     bug: Option<RosterBug>,
     last_id: u64,
-    topic: Topic,
+    topic: MembershipTopic,
     relays: Vec<(Relay, Stream)>,
     pods: Vec<Pod>,
     hellos: usize,
@@ -75,7 +77,7 @@ pub fn run(seed: u64, bug: Option<RosterBug>) -> Result<usize, String> {
         rng: Rng::new(seed, 0),
         bug,
         last_id: 0,
-        topic: Topic::new(GROUP.to_owned(), now, now),
+        topic: MembershipTopic::new(GROUP.to_owned(), now, now),
         relays: (0..NODES).map(|_| Default::default()).collect(),
         pods: Vec::new(),
         hellos: 0,
@@ -205,7 +207,7 @@ impl RosterSimulation {
             20..25 => self.connect_pod(pod),
             25..28 => self.connect_relay(node),
             28 => {
-                self.topic = Topic::new(GROUP.to_owned(), self.now, self.now);
+                self.topic = MembershipTopic::new(GROUP.to_owned(), self.now, self.now);
                 (0..NODES).for_each(|node| self.connect_relay(node));
                 for pod in 0..self.pods.len() {
                     if self.pods[pod].relay.is_none() {
@@ -297,7 +299,7 @@ impl RosterSimulation {
                     }));
                 }
             }
-            pod.replica.expire(self.now);
+            pod.replica.remove_expired_members(self.now);
             hellos.extend(
                 pod.replica
                     .poll_hello_recipients(self.now)
@@ -308,7 +310,7 @@ impl RosterSimulation {
         hellos.retain(|_| self.bug != Some(RosterBug::NoHellos));
         for (from, to) in hellos {
             if let Some(pod) = self.pods.iter_mut().find(|it| it.address == to) {
-                self.hellos += usize::from(!pod.replica.contains(from));
+                self.hellos += usize::from(!pod.replica.contains_member(from));
                 pod.learned.insert(from, self.now + LEARNED_MEMBER_TIMEOUT);
             }
         }
@@ -326,7 +328,10 @@ impl RosterSimulation {
                     .learned
                     .get(&to.address)
                     .is_some_and(|until| self.now < *until);
-                if from.address != to.address && !is_learned && !from.replica.contains(to.address) {
+                if from.address != to.address
+                    && !is_learned
+                    && !from.replica.contains_member(to.address)
+                {
                     return Err(format!(
                         "{} sends unencrypted traffic to {}",
                         from.address, to.address

@@ -141,10 +141,10 @@ impl Server {
             wall: Duration::from_millis(self.unix_ms(now)),
             boot: uptime,
         };
-        let suspended = clocks.suspended_since(&self.clocks.unwrap_or(clocks));
+        let suspended = clocks.estimate_suspend_duration(&self.clocks.unwrap_or(clocks));
         self.clocks = Some(clocks);
         self.core
-            .handle_suspension(clocks.monotonic, suspended, entropy);
+            .handle_clock_jump(clocks.monotonic, suspended, entropy);
     }
 
     fn uptime(&self, now: Instant) -> Duration {
@@ -178,7 +178,7 @@ impl Server {
         VoterState {
             current: self.core.is_state_up_to_date(),
             primary_term: (*self.core.role() == Role::Primary).then_some(self.term),
-            accepts_commands: self.core.accepts_commands(),
+            accepts_commands: self.core.accepts_forwarded_commands(),
             applied: self.applied,
         }
     }
@@ -203,7 +203,7 @@ impl Server {
     }
 
     pub(super) fn save_snapshot(&mut self) {
-        if let Ok(bytes) = self.core.snapshot() {
+        if let Ok(bytes) = self.core.encode_snapshot() {
             self.disk.snapshot = (self.applied, bytes);
         }
     }
@@ -219,7 +219,7 @@ impl Server {
         self.applied = *applied;
         let (now, unix_ms) = (self.local_time(now), self.unix_ms(now));
         self.core = key_server(self.number, state, now, unix_ms, entropy);
-        self.core.restore_evictions(self.disk.evictions.clone());
+        self.core.queue_lost_evictions(self.disk.evictions.clone());
         self.clocks = None;
         self.up = true;
     }
@@ -245,7 +245,7 @@ fn key_server(
     unix_ms: u64,
     entropy: &mut dyn Entropy,
 ) -> KeyServer {
-    let identity = Identification::fqdn(&format!("ks-{number}.keyserver.getvpn"));
+    let identity = Identification::from_fqdn(&format!("ks-{number}.keyserver.getvpn"));
     let mut responder = gikev2::responder::Config::new(identity);
     responder.pre_shared_keys = Some(Box::new(WildcardPsk(shared_key())));
     let config = Config {

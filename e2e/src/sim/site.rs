@@ -115,7 +115,7 @@ impl Site {
             control_plane_blocked: false,
             unknown_spi: None,
             inbound_counts: (0, 0),
-            plan: TrafficPlan::before_registration(mode == FailureMode::FailClosed, Vec::new()),
+            plan: TrafficPlan::for_unregistered_member(mode == FailureMode::FailClosed, Vec::new()),
             installed: InstalledDataPlane::empty(LINK_MTU),
             registry: CounterRegistry::default(),
             outbound: Outbound::new(Arc::default(), 1),
@@ -156,8 +156,8 @@ impl Site {
 
     /// Installs the state machine's current keys and traffic plan, and returns the new data plane.
     pub(super) fn install(&mut self) -> DataPlane {
-        let plane = self.member.data_plane();
-        self.plan = self.member.traffic_plan();
+        let plane = self.member.build_data_plane();
+        self.plan = self.member.build_traffic_plan();
         self.install_plane(&plane);
         plane
     }
@@ -186,7 +186,7 @@ impl Site {
     /// counters.
     pub(super) fn restore_snapshot(&mut self) {
         self.registry = CounterRegistry::default();
-        let plane = self.member.data_plane();
+        let plane = self.member.build_data_plane();
         self.install_plane(&plane);
     }
 
@@ -195,9 +195,9 @@ impl Site {
         let now = self.clock.local_time(now);
         let sealing = self
             .installed
-            .associations()
+            .security_associations()
             .iter()
-            .filter(|sa| !sa.senders.is_empty() && sa.can_seal_at(now));
+            .filter(|sa| !sa.senders.is_empty() && sa.can_encrypt_at(now));
         sealing.map(|sa| sa.spi.0).find(|spi| {
             let group = self.installed.find_by_spi(gm_core::esp::Spi(*spi)).first();
             group.is_some_and(|sa| {
@@ -210,7 +210,10 @@ impl Site {
 
     /// Returns the SPIs of all installed keys.
     pub(super) fn spis(&self) -> impl Iterator<Item = u32> {
-        self.installed.associations().iter().map(|sa| sa.spi.0)
+        self.installed
+            .security_associations()
+            .iter()
+            .map(|sa| sa.spi.0)
     }
 
     /// Returns the member's estimate of the group's pseudotime in milliseconds.
@@ -228,7 +231,7 @@ impl Site {
             Some(FlowAction::Protect { .. }) => {}
             Some(FlowAction::Plaintext) | None => return Transmission::Plaintext(packet),
         }
-        let mut frame = VirtioHeader::NO_OFFLOAD.write().to_vec();
+        let mut frame = VirtioHeader::NO_OFFLOAD.encode().to_vec();
         frame.extend_from_slice(&packet);
         let mut collector = PacketCollector::default();
         let at = self.clock.local_time(self.stuck_at.unwrap_or(now));
@@ -295,7 +298,7 @@ fn member(number: usize, servers: usize, mode: FailureMode, now: Instant) -> Gro
         group_id: GROUP_ID,
         protocol: gm_core::member::Protocol::GIkev2,
         key_servers,
-        identity: Identification::fqdn(&name(number)),
+        identity: Identification::from_fqdn(&name(number)),
         key_server_identities: vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
         credentials: Credentials::PreSharedKey(server::shared_key()),
         proposals: IkeProposal::DEFAULT.to_vec(),

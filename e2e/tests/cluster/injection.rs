@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest, member_pod};
 use serde_json::{Value, json};
-use testbed::provision::certificates::{LabCa, Subject};
+use testbed::provision::certificates::{CertificateSubject, LabCa};
 
 use crate::NODES;
 use crate::node_members::add_node_group_member;
@@ -210,12 +210,13 @@ fn create_user_certificate_secret(namespace: &Namespace<'_>, secret: &str) {
     let [chain, key, trust] =
         ["tls.crt", "tls.key", "ca.crt"].map(|file| directory.path().join(file));
     let ca = LabCa::new("authority of the user").expect("a CA");
-    let subject = Subject {
+    let subject = CertificateSubject {
         common_name: "key servers".to_owned(),
         dns_names: vec![format!("wan-ks.{}.keyserver.getvpn", namespace.name)],
         addresses: Vec::new(),
     };
-    ca.issue(&subject, &chain, &key).expect("a certificate");
+    ca.issue_certificate(&subject, &chain, &key)
+        .expect("a certificate");
     std::fs::write(&trust, ca.certificate()).expect("written");
     let files = [chain, key, trust].map(|file| format!("--from-file={}", file.display()));
     let mut arguments = vec![

@@ -112,7 +112,8 @@ fn start_router(namespace: &Namespace<'_>) -> GdoiPeer {
     let node = pod["status"]["hostIP"].as_str().expect("its node");
     let control_netns = e2e_cluster::netns::name_for(&namespace.cluster.paths, "control");
     let route = ["route", "replace", load_balancer_ip, "via", node];
-    processes::run(processes::netns_command(&control_netns, "ip").args(route)).expect("a route");
+    processes::run(processes::build_netns_command(&control_netns, "ip").args(route))
+        .expect("a route");
     let inside = e2e_cluster::netns::name_for(
         &namespace.cluster.paths,
         pod["spec"]["nodeName"].as_str().expect("its node"),
@@ -122,8 +123,9 @@ fn start_router(namespace: &Namespace<'_>) -> GdoiPeer {
         "the node to have a rule for the load balancer address",
         TIMEOUT,
         || {
-            let rules =
-                processes::run(processes::netns_command(&inside, "nft").args(["list", "ruleset"]))?;
+            let rules = processes::run(
+                processes::build_netns_command(&inside, "nft").args(["list", "ruleset"]),
+            )?;
             Ok(rules.contains(load_balancer_ip).then_some(()))
         },
     )

@@ -20,9 +20,9 @@ fn router_joins_imported_group_with_generated_commands() {
     let work_dir = directory.path();
 
     // The router runs in the lab's core network namespace.
-    let link = NodeAddresses::key_server(0);
+    let link = NodeAddresses::for_key_server(0);
     let (server, router_address) = (link.ipv4.to_string(), link.gateway_ipv4.to_string());
-    let binaries = testbed::preflight::check().expect("programs");
+    let binaries = testbed::preflight::check_host_requirements().expect("programs");
     let import = Command::new(binaries.plugin)
         .args(["import", "cisco-ios"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(SAMPLE_CONFIG))
@@ -50,7 +50,7 @@ fn router_joins_imported_group_with_generated_commands() {
         fs::write(&path, format!("{}\n{}", keys.trim_end(), read("psk.yaml"))).expect("written");
     }
     let router = GdoiPeer::start_member(
-        &rig.lab.lab_name().core_namespace(),
+        &rig.lab.lab_name().core_router_netns_name(),
         link.gateway_ipv4,
         word_after("\n server address ipv4 "),
         1234,
@@ -75,11 +75,14 @@ fn router_joins_imported_group_with_generated_commands() {
     // and the RST got through.
     let ssh = format!(
         "LC_ALL=C timeout 20 bash -c ': </dev/tcp/{}/22' 2>&1; true",
-        NodeAddresses::member(2).ipv4
+        NodeAddresses::for_member(2).ipv4
     );
     let output = rig.run("m-1", &["sh", "-c", &ssh]).expect("a shell");
     assert!(output.contains("refused"), "{output}");
     let report = watch.finish().expect("a report");
-    assert!(report.is_clean() && report.raw_esp > 0, "{report:?}");
+    assert!(
+        report.has_passed_audit() && report.raw_esp > 0,
+        "{report:?}"
+    );
     assert_eq!(rig.member_rows().expect("rows").len(), 3);
 }

@@ -73,7 +73,7 @@ fn current_spi(rig: &Rig) -> u32 {
 
 /// Starts capturing every frame that enters the lab's core network namespace.
 fn start_capture(rig: &Rig) -> LiveCapture<Vec<Vec<u8>>> {
-    let core = rig.lab.lab_name().core_namespace();
+    let core = rig.lab.lab_name().core_router_netns_name();
     let capture = LiveCapture::start(&core, Vec::new(), |frames, frame| {
         frames.push(frame.bytes.to_vec());
         Ok(())
@@ -232,7 +232,7 @@ fn routers_keep_keys_through_rekeys_and_failovers_until_evicted() {
 
     let audit = watch.finish().expect("a capture");
     println!("{reports:?}, {audit:?}");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert!(reports.iter().all(|it| it.lost() == 0), "{reports:?}");
     let packets = esp_by_spi(&before);
     assert!(packets.len() > 10, "{} keys", packets.len());

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gm_core::data_plane::{AntiReplay, DataPlane, Direction, Group, SecurityAssociation};
+use gm_core::data_plane::{AntiReplaySettings, DataPlane, Direction, Group, SecurityAssociation};
 use gm_core::drop_reason::{DropCounters, DropReason};
 use gm_core::esp::Encapsulation;
 use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
@@ -110,7 +110,7 @@ fn install_data_plane(
         activate_at: now,
         stop_sending_at: now + Duration::from_secs(3600),
         delete_at: now + Duration::from_secs(3600),
-        anti_replay: AntiReplay::COUNTER_BASED,
+        anti_replay: AntiReplaySettings::COUNTER_BASED,
         encapsulation,
     };
     let plane = DataPlane {

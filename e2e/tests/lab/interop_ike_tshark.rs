@@ -39,17 +39,17 @@ const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(172, 20, 0, 2);
 fn grant(signer: &dyn Signer) -> RegistrationResponse {
     let port = |address| TrafficSelector {
         protocol: 17,
-        ports: PortRange::single(848),
-        addresses: AddressRange::single(IpAddr::V4(address)),
+        ports: PortRange::from_port(848),
+        addresses: AddressRange::from_address(IpAddr::V4(address)),
     };
     let rekey = RekeySaPolicy {
         spi: group::REKEY_SPI,
         source: port(SERVER_ADDRESS),
         destination: port(Ipv4Addr::new(239, 192, 0, 1)),
         transforms: vec![
-            Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Transform::key_wrap(KeyWrapId::KW_5649_256),
-            Transform::digital_signature(signer.algorithm().algorithm_identifier()),
+            Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Transform::new_key_wrap(KeyWrapId::KW_5649_256),
+            Transform::new_signature_authentication(signer.algorithm().algorithm_identifier()),
         ],
         lifetime_seconds: Some(86_400),
         initial_message_id: Some(group::MESSAGE_ID),
@@ -91,7 +91,7 @@ fn register(
 ) -> RegistrationTranscript {
     let now = Instant::now();
     let mut config = initiator::Config::new(
-        Identification::fqdn(MEMBER_FQDN),
+        Identification::from_fqdn(MEMBER_FQDN),
         Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY)),
         vec![IdentityPattern::new(IdType::FQDN, SERVER_FQDN)],
         IkeSaPurpose::Registration(RegistrationParameters {
@@ -107,7 +107,7 @@ fn register(
     let [local, remote] =
         [MEMBER_ADDRESS, SERVER_ADDRESS].map(|address| SocketAddr::from((address, 848)));
     let mut member = Initiator::new(config, local, remote, now, &mut entropy::fill);
-    let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+    let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
     config.pre_shared_keys = Some(single_pre_shared_key(MEMBER_FQDN, PRE_SHARED_KEY));
     config.fragment_size = fragment_size;
     let mut server = Responder::new(config, now, &mut entropy::fill);

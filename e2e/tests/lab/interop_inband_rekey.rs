@@ -36,10 +36,10 @@ const REKEY_SPI: RekeySpi = RekeySpi(*b"REKEYSA1REKEYSA2");
 fn data_policy(spi: Spi) -> SaPolicy {
     let everything = TrafficSelector::from_addresses(AddressRange::ANY_V4);
     let transforms = vec![
-        Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-        Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+        Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+        Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ];
-    let mut policy = DataSaPolicy::esp(spi, everything, everything, transforms);
+    let mut policy = DataSaPolicy::new_esp(spi, everything, everything, transforms);
     policy.lifetime_seconds = Some(3600);
     SaPolicy::Data(policy)
 }
@@ -47,16 +47,16 @@ fn data_policy(spi: Spi) -> SaPolicy {
 fn rekey_policy() -> SaPolicy {
     let multicast = TrafficSelector {
         protocol: 17,
-        ports: PortRange::single(848),
-        addresses: AddressRange::single([239, 192, 0, 1].into()),
+        ports: PortRange::from_port(848),
+        addresses: AddressRange::from_address([239, 192, 0, 1].into()),
     };
     SaPolicy::Rekey(RekeySaPolicy {
         spi: REKEY_SPI,
         source: TrafficSelector::from_addresses(AddressRange::ANY_V4),
         destination: multicast,
         transforms: vec![
-            Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Transform::key_wrap(KeyWrapId::KW_5649_256),
+            Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Transform::new_key_wrap(KeyWrapId::KW_5649_256),
         ],
         lifetime_seconds: Some(86_400),
         initial_message_id: None,
@@ -77,7 +77,7 @@ impl ConnectedPair {
     fn new() -> Self {
         let now = Instant::now();
         let config = initiator::Config::new(
-            Identification::fqdn(MEMBER_FQDN),
+            Identification::from_fqdn(MEMBER_FQDN),
             Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY)),
             vec![IdentityPattern::new(IdType::FQDN, SERVER_FQDN)],
             IkeSaPurpose::Registration(RegistrationParameters {
@@ -91,7 +91,7 @@ impl ConnectedPair {
         let [local, remote] =
             [[10, 1, 0, 2], [172, 20, 0, 2]].map(|ip| SocketAddr::from((ip, 848)));
         let member = Initiator::new(config, local, remote, now, &mut entropy::fill);
-        let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+        let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
         config.pre_shared_keys = Some(single_pre_shared_key(MEMBER_FQDN, PRE_SHARED_KEY));
         Self {
             now,

@@ -156,7 +156,7 @@ fn assert_charon_authenticates(link: &VethLink, charon: &Charon, config: respond
     let (charon_result, server_result) = initiate_from_charon(link, charon, config);
     assert_eq!(
         server_result.expect("we admit charon"),
-        Identification::fqdn(CHARON_FQDN)
+        Identification::from_fqdn(CHARON_FQDN)
     );
     let printed = charon_result.expect("swanctl --initiate succeeds");
     assert!(
@@ -176,7 +176,7 @@ fn assert_charon_authenticates(link: &VethLink, charon: &Charon, config: respond
 fn charon_authenticates_to_our_key_server_by_pre_shared_key() {
     let link = VethLink::create();
     let charon = start_charon_with_psk(&link, SERVER_FQDN, PRE_SHARED_KEY);
-    let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+    let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
     config.pre_shared_keys = Some(single_pre_shared_key(
         CHARON_FQDN,
         PRE_SHARED_KEY.as_bytes(),
@@ -189,7 +189,7 @@ fn charon_authenticates_to_our_key_server_by_pre_shared_key() {
 fn key_server_rejects_charon_with_wrong_pre_shared_key() {
     let link = VethLink::create();
     let charon = start_charon_with_psk(&link, SERVER_FQDN, "another key, just as long as ours");
-    let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+    let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
     config.pre_shared_keys = Some(single_pre_shared_key(
         CHARON_FQDN,
         PRE_SHARED_KEY.as_bytes(),
@@ -207,7 +207,7 @@ fn charon_authenticates_to_our_key_server_by_certificate() {
         let link = VethLink::create();
         let ca = TestCa::new();
         let charon = start_charon_with_certificate(&link, SERVER_FQDN, &ca, kind);
-        let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+        let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
         config.certificate = Some(ca.credentials(SERVER_FQDN, kind));
         assert_charon_authenticates(&link, &charon, config);
         assert_both_signed(&charon, SERVER_FQDN, kind);
@@ -221,7 +221,7 @@ fn initiate_to_charon(
 ) -> Result<Identification, InitiatorError> {
     let sockets = sockets(link);
     let config = initiator::Config::new(
-        Identification::fqdn(MEMBER_FQDN),
+        Identification::from_fqdn(MEMBER_FQDN),
         credentials,
         vec![IdentityPattern::new(IdType::FQDN, CHARON_FQDN)],
         IkeSaPurpose::ChildlessAuthentication,
@@ -238,7 +238,7 @@ fn initiate_to_charon(
 fn assert_member_authenticates(link: &VethLink, charon: &Charon, credentials: Credentials) {
     let peer = initiate_to_charon(link, credentials)
         .unwrap_or_else(|error| panic!("not authenticated: {error}\n{}", charon.log()));
-    assert_eq!(peer, Identification::fqdn(CHARON_FQDN));
+    assert_eq!(peer, Identification::from_fqdn(CHARON_FQDN));
     wait_for_log(
         charon,
         &format!(

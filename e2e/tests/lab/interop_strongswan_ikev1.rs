@@ -168,7 +168,7 @@ secrets {{
         config.nat_traversal_port = Some(4500);
         config.certificate = self.certificate.clone();
         config.unix_time = unix_time();
-        config.key_server_identities = vec![Identification::fqdn(CHARON_FQDN)];
+        config.key_server_identities = vec![Identification::from_fqdn(CHARON_FQDN)];
         let behind_nat = self.nat_address == Some(OUR_ADDRESS);
         let local_address = if behind_nat {
             PRIVATE_ADDRESS
@@ -185,7 +185,7 @@ secrets {{
         });
         assert_eq!(rejection, INVALID_PAYLOAD_TYPE);
         assert_eq!(member.is_behind_nat(), behind_nat);
-        assert_eq!(member.addresses().1.port() == 4500, behind_nat);
+        assert_eq!(member.socket_addresses().1.port() == 4500, behind_nat);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 self.assert_established();
@@ -216,7 +216,7 @@ fn charon_authenticates_to_our_key_server_by_certificate() {
     for nat_address in [None, Some(PEER_ADDRESS)] {
         let peer = CharonPeer::start(true, nat_address);
         let identity = peer.run_as_initiator();
-        assert_eq!(identity, Identification::fqdn(CHARON_FQDN));
+        assert_eq!(identity, Identification::from_fqdn(CHARON_FQDN));
     }
 }
 

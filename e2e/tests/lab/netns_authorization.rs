@@ -19,10 +19,10 @@ use runtime::tls::TlsFiles;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
-use testbed::admin::{admin_credentials, reader_credentials};
+use testbed::admin::{admin_tls_paths, read_only_tls_paths};
 use testbed::error::LabError;
 use testbed::namespace;
-use testbed::provision::certificates::{LabCa, Subject};
+use testbed::provision::certificates::{CertificateSubject, LabCa};
 use testbed::state::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -125,14 +125,15 @@ impl Fixture {
     /// Returns an actor with a certificate for `m-2` from an untrusted CA.
     fn untrusted_actor(&self) -> Actor {
         let name = "m-2.member.getvpn";
-        let subject = Subject {
+        let subject = CertificateSubject {
             common_name: "m-2".to_owned(),
             dns_names: vec![name.to_owned()],
             addresses: Vec::new(),
         };
         let pair = self.temp_certificate_paths("stranger");
         let ca = LabCa::new("somebody else").expect("a CA");
-        ca.issue(&subject, &pair.0, &pair.1).expect("a certificate");
+        ca.issue_certificate(&subject, &pair.0, &pair.1)
+            .expect("a certificate");
         Actor::new(pair, name)
     }
 
@@ -152,11 +153,10 @@ impl Fixture {
                 self.issue_expired("ike", "m-4.member.getvpn"),
                 "m-4.member.getvpn",
             ),
-            "a reader" => Actor::new(from_tls_files(reader_credentials(lab)), "reader.getvpn"),
-            "an administrator" => Actor::new(
-                from_tls_files(admin_credentials(lab)),
-                "administrator.getvpn",
-            ),
+            "a reader" => Actor::new(from_tls_files(read_only_tls_paths(lab)), "reader.getvpn"),
+            "an administrator" => {
+                Actor::new(from_tls_files(admin_tls_paths(lab)), "administrator.getvpn")
+            }
             "an administrator whose certificate has ended" => {
                 Actor::new(self.issue_expired("tls", "administrator"), "administrator")
             }
@@ -227,7 +227,7 @@ impl Fixture {
 
     /// Builds a TLS client configuration with the actor's certificate.
     fn tls_config(&self, actor: &Actor) -> Result<Arc<ClientConfig>> {
-        let trust = admin_credentials(self.rig.lab.lab_name()).trust;
+        let trust = admin_tls_paths(self.rig.lab.lab_name()).trust;
         let config = match &actor.tls {
             Some(CertificateFiles(certificate, key)) => {
                 runtime::tls::build_client_config(&TlsFiles {
@@ -314,7 +314,7 @@ impl Fixture {
 
     /// Runs `work` in the lab's core network namespace, from which the administrator connects.
     fn run_in_core<T: Send>(&self, work: impl AsyncFnOnce() -> T + Send) -> Result<T> {
-        let core = self.rig.lab.lab_name().core_namespace();
+        let core = self.rig.lab.lab_name().core_router_netns_name();
         Ok(namespace::run_in(&core, || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use e2e::rig::{Rig, example_path};
-use testbed::provision::certificates::{LabCa, Subject};
+use testbed::provision::certificates::{CertificateSubject, LabCa};
 
 use super::support::binaries::{binary_path, run};
 
@@ -176,7 +176,7 @@ fn member_with_wrong_key_or_group_logs_reason_and_leaks_nothing() {
     rig.heal("m-1").expect("heal");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }
 
 /// Replaces the certificate and key of the member `m-1` with a pair issued by `ca`. Returns the
@@ -186,7 +186,7 @@ fn replace_certificate(
     ca: &LabCa,
     last_day: Option<(i32, u8, u8)>,
 ) -> [Vec<u8>; 2] {
-    let subject = Subject {
+    let subject = CertificateSubject {
         common_name: "m-1".to_owned(),
         dns_names: vec!["m-1.member.getvpn".to_owned()],
         addresses: Vec::new(),

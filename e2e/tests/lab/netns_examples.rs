@@ -17,7 +17,7 @@ fn certificates_example_encrypts_ipv4_and_ipv6() {
     assert!(rig.ping_ipv6("m-1", "m-2").expect("ping"));
     assert!(rig.ping_ipv6("m-3", "m-1").expect("ping"));
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert!(audit.esp_in_udp >= 16, "{audit:?}");
 }
 
@@ -65,7 +65,7 @@ fn multicast_is_encrypted_once_and_rekeyed_by_one_datagram() {
         report.lost() <= missed,
         "{missed} missed before joining, {report:?}"
     );
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }
 
 /// Parses a member's log. Returns the times of the first and last registration in seconds since
@@ -116,5 +116,5 @@ fn two_groups_keep_their_members_apart() {
     .expect("traffic");
     assert_eq!(blocked.stop().expect("traffic").received, 0);
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }

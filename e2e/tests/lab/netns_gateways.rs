@@ -56,7 +56,7 @@ fn members_register_and_rekey_with_key_server_behind_encrypt_all_gateway() {
 #[ignore = "needs root"]
 fn site_hosts_communicate_through_gateways_and_fail_over() {
     let rig = Rig::up(&example_path("sites.yaml"), "sites", None).expect("lab");
-    let pairs = ping::all_pairs(&rig.lab);
+    let pairs = ping::list_full_mesh_pairs(&rig.lab);
     assert_eq!(pairs.len(), 56);
     let watch = rig.start_audit().expect("capture");
     let unreachable_pairs =
@@ -67,7 +67,7 @@ fn site_hosts_communicate_through_gateways_and_fail_over() {
         .collect();
     assert_eq!(unreachable_pairs, Vec::<String>::new());
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 
     // Fail over to the second gateway as the guide on sites describes.
     rig.run("core", &["ip", "link", "set", "m-1", "down"])
@@ -88,7 +88,9 @@ fn site_hosts_communicate_through_gateways_and_fail_over() {
 
 /// Runs the plugin against the lab `changes`. Returns the exit code and stdout.
 fn run_plugin(arguments: &[&str]) -> (Option<i32>, String) {
-    let binary = preflight::check().expect("programs").plugin;
+    let binary = preflight::check_host_requirements()
+        .expect("programs")
+        .plugin;
     let output = Command::new(binary)
         .args(arguments)
         .args(["--name", "changes"])

@@ -100,7 +100,7 @@ fn run_under_traffic(rig: &Rig, pairs: &[(&str, &str)], min_spis: usize, steps: 
     let audit = watch.finish().expect("capture");
     println!("{audit:?}");
     assert!(
-        audit.is_clean() && audit.raw_esp > 0 && audit.spis >= min_spis,
+        audit.has_passed_audit() && audit.raw_esp > 0 && audit.spis >= min_spis,
         "{audit:?}"
     );
 }
@@ -290,7 +290,7 @@ fn traffic_is_dropped_if_third_party_policy_needs_unsupported_cipher() {
         watch.finish().expect("capture"),
     );
     assert!(
-        audit.is_clean() && report.received == 0,
+        audit.has_passed_audit() && report.received == 0,
         "{report:?} {audit:?}"
     );
 }

@@ -29,7 +29,7 @@ fn fetch_traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
         used_traffic_keys: Vec::new(),
     };
     let config = Config::new(
-        Identification::fqdn(node.identity.trim_start_matches("FQDN:")),
+        Identification::from_fqdn(node.identity.trim_start_matches("FQDN:")),
         Credentials::PreSharedKey(Secret::new(key)),
         vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
         IkeSaPurpose::Registration(parameters),

@@ -86,11 +86,14 @@ fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
     );
     let audit = watch.finish().expect("capture");
     println!("{audit:?}");
-    assert!(audit.is_clean() && audit.esp_in_udp > 0, "{audit:?}");
+    assert!(
+        audit.has_passed_audit() && audit.esp_in_udp > 0,
+        "{audit:?}"
+    );
 
     // A non-member sends plaintext to the published port from a protected address.
     run_on_node(&rig, "core", "ip address add 10.1.250.1/32 dev lo");
-    let core = rig.lab.lab_name().core_namespace();
+    let core = rig.lab.lab_name().core_router_netns_name();
     let outsider = run_in_netns(&core, || UdpSocket::bind("10.1.250.1:0"));
     outsider
         .send_to(b"unencrypted", (member_address, 8080))
@@ -128,7 +131,7 @@ fn member_on_bridge_port_drops_traffic_and_reports_bridge() {
     socket.send_to(CANARY, (peer, 9)).expect_err("dropped");
     wait_for_drop(&rig, "clear_outbound");
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 
     let mut check = Command::new("ip");
     check

@@ -23,7 +23,7 @@ fn partitioned_primary_steps_down_and_rejoins_as_secondary() {
     let traffic = rig.start_traffic("m-1", "m-2", 2_000).expect("traffic");
     let (old, before) = rig.primary().expect("primary");
 
-    network::partition(rig.lab.lab_name(), PartitionScope::Node(&old)).expect("cut");
+    network::add_partition(rig.lab.lab_name(), PartitionScope::Node(&old)).expect("cut");
     let (new, _) = Rig::wait_for("another primary", TIMEOUT, || {
         let (name, group) = rig.primary()?;
         Ok((name != old).then_some((name, group)))
@@ -36,7 +36,7 @@ fn partitioned_primary_steps_down_and_rejoins_as_secondary() {
     let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
     let node = rig.lab.node(&old).expect("node").clone();
     Rig::wait_for("the old primary to follow", TIMEOUT, || {
-        let status = admin.status(&node)?;
+        let status = admin.fetch_status(&node)?;
         let (leader, group) = rig.primary()?;
         let in_sync = status
             .groups
@@ -63,7 +63,7 @@ fn partitioned_primary_steps_down_and_rejoins_as_secondary() {
         "a returning key server must not displace the primary: {final_primary} leads after {new}, {report:?}"
     );
     assert_eq!(report.lost(), 0, "{report:?}");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert_eq!(rig.registrations().expect("status"), registrations);
 }
 
@@ -79,18 +79,18 @@ fn key_server_without_quorum_creates_no_keys() {
         .filter(|name| *name != primary)
         .collect();
     for other in &others {
-        network::partition(rig.lab.lab_name(), PartitionScope::Node(other)).expect("cut");
+        network::add_partition(rig.lab.lab_name(), PartitionScope::Node(other)).expect("cut");
     }
     // A rekey on the isolated key server must fail, even if it still considers itself the primary.
     let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
     let isolated = rig.lab.node(&primary).expect("node").clone();
     let group = rig.group();
-    let result = admin.call(&[&isolated], Duration::from_secs(5), async |client| {
+    let result = admin.send_request(&[&isolated], Duration::from_secs(5), async |client| {
         client.rekey(&group, &RekeyRequest::default()).await
     });
     assert!(result.is_err(), "{result:?}");
     let status = Rig::wait_for("the key server to report NoQuorum", TIMEOUT, || {
-        let status = admin.status(&isolated)?;
+        let status = admin.fetch_status(&isolated)?;
         Ok((status.role == ServerRole::NoQuorum).then_some(status))
     })
     .expect("no quorum");
@@ -123,7 +123,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
     minority.retain(|node| node.name != primary);
     minority.truncate(2);
     let group = |node: &Node| -> anyhow::Result<(ServerRole, GroupStatus)> {
-        let status = admin.status(node)?;
+        let status = admin.fetch_status(node)?;
         let group = status.groups.into_iter().next().context("a group")?;
         Ok((status.role, group))
     };
@@ -143,7 +143,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
         .chain(["m-2"])
     {
         for outer in server_names().filter(|name| !in_minority(name)) {
-            network::partition(rig.lab.lab_name(), PartitionScope::Pair(inner, outer))
+            network::add_partition(rig.lab.lab_name(), PartitionScope::Pair(inner, outer))
                 .expect("cut");
         }
     }
@@ -174,7 +174,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
 
     // The majority can still rekey.
     rig.rekey(&RekeyRequest::default()).expect("rekey");
-    network::heal_all(rig.lab.lab_name()).expect("join");
+    network::remove_all_partitions(rig.lab.lab_name()).expect("join");
     Rig::wait_for("one set of keys everywhere", TIMEOUT, || {
         let (_, primary_group) = rig.primary()?;
         let mut in_sync = rig.active_spi("m-1")? == rig.active_spi("m-2")?;
@@ -192,5 +192,5 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
     .expect("the key servers converge");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }

@@ -101,7 +101,10 @@ fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
     let reports = streams.map(|stream| stream.stop().expect("traffic"));
     let audit = watch.finish().expect("capture");
     println!("{audit:?}\n{reports:?}");
-    assert!(audit.is_clean() && audit.esp_in_udp > 0, "{audit:?}");
+    assert!(
+        audit.has_passed_audit() && audit.esp_in_udp > 0,
+        "{audit:?}"
+    );
     assert_eq!(pinged, (12, 12));
     assert!(
         reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
@@ -131,7 +134,7 @@ fn an_eviction_survives_old_snapshots_of_two_key_servers() {
     start_key_servers(&mut rig, &["ks-2"]);
     assert_still_evicted(&mut rig);
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }
 
 #[test]
@@ -160,5 +163,5 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
     rig.evict("m-3").expect("evicted");
     assert_cut_off(&rig, "m-3");
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }

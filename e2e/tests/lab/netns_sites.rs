@@ -127,7 +127,7 @@ fn site_traffic_fails_over_to_second_gateway_without_reregistration() {
         report.lost() < sent_during_outage + 500,
         "only packets in flight or sent during the outage may be lost: {converged:?}, {report:?}"
     );
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     let after = ["m-1", "m-2", "m-3"].map(registrations);
     assert_eq!(after, before, "no member should have registered again");
 }
@@ -201,9 +201,9 @@ fn snat_source_is_diagnosed_without_permit_rule_and_encrypted_with_it() {
     let text = std::fs::read_to_string(example_path("quickstart.yaml")).expect("example");
     let (captured, status) = ping_through_snat(&text, "untranslated", false);
     assert!(!captured.iter().any(|packet| packet.esp), "{captured:?}");
-    let findings = diagnosis::diagnose(&diagnosis::Snapshot {
+    let findings = diagnosis::diagnose(&diagnosis::NamespaceSnapshot {
         members: vec![("m-1".to_owned(), status)],
-        ..diagnosis::Snapshot::default()
+        ..diagnosis::NamespaceSnapshot::default()
     });
     let unmatched = findings
         .iter()

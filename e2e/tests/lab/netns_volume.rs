@@ -56,5 +56,5 @@ fn volume_limit_triggers_early_rekey_without_packet_loss() {
     println!("changed {elapsed:?} after the start; {heavy_traffic:?}; {light_traffic:?}");
     assert_eq!(heavy_traffic.lost(), 0, "{heavy_traffic:?}");
     assert_eq!(light_traffic.lost(), 0, "{light_traffic:?}");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }

@@ -17,7 +17,7 @@ const MEMBERS: [&str; 2] = ["m-1", "m-2"];
 fn groups_json(rig: &Rig, server: &str) -> anyhow::Result<Value> {
     let admin = LabAdminClient::new(rig.lab.lab_name())?;
     let mut groups = Vec::new();
-    for group in admin.status(rig.lab.node(server)?)?.groups {
+    for group in admin.fetch_status(rig.lab.node(server)?)?.groups {
         let evicted = admin.call_group_primary(&rig.lab, "branch", async |client| {
             client.evicted(&group.name).await
         })?;

@@ -356,7 +356,7 @@ fn messages_reference_only_existing_events_and_conditions() {
     use operator_core::{association, conditions};
     use operator_core::{group_member::status as member, key_server::status as group};
     let mut known = BTreeSet::from([
-        association::ACCEPTED,
+        association::CONDITION_ACCEPTED,
         conditions::CONDITION_MIGRATED,
         conditions::CONDITION_PAUSED,
         conditions::CONDITION_STALLED,

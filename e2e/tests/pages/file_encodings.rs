@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use kubectl_getvpn::import::cisco_ios;
 use serde_json::{Value, json};
-use testbed::provision::certificates::{LabCa, Subject};
+use testbed::provision::certificates::{CertificateSubject, LabCa};
 use testbed::resources::ValidatedManifests;
 
 /// Returns `text` in each encoding that editors commonly use, with the encoding's name.
@@ -69,8 +69,8 @@ fn load_resources(file: &Path) -> Result<String, String> {
 
 fn load_router_config(file: &Path) -> Result<String, String> {
     let bytes = std::fs::read(file).map_err(|error| error.to_string())?;
-    let text = runtime::text::decode_ascii(&bytes);
-    let source = cisco_ios::Source {
+    let text = runtime::text::decode_lenient(&bytes);
+    let source = cisco_ios::IosConfigFile {
         name: "router",
         text: &text,
     };
@@ -102,12 +102,12 @@ const MEMBER_CONFIG: &str = "# Köln\nname: edge\ninterfaces: [eth0]\nidentity: 
 fn write_samples(directory: &Path) -> Vec<Sample> {
     let ca = LabCa::new("authority").expect("a CA");
     let names = ["ks-0", "ks.example", "edge.example"].map(str::to_owned);
-    let subject = Subject {
+    let subject = CertificateSubject {
         common_name: "own".to_owned(),
         dns_names: names.to_vec(),
         addresses: vec!["127.0.0.1".parse().expect("an address")],
     };
-    let issued = ca.issue(
+    let issued = ca.issue_certificate(
         &subject,
         &directory.join("own.pem"),
         &directory.join("own.key"),

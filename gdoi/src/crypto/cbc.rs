@@ -27,7 +27,7 @@ pub enum AesKeyLength {
 
 impl AesKeyLength {
     /// Lookup table from a key size in bits to the matching variant.
-    pub const BIT_LENGTH_TABLE: &'static [(u16, Self)] =
+    pub const VARIANTS_BY_KEY_BITS: &'static [(u16, Self)] =
         &[(128, Self::Aes128), (256, Self::Aes256)];
 
     /// Returns the key length in bytes.
@@ -53,7 +53,7 @@ impl CbcKey {
         self.0.as_bytes()
     }
 
-    fn to_unbound_cipher_key(&self) -> Result<UnboundCipherKey, Unspecified> {
+    fn to_aws_lc_key(&self) -> Result<UnboundCipherKey, Unspecified> {
         let algorithm = match self.0.len() {
             16 => &AES_128,
             _ => &AES_256,
@@ -69,7 +69,7 @@ impl CbcKey {
         bytes.extend_from_slice(plaintext);
         bytes.resize(length, 0);
         let context = EncryptionContext::Iv128(FixedLength::from(*iv));
-        let key = EncryptingKey::cbc(self.to_unbound_cipher_key().ok()?).ok()?;
+        let key = EncryptingKey::cbc(self.to_aws_lc_key().ok()?).ok()?;
         key.less_safe_encrypt(&mut bytes, context).ok()?;
         Some(std::mem::take(&mut *bytes))
     }
@@ -82,7 +82,7 @@ impl CbcKey {
         }
         let mut bytes = Zeroizing::new(ciphertext.to_vec());
         let context = DecryptionContext::Iv128(FixedLength::from(*iv));
-        let key = DecryptingKey::cbc(self.to_unbound_cipher_key().ok()?).ok()?;
+        let key = DecryptingKey::cbc(self.to_aws_lc_key().ok()?).ok()?;
         key.decrypt(&mut bytes, context).ok()?;
         Some(bytes)
     }

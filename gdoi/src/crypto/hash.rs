@@ -15,7 +15,7 @@ pub enum HashAlgorithm {
 
 impl HashAlgorithm {
     /// Returns the digest length in bytes.
-    pub fn output_len(self) -> usize {
+    pub fn digest_len(self) -> usize {
         match self {
             Self::Sha1 => 20,
             Self::Sha256 => 32,

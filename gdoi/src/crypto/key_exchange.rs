@@ -75,7 +75,7 @@ impl KeyExchange {
     /// invalid.
     pub fn compute_shared_secret(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         match &self.private {
-            EphemeralKey::Curve(private) => private.finish(peer),
+            EphemeralKey::Curve(private) => private.compute_shared_secret(peer),
             EphemeralKey::Modp(private) => {
                 let method = KeyExchangeGroup::Modp2048.to_ikev2_method();
                 let peer = peer.try_into().map_err(|_| KeyExchangeError::Length {

@@ -69,7 +69,7 @@ fn mod_pow<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
 /// Performs modular exponentiation with a 2048-bit exponent, the size that the test vectors use.
 /// `base` defaults to the group's generator.
 #[cfg(test)]
-pub(crate) fn mod_pow_full_width(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
+pub(crate) fn mod_pow_2048_bit_exponent(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
     let base = base.map_or(GENERATOR, U2048::from_be_slice);
     mod_pow(&base, &U2048::from_be_slice(exponent))
 }

@@ -60,7 +60,7 @@ impl SignatureFormat {
             (DigestEncoding::DigestInfo, HashAlgorithm::Sha256) => &SHA256_DIGEST_INFO_PREFIX,
         };
         Pkcs1v15Sign {
-            hash_len: Some(self.hash.output_len()),
+            hash_len: Some(self.hash.digest_len()),
             prefix: prefix.into(),
         }
     }
@@ -159,14 +159,14 @@ impl SigningKey {
         self.key
             .sign_with_rng(
                 &mut RngAdapter(entropy),
-                padding_without_digest_info(),
+                bare_hash_padding_scheme(),
                 auth_hash,
             )
             .map_err(|_| SignatureError::Signing)
     }
 }
 
-fn padding_without_digest_info() -> Pkcs1v15Sign {
+fn bare_hash_padding_scheme() -> Pkcs1v15Sign {
     Pkcs1v15Sign {
         hash_len: None,
         prefix: Box::default(),
@@ -229,7 +229,7 @@ impl VerifyingKey {
     /// Returns whether `signature` is a valid signature over HASH_I or HASH_R.
     pub(crate) fn verify_auth_hash(&self, auth_hash: &[u8], signature: &[u8]) -> bool {
         self.0
-            .verify(padding_without_digest_info(), auth_hash, signature)
+            .verify(bare_hash_padding_scheme(), auth_hash, signature)
             .is_ok()
     }
 

@@ -61,7 +61,7 @@ impl Initiator {
             let mut chain = PayloadChain::new();
             chain.push_bytes(PayloadType::SECURITY_ASSOCIATION, body.as_bytes())?;
             phase1::push_vendor_ids(&mut chain, self.config.nat_traversal_port.is_some())?;
-            self.unencrypted_header().write_unencrypted(&chain)
+            self.unencrypted_header().build_unencrypted_message(&chain)
         });
         self.state = State::MainMode(MainModeState::Proposal {
             offer: body.as_bytes().to_vec(),
@@ -81,7 +81,7 @@ impl Initiator {
 
     /// Processes the next expected main mode message (2, 4 or 6). Ignores retransmissions of
     /// earlier messages.
-    pub(super) fn handle_main_mode(
+    pub(super) fn handle_main_mode_message(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         header: &Header,
@@ -136,7 +136,7 @@ impl Initiator {
         }
         let payloads = parse_unencrypted_payloads(header, message).ok()?;
         let payload = payloads
-            .exactly_one(PayloadType::SECURITY_ASSOCIATION)
+            .find_exactly_one(PayloadType::SECURITY_ASSOCIATION)
             .ok()?;
         let response = Phase1Offer::parse(&payload).ok()?;
         let (proposal, _) =
@@ -170,7 +170,7 @@ impl Initiator {
         });
         let message =
             build_key_exchange_payloads(key_exchange.public_value(), &nonce, discovery.as_ref())
-                .and_then(|chain| self.unencrypted_header().write_unencrypted(&chain));
+                .and_then(|chain| self.unencrypted_header().build_unencrypted_message(&chain));
         self.state = State::MainMode(MainModeState::KeyExchange(Box::new(KeyExchangeState {
             offer,
             proposal,
@@ -190,7 +190,10 @@ impl Initiator {
         message: &[u8],
     ) -> Option<(AuthState, nat::NatDetection)> {
         let payloads = parse_unencrypted_payloads(header, message).ok()?;
-        let public = payloads.exactly_one(PayloadType::KEY_EXCHANGE).ok()?.body();
+        let public = payloads
+            .find_exactly_one(PayloadType::KEY_EXCHANGE)
+            .ok()?
+            .body();
         let nonce = phase1::parse_nonce(&payloads).ok()?;
         let key_exchange = &ke_state.key_exchange;
         let shared = key_exchange.compute_shared_secret(public).ok()?;
@@ -215,7 +218,7 @@ impl Initiator {
             iv,
         };
         let discovery = ke_state.discovery.as_ref();
-        let nat = discovery.map(|it| it.detect(&payloads));
+        let nat = discovery.map(|it| it.detect_nat(&payloads));
         Some((auth_state, nat.unwrap_or_default()))
     }
 
@@ -229,7 +232,7 @@ impl Initiator {
     ) {
         self.nat = nat;
         if let Some(port) = self.config.nat_traversal_port
-            && nat.nat_detected()
+            && nat.is_nat_detected()
         {
             self.local.set_port(port);
             self.remote.set_port(NAT_TRAVERSAL_PORT);
@@ -274,14 +277,15 @@ impl Initiator {
             // If the key server is behind a NAT, accept any IP address as its identity. The member
             // does not know the server's private address. This is safe because the pre-shared key
             // already authenticates the server at the configured address.
-            let peer_behind_nat = self.nat.peer_behind_nat && identity.is_address();
+            let peer_behind_nat = self.nat.peer_behind_nat && identity.is_ip_address();
             return (is_expected_identity(&identity) || peer_behind_nat)
                 .then_some((identity, last_block));
         };
         let decrypted = keys.protection.open(header, iv, message)?;
         let payloads = decrypted.parse_payloads().ok()?;
         let unix_time = self.config.unix_time;
-        let verified = credentials.verify(keys, Role::Responder, transcript, &payloads, unix_time);
+        let verified =
+            credentials.verify_peer_auth(keys, Role::Responder, transcript, &payloads, unix_time);
         // Also check that the peer has a configured key server identity. A valid certificate is not
         // enough, because members get certificates from the same CA.
         let verified = verified.and_then(|(identity, _)| match is_expected_identity(&identity) {

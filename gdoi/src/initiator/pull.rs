@@ -8,7 +8,7 @@ use gikev2::wire::{Identification, WriteError};
 use super::event::Event;
 use super::{EstablishedSa, ExchangeContext, Initiator, InitiatorError, State};
 use crate::crypto::Iv;
-use crate::group_keys::{self, DownloadKind};
+use crate::group_keys::{self, KeyDownloadKind};
 use crate::phase1::protection::MessageProtection;
 use crate::phase1::{self, NONCE_LENGTH};
 use crate::registration::Registration;
@@ -66,7 +66,7 @@ impl PullExchange {
     ) -> Result<Vec<u8>, WriteError> {
         let mut content = PayloadChain::new();
         content.push_bytes(PayloadType::NONCE, &nonce)?;
-        content.push_bytes(PayloadType::IDENTIFICATION, &self.group.body())?;
+        content.push_bytes(PayloadType::IDENTIFICATION, &self.group.encode_body())?;
         let message = self.seal(protection, &content)?;
         self.nonces = nonce;
         Ok(message)
@@ -95,32 +95,35 @@ impl PullExchange {
 
     /// Parses the policy response (GROUPKEY-PULL message 2). Stores the policy and the key server's
     /// nonce.
-    fn read_policy(&mut self, payloads: &Payloads<'_>) -> Result<(), WireError> {
+    fn process_policy_response(&mut self, payloads: &Payloads<'_>) -> Result<(), WireError> {
         let allowed = [
             PayloadType::HASH,
             PayloadType::NONCE,
             PayloadType::SECURITY_ASSOCIATION,
         ];
-        payloads.check_types(&allowed, "HASH, nonce or SA")?;
+        payloads.check_allowed_payload_types(&allowed, "HASH, nonce or SA")?;
         let nonce = phase1::parse_nonce(payloads)?;
         self.policy =
-            GroupPolicy::parse(&payloads.exactly_one(PayloadType::SECURITY_ASSOCIATION)?)?;
+            GroupPolicy::parse(&payloads.find_exactly_one(PayloadType::SECURITY_ASSOCIATION)?)?;
         self.nonces.extend_from_slice(nonce);
         Ok(())
     }
 
     /// Parses the key response (GROUPKEY-PULL message 4). Returns the sequence number of the
     /// group's latest rekey, and the keys. A group without a KEK has no sequence number.
-    fn read_keys(&self, payloads: &Payloads<'_>) -> Result<(Option<u32>, KeyDownload), WireError> {
+    fn parse_key_response(
+        &self,
+        payloads: &Payloads<'_>,
+    ) -> Result<(Option<u32>, KeyDownload), WireError> {
         let allowed = [
             PayloadType::HASH,
             PayloadType::SEQUENCE_NUMBER,
             PayloadType::KEY_DOWNLOAD,
         ];
-        payloads.check_types(&allowed, "HASH, SEQ or KD")?;
+        payloads.check_allowed_payload_types(&allowed, "HASH, SEQ or KD")?;
         let kek = self.policy.kek.as_ref();
         let sequence = kek.map(|_| payloads.sequence_number()).transpose()?;
-        let keys = KeyDownload::parse(&payloads.exactly_one(PayloadType::KEY_DOWNLOAD)?)?;
+        let keys = KeyDownload::parse(&payloads.find_exactly_one(PayloadType::KEY_DOWNLOAD)?)?;
         Ok((sequence, keys))
     }
 }
@@ -193,7 +196,7 @@ impl Initiator {
     }
 
     /// Processes the next expected GROUPKEY-PULL message (2 or 4).
-    pub(super) fn handle_pull(
+    pub(super) fn handle_pull_message(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         header: &Header,
@@ -222,7 +225,7 @@ impl Initiator {
         // aborts the registration instead of being ignored.
         pull.iv = decrypted.next_iv;
         let result = if pull.state == PullState::AwaitingPolicy {
-            pull.read_policy(&payloads)
+            pull.process_policy_response(&payloads)
                 .map_err(|error| {
                     InitiatorError::InvalidPolicy(error, TekSelector::from_payloads(&payloads))
                 })
@@ -233,10 +236,10 @@ impl Initiator {
                     Event::Policy(policy)
                 })
         } else {
-            let keys = pull.read_keys(&payloads);
+            let keys = pull.parse_key_response(&payloads);
             let keys = keys.map_err(|error| InitiatorError::InvalidKeys(error.to_string()));
             keys.and_then(|(sequence, keys)| {
-                group_keys::validate_key_download(&pull.policy, &keys, DownloadKind::Full)
+                group_keys::validate_key_download(&pull.policy, &keys, KeyDownloadKind::Full)
                     .map_err(|rule| InitiatorError::InvalidKeys(rule.to_owned()))?;
                 Ok(Event::Registered(Box::new(Registration {
                     group: pull.group,

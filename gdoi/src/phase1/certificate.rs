@@ -91,11 +91,11 @@ impl Credentials {
         transcript: &Transcript,
         entropy: &mut dyn Entropy,
     ) -> Result<PayloadChain, WriteError> {
-        let identity = self.identity.body();
+        let identity = self.identity.encode_body();
         let auth_hash = keys.compute_auth_hash(role, transcript, &identity);
         let signature = self.key.sign_auth_hash(auth_hash.as_bytes(), entropy);
-        let signature =
-            signature.map_err(|_| WriteError::invalid("signature", "a usable signing key"))?;
+        let signature = signature
+            .map_err(|_| WriteError::invalid_value("signature", "a usable signing key"))?;
         let mut chain = PayloadChain::new();
         chain.push_bytes(PayloadType::IDENTIFICATION, &identity)?;
         push_x509_payloads(&mut chain, PayloadType::CERTIFICATE, &self.chain)?;
@@ -110,7 +110,7 @@ impl Credentials {
     /// identity and certificate.
     ///
     /// `role` is the peer's role. The certificate must be valid at `unix_time` (seconds).
-    pub(crate) fn verify(
+    pub(crate) fn verify_peer_auth(
         &self,
         keys: &Phase1Keys,
         role: Role,
@@ -118,14 +118,14 @@ impl Credentials {
         payloads: &Payloads<'_>,
         unix_time: u64,
     ) -> Result<(Identification, PeerCertificate), CertificateAuthError> {
-        let id_payload = payloads.exactly_one(PayloadType::IDENTIFICATION)?;
-        let identity = payloads.identification()?;
-        let signature = payloads.exactly_one(PayloadType::SIGNATURE)?;
+        let id_payload = payloads.find_exactly_one(PayloadType::IDENTIFICATION)?;
+        let identity = payloads.parse_id_payload()?;
+        let signature = payloads.find_exactly_one(PayloadType::SIGNATURE)?;
         let chain: Vec<&[u8]> = payloads
             .bodies_of_type(PayloadType::CERTIFICATE)
             .filter_map(|body| body.strip_prefix(&[CERT_ENCODING_X509_SIGNATURE]))
             .collect();
-        let certificate = self.trust_anchors.verify(&chain, unix_time)?;
+        let certificate = self.trust_anchors.verify_chain(&chain, unix_time)?;
         certificate.verify_identity(&identity)?;
         let key = Some(certificate.public_key()).filter(|key| key.is_rsa());
         let key = key.and_then(|key| VerifyingKey::from_spki(key.spki()).ok());

@@ -71,19 +71,19 @@ impl Phase1Sa {
     }
 
     /// Returns whether the SA has exceeded its limit on the number of exchanges.
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exchange_limit_exceeded(&self) -> bool {
         self.message_ids.len() > MAX_EXCHANGES
     }
 
     /// Decrypts and verifies the first message of a peer-initiated exchange. Returns `None` for a
     /// reused message ID or a wrong hash, or if the SA has exceeded its exchange limit.
-    pub(crate) fn open_first_message(
+    pub(crate) fn decrypt_and_verify_first_message(
         &mut self,
         header: &Header,
         datagram: &[u8],
     ) -> Option<DecryptedMessage> {
         let message_id = header.message_id;
-        if self.message_ids.contains(&message_id) || self.is_exhausted() {
+        if self.message_ids.contains(&message_id) || self.is_exchange_limit_exceeded() {
             return None;
         }
         let iv = self
@@ -103,7 +103,7 @@ impl Phase1Sa {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) -> Option<InformationalMessage> {
-        let decrypted = self.open_first_message(header, datagram)?;
+        let decrypted = self.decrypt_and_verify_first_message(header, datagram)?;
         let payloads = decrypted.parse_payloads().ok()?;
         for payload in payloads.iter() {
             if payload.payload_type == PayloadType::DELETE
@@ -252,7 +252,7 @@ mod tests {
         }
         // Main mode, three requests and three responses each used one message ID.
         assert_eq!(remote.message_ids.len(), 7);
-        while !remote.is_exhausted() {
+        while !remote.is_exchange_limit_exceeded() {
             remote.begin_exchange(&mut constant_entropy(1));
         }
         let late = local.build_delete(&mut constant_entropy(1)).expect("fits");

@@ -67,7 +67,7 @@ pub(super) fn derive_cipher_key(hash: HashAlgorithm, encryption: &Secret, length
         return Secret::from_slice(&encryption.as_bytes()[..length]);
     }
     let mut block = hash.hmac(encryption.as_bytes(), &[&[0]]);
-    let mut material = zeroize::Zeroizing::new(Vec::with_capacity(length + hash.output_len()));
+    let mut material = zeroize::Zeroizing::new(Vec::with_capacity(length + hash.digest_len()));
     material.extend_from_slice(block.as_bytes());
     while material.len() < length {
         block = hash.hmac(encryption.as_bytes(), &[block.as_bytes()]);

@@ -1,7 +1,7 @@
 //! Building and parsing of the main mode messages that have the same format in both directions
 //! (RFC 2409 §5.4).
 
-use gikev2::wire::{Field, Identification, WriteError};
+use gikev2::wire::{FieldLocation, Identification, WriteError};
 
 use super::keys::{Phase1Keys, Role, Transcript};
 use super::nat::NatDiscovery;
@@ -17,7 +17,7 @@ pub(crate) fn parse_unencrypted_payloads<'a>(
     message: &'a [u8],
 ) -> Result<Payloads<'a>, WireError> {
     if header.is_encrypted() {
-        let field = Field::new("flags", 19);
+        let field = FieldLocation::new("flags", 19);
         return Err(field
             .invalid_value_error("without encryption", header.flags)
             .into());
@@ -56,7 +56,7 @@ pub(crate) fn build_psk_auth(
     identity: &Identification,
     iv: Iv,
 ) -> Result<(Vec<u8>, Iv), WriteError> {
-    let identity = identity.body();
+    let identity = identity.encode_body();
     let auth_hash = keys.compute_auth_hash(role, transcript, &identity);
     let mut chain = PayloadChain::new();
     chain.push_bytes(PayloadType::IDENTIFICATION, &identity)?;
@@ -80,13 +80,13 @@ pub(crate) fn verify_psk_auth(
         return Ok(None);
     };
     let payloads = decrypted.parse_payloads()?;
-    let identity = payloads.exactly_one(PayloadType::IDENTIFICATION)?;
-    let hash = payloads.exactly_one(PayloadType::HASH)?;
+    let identity = payloads.find_exactly_one(PayloadType::IDENTIFICATION)?;
+    let hash = payloads.find_exactly_one(PayloadType::HASH)?;
     if !keys
         .compute_auth_hash(role, transcript, identity.body())
         .constant_time_eq(hash.body())
     {
         return Ok(None);
     }
-    Ok(Some((payloads.identification()?, decrypted.next_iv)))
+    Ok(Some((payloads.parse_id_payload()?, decrypted.next_iv)))
 }

@@ -54,7 +54,7 @@ impl NatDiscovery {
 
     /// Detects NATs from the peer's NAT-D payloads. The peer can send one payload for each of its
     /// source addresses. A message without NAT-D payloads means no NAT.
-    pub(crate) fn detect(&self, payloads: &Payloads<'_>) -> NatDetection {
+    pub(crate) fn detect_nat(&self, payloads: &Payloads<'_>) -> NatDetection {
         let mut digests = payloads
             .bodies_of_type(PayloadType::NAT_DISCOVERY)
             .peekable();

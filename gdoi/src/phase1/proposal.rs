@@ -40,7 +40,7 @@ const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
     14,
     "key length",
     "128 or 256",
-    AesKeyLength::BIT_LENGTH_TABLE,
+    AesKeyLength::VARIANTS_BY_KEY_BITS,
 );
 
 /// Phase 1 authentication method, which applies to both peers.

@@ -13,8 +13,8 @@ use gikev2::wire::{Identification, IkeSpi};
 use super::keys::{self, Phase1Keys, Role, Transcript};
 use super::main_mode::{parse_unencrypted_payloads, verify_psk_auth};
 use super::{parse_nonce, select_proposal};
-use crate::crypto::{AesKeyLength, HashAlgorithm, Iv, KeyExchangeGroup, mod_pow_full_width};
-use crate::group_keys::{self, DownloadKind};
+use crate::crypto::{AesKeyLength, HashAlgorithm, Iv, KeyExchangeGroup, mod_pow_2048_bit_exponent};
+use crate::group_keys::{self, KeyDownloadKind};
 use crate::phase1::Proposal;
 use crate::push::acknowledgement;
 use crate::push::receiver::{PushOutcome, Receiver};
@@ -67,7 +67,7 @@ fn key_derivation_matches_test_vectors() {
         let mut exponent = [0; 256];
         exponent[224..].copy_from_slice(values.get(name));
         exponent[224] |= 0x80;
-        mod_pow_full_width(base.map(|base| values.get(base)), &exponent)
+        mod_pow_2048_bit_exponent(base.map(|base| values.get(base)), &exponent)
     };
     let public = power(None, "private value of the member");
     let shared = power(
@@ -166,13 +166,15 @@ fn replay(values: &mut TestVectors, secrets: &TestVectors, datagrams: &[Vec<u8>]
     let body = |number: usize, payload_type| {
         let (header, datagram) = &main_mode[number - 1];
         let payloads = parse_unencrypted_payloads(header, datagram).expect("payloads");
-        let payload = payloads.exactly_one(payload_type).expect("one payload");
+        let payload = payloads
+            .find_exactly_one(payload_type)
+            .expect("one payload");
         payload.body().to_vec()
     };
     let private = secrets.get("private value");
     let public = [3, 4].map(|number| body(number, PayloadType::KEY_EXCHANGE));
-    values.assert_next("g^xi", mod_pow_full_width(None, private).as_bytes());
-    let shared = mod_pow_full_width(Some(&public[1]), private);
+    values.assert_next("g^xi", mod_pow_2048_bit_exponent(None, private).as_bytes());
+    let shared = mod_pow_2048_bit_exponent(Some(&public[1]), private);
     values.assert_next("g^xy", shared.as_bytes());
 
     let transcript = Transcript {
@@ -183,7 +185,7 @@ fn replay(values: &mut TestVectors, secrets: &TestVectors, datagrams: &[Vec<u8>]
     };
     let (header, datagram) = &main_mode[0];
     let payloads = parse_unencrypted_payloads(header, datagram).expect("payloads");
-    let offer = payloads.exactly_one(PayloadType::SECURITY_ASSOCIATION);
+    let offer = payloads.find_exactly_one(PayloadType::SECURITY_ASSOCIATION);
     let offer = Phase1Offer::parse(&offer.expect("an SA")).expect("an offer");
     let (proposal, _) = select_proposal(&offer, &Proposal::ALL, super::AuthMethod::PreSharedKey)
         .expect("a supported proposal");
@@ -227,17 +229,17 @@ fn replay_pull(
             nonces.extend_from_slice(parse_nonce(&payloads).expect("a nonce"));
         }
         if number == 2 {
-            let sa = payloads.exactly_one(PayloadType::SECURITY_ASSOCIATION);
+            let sa = payloads.find_exactly_one(PayloadType::SECURITY_ASSOCIATION);
             policy = Some(GroupPolicy::parse(&sa.expect("an SA")).expect("a policy"));
         }
         if number == 4 {
             let kd = payloads
-                .exactly_one(PayloadType::KEY_DOWNLOAD)
+                .find_exactly_one(PayloadType::KEY_DOWNLOAD)
                 .expect("a KD");
             let keys = KeyDownload::parse(&kd).expect("keys");
             let policy = policy.take().expect("message 2");
             assert_eq!(
-                group_keys::validate_key_download(&policy, &keys, DownloadKind::Full),
+                group_keys::validate_key_download(&policy, &keys, KeyDownloadKind::Full),
                 Ok(())
             );
             registration = Some(Registration {

@@ -4,7 +4,7 @@
 //! The MAC key is derived from the KEK, which all members share. An acknowledgement therefore
 //! proves only that some member received the rekey. It does not prove the identity that it claims.
 
-use gikev2::wire::{Field, Identification, RekeySpi, WriteError};
+use gikev2::wire::{FieldLocation, Identification, RekeySpi, WriteError};
 
 use super::Kek;
 use crate::crypto::HashAlgorithm;
@@ -36,7 +36,7 @@ pub struct Acknowledgement {
 pub fn build(kek: &Kek, sequence: u32, identity: &Identification) -> Result<Vec<u8>, WriteError> {
     let mut content = PayloadChain::new();
     content.push_bytes(PayloadType::SEQUENCE_NUMBER, &sequence.to_be_bytes())?;
-    content.push_bytes(PayloadType::IDENTIFICATION, &identity.body())?;
+    content.push_bytes(PayloadType::IDENTIFICATION, &identity.encode_body())?;
     let key = kek.derive_ack_key(ACK_KDF_LENGTHS_BITS[0]);
     let hash = HashAlgorithm::Sha256.hmac(key.as_bytes(), &[content.as_bytes()]);
     let mut chain = PayloadChain::new();
@@ -49,7 +49,7 @@ pub fn build(kek: &Kek, sequence: u32, identity: &Identification) -> Result<Vec<
         flags: 0,
         message_id: 0,
     };
-    header.write_unencrypted(&chain)
+    header.build_unencrypted_message(&chain)
 }
 
 /// Parses an acknowledgement whose non-ESP marker has been removed.
@@ -59,7 +59,7 @@ pub fn build(kek: &Kek, sequence: u32, identity: &Identification) -> Result<Vec<
 pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
-        let (field, found) = (Field::new("exchange type", 18), header.exchange.0);
+        let (field, found) = (FieldLocation::new("exchange type", 18), header.exchange.0);
         return Err(field
             .invalid_value_error("35 (GROUPKEY-PUSH-ACK)", found)
             .into());
@@ -69,7 +69,7 @@ pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     Ok(Acknowledgement {
         spi: header.cookies.spi(),
         sequence: payloads.sequence_number()?,
-        identity: payloads.identification()?,
+        identity: payloads.parse_id_payload()?,
         hash: hash.to_vec(),
         hashed_bytes: hashed_bytes.to_vec(),
     })

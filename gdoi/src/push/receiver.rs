@@ -36,7 +36,7 @@ pub struct Receiver {
 /// Identifier of a member's latest rekey: the SPI of the newest KEK, and the last sequence number
 /// received under it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RekeyPosition(RekeySpi, Option<u32>);
+pub struct LatestRekeyId(RekeySpi, Option<u32>);
 
 /// A KEK with its signature key, lifetime and replay state.
 struct KekState {
@@ -84,7 +84,7 @@ impl KekState {
         })
     }
 
-    fn is_past_retention(&self, now: Instant) -> bool {
+    fn is_retention_period_over(&self, now: Instant) -> bool {
         now >= self.expires_at + EXPIRED_KEK_RETENTION
     }
 }
@@ -149,15 +149,15 @@ impl Receiver {
     }
 
     /// Returns the newest KEK's SPI and last sequence number, or `None` if there is no KEK.
-    pub fn rekey_position(&self) -> Option<RekeyPosition> {
+    pub fn latest_rekey_id(&self) -> Option<LatestRekeyId> {
         let newest = self.keks.last()?;
-        Some(RekeyPosition(newest.kek.spi, newest.last_sequence))
+        Some(LatestRekeyId(newest.kek.spi, newest.last_sequence))
     }
 
     /// Returns whether the KEK in `registration` is already installed. Both the SPI and the key
     /// material must match.
     pub fn has_same_kek_as(&self, registration: &Registration) -> bool {
-        self.find_kek(registration).is_some()
+        self.find_matching_kek(registration).is_some()
     }
 
     /// Returns whether `registration` is outdated: the receiver already has a later rekey or a
@@ -166,16 +166,16 @@ impl Receiver {
     /// There are two possible causes. If [`Self::latest_rekey_id`] changed while the member was
     /// registering, a rekey overtook the registration response. Otherwise, the key server's state
     /// was rolled back.
-    pub fn is_newer_than(&self, registration: &Registration) -> bool {
+    pub fn is_registration_outdated(&self, registration: &Registration) -> bool {
         let newest = self.keks.last().map(|state| state.kek.spi);
-        self.find_kek(registration).is_some_and(|state| {
+        self.find_matching_kek(registration).is_some_and(|state| {
             state.deleted
                 || newest != Some(state.kek.spi)
                 || state.last_sequence > registration.sequence
         })
     }
 
-    fn find_kek(&self, registration: &Registration) -> Option<&KekState> {
+    fn find_matching_kek(&self, registration: &Registration) -> Option<&KekState> {
         let keys = registration.keys.kek.as_ref()?;
         let state = self.keks.get(self.kek_index(keys.spi)?)?;
         state.kek.has_iv_and_key(&keys.iv_and_key).then_some(state)
@@ -209,7 +209,8 @@ impl Receiver {
 
     /// Removes expired and deleted KEKs whose retention period has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.keks.retain(|state| !state.is_past_retention(now));
+        self.keks
+            .retain(|state| !state.is_retention_period_over(now));
     }
 
     /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that

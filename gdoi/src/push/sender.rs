@@ -9,7 +9,7 @@ use gikev2::wire::payload::PAYLOAD_HEADER_LENGTH;
 
 use super::{Kek, SIGNATURE_PREFIX};
 use crate::crypto::{SignatureError, SigningKey};
-use crate::group_keys::{self, DownloadKind};
+use crate::group_keys::{self, KeyDownloadKind};
 use crate::wire::{
     Delete, ExchangeType, FLAG_ENCRYPTED, GroupPolicy, HEADER_LENGTH, Header, KeyDownload,
     PayloadChain, PayloadType,
@@ -43,7 +43,7 @@ pub enum BuildError {
 ///
 /// # Errors
 /// See [`BuildError`]. Errors contain no secrets.
-pub fn build(
+pub fn build_datagram(
     message: &PushMessage<'_>,
     kek: &Kek,
     key: &SigningKey,
@@ -74,7 +74,7 @@ pub fn build(
     if signature.len() != signature_length {
         return Err(SignatureError::Signing.into());
     }
-    chain.overwrite_tail(&signature);
+    chain.overwrite_last_bytes(&signature);
     let encrypted = kek.key.encrypt(&kek.iv, chain.as_bytes());
     let encrypted = encrypted.ok_or(SignatureError::Signing)?;
     Ok(header.build_message(&encrypted)?)
@@ -88,7 +88,7 @@ fn build_payloads(message: &PushMessage<'_>) -> Result<PayloadChain, BuildError>
         chain.push(PayloadType::DELETE, |writer| delete.write(writer))?;
     }
     if let Some((policy, keys)) = message.update {
-        group_keys::validate_key_download(policy, keys, DownloadKind::Incremental)
+        group_keys::validate_key_download(policy, keys, KeyDownloadKind::Incremental)
             .map_err(BuildError::Keys)?;
         chain.push(PayloadType::SECURITY_ASSOCIATION, |writer| {
             policy.write(writer)

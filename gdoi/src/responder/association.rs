@@ -120,7 +120,7 @@ impl ResponseCache {
 
     /// Returns the cached response for retransmission. Returns `None` if there is no response yet
     /// or it was retransmitted too recently.
-    pub(super) fn response_to_retransmit(&mut self, now: Instant) -> Option<Vec<u8>> {
+    pub(super) fn prepare_retransmission(&mut self, now: Instant) -> Option<Vec<u8>> {
         let retransmitted_at = self.retransmitted_at;
         let too_soon = retransmitted_at.is_some_and(|last| now < last + MIN_RETRANSMIT_INTERVAL);
         if too_soon || self.response.is_empty() {

@@ -23,7 +23,7 @@ pub(super) struct AuthenticatedPeer {
 
 impl Responder {
     /// Authenticates the member from main mode message 5 and builds message 6.
-    pub(super) fn authenticate(
+    pub(super) fn authenticate_member(
         &self,
         cx: &mut ExchangeContext<'_>,
         reply_path: ReplyPath,
@@ -107,7 +107,7 @@ impl Responder {
         let remaining = auth_state.chain_validations_left.checked_sub(1);
         auth_state.chain_validations_left = remaining.ok_or(RejectReason::ExchangeLimit)?;
         let (identity, certificate) = credentials
-            .verify(keys, Role::Initiator, transcript, &payloads, self.unix_time)
+            .verify_peer_auth(keys, Role::Initiator, transcript, &payloads, self.unix_time)
             .map_err(RejectReason::Certificate)?;
         let exchange = ExchangeType::MAIN_MODE;
         let (response, last_block) = credentials

@@ -25,7 +25,7 @@ const MAX_CHAIN_VALIDATIONS: u8 = 4;
 
 impl Responder {
     /// Processes main mode message 1.
-    pub(super) fn handle_first_message(
+    pub(super) fn handle_first_main_mode_message(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         reply_path: ReplyPath,
@@ -38,7 +38,7 @@ impl Responder {
             let retransmitted =
                 association.filter(|it| it.response_cache.is_retransmission(message));
             if let Some(response) =
-                retransmitted.and_then(|it| it.response_cache.response_to_retransmit(cx.now))
+                retransmitted.and_then(|it| it.response_cache.prepare_retransmission(cx.now))
             {
                 self.queue_datagram(reply_path, response);
             }
@@ -70,7 +70,7 @@ impl Responder {
                 response.write(writer)
             })
             .and_then(|()| phase1::push_vendor_ids(&mut chain, ke_state.nat_traversal))
-            .and_then(|()| unencrypted_header(cookies, header).write_unencrypted(&chain));
+            .and_then(|()| unencrypted_header(cookies, header).build_unencrypted_message(&chain));
         // Report an encoding error as `NoProposalChosen`. Encoding should never fail, because the
         // response only echoes part of the request and so fits in a datagram.
         let response = response.map_err(|_| RejectReason::NoProposalChosen)?;
@@ -109,7 +109,7 @@ impl Responder {
         let certificate = self.config.certificate.as_ref();
         let certificate = certificate.map(drop).ok_or(RejectReason::NoCertificate);
         let payloads = parse_unencrypted_payloads(header, message)?;
-        let payload = payloads.exactly_one(PayloadType::SECURITY_ASSOCIATION)?;
+        let payload = payloads.find_exactly_one(PayloadType::SECURITY_ASSOCIATION)?;
         let offer = Phase1Offer::parse(&payload)?;
         let mut missing = None;
         for (method, available) in [
@@ -140,7 +140,7 @@ impl Responder {
         reply_path: ReplyPath,
     ) -> Result<(), RejectReason> {
         let limits = self.config.limits;
-        if self.associations.len() - self.half_open.total() >= limits.max_associations {
+        if self.associations.len() - self.half_open.sa_count() >= limits.max_associations {
             return Err(RejectReason::AssociationLimit);
         }
         let (max_half_open, per_source) = (limits.max_half_open, limits.max_half_open_per_source);
@@ -176,7 +176,7 @@ impl Responder {
 
     /// Processes the next expected main mode message (3 or 5), or a retransmission of the last
     /// request.
-    pub(super) fn handle_main_mode(
+    pub(super) fn handle_main_mode_message(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         mut association: Association,
@@ -185,7 +185,7 @@ impl Responder {
         message: &[u8],
     ) -> Association {
         if association.response_cache.is_retransmission(message) {
-            if let Some(response) = association.response_cache.response_to_retransmit(cx.now) {
+            if let Some(response) = association.response_cache.prepare_retransmission(cx.now) {
                 self.queue_datagram(reply_path, response);
             }
             return association;
@@ -200,7 +200,7 @@ impl Responder {
                 }
             }
             State::AwaitingAuth(mut auth_state) => {
-                match self.authenticate(cx, reply_path, &mut auth_state, header, message) {
+                match self.authenticate_member(cx, reply_path, &mut auth_state, header, message) {
                     Ok(authenticated) => {
                         let established = EstablishedSa {
                             proposal: auth_state.proposal,
@@ -251,7 +251,7 @@ impl Responder {
         message: &[u8],
     ) -> Result<(Vec<u8>, AuthState), RejectReason> {
         let payloads = parse_unencrypted_payloads(header, message)?;
-        let public = payloads.exactly_one(PayloadType::KEY_EXCHANGE)?.body();
+        let public = payloads.find_exactly_one(PayloadType::KEY_EXCHANGE)?.body();
         let member_nonce = phase1::parse_nonce(&payloads)?;
         let address = reply_path.remote.ip().to_canonical();
         let (proposal, method) = (ke_state.proposal, ke_state.method);
@@ -281,7 +281,7 @@ impl Responder {
                 if let Some(local) = certificate {
                     local.push_cert_requests(&mut chain)?;
                 }
-                unencrypted_header(header.cookies, header).write_unencrypted(&chain)
+                unencrypted_header(header.cookies, header).build_unencrypted_message(&chain)
             });
         let response = response.map_err(|_| RejectReason::KeyExchange)?;
         let transcript = Transcript {
@@ -296,7 +296,7 @@ impl Responder {
         let auth_state = AuthState {
             proposal,
             method,
-            behind_nat: discovery.is_some_and(|it| it.detect(&payloads).peer_behind_nat),
+            behind_nat: discovery.is_some_and(|it| it.detect_nat(&payloads).peer_behind_nat),
             chain_validations_left: MAX_CHAIN_VALIDATIONS,
             keys,
             transcript,

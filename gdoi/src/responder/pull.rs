@@ -11,7 +11,7 @@ use super::association::{
 };
 use super::event::{Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError};
 use super::{AssociationHandle, ExchangeContext, ReplyPath, Responder};
-use crate::group_keys::{self, DownloadKind};
+use crate::group_keys::{self, KeyDownloadKind};
 use crate::phase1::{self, NONCE_LENGTH, Phase1Sa};
 use crate::wire::{
     ExchangeType, GroupAssociatedPolicy, GroupPolicy, Header, KeyDownload, NotifyType,
@@ -23,7 +23,7 @@ const EXCHANGE_TYPE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 impl Responder {
     /// Processes GROUPKEY-PULL message 1 or 3, or a retransmission. Returns whether the message was
     /// new and authentic.
-    pub(super) fn handle_pull(
+    pub(super) fn handle_pull_message(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         established: &mut EstablishedSa,
@@ -51,10 +51,12 @@ impl Responder {
         header: &Header,
         message: &[u8],
     ) -> Result<bool, RejectReason> {
-        if established.phase1.is_exhausted() {
+        if established.phase1.is_exchange_limit_exceeded() {
             return Err(RejectReason::ExchangeLimit);
         }
-        let decrypted = established.phase1.open_first_message(header, message);
+        let decrypted = established
+            .phase1
+            .decrypt_and_verify_first_message(header, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
         // Insert the exchange in the `Done` state before parsing the request. If parsing fails, it
         // stays `Done`, so retransmissions are ignored.
@@ -74,12 +76,12 @@ impl Responder {
             PayloadType::NONCE,
             PayloadType::IDENTIFICATION,
         ];
-        payloads.check_types(&allowed, "HASH, nonce or ID")?;
+        payloads.check_allowed_payload_types(&allowed, "HASH, nonce or ID")?;
         pull.nonces = phase1::parse_nonce(&payloads)?.to_vec();
-        let group = payloads.identification()?;
+        let group = payloads.parse_id_payload()?;
         pull.state = PullState::PolicyRequested;
         self.events.push_back(Event::Registration {
-            handle: registration_handle(header),
+            handle: build_registration_handle(header),
             request: Box::new(RegistrationRequest {
                 identity: established.phase1.peer.clone(),
                 certificate: established.certificate.clone(),
@@ -106,7 +108,7 @@ impl Responder {
             return Ok(false);
         };
         if pull.response_cache.is_retransmission(message) {
-            if let Some(response) = pull.response_cache.response_to_retransmit(cx.now) {
+            if let Some(response) = pull.response_cache.prepare_retransmission(cx.now) {
                 self.queue_datagram(reply_path, response);
             }
             return Ok(false);
@@ -120,15 +122,15 @@ impl Responder {
         let payloads = protection.verify_hash(header.message_id, &pull.nonces, &decrypted);
         let payloads = payloads.ok_or(RejectReason::Authentication)?;
         let allowed = [PayloadType::HASH, PayloadType::GROUP_ASSOCIATED_POLICY];
-        payloads.check_types(&allowed, "HASH or GAP")?;
-        let gap = payloads.at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
+        payloads.check_allowed_payload_types(&allowed, "HASH or GAP")?;
+        let gap = payloads.find_at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
         let gap = gap.as_ref().map(GroupAssociatedPolicy::parse);
         let sender_ids = gap.transpose()?.and_then(|gap| gap.sender_ids);
         pull.iv = decrypted.next_iv;
         pull.response_cache = ResponseCache::new(message);
         pull.state = PullState::Accepted;
         self.events.push_back(Event::Accepted {
-            handle: registration_handle(header),
+            handle: build_registration_handle(header),
             sender_ids: sender_ids.unwrap_or(1).max(1),
         });
         Ok(true)
@@ -182,7 +184,7 @@ impl Responder {
         let mut pending =
             find_pending_registration(&mut self.associations, handle, &[PullState::Accepted])?;
         let policy = &pending.pull.policy;
-        group_keys::validate_key_download(policy, keys, DownloadKind::Full)
+        group_keys::validate_key_download(policy, keys, KeyDownloadKind::Full)
             .map_err(RespondError::Keys)?;
         let mut content = PayloadChain::new();
         if policy.kek.is_some() {
@@ -204,7 +206,7 @@ impl Responder {
     ///
     /// # Errors
     /// [`RespondError::Stale`] or [`RespondError::Encoding`].
-    pub fn reject(
+    pub fn reject_registration(
         &mut self,
         handle: RegistrationHandle,
         notification: Option<NotifyType>,
@@ -223,7 +225,7 @@ impl Responder {
     }
 }
 
-fn registration_handle(header: &Header) -> RegistrationHandle {
+fn build_registration_handle(header: &Header) -> RegistrationHandle {
     RegistrationHandle {
         association: AssociationHandle(header.cookies.responder),
         message_id: header.message_id,

@@ -6,7 +6,7 @@
 use gikev2::wire::attribute::ATTRIBUTE_FORMAT_BIT;
 use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
-use gikev2::wire::{Field, ParseError};
+use gikev2::wire::{FieldLocation, ParseError};
 
 use super::error::WireError;
 
@@ -23,7 +23,7 @@ impl Attribute<'_> {
         let zeros = self.value.iter().take_while(|byte| **byte == 0).count();
         let digits = self.value.get(zeros..).unwrap_or_default();
         if digits.len() > 4 {
-            let field = Field::new(field, self.offset);
+            let field = FieldLocation::new(field, self.offset);
             return Err(field.length_error("at most 4 bytes", self.value.len()));
         }
         let number = digits.iter();
@@ -37,7 +37,7 @@ impl Attribute<'_> {
         expected: &'static str,
         found: u32,
     ) -> ParseError {
-        Field::new(field, self.offset).invalid_value_error(expected, found)
+        FieldLocation::new(field, self.offset).invalid_value_error(expected, found)
     }
 }
 
@@ -79,7 +79,7 @@ impl<'a> Attributes<'a> {
 
     /// Fails on the first unknown attribute. The `is_known` predicate decides which attribute types
     /// are accepted.
-    pub(super) fn reject_unknown(
+    pub(super) fn reject_unknown_attributes(
         &self,
         payload: &'static str,
         is_known: impl Fn(u16) -> bool,
@@ -101,7 +101,7 @@ impl<'a> Attributes<'a> {
 
     /// Creates the error for a missing required attribute.
     pub(super) fn missing_attribute_error(&self, field: &'static str) -> ParseError {
-        Field::new(field, self.offset).missing_error()
+        FieldLocation::new(field, self.offset).missing_field_error()
     }
 
     /// Returns the integer value of the attribute with the given type, if present.

@@ -39,7 +39,7 @@ impl Delete {
         let mut reader = payload.reader();
         // Ignore the DOI, because older implementations send the IPsec DOI here.
         reader.read_u32("delete DOI")?;
-        let field = reader.field("delete protocol");
+        let field = reader.field_location("delete protocol");
         let protocol = reader.read_u8(field.name)?;
         let size = reader.read_u8("delete SPI size")?;
         let count = reader.read_u16("number of SPIs")?;
@@ -58,7 +58,7 @@ impl Delete {
                 return Err(field.invalid_value_error(expected, protocol).into());
             }
         };
-        reader.finish("delete")?;
+        reader.expect_end("delete")?;
         Ok(found)
     }
 

@@ -25,14 +25,14 @@ impl Endpoint {
     /// Creates an endpoint with a single address.
     pub fn from_single_address(address: IpAddr, port: u16) -> Self {
         Self {
-            addresses: AddressRange::single(address),
+            addresses: AddressRange::from_address(address),
             port,
         }
     }
 
     /// Parses the ID type, port, length and identification data.
     pub(super) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
-        let location = reader.field(field);
+        let location = reader.field_location(field);
         let id_type = reader.read_u8(field)?;
         let port = reader.read_u16(field)?;
         let length = usize::from(reader.read_u8(field)?);
@@ -43,7 +43,7 @@ impl Endpoint {
                 let second = parse_address(data.get(size..)?);
                 match (id_type, second) {
                     (found, None) if found == single && length == size => {
-                        Some(AddressRange::single(first))
+                        Some(AddressRange::from_address(first))
                     }
                     (found, Some(mask)) if found == subnet => subnet_range(first, mask),
                     (found, Some(last)) if found == range => AddressRange::new(first, last),

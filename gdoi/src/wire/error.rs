@@ -35,7 +35,7 @@ pub(crate) fn expect_u8(
     value: u8,
     expected: &'static str,
 ) -> Result<(), ParseError> {
-    let field = reader.field(field);
+    let field = reader.field_location(field);
     match reader.read_u8(field.name)? {
         found if found == value => Ok(()),
         found => Err(field.invalid_value_error(expected, found)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gikev2::wire::writer::Writer;
-use gikev2::wire::{Field, WriteError};
+use gikev2::wire::{FieldLocation, WriteError};
 
 use super::attribute::Attributes;
 use super::error::WireError;
@@ -37,7 +37,8 @@ impl GroupAssociatedPolicy {
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut policy = Self::default();
         let attributes = Attributes::parse(&mut payload.reader())?;
-        attributes.reject_unknown("GAP", |attribute_type| matches!(attribute_type, 1..=3))?;
+        attributes
+            .reject_unknown_attributes("GAP", |attribute_type| matches!(attribute_type, 1..=3))?;
         for (attribute_type, field) in [
             (
                 ATTR_ACTIVATION_TIME_DELAY,
@@ -92,20 +93,20 @@ impl GroupPolicy {
     /// [`WireError`] if a field is missing, malformed, unknown or unsupported.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        let field = reader.field("DOI and situation");
+        let field = reader.field_location("DOI and situation");
         let doi = reader.read_u32("DOI")?;
         let situation = reader.read_u32("situation")?;
         if (doi, situation) != (DOI_GROUP, 0) {
             let found = u64::from(doi) << 32 | u64::from(situation);
             return Err(field.invalid_value_error("2 and 0", found).into());
         }
-        let field = reader.field("type of the first inner payload");
+        let field = reader.field_location("type of the first inner payload");
         let first = reader.read_u16(field.name)?;
         reader.read_u16("SA reserved")?;
         let first =
             u8::try_from(first).map_err(|_| field.invalid_value_error("at most 255", first))?;
         let inner = Payloads::parse_nested(PayloadType(first), reader)?;
-        inner.check_types(
+        inner.check_allowed_payload_types(
             &[
                 PayloadType::KEK_POLICY,
                 PayloadType::GROUP_ASSOCIATED_POLICY,
@@ -113,8 +114,8 @@ impl GroupPolicy {
             ],
             "15 (SA KEK), 16 (SA TEK) or 22 (GAP)",
         )?;
-        let kek = inner.at_most_one(PayloadType::KEK_POLICY)?;
-        let group_wide = inner.at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
+        let kek = inner.find_at_most_one(PayloadType::KEK_POLICY)?;
+        let group_wide = inner.find_at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
         let policy = Self {
             kek: kek.as_ref().map(KekPolicy::parse).transpose()?,
             group_wide: group_wide
@@ -122,13 +123,13 @@ impl GroupPolicy {
                 .map(GroupAssociatedPolicy::parse)
                 .transpose()?,
             teks: inner
-                .of_type(PayloadType::TEK_POLICY)
+                .iter_by_type(PayloadType::TEK_POLICY)
                 .map(TekPolicy::parse)
                 .collect::<Result<_, _>>()?,
         };
         if policy.kek.is_none() && policy.teks.is_empty() {
-            return Err(Field::new("SA KEK or SA TEK", field.offset)
-                .missing_error()
+            return Err(FieldLocation::new("SA KEK or SA TEK", field.offset)
+                .missing_field_error()
                 .into());
         }
         Ok(policy)
@@ -169,7 +170,10 @@ impl GroupPolicy {
             inner.push(PayloadType::TEK_POLICY, |writer| tek.write(writer))?;
         }
         if self.kek.is_none() && self.teks.is_empty() {
-            return Err(WriteError::invalid("SA", "a policy with a KEK or a TEK"));
+            return Err(WriteError::invalid_value(
+                "SA",
+                "a policy with a KEK or a TEK",
+            ));
         }
         writer.write_u32(DOI_GROUP);
         writer.write_u32(0);

@@ -1,9 +1,9 @@
 //! The ISAKMP header, 28 bytes (RFC 2408 §3.1).
 
-use gikev2::wire::header::check_length;
+use gikev2::wire::header::check_message_length;
 use gikev2::wire::reader::Reader;
-use gikev2::wire::writer::check_limit;
-use gikev2::wire::{Field, IkeSpi, ParseError, RekeySpi, WriteError};
+use gikev2::wire::writer::check_size_limit;
+use gikev2::wire::{FieldLocation, IkeSpi, ParseError, RekeySpi, WriteError};
 
 use super::payload::PayloadChain;
 use super::registry::{ExchangeType, PayloadType};
@@ -87,13 +87,13 @@ impl Header {
         let next_payload = PayloadType(reader.read_u8("next payload")?);
         let version = reader.read_u8("version")?;
         if version >> 4 != ISAKMP_VERSION >> 4 {
-            let field = Field::new("version", VERSION_OFFSET);
+            let field = FieldLocation::new("version", VERSION_OFFSET);
             return Err(field.invalid_value_error("major version 1", version));
         }
         let exchange = ExchangeType(reader.read_u8("exchange type")?);
         let flags = reader.read_u8("flags")?;
         let message_id = reader.read_u32("message ID")?;
-        check_length(&mut reader, datagram)?;
+        check_message_length(&mut reader, datagram)?;
         Ok(Self {
             cookies: Cookies {
                 initiator,
@@ -116,7 +116,7 @@ impl Header {
     /// # Errors
     /// [`WriteError::TooLong`] if the message does not fit in a datagram.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
-        check_limit("message", MAX_MESSAGE_LEN, length)?;
+        check_size_limit("message", MAX_MESSAGE_LEN, length)?;
         let mut bytes = [0; HEADER_LENGTH];
         bytes[..8].copy_from_slice(&self.cookies.initiator.0);
         bytes[8..16].copy_from_slice(&self.cookies.responder.0);
@@ -137,7 +137,7 @@ impl Header {
     ///
     /// # Errors
     /// See [`Self::to_bytes`].
-    pub fn write_unencrypted(self, chain: &PayloadChain) -> Result<Vec<u8>, WriteError> {
+    pub fn build_unencrypted_message(self, chain: &PayloadChain) -> Result<Vec<u8>, WriteError> {
         let header = Self {
             next_payload: chain.first_payload_type(),
             ..self

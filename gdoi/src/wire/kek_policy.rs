@@ -18,7 +18,7 @@ const ATTR_KEK_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
     3,
     "KEK key length",
     "128 or 256",
-    AesKeyLength::BIT_LENGTH_TABLE,
+    AesKeyLength::VARIANTS_BY_KEY_BITS,
 );
 const ATTR_KEK_LIFETIME: u16 = 4;
 const ATTR_SIGNATURE_HASH_ALGORITHM: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
@@ -84,7 +84,7 @@ impl KekPolicy {
         // Reject unknown attributes, but ignore attribute 1 (KEK management algorithm). That
         // attribute selects a scheme for evicting members. It has no effect unless the key server
         // also sends keys for the scheme.
-        attributes.reject_unknown(
+        attributes.reject_unknown_attributes(
             "SA KEK",
             |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE_ATTRIBUTE..),
         )?;

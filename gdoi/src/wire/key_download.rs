@@ -4,7 +4,7 @@
 use gikev2::Secret;
 use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::{Writer, length_to_u8, length_to_u16};
-use gikev2::wire::{Field, ParseError, RekeySpi, Spi, WriteError};
+use gikev2::wire::{FieldLocation, ParseError, RekeySpi, Spi, WriteError};
 
 use super::attribute::Attributes;
 use super::error::WireError;
@@ -89,12 +89,12 @@ impl KeyDownload {
         for _ in 0..count {
             download.parse_key_packet(&mut reader)?;
         }
-        reader.finish("KD")?;
+        reader.expect_end("KD")?;
         Ok(download)
     }
 
     fn parse_key_packet(&mut self, reader: &mut Reader<'_>) -> Result<(), ParseError> {
-        let field = reader.field("type of a key packet");
+        let field = reader.field_location("type of a key packet");
         let packet_type = reader.read_u8(field.name)?;
         reader.read_u8("reserved byte of a key packet")?;
         let mut packet = reader.read_length_prefixed("key packet")?;
@@ -109,7 +109,7 @@ impl KeyDownload {
             let number = u32::from(other.attribute_type);
             return Err(other.invalid_value_error("attribute of a key packet", "1 or 2", number));
         }
-        let duplicate = |name| Field::new(name, field.offset).duplicate_error();
+        let duplicate = |name| FieldLocation::new(name, field.offset).duplicate_field_error();
         match (packet_type, spi) {
             (KD_TYPE_TEK, [a, b, c, d]) => {
                 let integrity = attributes.find(ATTR_INTEGRITY_KEY);

@@ -3,7 +3,7 @@
 
 use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
-use gikev2::wire::{Field, Identification, ParseError, WriteError};
+use gikev2::wire::{FieldLocation, Identification, ParseError, WriteError};
 
 use super::error::WireError;
 use super::registry::PayloadType;
@@ -82,7 +82,7 @@ impl<'a> Payloads<'a> {
         }
         let length = bytes.len() - reader.remaining();
         if trailer == TrailingBytes::Forbidden {
-            reader.finish("payloads")?;
+            reader.expect_end("payloads")?;
         }
         Ok(Self {
             payloads,
@@ -106,14 +106,14 @@ impl<'a> Payloads<'a> {
     }
 
     /// Iterates over the payloads of the given type, in order.
-    pub fn of_type(&self, payload_type: PayloadType) -> impl Iterator<Item = &Payload<'a>> {
+    pub fn iter_by_type(&self, payload_type: PayloadType) -> impl Iterator<Item = &Payload<'a>> {
         self.iter()
             .filter(move |it| it.payload_type == payload_type)
     }
 
     /// Iterates over payloads of the given type, in order, and yields each body.
     pub fn bodies_of_type(&self, payload_type: PayloadType) -> impl Iterator<Item = &'a [u8]> {
-        self.of_type(payload_type).map(Payload::body)
+        self.iter_by_type(payload_type).map(Payload::body)
     }
 
     /// Returns the raw bytes of all payloads, without padding.
@@ -125,12 +125,17 @@ impl<'a> Payloads<'a> {
     ///
     /// # Errors
     /// [`ParseError::Duplicate`] if there is more than one.
-    pub fn at_most_one(&self, payload_type: PayloadType) -> Result<Option<Payload<'a>>, WireError> {
+    pub fn find_at_most_one(
+        &self,
+        payload_type: PayloadType,
+    ) -> Result<Option<Payload<'a>>, WireError> {
         let name = payload_type.name().unwrap_or("payload");
-        let mut found = self.of_type(payload_type);
+        let mut found = self.iter_by_type(payload_type);
         let first = found.next().copied();
         match found.next() {
-            Some(second) => Err(Field::new(name, second.offset).duplicate_error().into()),
+            Some(second) => Err(FieldLocation::new(name, second.offset)
+                .duplicate_field_error()
+                .into()),
             None => Ok(first),
         }
     }
@@ -139,15 +144,15 @@ impl<'a> Payloads<'a> {
     ///
     /// # Errors
     /// [`ParseError::Duplicate`] or [`ParseError::Missing`].
-    pub fn exactly_one(&self, payload_type: PayloadType) -> Result<Payload<'a>, WireError> {
+    pub fn find_exactly_one(&self, payload_type: PayloadType) -> Result<Payload<'a>, WireError> {
         let name = payload_type.name().unwrap_or("payload");
-        let found = self.at_most_one(payload_type)?;
+        let found = self.find_at_most_one(payload_type)?;
         found.ok_or_else(|| self.missing_payload_error(name))
     }
 
     fn missing_payload_error(&self, name: &'static str) -> WireError {
         let start = self.payloads.first().map_or(0, |first| first.offset);
-        Field::new(name, start).missing_error().into()
+        FieldLocation::new(name, start).missing_field_error().into()
     }
 
     /// Returns the sequence number from the SEQ payload (RFC 6407 §5.7).
@@ -155,10 +160,10 @@ impl<'a> Payloads<'a> {
     /// # Errors
     /// Fails unless there is exactly one SEQ payload and its body is 4 bytes long.
     pub fn sequence_number(&self) -> Result<u32, WireError> {
-        let payload = self.exactly_one(PayloadType::SEQUENCE_NUMBER)?;
+        let payload = self.find_exactly_one(PayloadType::SEQUENCE_NUMBER)?;
         let mut reader = payload.reader();
         let sequence = reader.read_u32("sequence number")?;
-        reader.finish("SEQ")?;
+        reader.expect_end("SEQ")?;
         Ok(sequence)
     }
 
@@ -170,8 +175,8 @@ impl<'a> Payloads<'a> {
     /// # Errors
     /// See [`Self::find_exactly_one`]. Also returns [`WireError::Format`] if the length is invalid
     /// for the ID type.
-    pub fn identification(&self) -> Result<Identification, WireError> {
-        let payload = self.exactly_one(PayloadType::IDENTIFICATION)?;
+    pub fn parse_id_payload(&self) -> Result<Identification, WireError> {
+        let payload = self.find_exactly_one(PayloadType::IDENTIFICATION)?;
         Ok(Identification::parse(&mut payload.reader())?)
     }
 
@@ -194,7 +199,7 @@ impl<'a> Payloads<'a> {
     ///
     /// # Errors
     /// [`ParseError::Value`] with the first unexpected type.
-    pub fn check_types(
+    pub fn check_allowed_payload_types(
         &self,
         allowed: &[PayloadType],
         expected: &'static str,
@@ -202,7 +207,7 @@ impl<'a> Payloads<'a> {
         let Some(other) = self.iter().find(|it| !allowed.contains(&it.payload_type)) else {
             return Ok(());
         };
-        let field = Field::new("payload type", other.offset);
+        let field = FieldLocation::new("payload type", other.offset);
         Err(field
             .invalid_value_error(expected, other.payload_type.0)
             .into())
@@ -276,7 +281,7 @@ impl PayloadChain {
 
     /// Overwrites the end of the encoded payloads with `bytes`. Used to replace a placeholder with
     /// the real signature.
-    pub(crate) fn overwrite_tail(&mut self, bytes: &[u8]) {
+    pub(crate) fn overwrite_last_bytes(&mut self, bytes: &[u8]) {
         let start = self.as_bytes().len().saturating_sub(bytes.len());
         self.writer.overwrite(start, bytes);
     }

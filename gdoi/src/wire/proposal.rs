@@ -49,7 +49,7 @@ impl Phase1Offer {
         let doi = reader.read_u32("DOI")?;
         let situation = reader.read_u32("situation")?;
         let inner = Payloads::parse_nested(PayloadType::PROPOSAL, reader)?;
-        inner.check_types(&[PayloadType::PROPOSAL], "2 (Proposal)")?;
+        inner.check_allowed_payload_types(&[PayloadType::PROPOSAL], "2 (Proposal)")?;
         let proposals = inner
             .iter()
             .map(Phase1Proposal::parse)
@@ -83,11 +83,11 @@ impl Phase1Proposal {
         let number = reader.read_u8("proposal number")?;
         let protocol = reader.read_u8("proposal protocol")?;
         let spi_size = usize::from(reader.read_u8("proposal SPI size")?);
-        let count_field = reader.field("number of transforms");
+        let count_field = reader.field_location("number of transforms");
         let count = usize::from(reader.read_u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
         let inner = Payloads::parse_nested(PayloadType::TRANSFORM, reader)?;
-        inner.check_types(&[PayloadType::TRANSFORM], "3 (Transform)")?;
+        inner.check_allowed_payload_types(&[PayloadType::TRANSFORM], "3 (Transform)")?;
         let transforms: Vec<_> = inner.iter().map(|it| it.body().to_vec()).collect();
         if transforms.len() != count {
             let expected = "the number of transforms in the proposal";

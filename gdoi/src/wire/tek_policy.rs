@@ -34,7 +34,7 @@ const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
     6,
     "ESP key length",
     "128 or 256",
-    AesKeyLength::BIT_LENGTH_TABLE,
+    AesKeyLength::VARIANTS_BY_KEY_BITS,
 );
 const ATTR_ADDRESS_PRESERVATION: EnumAttribute<AddressPreservation> = EnumAttribute::new(
     14,
@@ -76,7 +76,7 @@ impl EspTransform {
     pub fn key_lengths(self) -> (usize, usize) {
         match self {
             Self::AesGcm(length) => (length.byte_len() + SALT_LENGTH, 0),
-            Self::AesCbc(length, hash) => (length.byte_len(), hash.output_len()),
+            Self::AesCbc(length, hash) => (length.byte_len(), hash.digest_len()),
         }
     }
 
@@ -164,15 +164,17 @@ impl TekPolicy {
         let protocol = reader.read_u8("protocol of the traffic")?;
         let source = Endpoint::parse(&mut reader, "source of the traffic")?;
         let destination = Endpoint::parse(&mut reader, "destination of the traffic")?;
-        let transform_field = reader.field("ESP transform");
+        let transform_field = reader.field_location("ESP transform");
         let transform = reader.read_u8(transform_field.name)?;
-        let spi_field = reader.field("SPI of the TEK");
+        let spi_field = reader.field_location("SPI of the TEK");
         let spi = Spi(reader.read_u32(spi_field.name)?);
         if spi < Spi::MIN_UNRESERVED {
             return Err(spi_field.invalid_value_error("at least 256", spi.0).into());
         }
         let attributes = Attributes::parse(&mut reader)?;
-        attributes.reject_unknown("SA TEK", |number| matches!(number, 1 | 2 | 4..=6 | 14 | 15))?;
+        attributes.reject_unknown_attributes("SA TEK", |number| {
+            matches!(number, 1 | 2 | 4..=6 | 14 | 15)
+        })?;
         let key_length = ATTR_KEY_LENGTH.decode_required(&attributes)?;
         let transform = match (transform, ATTR_AUTH_ALGORITHM.decode_optional(&attributes)?) {
             (TRANSFORM_ID_AES_GCM_16, None) => EspTransform::AesGcm(key_length),

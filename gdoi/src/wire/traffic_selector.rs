@@ -40,7 +40,7 @@ impl TekSelector {
     /// Extracts the traffic selectors from an authenticated message's SA payloads. Fails closed: if
     /// any selector is unparsable, returns wildcard selectors for IPv4 and IPv6.
     pub fn from_payloads(payloads: &Payloads<'_>) -> Vec<Self> {
-        let policies = payloads.of_type(PayloadType::SECURITY_ASSOCIATION);
+        let policies = payloads.iter_by_type(PayloadType::SECURITY_ASSOCIATION);
         let selectors: Option<Vec<Vec<Self>>> = policies.map(Self::from_sa_payload).collect();
         selectors.map_or_else(Self::wildcard_selectors, |selectors| selectors.concat())
     }
@@ -63,7 +63,7 @@ impl TekSelector {
         let first = u8::try_from(reader.read_u16("first inner payload").ok()?).ok()?;
         reader.read_u16("SA reserved").ok()?;
         let inner = Payloads::parse_nested(PayloadType(first), reader).ok()?;
-        let teks = inner.of_type(PayloadType::TEK_POLICY);
+        let teks = inner.iter_by_type(PayloadType::TEK_POLICY);
         teks.map(Self::from_tek_payload).collect()
     }
 

@@ -53,7 +53,7 @@ fn run_rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
             update,
         };
         let kek = group::kek(group::KEK);
-        let datagram = sender::build(&message, &kek, &key, &mut SeededEntropy::new(7));
+        let datagram = sender::build_datagram(&message, &kek, &key, &mut SeededEntropy::new(7));
         let datagram = datagram.expect("a message");
         let received = receiver.handle_message(pair.now, &datagram);
         let Ok(PushOutcome::Accepted(accepted)) = received else {

@@ -95,7 +95,7 @@ fn push_and_ack_match_test_vectors_in_both_encodings() {
             deletes: &[],
             update: Some((&policy, &accepted.keys)),
         };
-        let datagram = sender::build(&message, &kek(), &key, &mut SeededEntropy::new(1));
+        let datagram = sender::build_datagram(&message, &kek(), &key, &mut SeededEntropy::new(1));
         assert_eq!(datagram, Ok(test_vector(name)), "{name}");
     }
 }

@@ -75,7 +75,7 @@ impl AnyPayload {
             Self::Keys(content) => content.write(&mut writer)?,
             Self::Delete(content) => content.write(&mut writer)?,
             Self::Notification(content) => content.write(&mut writer)?,
-            Self::Identification(content) => writer.write_bytes(&content.body()),
+            Self::Identification(content) => writer.write_bytes(&content.encode_body()),
             Self::GroupWide(content) => content.write(&mut writer),
         }
         Ok(writer.as_bytes().to_vec())
@@ -93,5 +93,5 @@ pub(crate) fn parse(parser: usize, body: &[u8]) -> Result<AnyPayload, WireError>
         0,
         TrailingBytes::Forbidden,
     )?;
-    parse(&payloads.exactly_one(payload_type)?)
+    parse(&payloads.find_exactly_one(payload_type)?)
 }

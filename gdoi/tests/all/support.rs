@@ -194,7 +194,7 @@ impl Pair {
     /// Hands a datagram to the member as if it had come from the key server.
     pub(crate) fn inject_to_member(&mut self, payload: &[u8]) {
         let (now, entropy) = (self.now, &mut self.entropy);
-        let (local, remote) = self.member.addresses();
+        let (local, remote) = self.member.socket_addresses();
         self.member
             .handle_datagram(now, local, remote, payload, entropy);
     }
@@ -244,7 +244,8 @@ impl Pair {
                     self.server.send_policy(handle, (self.offer)(), entropy)
                 } else {
                     let unknown = gdoi::wire::NotifyType::INVALID_ID_INFORMATION;
-                    self.server.reject(handle, Some(unknown), entropy)
+                    self.server
+                        .reject_registration(handle, Some(unknown), entropy)
                 }
             }
             responder::Event::Accepted { handle, sender_ids } => {

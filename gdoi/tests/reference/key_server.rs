@@ -103,7 +103,8 @@ impl KeyServer {
                     self.responder
                         .send_policy(handle, policy, &mut self.entropy)
                 } else {
-                    self.responder.reject(handle, None, &mut self.entropy)
+                    self.responder
+                        .reject_registration(handle, None, &mut self.entropy)
                 }
             }
             Event::Accepted { handle, sender_ids } => {
@@ -130,7 +131,7 @@ impl KeyServer {
 
     /// Multicasts a rekey and retransmits it until a member acknowledges it.
     pub(crate) fn push(&mut self, kek: &Kek, message: &PushMessage<'_>) {
-        let built = sender::build(message, kek, &self.signing_key, &mut self.entropy);
+        let built = sender::build_datagram(message, kek, &self.signing_key, &mut self.entropy);
         let transmit = Transmit {
             local: self.port.address,
             remote: SocketAddr::from((MULTICAST, 848)),

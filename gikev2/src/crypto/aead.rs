@@ -69,9 +69,11 @@ impl AeadAlgorithm {
     /// Returns the encryption transform for this cipher.
     pub fn to_transform(self) -> Transform {
         match self {
-            Self::AesGcm128 => Transform::encryption(EncryptionId::AES_GCM_16, Some(128)),
-            Self::AesGcm256 => Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Self::ChaCha20Poly1305 => Transform::encryption(EncryptionId::CHACHA20_POLY1305, None),
+            Self::AesGcm128 => Transform::new_encryption(EncryptionId::AES_GCM_16, Some(128)),
+            Self::AesGcm256 => Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Self::ChaCha20Poly1305 => {
+                Transform::new_encryption(EncryptionId::CHACHA20_POLY1305, None)
+            }
         }
     }
 

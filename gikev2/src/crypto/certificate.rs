@@ -24,8 +24,8 @@ pub(crate) use local::check_local_certificate;
 use peer::build_peer_certificate;
 use revocation::{RevocationList, check_revocation};
 use validation::{
-    build_issuer_error, check_ca_usage, check_extensions, check_leaf_usage, check_validity,
-    is_issuer_of, parse, public_key,
+    build_issuer_error, check_ca_usage, check_critical_extensions, check_leaf_usage,
+    check_validity_period, is_issuer_of, parse_certificate, parse_public_key,
 };
 
 /// Maximum number of certificates in a path, including the leaf and excluding the trust anchor.
@@ -36,12 +36,12 @@ const MAX_CHAIN_LEN: usize = 8;
 /// # Errors
 /// [`CertificateError`] if the certificate cannot be parsed.
 pub fn parse_subject(der: &[u8]) -> Result<String, CertificateError> {
-    parse(der, 0).map(|certificate| validation::subject(&certificate))
+    parse_certificate(der, 0).map(|certificate| validation::format_subject(&certificate))
 }
 
 /// Returns the subject of a DER certificate as a DER-encoded Name.
 pub(crate) fn parse_subject_der(der: &[u8]) -> Result<Vec<u8>, CertificateError> {
-    parse(der, 0).map(|certificate| certificate.subject().as_raw().to_vec())
+    parse_certificate(der, 0).map(|certificate| certificate.subject().as_raw().to_vec())
 }
 
 /// The trusted CA certificates and the CRLs to enforce.
@@ -61,9 +61,9 @@ impl TrustAnchors {
     pub fn new(certificates: impl IntoIterator<Item = Vec<u8>>) -> Result<Self, CertificateError> {
         let mut anchors = Self::default();
         for (position, der) in certificates.into_iter().enumerate() {
-            let certificate = parse(&der, position)?;
+            let certificate = parse_certificate(&der, position)?;
             check_ca_usage(&certificate, 0)?;
-            public_key(&certificate)?;
+            parse_public_key(&certificate)?;
             anchors
                 .key_hashes
                 .extend_from_slice(&sha1(&[certificate.public_key().raw]));
@@ -90,7 +90,7 @@ impl TrustAnchors {
     fn parse_anchors(&self) -> Result<Vec<X509Certificate<'_>>, CertificateError> {
         let anchors = self.anchors.iter().enumerate();
         anchors
-            .map(|(position, der)| parse(der, position))
+            .map(|(position, der)| parse_certificate(der, position))
             .collect()
     }
 
@@ -117,14 +117,14 @@ impl TrustAnchors {
     ///
     /// # Errors
     /// [`CertificateError`] for the first certificate that fails a check.
-    pub fn verify(
+    pub fn verify_chain(
         &self,
         chain: &[&[u8]],
         unix_time: u64,
     ) -> Result<PeerCertificate, CertificateError> {
         let mut certificates = Vec::with_capacity(chain.len().min(MAX_CHAIN_LEN));
         for (position, der) in chain.iter().take(MAX_CHAIN_LEN).enumerate() {
-            certificates.push(parse(der, position)?);
+            certificates.push(parse_certificate(der, position)?);
         }
         let leaf = certificates.first().ok_or(CertificateError::Missing)?;
         let anchors = self.parse_anchors()?;
@@ -134,11 +134,11 @@ impl TrustAnchors {
         let mut path = vec![leaf];
         let mut not_after = i64::MAX;
         for depth in 0..MAX_CHAIN_LEN {
-            check_validity(current, now)?;
-            check_extensions(current)?;
+            check_validity_period(current, now)?;
+            check_critical_extensions(current)?;
             not_after = not_after.min(current.validity().not_after.timestamp());
             if let Some(anchor) = anchors.iter().find(|anchor| is_issuer_of(anchor, current)) {
-                check_validity(anchor, now)?;
+                check_validity_period(anchor, now)?;
                 check_ca_usage(anchor, depth)?;
                 self.check_name_constraints_and_revocation(anchor, &path)?;
                 let not_after = not_after.min(anchor.validity().not_after.timestamp());

@@ -102,8 +102,12 @@ impl Curve {
 
     /// Computes the ECDH shared secret. For NIST curves, the secret is the x coordinate of the
     /// shared point (RFC 5903 §7).
-    fn agree(self, key: &PrivateKey, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
-        check_length(self.method, self.public_length, peer)?;
+    fn compute_shared_secret(
+        self,
+        key: &PrivateKey,
+        peer: &[u8],
+    ) -> Result<Secret, KeyExchangeError> {
+        check_public_value_length(self.method, self.public_length, peer)?;
         let prefix: &[u8] = if self.has_point_prefix { &[4] } else { &[] };
         let invalid = KeyExchangeError::InvalidPublicValue(self.method);
         let peer = UnparsedPublicKey::new(self.algorithm, [prefix, peer].concat());
@@ -118,7 +122,7 @@ impl Curve {
     }
 }
 
-fn check_length(
+fn check_public_value_length(
     method: KeyExchangeMethod,
     expected: usize,
     value: &[u8],
@@ -193,11 +197,11 @@ impl PendingKeyExchange {
     ///
     /// # Errors
     /// [`KeyExchangeError::Length`], [`KeyExchangeError::InvalidPublicValue`].
-    pub fn finish(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
+    pub fn compute_shared_secret(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         match &self.private {
-            EphemeralKey::Curve(curve, key) => curve.agree(key, peer),
+            EphemeralKey::Curve(curve, key) => curve.compute_shared_secret(key, peer),
             EphemeralKey::MlKem768(key) => {
-                check_length(self.method, ML_KEM_CIPHERTEXT_LENGTH, peer)?;
+                check_public_value_length(self.method, ML_KEM_CIPHERTEXT_LENGTH, peer)?;
                 let shared = key
                     .decapsulate_slice(peer)
                     .map_err(|_| KeyExchangeError::InvalidPublicValue(self.method))?;
@@ -213,27 +217,27 @@ impl PendingKeyExchange {
 ///
 /// # Errors
 /// [`KeyExchangeError`].
-pub fn respond(
+pub fn respond_to_key_exchange(
     method: KeyExchangeMethod,
     peer: &[u8],
     entropy: &mut dyn Entropy,
 ) -> Result<(Vec<u8>, Secret), KeyExchangeError> {
     if method == KeyExchangeMethod::ML_KEM_768 {
-        return encapsulate(peer, entropy);
+        return ml_kem_encapsulate(peer, entropy);
     }
     let curve = Curve::for_method(method).ok_or(KeyExchangeError::Unsupported(method))?;
     let key = curve.generate_private_key(entropy)?;
-    let secret = curve.agree(&key, peer)?;
+    let secret = curve.compute_shared_secret(&key, peer)?;
     Ok((curve.public_value(&key)?, secret))
 }
 
 /// Validates the peer's key (FIPS 203 §7.2) and performs ML-KEM-768 encapsulation.
-fn encapsulate(
+fn ml_kem_encapsulate(
     peer: &[u8],
     entropy: &mut dyn Entropy,
 ) -> Result<(Vec<u8>, Secret), KeyExchangeError> {
     let method = KeyExchangeMethod::ML_KEM_768;
-    check_length(method, ML_KEM_ENCAPSULATION_KEY_LENGTH, peer)?;
+    check_public_value_length(method, ML_KEM_ENCAPSULATION_KEY_LENGTH, peer)?;
     let invalid = KeyExchangeError::InvalidPublicValue(method);
     let encoded = peer.try_into().map_err(|_| invalid)?;
     let key = ml_kem_768::EncapsulationKey::new(encoded).map_err(|_| invalid)?;

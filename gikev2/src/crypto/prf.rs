@@ -46,7 +46,7 @@ impl Prf {
     }
 
     /// Returns the output length in bytes, which is also the preferred key length.
-    pub fn length(self) -> usize {
+    pub fn output_length(self) -> usize {
         match self {
             Self::HmacSha256 => 32,
             Self::HmacSha384 => 48,
@@ -54,7 +54,7 @@ impl Prf {
         }
     }
 
-    fn algorithm(self) -> hmac::Algorithm {
+    fn hmac_algorithm(self) -> hmac::Algorithm {
         match self {
             Self::HmacSha256 => hmac::HMAC_SHA256,
             Self::HmacSha384 => hmac::HMAC_SHA384,
@@ -64,7 +64,7 @@ impl Prf {
 
     /// Computes the PRF over the concatenated `parts`.
     pub fn compute(self, key: &[u8], parts: &[&[u8]]) -> Secret {
-        compute_hmac(&hmac::Key::new(self.algorithm(), key), parts)
+        compute_hmac(&hmac::Key::new(self.hmac_algorithm(), key), parts)
     }
 
     /// Returns whether `tag` equals the PRF of the concatenated `parts`, comparing in constant
@@ -83,8 +83,8 @@ impl Prf {
         seed: &[&[u8]],
         length: usize,
     ) -> Result<Secret, OutputTooLong> {
-        let key = hmac::Key::new(self.algorithm(), key);
-        let mut bytes = Vec::with_capacity(length.saturating_add(self.length()));
+        let key = hmac::Key::new(self.hmac_algorithm(), key);
+        let mut bytes = Vec::with_capacity(length.saturating_add(self.output_length()));
         let mut previous = Secret::new(Vec::new());
         let mut counter: u8 = 0;
         while bytes.len() < length {

@@ -158,7 +158,7 @@ fn parse_key_type(spki: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, SignatureE
         OID_RSASSA_PSS => {
             // Read the signature algorithm from the key's PSS parameters. The key is restricted to
             // that algorithm. Reject a key without parameters.
-            let algorithm = sequence_contents(spki.raw)
+            let algorithm = strip_der_sequence_header(spki.raw)
                 .and_then(SignatureAlgorithm::from_der_prefix)
                 .ok_or(SignatureError::PublicKey)?;
             check_rsa_key_size(spki).map(|()| KeyType::RsaPss(algorithm))
@@ -186,7 +186,7 @@ fn check_rsa_key_size(spki: &SubjectPublicKeyInfo<'_>) -> Result<(), SignatureEr
 }
 
 /// Strips the tag and length from a DER SEQUENCE. The caller must have validated the SEQUENCE.
-pub(super) fn sequence_contents(sequence: &[u8]) -> Option<&[u8]> {
+pub(super) fn strip_der_sequence_header(sequence: &[u8]) -> Option<&[u8]> {
     let header = match sequence.get(1)? {
         0..=0x7f => 2,
         long => usize::from(long & 0x7f).checked_add(2)?,

@@ -102,7 +102,7 @@ impl SignatureAlgorithm {
 
     /// Returns this algorithm's hash function. The algorithm can be used for signing only if the
     /// peer announced this hash in SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
-    pub fn hash(self) -> HashAlgorithmId {
+    pub fn hash_algorithm_id(self) -> HashAlgorithmId {
         match self {
             Self::EcdsaSha256 | Self::RsaPssSha256 => HashAlgorithmId::SHA2_256,
             Self::EcdsaSha384 | Self::RsaPssSha384 => HashAlgorithmId::SHA2_384,

@@ -70,7 +70,8 @@ impl CertificateCredentials {
     /// [`CertificateError`] if the certificate cannot be parsed.
     pub fn distinguished_name(&self) -> Result<Identification, CertificateError> {
         let leaf = self.chain.first().ok_or(CertificateError::Missing)?;
-        certificate::parse_subject_der(leaf).map(|name| Identification::distinguished_name(&name))
+        certificate::parse_subject_der(leaf)
+            .map(|name| Identification::from_distinguished_name(&name))
     }
 
     /// Verifies the local certificate chain against the local trust anchors. `unix_time` is in
@@ -81,11 +82,13 @@ impl CertificateCredentials {
     /// the same error.
     pub fn verify_own_chain(&self, unix_time: u64) -> Result<(), CertificateError> {
         let chain: Vec<&[u8]> = self.chain.iter().map(Vec::as_slice).collect();
-        self.trust_anchors.verify(&chain, unix_time).map(|_| ())
+        self.trust_anchors
+            .verify_chain(&chain, unix_time)
+            .map(|_| ())
     }
 
     /// Returns a CERTREQ payload that lists the trusted CAs.
-    pub(crate) fn certificate_request(&self) -> CertificateRequest {
+    pub(crate) fn build_certificate_request(&self) -> CertificateRequest {
         CertificateRequest {
             encoding: CertificateEncoding::X509_SIGNATURE,
             ca_hashes: self.trust_anchors.ca_key_hashes(),
@@ -152,7 +155,7 @@ impl AuthContext<'_> {
     /// Returns the bytes that the AUTH payload covers: `InitiatorSignedOctets` or
     /// `ResponderSignedOctets` (RFC 7296 §2.15, RFC 9242 §3.3). `identity` is the body of the
     /// sender's ID payload.
-    fn signed_bytes(&self, sender: Role, identity: &[u8]) -> Zeroizing<Vec<u8>> {
+    fn build_signed_bytes(&self, sender: Role, identity: &[u8]) -> Zeroizing<Vec<u8>> {
         let init_params = self.schedule.init_params();
         let (message, nonce) = match sender {
             Role::Initiator => (&self.transcript.request, &init_params.responder_nonce),
@@ -163,7 +166,7 @@ impl AuthContext<'_> {
         let mac = self
             .schedule
             .prf()
-            .compute(self.schedule.auth_key(sender), &[identity]);
+            .compute(self.schedule.auth_payload_key(sender), &[identity]);
         bytes.extend_from_slice(mac.as_bytes());
         bytes.extend_from_slice(&self.schedule.intermediate_auth_data(self.message_id));
         bytes
@@ -177,7 +180,10 @@ impl AuthContext<'_> {
     ) -> Secret {
         let prf = self.schedule.prf();
         let padded = prf.compute(key.as_bytes(), &[PSK_AUTH_KEY_PAD]);
-        prf.compute(padded.as_bytes(), &[&self.signed_bytes(sender, identity)])
+        prf.compute(
+            padded.as_bytes(),
+            &[&self.build_signed_bytes(sender, identity)],
+        )
     }
 
     /// Creates the AUTH payload for pre-shared key authentication.
@@ -188,7 +194,7 @@ impl AuthContext<'_> {
         key: &Secret,
     ) -> Authentication {
         Authentication::SharedKey(
-            self.compute_psk_auth_data(sender, &identity.body(), key)
+            self.compute_psk_auth_data(sender, &identity.encode_body(), key)
                 .as_bytes()
                 .to_vec(),
         )
@@ -202,8 +208,11 @@ impl AuthContext<'_> {
         key: &Secret,
         mic: &[u8],
     ) -> Result<(), AuthenticationError> {
-        let expected =
-            self.compute_psk_auth_data(sender, &identity.body_with_reserved_bytes(reserved), key);
+        let expected = self.compute_psk_auth_data(
+            sender,
+            &identity.encode_body_with_reserved_bytes(reserved),
+            key,
+        );
         if !expected.constant_time_eq(mic) {
             return Err(AuthenticationError::SharedKey);
         }
@@ -220,16 +229,19 @@ impl AuthContext<'_> {
         peer_hashes: &[HashAlgorithmId],
     ) -> Result<(Vec<Payload>, Authentication), AuthenticationError> {
         let algorithm = credentials.signer.algorithm();
-        if !peer_hashes.contains(&algorithm.hash()) {
+        if !peer_hashes.contains(&algorithm.hash_algorithm_id()) {
             return Err(AuthenticationError::CannotSign);
         }
-        let bytes = self.signed_bytes(sender, &identity.body());
+        let bytes = self.build_signed_bytes(sender, &identity.encode_body());
         let signature = credentials.signer.sign(&bytes);
         let authentication = Authentication::Signature {
             algorithm_identifier: algorithm.algorithm_identifier().to_vec(),
             signature: signature.map_err(|_| AuthenticationError::CannotSign)?,
         };
-        let chain = credentials.chain.iter().map(|der| Certificate::x509(der));
+        let chain = credentials
+            .chain
+            .iter()
+            .map(|der| Certificate::from_x509_der(der));
         Ok((chain.map(Payload::Certificate).collect(), authentication))
     }
 
@@ -256,9 +268,12 @@ impl AuthContext<'_> {
             .filter(|certificate| certificate.encoding == CertificateEncoding::X509_SIGNATURE)
             .map(|certificate| certificate.data.as_slice())
             .collect();
-        let certificate = anchors.verify(&chain, unix_time)?;
+        let certificate = anchors.verify_chain(&chain, unix_time)?;
         certificate.verify_identity(identity)?;
-        let bytes = self.signed_bytes(sender, &identity.body_with_reserved_bytes(message.reserved));
+        let bytes = self.build_signed_bytes(
+            sender,
+            &identity.encode_body_with_reserved_bytes(message.reserved),
+        );
         certificate
             .public_key()
             .verify(algorithm_identifier, &bytes, signature)

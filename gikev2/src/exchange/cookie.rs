@@ -44,7 +44,7 @@ impl CookieGenerator {
     }
 
     /// Rotates the secret if it has expired. Cheap to call often.
-    pub(crate) fn rotate(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(crate) fn rotate_secret_if_expired(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now < self.next_rotation {
             return;
         }
@@ -140,9 +140,9 @@ mod tests {
         let start = Instant::now();
         let mut cookies = CookieGenerator::new(start, LIFETIME, &mut entropy);
         let cookie = cookies.generate(&[1; 32], remote(1), INITIATOR);
-        cookies.rotate(start + LIFETIME, &mut entropy);
+        cookies.rotate_secret_if_expired(start + LIFETIME, &mut entropy);
         assert!(cookies.verify(&cookie, &[1; 32], remote(1), INITIATOR));
-        cookies.rotate(start + LIFETIME * 2, &mut entropy);
+        cookies.rotate_secret_if_expired(start + LIFETIME * 2, &mut entropy);
         assert!(!cookies.verify(&cookie, &[1; 32], remote(1), INITIATOR));
     }
 }

@@ -99,7 +99,7 @@ pub struct SaDeletions {
 
 /// Merges Delete payloads into one set of deletions. Also returns the SPIs of the Rekey SAs to
 /// delete. Ignores a payload that deletes the IKE SA.
-pub(crate) fn collect_deletes(payloads: &[Delete]) -> (SaDeletions, Vec<RekeySpi>) {
+pub(crate) fn merge_delete_payloads(payloads: &[Delete]) -> (SaDeletions, Vec<RekeySpi>) {
     let mut deletes = SaDeletions::default();
     let mut rekey_sas = Vec::new();
     for delete in payloads {

@@ -13,14 +13,14 @@ use crate::wire::{
     RekeyKeyBag, RekeySaPolicy, RekeySpi, Spi, WrappedKey,
 };
 
-use super::policy::{KeyPolicyMismatch, data_cipher, rekey_cipher};
+use super::policy::{KeyPolicyMismatch, data_sa_cipher, rekey_sa_cipher};
 
 /// Splits keying material into the keys of a Rekey SA. Fails if the length is wrong.
 pub(crate) fn split_rekey_sa_keys(
     policy: &RekeySaPolicy,
     material: &Secret,
 ) -> Result<RekeySaKeys, KeyPolicyMismatch> {
-    let cipher = rekey_cipher(policy)?;
+    let cipher = rekey_sa_cipher(policy)?;
     RekeySaKeys::new(cipher, material)
         .map_err(|_| "the Rekey SA's keying material has the wrong length")
 }
@@ -36,7 +36,7 @@ pub(crate) fn unwrap_data_keys(
     let mut keys = Vec::new();
     for bag in download.data_sa_key_bags() {
         let policy = gsa
-            .data()
+            .data_sa_policies()
             .find(|policy| policy.spi == bag.spi && policy.protocol == bag.protocol)
             .ok_or("received a data SA key without a matching policy")?;
         if !seen.insert(bag.spi) {
@@ -47,12 +47,12 @@ pub(crate) fn unwrap_data_keys(
         }
         let key = wrap::unwrap(default_key, &bag.sa_key.encrypted)
             .map_err(|_| "a data SA's key cannot be unwrapped")?;
-        if key.len() != data_cipher(policy)?.keying_material_length() {
+        if key.len() != data_sa_cipher(policy)?.keying_material_length() {
             return Err("a data SA's keying material has the wrong length");
         }
         keys.push((bag.spi, key));
     }
-    if seen.len() != gsa.data().count() {
+    if seen.len() != gsa.data_sa_policies().count() {
         return Err("received a data SA policy without a matching key");
     }
     Ok(keys)
@@ -117,11 +117,11 @@ mod tests {
         let default_key = Secret::new(vec![1; 32]);
         let any = TrafficSelector::from_addresses(AddressRange::ANY_V4);
         let transforms = vec![
-            Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+            Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
         ];
         let gsa = GroupSecurityAssociation {
-            policies: vec![SaPolicy::Data(DataSaPolicy::esp(
+            policies: vec![SaPolicy::Data(DataSaPolicy::new_esp(
                 Spi(256),
                 any,
                 any,

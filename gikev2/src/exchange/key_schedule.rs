@@ -18,7 +18,7 @@ use crate::wire::private::{ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH
 use crate::wire::{Header, IkeSpi, Message, WriteError};
 
 pub(crate) use super::Role;
-use super::proposal::Suite;
+use super::proposal::IkeSaAlgorithms;
 use super::protect::{self, DecryptOutcome};
 use super::reassembly::ReassemblyBuffer;
 
@@ -33,7 +33,7 @@ pub(crate) struct SaInitParams {
 }
 
 impl SaInitParams {
-    fn key_seed(&self) -> KeyDerivationSeed<'_> {
+    fn key_derivation_seed(&self) -> KeyDerivationSeed<'_> {
         KeyDerivationSeed {
             initiator_spi: &self.initiator_spi.0,
             responder_spi: &self.responder_spi.0,
@@ -46,7 +46,7 @@ impl SaInitParams {
 /// The current keys of an IKE SA.
 pub(crate) struct KeySchedule {
     role: Role,
-    suite: Suite,
+    suite: IkeSaAlgorithms,
     init_params: SaInitParams,
     prf: Prf,
     keys: IkeSaKeys,
@@ -60,14 +60,15 @@ impl KeySchedule {
     /// Derives the initial keys from the IKE_SA_INIT shared secret.
     pub(crate) fn new(
         role: Role,
-        suite: Suite,
+        suite: IkeSaAlgorithms,
         init_params: SaInitParams,
         shared: &Secret,
     ) -> Result<Self, DerivationError> {
         let prf = Prf::from_id(suite.prf).ok_or(DerivationError)?;
         let aead =
             AeadAlgorithm::from_id(suite.encryption, suite.key_bits).ok_or(DerivationError)?;
-        let keys = IkeSaKeys::derive_initial(prf, aead, &init_params.key_seed(), shared)?;
+        let keys =
+            IkeSaKeys::derive_initial_keys(prf, aead, &init_params.key_derivation_seed(), shared)?;
         Ok(Self {
             role,
             suite,
@@ -83,11 +84,11 @@ impl KeySchedule {
     pub(crate) fn update_keys(&mut self, shared: &Secret) -> Result<(), DerivationError> {
         self.keys = self
             .keys
-            .derive_updated_keys(&self.init_params.key_seed(), shared)?;
+            .derive_updated_keys(&self.init_params.key_derivation_seed(), shared)?;
         Ok(())
     }
 
-    pub(crate) fn suite(&self) -> Suite {
+    pub(crate) fn suite(&self) -> IkeSaAlgorithms {
         self.suite
     }
 
@@ -151,15 +152,15 @@ impl KeySchedule {
         message: &Message<'_>,
         reassembly: &mut ReassemblyBuffer,
     ) -> DecryptOutcome {
-        protect::open(now, message, self.peer_key(), reassembly)
+        protect::open(now, message, self.inbound_encryption_key(), reassembly)
     }
 
     /// Returns whether a datagram from the peer has a valid ICV.
     pub(crate) fn has_valid_icv(&self, message: &Message<'_>) -> bool {
-        protect::has_valid_icv(message, self.peer_key())
+        protect::has_valid_icv(message, self.inbound_encryption_key())
     }
 
-    fn peer_key(&self) -> &AeadKey {
+    fn inbound_encryption_key(&self) -> &AeadKey {
         match self.role {
             Role::Initiator => &self.keys.responder_encryption,
             Role::Responder => &self.keys.initiator_encryption,
@@ -174,7 +175,7 @@ impl KeySchedule {
     }
 
     /// Returns SK_pi or SK_pr, the key used to compute the sender's AUTH payload.
-    pub(crate) fn auth_key(&self, sender: Role) -> &[u8] {
+    pub(crate) fn auth_payload_key(&self, sender: Role) -> &[u8] {
         match sender {
             Role::Initiator => self.keys.initiator_auth.as_bytes(),
             Role::Responder => self.keys.responder_auth.as_bytes(),
@@ -191,7 +192,7 @@ impl KeySchedule {
         chain: &PayloadChain,
     ) -> Result<(), WriteError> {
         let bytes = encode_authenticated_bytes(header, flags, chain)?;
-        let key = self.auth_key(sender);
+        let key = self.auth_payload_key(sender);
         let previous = self.int_auth[sender as usize].as_ref();
         let previous = previous.map_or(&[][..], Secret::as_bytes);
         self.int_auth[sender as usize] = Some(self.prf.compute(key, &[previous, &bytes]));

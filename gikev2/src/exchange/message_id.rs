@@ -28,7 +28,7 @@ impl ReceiveWindow {
     }
 
     /// Returns the position of `message_id` relative to the window.
-    pub(crate) fn position(&self, message_id: u32) -> WindowPosition {
+    pub(crate) fn classify_message_id(&self, message_id: u32) -> WindowPosition {
         if message_id == self.next {
             WindowPosition::Next
         } else if self.next.checked_sub(1) == Some(message_id) {
@@ -53,7 +53,7 @@ pub(crate) struct MessageIdCounter {
 
 impl MessageIdCounter {
     /// Returns the next Message ID without allocating it.
-    pub(crate) fn peek(&self) -> u32 {
+    pub(crate) fn peek_next_id(&self) -> u32 {
         self.next
     }
 
@@ -72,13 +72,13 @@ mod tests {
     #[test]
     fn only_the_next_and_the_last_request_are_inside_the_window() {
         let mut window = ReceiveWindow::starting_at(1);
-        assert_eq!(window.position(1), WindowPosition::Next);
-        assert_eq!(window.position(0), WindowPosition::Retransmitted);
+        assert_eq!(window.classify_message_id(1), WindowPosition::Next);
+        assert_eq!(window.classify_message_id(0), WindowPosition::Retransmitted);
         window.advance();
-        assert_eq!(window.position(0), WindowPosition::Outside);
-        assert_eq!(window.position(1), WindowPosition::Retransmitted);
-        assert_eq!(window.position(2), WindowPosition::Next);
-        assert_eq!(window.position(3), WindowPosition::Outside);
+        assert_eq!(window.classify_message_id(0), WindowPosition::Outside);
+        assert_eq!(window.classify_message_id(1), WindowPosition::Retransmitted);
+        assert_eq!(window.classify_message_id(2), WindowPosition::Next);
+        assert_eq!(window.classify_message_id(3), WindowPosition::Outside);
     }
 
     #[test]
@@ -88,6 +88,6 @@ mod tests {
         assert_eq!(counter.allocate(), None);
         let mut window = ReceiveWindow::starting_at(u32::MAX);
         window.advance();
-        assert_eq!(window.position(0), WindowPosition::Outside);
+        assert_eq!(window.classify_message_id(0), WindowPosition::Outside);
     }
 }

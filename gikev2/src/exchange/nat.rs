@@ -23,7 +23,7 @@ fn compute_nat_detection_hash(
 
 /// Builds the two NAT_DETECTION notifications for an IKE_SA_INIT message sent from `local` to
 /// `remote`.
-pub(crate) fn build_notifications(
+pub(crate) fn build_nat_detection_notifications(
     initiator: IkeSpi,
     responder: IkeSpi,
     local: SocketAddr,
@@ -50,14 +50,14 @@ pub struct NatDetection {
 
 impl NatDetection {
     /// Returns whether either endpoint is behind a NAT.
-    pub fn nat_detected(self) -> bool {
+    pub fn is_nat_detected(self) -> bool {
         self.peer_behind_nat || self.local_behind_nat
     }
 }
 
 /// Compares the NAT_DETECTION notifications of an IKE_SA_INIT message with the datagram's
 /// addresses. Reports no NAT if the peer sent no such notifications.
-pub(crate) fn detect(
+pub(crate) fn detect_nat(
     header: &Header,
     local: SocketAddr,
     remote: SocketAddr,
@@ -100,13 +100,14 @@ mod tests {
         let member = SocketAddr::from(([192, 0, 2, 21], 848));
         let translated = SocketAddr::from(([203, 0, 113, 1], 40_000));
         let server = SocketAddr::from(([198, 51, 100, 1], 848));
-        let notifies: Vec<Notify> = build_notifications(INITIATOR, IkeSpi::ZERO, member, server)
-            .into_iter()
-            .filter_map(|payload| match payload {
-                Payload::Notify(notify) => Some(notify),
-                _ => None,
-            })
-            .collect();
+        let notifies: Vec<Notify> =
+            build_nat_detection_notifications(INITIATOR, IkeSpi::ZERO, member, server)
+                .into_iter()
+                .filter_map(|payload| match payload {
+                    Payload::Notify(notify) => Some(notify),
+                    _ => None,
+                })
+                .collect();
         let header = Header {
             initiator_spi: INITIATOR,
             responder_spi: IkeSpi::ZERO,
@@ -115,7 +116,7 @@ mod tests {
             flags: Flags::INITIATOR,
             message_id: 0,
         };
-        let seen = |local, remote| detect(&header, local, remote, &notifies);
+        let seen = |local, remote| detect_nat(&header, local, remote, &notifies);
         assert_eq!(
             seen(server, member),
             NatDetection {
@@ -137,6 +138,6 @@ mod tests {
                 local_behind_nat: true
             }
         );
-        assert!(!detect(&header, server, member, &[]).nat_detected());
+        assert!(!detect_nat(&header, server, member, &[]).is_nat_detected());
     }
 }

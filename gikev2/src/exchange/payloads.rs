@@ -3,7 +3,7 @@
 
 use crate::wire::private::PrivateUseMode;
 use crate::wire::{
-    Authentication, Certificate, Delete, Field, GroupSecurityAssociation, HashAlgorithmId,
+    Authentication, Certificate, Delete, FieldLocation, GroupSecurityAssociation, HashAlgorithmId,
     Identification, KeyDownload, KeyExchange, Nonce, Notify, NotifyType, ParseError, Payload,
     PayloadChain, SecurityAssociation, VendorId,
 };
@@ -81,9 +81,8 @@ impl Payloads {
                 }
                 Payload::Certificate(value) => {
                     if grouped.certificates.len() == MAX_CERTIFICATES {
-                        return Err(
-                            Field::new("certificates", 0).too_many_items_error(MAX_CERTIFICATES)
-                        );
+                        return Err(FieldLocation::new("certificates", 0)
+                            .too_many_items_error(MAX_CERTIFICATES));
                     }
                     grouped.certificates.push(value);
                 }
@@ -126,7 +125,9 @@ impl Payloads {
     /// Returns the signature hash algorithms that the peer supports (RFC 7427 §4).
     pub(crate) fn signature_hashes(&self) -> Vec<HashAlgorithmId> {
         let notify = self.find_notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
-        notify.and_then(Notify::hash_algorithms).unwrap_or_default()
+        notify
+            .and_then(Notify::parse_signature_hash_algorithms)
+            .unwrap_or_default()
     }
 
     /// Returns whether the peer sent the getvpn Vendor ID, which signals support for getvpn's
@@ -137,5 +138,5 @@ impl Payloads {
 }
 
 fn set_once<T>(slot: &mut Option<T>, value: T, field: &'static str) -> Result<(), ParseError> {
-    Field::new(field, 0).set_once(slot, value)
+    FieldLocation::new(field, 0).set_once(slot, value)
 }

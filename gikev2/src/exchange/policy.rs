@@ -44,15 +44,15 @@ pub(crate) fn validate_gsa(
     {
         return Err("the data SAs are in transport mode, but only tunnel mode is supported");
     }
-    if let Some(policy) = gsa.rekey() {
+    if let Some(policy) = gsa.rekey_sa_policy() {
         validate_rekey_sa_policy(policy, exchange)?;
     }
     let mut spis = BTreeSet::new();
-    for policy in gsa.data() {
+    for policy in gsa.data_sa_policies() {
         if !spis.insert(policy.spi) {
             return Err("two data SAs have the same SPI");
         }
-        validate_data_sa_policy(policy, exchange, gsa.rekey().is_some())?;
+        validate_data_sa_policy(policy, exchange, gsa.rekey_sa_policy().is_some())?;
     }
     let bits = gsa
         .group_wide
@@ -97,7 +97,7 @@ fn validate_rekey_sa_policy(
         &policy.transforms,
         &[TransformType::ENCRYPTION, TransformType::KEY_WRAP, method],
     )?;
-    check_key_wrap_strength(KEY_WRAP_ALGORITHM, rekey_cipher(policy)?)
+    check_key_wrap_strength(KEY_WRAP_ALGORITHM, rekey_sa_cipher(policy)?)
 }
 
 fn validate_data_sa_policy(
@@ -128,7 +128,7 @@ fn validate_data_sa_policy(
         &policy.transforms,
         &[TransformType::ENCRYPTION, TransformType::SEQUENCE_NUMBERS],
     )?;
-    check_key_wrap_strength(KEY_WRAP_ALGORITHM, data_cipher(policy)?)
+    check_key_wrap_strength(KEY_WRAP_ALGORITHM, data_sa_cipher(policy)?)
 }
 
 /// Returns whether the GSA_KEY_LIFETIME attribute is valid. Multicast rekeying requires a lifetime,
@@ -176,7 +176,7 @@ fn check_transform_types(
 ///
 /// Fails unless the key wrap algorithm is KW_5649_256, the same as for the IKE SA. The algorithms
 /// must match because both SAs use the same logical key hierarchy (LKH) keys.
-pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
+pub(crate) fn rekey_sa_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)
         .and_then(AeadAlgorithm::from_transform)
@@ -192,7 +192,7 @@ pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyP
 
 /// Returns the cipher of a data SA. Fails unless the SA uses ESP with an AEAD cipher and 32-bit
 /// sequence numbers (RFC 9838 §4.4.2.1).
-pub(crate) fn data_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
+pub(crate) fn data_sa_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     if policy.protocol != ProtocolId::ESP {
         return Err("a data SA's protocol is not ESP");
     }

@@ -32,7 +32,7 @@ const SUPPORTED_PRFS: [PrfId; 3] = [
 
 /// The algorithms of one IKE SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Suite {
+pub(crate) struct IkeSaAlgorithms {
     pub(crate) encryption: EncryptionId,
     /// The cipher's Key Length attribute, in bits.
     pub(crate) key_bits: Option<u16>,
@@ -46,12 +46,13 @@ pub(crate) struct Suite {
     pub(crate) key_wrap: bool,
 }
 
-impl Suite {
+impl IkeSaAlgorithms {
     /// Converts these algorithms to an `IkeProposal`. Returns `None` if they are not supported for
     /// group registration.
     pub(crate) fn ike_proposal(&self) -> Option<IkeProposal> {
         let key_exchange = KeyExchangeChoice::PREFERENCE_ORDER.into_iter().find(|it| {
-            (it.method(), it.additional_method()) == (self.method, self.additional_method)
+            (it.initial_key_exchange(), it.additional_key_exchange())
+                == (self.method, self.additional_method)
         })?;
         let prf = Prf::from_id(self.prf)?;
         ((self.encryption, self.key_bits) == SUPPORTED_CIPHERS[0])
@@ -73,7 +74,7 @@ pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Pro
         let (hybrid, plain): (Vec<_>, Vec<_>) = proposals
             .iter()
             .map(|proposal| proposal.key_exchange)
-            .partition(|choice| choice.additional_method().is_some());
+            .partition(|choice| choice.additional_key_exchange().is_some());
         let groups = [hybrid, plain];
         offered.extend(
             groups
@@ -92,30 +93,30 @@ pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Pro
 /// Returns the transforms of a registration proposal, exactly one of each type.
 fn build_registration_transforms(proposal: &IkeProposal) -> Vec<Transform> {
     let [(encryption, key_bits), ..] = SUPPORTED_CIPHERS;
-    let additional = proposal.key_exchange.additional_method();
+    let additional = proposal.key_exchange.additional_key_exchange();
     let mut transforms = vec![
-        Transform::encryption(encryption, key_bits),
-        Transform::prf(proposal.prf.id()),
-        Transform::key_exchange(proposal.key_exchange.method()),
+        Transform::new_encryption(encryption, key_bits),
+        Transform::new_prf(proposal.prf.id()),
+        Transform::new_key_exchange(proposal.key_exchange.initial_key_exchange()),
     ];
-    transforms.extend(additional.map(Transform::additional_key_exchange));
-    transforms.push(Transform::key_wrap(KeyWrapId::KW_5649_256));
+    transforms.extend(additional.map(Transform::new_additional_key_exchange));
+    transforms.push(Transform::new_key_wrap(KeyWrapId::KW_5649_256));
     transforms
 }
 
 /// Builds the transforms to offer to a standard IKEv2 peer. Includes the given key exchanges and
 /// all supported ciphers and PRFs.
 fn build_standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
-    let ciphers = SUPPORTED_CIPHERS.map(|(id, key_bits)| Transform::encryption(id, key_bits));
+    let ciphers = SUPPORTED_CIPHERS.map(|(id, key_bits)| Transform::new_encryption(id, key_bits));
     let mut transforms: Vec<Transform> = ciphers
         .into_iter()
-        .chain(SUPPORTED_PRFS.map(Transform::prf))
+        .chain(SUPPORTED_PRFS.map(Transform::new_prf))
         .collect();
     let methods = choices
         .iter()
-        .map(|it| Transform::key_exchange(it.method()));
-    let additional = choices.iter().filter_map(|it| it.additional_method());
-    for transform in methods.chain(additional.map(Transform::additional_key_exchange)) {
+        .map(|it| Transform::new_key_exchange(it.initial_key_exchange()));
+    let additional = choices.iter().filter_map(|it| it.additional_key_exchange());
+    for transform in methods.chain(additional.map(Transform::new_additional_key_exchange)) {
         if !transforms.contains(&transform) {
             transforms.push(transform);
         }
@@ -125,7 +126,7 @@ fn build_standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transfo
 
 /// The responder's criteria for selecting a proposal.
 #[derive(Clone, Copy)]
-pub(crate) struct SelectionCriteria<'a> {
+pub(crate) struct ProposalSelectionCriteria<'a> {
     /// The IKE proposals that are allowed for group registration, in order of preference.
     pub(crate) proposals: &'a [IkeProposal],
     /// Whether to accept proposals for a childless, standard IKEv2 SA. Such an SA has no key wrap
@@ -143,10 +144,11 @@ pub(crate) struct SelectionCriteria<'a> {
 /// has no single order of its own, because each group may prefer different algorithms.
 pub(crate) fn select_proposal(
     offered: &[Proposal],
-    criteria: SelectionCriteria<'_>,
-) -> Option<(Suite, Proposal)> {
-    let possible =
-        |choice: KeyExchangeChoice| criteria.intermediate || choice.additional_method().is_none();
+    criteria: ProposalSelectionCriteria<'_>,
+) -> Option<(IkeSaAlgorithms, Proposal)> {
+    let possible = |choice: KeyExchangeChoice| {
+        criteria.intermediate || choice.additional_key_exchange().is_none()
+    };
     let registration = offered.iter().find_map(|proposal| {
         let accepted = criteria.proposals.iter();
         accepted
@@ -177,7 +179,7 @@ fn select_transforms(
     ciphers: &[(EncryptionId, Option<u16>)],
     prfs: &[PrfId],
     key_wrap: bool,
-) -> Option<(Suite, Proposal)> {
+) -> Option<(IkeSaAlgorithms, Proposal)> {
     if proposal.protocol != ProtocolId::IKE || !proposal.spi.is_empty() {
         return None;
     }
@@ -192,17 +194,17 @@ fn select_transforms(
     let &(encryption, key_bits) = ciphers.iter().find(|(id, bits)| {
         proposal
             .transforms
-            .contains(&Transform::encryption(*id, *bits))
+            .contains(&Transform::new_encryption(*id, *bits))
     })?;
     let prf = *prfs
         .iter()
         .find(|prf| pick(TransformType::PSEUDORANDOM_FUNCTION, prf.0).is_some())?;
-    let method = choice.method();
+    let method = choice.initial_key_exchange();
     pick(TransformType::KEY_EXCHANGE, method.0)?;
     let mut chosen = vec![
-        Transform::encryption(encryption, key_bits),
-        Transform::prf(prf),
-        Transform::key_exchange(method),
+        Transform::new_encryption(encryption, key_bits),
+        Transform::new_prf(prf),
+        Transform::new_key_exchange(method),
     ];
     let mut transform_types: Vec<TransformType> = proposal
         .transforms
@@ -214,7 +216,7 @@ fn select_transforms(
     // Search all seven Additional Key Exchange transform types, because the initiator may use any
     // of them (RFC 9370 §2.2.1). Prefer a type that is mandatory, meaning that it does not offer
     // transform ID 0 (NONE).
-    let additional = match choice.additional_method() {
+    let additional = match choice.additional_key_exchange() {
         None => None,
         Some(method) => {
             let slots = transform_types.iter().copied();
@@ -244,12 +246,12 @@ fn select_transforms(
         }
     }
     let complete = has(TransformType::KEY_WRAP) == key_wrap;
-    let suite = Suite {
+    let suite = IkeSaAlgorithms {
         encryption,
         key_bits,
         prf,
         method,
-        additional_method: choice.additional_method(),
+        additional_method: choice.additional_key_exchange(),
         key_wrap,
     };
     let response = Proposal::new(proposal.number, ProtocolId::IKE, chosen);
@@ -258,7 +260,10 @@ fn select_transforms(
 
 /// Validates the responder's choice against the offered proposals. Returns the chosen suite, or
 /// `None` if the choice is invalid.
-pub(crate) fn validate_selection(offered: &[Proposal], response: &[Proposal]) -> Option<Suite> {
+pub(crate) fn validate_selection(
+    offered: &[Proposal],
+    response: &[Proposal],
+) -> Option<IkeSaAlgorithms> {
     let [response] = response else { return None };
     let offer = offered
         .iter()
@@ -289,7 +294,7 @@ pub(crate) fn validate_selection(offered: &[Proposal], response: &[Proposal]) ->
     {
         return None;
     }
-    Some(Suite {
+    Some(IkeSaAlgorithms {
         encryption: EncryptionId(encryption.id),
         key_bits: encryption.key_length(),
         prf: PrfId(prf.id),

@@ -9,7 +9,7 @@ use crate::wire::encrypted::ENCRYPTED_PAYLOAD_OVERHEAD;
 use crate::wire::fragment::{FRAGMENT_MESSAGE_OVERHEAD, FragmentNumber};
 use crate::wire::header::HEADER_LENGTH;
 use crate::wire::payload::PayloadChain;
-use crate::wire::writer::check_limit;
+use crate::wire::writer::check_size_limit;
 use crate::wire::{Header, Message, ProtectedPayload, WriteError};
 
 use super::reassembly::{DecryptedFragment, MAX_FRAGMENTS, ReassemblyBuffer};
@@ -80,7 +80,7 @@ fn seal_fragments(
     chunk_len: usize,
 ) -> Result<Vec<Vec<u8>>, WriteError> {
     let total = chain.bytes.len().div_ceil(chunk_len);
-    check_limit("fragments", MAX_FRAGMENTS.into(), total)?;
+    check_size_limit("fragments", MAX_FRAGMENTS.into(), total)?;
     let total = total as u16;
     (1..=total)
         .zip(chain.bytes.chunks(chunk_len))
@@ -127,7 +127,7 @@ pub(crate) fn open(
             let Ok(part) = DecryptedFragment::open(message_id, payload, key) else {
                 return DecryptOutcome::Rejected;
             };
-            match reassembly.store(now, part) {
+            match reassembly.add_fragment(now, part) {
                 Some((chain, flags)) => DecryptOutcome::Complete(chain, flags),
                 None => DecryptOutcome::Incomplete,
             }

@@ -96,7 +96,7 @@ impl ReassemblyBuffer {
     ///
     /// If the Total Fragments field increases, the sender has refragmented the message and
     /// reassembly restarts.
-    pub(crate) fn store(
+    pub(crate) fn add_fragment(
         &mut self,
         now: Instant,
         fragment: DecryptedFragment,
@@ -105,7 +105,7 @@ impl ReassemblyBuffer {
             return None;
         }
         self.insert_or_replace(now, fragment);
-        let message = self.assemble()?;
+        let message = self.reassemble_message()?;
         self.set = None;
         Some(message)
     }
@@ -143,7 +143,7 @@ impl ReassemblyBuffer {
 
     /// Reassembles the message, or returns `None` if a fragment is missing. Returns the payloads
     /// and the SKF header flags from fragment 1.
-    pub(crate) fn assemble(&self) -> Option<(PayloadChain, u8)> {
+    pub(crate) fn reassemble_message(&self) -> Option<(PayloadChain, u8)> {
         let set = self.set.as_ref()?;
         if set.chunks.len() < usize::from(set.total) {
             return None;
@@ -204,10 +204,14 @@ mod tests {
     fn reassembles_out_of_order_using_first_fragment_header() {
         let now = Instant::now();
         let mut reassembly = ReassemblyBuffer::default();
-        assert!(reassembly.store(now, fragment(2, 3, b"de")).is_none());
-        assert!(reassembly.store(now, fragment(3, 3, b"f")).is_none());
+        assert!(
+            reassembly
+                .add_fragment(now, fragment(2, 3, b"de"))
+                .is_none()
+        );
+        assert!(reassembly.add_fragment(now, fragment(3, 3, b"f")).is_none());
         let (chain, flags) = reassembly
-            .store(now, fragment(1, 3, b"abc"))
+            .add_fragment(now, fragment(1, 3, b"abc"))
             .expect("complete");
         assert_eq!(chain.bytes.as_slice(), b"abcdef");
         assert_eq!((chain.first, flags), (PayloadType::NOTIFY, 5));
@@ -221,7 +225,7 @@ mod tests {
         assert!(!reassembly.accepts_fragment(7, fragment_number(0, 3)));
         assert!(!reassembly.accepts_fragment(7, fragment_number(4, 3)));
         assert!(!reassembly.accepts_fragment(7, fragment_number(1, MAX_FRAGMENTS + 1)));
-        assert!(reassembly.store(now, fragment(1, 3, b"a")).is_none());
+        assert!(reassembly.add_fragment(now, fragment(1, 3, b"a")).is_none());
         assert!(!reassembly.accepts_fragment(7, fragment_number(1, 3)));
     }
 
@@ -229,12 +233,12 @@ mod tests {
     fn a_larger_total_restarts_and_a_smaller_one_is_ignored() {
         let now = Instant::now();
         let mut reassembly = ReassemblyBuffer::default();
-        reassembly.store(now, fragment(1, 2, b"old"));
-        assert!(reassembly.store(now, fragment(2, 3, b"b")).is_none());
+        reassembly.add_fragment(now, fragment(1, 2, b"old"));
+        assert!(reassembly.add_fragment(now, fragment(2, 3, b"b")).is_none());
         assert!(!reassembly.accepts_fragment(7, fragment_number(1, 2)));
-        reassembly.store(now, fragment(3, 3, b"c"));
+        reassembly.add_fragment(now, fragment(3, 3, b"c"));
         let (chain, _) = reassembly
-            .store(now, fragment(1, 3, b"a"))
+            .add_fragment(now, fragment(1, 3, b"a"))
             .expect("complete");
         assert_eq!(chain.bytes.as_slice(), b"abc");
     }
@@ -248,7 +252,7 @@ mod tests {
             reassembly.insert_or_replace(now, fragment(1, 2, b"ab"));
             assert_eq!(reassembly.buffered_bytes(), 2 + bytes.len());
         }
-        let (chain, _) = reassembly.assemble().expect("complete");
+        let (chain, _) = reassembly.reassemble_message().expect("complete");
         assert_eq!(chain.bytes.as_slice(), b"abc");
     }
 
@@ -257,11 +261,11 @@ mod tests {
         let now = Instant::now();
         let mut reassembly = ReassemblyBuffer::default();
         for number in 1..MAX_FRAGMENTS {
-            reassembly.store(now, fragment(number, MAX_FRAGMENTS, &[0; 4096]));
+            reassembly.add_fragment(now, fragment(number, MAX_FRAGMENTS, &[0; 4096]));
             assert!(reassembly.buffered_bytes() <= MAX_REASSEMBLED_LEN);
         }
         reassembly.clear();
-        reassembly.store(now, fragment(1, 2, b"a"));
+        reassembly.add_fragment(now, fragment(1, 2, b"a"));
         reassembly.handle_timeout(now + REASSEMBLY_TIMEOUT);
         assert!(reassembly.deadline().is_none());
     }

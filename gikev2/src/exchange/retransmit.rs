@@ -35,7 +35,7 @@ impl Default for RetransmissionPolicy {
 
 impl RetransmissionPolicy {
     /// Returns the timeout before retransmission number `attempt` (zero-based), with ±25% jitter.
-    pub fn backoff(&self, attempt: u32, entropy: &mut dyn Entropy) -> Duration {
+    pub fn backoff_delay(&self, attempt: u32, entropy: &mut dyn Entropy) -> Duration {
         let mut timeout = self.initial_timeout;
         for _ in 0..attempt {
             timeout = timeout.saturating_add(timeout / 2);
@@ -103,7 +103,7 @@ impl OutstandingRequest {
             datagrams,
             small_fragments: Vec::new(),
             retransmissions: 0,
-            deadline: cx.now + policy.backoff(0, cx.entropy),
+            deadline: cx.now + policy.backoff_delay(0, cx.entropy),
         }
     }
 
@@ -151,7 +151,7 @@ impl OutstandingRequest {
             return RetransmitAction::GiveUp;
         }
         self.retransmissions += 1;
-        self.deadline = now + policy.backoff(self.retransmissions, entropy);
+        self.deadline = now + policy.backoff_delay(self.retransmissions, entropy);
         RetransmitAction::Resend
     }
 }
@@ -166,15 +166,15 @@ mod tests {
     fn backoff_grows_with_jitter_up_to_maximum() {
         let policy = RetransmissionPolicy::default();
         assert_eq!(
-            policy.backoff(0, &mut constant_entropy(0)),
+            policy.backoff_delay(0, &mut constant_entropy(0)),
             Duration::from_millis(375)
         );
-        assert!(policy.backoff(0, &mut constant_entropy(0xff)) <= Duration::from_millis(625));
+        assert!(policy.backoff_delay(0, &mut constant_entropy(0xff)) <= Duration::from_millis(625));
         assert!(
-            policy.backoff(2, &mut constant_entropy(0))
-                > policy.backoff(1, &mut constant_entropy(0))
+            policy.backoff_delay(2, &mut constant_entropy(0))
+                > policy.backoff_delay(1, &mut constant_entropy(0))
         );
-        assert!(policy.backoff(1000, &mut constant_entropy(0xff)) <= Duration::from_secs(10));
+        assert!(policy.backoff_delay(1000, &mut constant_entropy(0xff)) <= Duration::from_secs(10));
     }
 
     #[test]

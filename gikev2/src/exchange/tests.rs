@@ -13,7 +13,7 @@ use crate::wire::{
 
 use super::authentication::{AuthContext, AuthenticationError, Transcript};
 use super::key_schedule::{KeySchedule, Role, SaInitParams};
-use super::proposal::Suite;
+use super::proposal::IkeSaAlgorithms;
 
 const REQUEST: &str = "010203040506070800000000000000002120220800000000000000b022000030\
     0000002c010100040300000c01000014800e0100030000080200000503000008\
@@ -44,13 +44,13 @@ fn schedule(role: Role) -> KeySchedule {
     let initiator_public =
         decode_hex("7b4e909bbe7ffe44c465a220037d608ee35897d31ef972f07f74892cb0f73f13");
     // Every byte of the reference responder's private X25519 value is 0x22.
-    let (_, shared) = key_exchange::respond(
+    let (_, shared) = key_exchange::respond_to_key_exchange(
         KeyExchangeMethod::CURVE25519,
         &initiator_public,
         &mut constant_entropy(0x22),
     )
     .expect("a valid public value");
-    let suite = Suite {
+    let suite = IkeSaAlgorithms {
         encryption: EncryptionId::AES_GCM_16,
         key_bits: Some(256),
         prf: PrfId::HMAC_SHA2_256,
@@ -84,8 +84,8 @@ fn psk_auth_matches_test_vector() {
         message_id: 1,
     };
     let (member, server) = (
-        Identification::fqdn("gm1.example.org"),
-        Identification::fqdn("gcks.example.org"),
+        Identification::from_fqdn("gm1.example.org"),
+        Identification::from_fqdn("gcks.example.org"),
     );
     let key = pre_shared_key();
     let auth = auth_context.create_shared_key_auth(Role::Initiator, &member, &key);
@@ -108,8 +108,8 @@ fn psk_auth_matches_test_vector() {
 fn sealed_request_matches_test_vector() {
     let mut schedule = schedule(Role::Initiator);
     let chain = PayloadChain::write(&[
-        Payload::IdentificationInitiator(Identification::fqdn("gm1.example.org")),
-        Payload::IdentificationResponder(Identification::fqdn("gcks.example.org")),
+        Payload::IdentificationInitiator(Identification::from_fqdn("gm1.example.org")),
+        Payload::IdentificationResponder(Identification::from_fqdn("gcks.example.org")),
         Payload::Authentication(Authentication::SharedKey(decode_hex(AUTH_INITIATOR))),
         Payload::GroupIdentification(Identification::from_key_id(b"group-1")),
         Payload::Notify(Notify::new_sender_id_request(1)),

@@ -26,7 +26,7 @@ impl Initiator {
         let auth_context = AuthContext {
             schedule: &sa.schedule,
             transcript: &sa.transcript,
-            message_id: self.request_ids.peek(),
+            message_id: self.request_ids.peek_next_id(),
         };
         let mut payloads = vec![Payload::IdentificationInitiator(local_identity.clone())];
         let authentication = match &self.config.credentials {
@@ -44,7 +44,7 @@ impl Initiator {
                     .map_err(InitiatorError::Authentication)?;
                 payloads.extend(certificates);
                 payloads.push(Payload::CertificateRequest(
-                    credentials.certificate_request(),
+                    credentials.build_certificate_request(),
                 ));
                 authentication
             }
@@ -88,7 +88,7 @@ impl Initiator {
         if response.authentication.is_none()
             && let Some(notify) = response.find_error_notify()
         {
-            return self.fail(match notify.notify_type {
+            return self.close_with_error(match notify.notify_type {
                 NotifyType::AUTHENTICATION_FAILED => InitiatorError::RejectedByPeer,
                 other => InitiatorError::ErrorNotify(other),
             });
@@ -100,7 +100,7 @@ impl Initiator {
                 // (RFC 7296 §2.21.2).
                 let payloads = [Payload::from_notify_type(NotifyType::AUTHENTICATION_FAILED)];
                 let _ = self.send_request(cx, &mut sa, ExchangeType::INFORMATIONAL, &payloads);
-                return self.fail(InitiatorError::Authentication(error));
+                return self.close_with_error(InitiatorError::Authentication(error));
             }
         };
         sa.transcript = Transcript::default();
@@ -136,7 +136,7 @@ impl Initiator {
             .map(|notify| notify.notify_type);
         if let Some(notify_type) = rejection {
             let Some(rejection) = RegistrationRejection::from_notify_type(notify_type) else {
-                return self.fail(InitiatorError::ErrorNotify(notify_type));
+                return self.close_with_error(InitiatorError::ErrorNotify(notify_type));
             };
             self.state = State::Established(authenticated_sa, PendingRequest::Idle);
             return self.events.push_back(Event::Rejected(rejection));
@@ -152,11 +152,11 @@ impl Initiator {
             Err(InitiatorError::InvalidPolicyOrKeys(reason)) => {
                 authenticated_sa.registered = false;
                 self.state = State::Established(authenticated_sa, PendingRequest::Idle);
-                self.leave(cx.now, &parameters.group, true, cx.entropy);
+                self.leave_group(cx.now, &parameters.group, true, cx.entropy);
                 self.rejected_policy = received_policy;
                 self.events.push_back(Event::RegistrationUnusable(reason));
             }
-            Err(error) => self.fail(error),
+            Err(error) => self.close_with_error(error),
         }
     }
 

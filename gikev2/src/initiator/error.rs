@@ -7,7 +7,7 @@ use crate::wire::{ExchangeType, NotifyType, ParseError};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitiatorError {
     /// The key server did not respond to the request or any retransmission.
-    #[error("no answer from the key server ({exchange}){}", mtu_hint(*exchange))]
+    #[error("no answer from the key server ({exchange}){}", path_mtu_hint(*exchange))]
     NoResponse {
         /// The exchange that timed out.
         exchange: ExchangeType,
@@ -48,7 +48,7 @@ pub enum InitiatorError {
 
 /// Returns advice about the path MTU to append to a timeout error. The text is empty except for the
 /// large handshake messages that follow IKE_SA_INIT.
-fn mtu_hint(exchange: ExchangeType) -> &'static str {
+fn path_mtu_hint(exchange: ExchangeType) -> &'static str {
     match exchange {
         ExchangeType::IKE_INTERMEDIATE | ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {
             ", though it answers short messages: if large packets do not get through, make sure that the path MTU is at least 1280"

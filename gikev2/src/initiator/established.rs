@@ -46,7 +46,7 @@ impl Initiator {
     /// Sends a request to leave `group`. The reported reason is NO_PROPOSAL_CHOSEN if
     /// `policy_rejected` is set, and REGISTRATION_FAILED otherwise. Returns `false` if the request
     /// cannot be sent now.
-    pub fn leave(
+    pub fn leave_group(
         &mut self,
         now: Instant,
         group: &Identification,
@@ -76,7 +76,7 @@ impl Initiator {
     }
 
     /// Deletes the IKE SA. Returns `false` if the request cannot be sent now.
-    pub fn delete(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
+    pub fn delete_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let payloads = [Payload::Delete(Delete::IkeSa)];
         self.try_send_request(
             ExchangeContext { now, entropy },
@@ -142,7 +142,7 @@ impl Initiator {
                     .id_reserved_bytes(crate::wire::PayloadType::IDENTIFICATION_RESPONDER),
                 ..response
             },
-            Err(error) => return self.fail(InitiatorError::Malformed(error)),
+            Err(error) => return self.close_with_error(InitiatorError::Malformed(error)),
         };
         match std::mem::replace(&mut self.state, State::Closed) {
             State::Intermediate(mut sa, key_exchange) => {
@@ -157,7 +157,7 @@ impl Initiator {
                         self.handle_intermediate_response(cx, sa, &key_exchange, &response)
                     });
                 if let Err(error) = next {
-                    self.fail(error);
+                    self.close_with_error(error);
                 }
             }
             State::Authenticating(sa) => {
@@ -187,7 +187,7 @@ impl Initiator {
         bytes: &[u8],
     ) {
         let header = message.header;
-        match self.window.position(header.message_id) {
+        match self.window.classify_message_id(header.message_id) {
             WindowPosition::Outside => return,
             WindowPosition::Retransmitted => {
                 if let Some(cached) = &self.cached_response

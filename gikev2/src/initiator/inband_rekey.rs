@@ -1,7 +1,7 @@
 //! GSA_INBAND_REKEY processing (RFC 9838 §2.4.2). A rekey is accepted only if the whole message is
 //! valid and all its keys can be decrypted.
 
-use crate::exchange::delivery::{InbandRekey, collect_deletes};
+use crate::exchange::delivery::{InbandRekey, merge_delete_payloads};
 use crate::exchange::key_download;
 use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::payloads::Payloads;
@@ -18,7 +18,7 @@ pub(super) fn parse_rekey(
     if request.authentication.is_some() {
         return Err("unexpected AUTH payload in GSA_INBAND_REKEY");
     }
-    let (deletes, deleted_rekey_sas) = collect_deletes(&request.deletes);
+    let (deletes, deleted_rekey_sas) = merge_delete_payloads(&request.deletes);
     let mut rekey = InbandRekey {
         message_id,
         gsa: None,

@@ -75,7 +75,7 @@ pub(super) fn unwrap_rekey_sa_key(
     download: &KeyDownload,
     default_key: &Secret,
 ) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), KeyPolicyMismatch> {
-    let (policy, bag) = match (gsa.rekey(), download.rekey_sa_key_bag()) {
+    let (policy, bag) = match (gsa.rekey_sa_policy(), download.rekey_sa_key_bag()) {
         (None, None) => return Ok((None, WorkingKeyPath::default())),
         (Some(policy), Some(bag)) if policy.spi == bag.spi => (policy, bag),
         _ => {
@@ -152,8 +152,8 @@ mod tests {
                 source: any,
                 destination: any,
                 transforms: vec![
-                    Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-                    Transform::key_wrap(KeyWrapId::KW_5649_256),
+                    Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+                    Transform::new_key_wrap(KeyWrapId::KW_5649_256),
                 ],
                 lifetime_seconds: Some(60),
                 initial_message_id: None,

@@ -24,7 +24,10 @@ const MAX_SA_INIT_RETRIES: u8 = 6;
 
 impl Initiator {
     /// Sends the first IKE_SA_INIT request.
-    pub(super) fn start(&mut self, cx: &mut ExchangeContext<'_>) -> Result<(), InitiatorError> {
+    pub(super) fn start_sa_init(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+    ) -> Result<(), InitiatorError> {
         let proposals = &self.config.proposals;
         let first = proposals
             .first()
@@ -32,7 +35,7 @@ impl Initiator {
                 "no IKE proposal is configured",
             ))?
             .key_exchange
-            .method();
+            .initial_key_exchange();
         let key_exchange = begin_key_exchange(first, cx)?;
         let mut nonce = vec![0; NONCE_LENGTH];
         cx.entropy.fill(&mut nonce);
@@ -68,7 +71,7 @@ impl Initiator {
             data: sa_init.key_exchange.public_value().to_vec(),
         }));
         payloads.push(Payload::Nonce(Nonce(sa_init.nonce.clone())));
-        payloads.extend(nat::build_notifications(
+        payloads.extend(nat::build_nat_detection_notifications(
             self.initiator_spi,
             IkeSpi::ZERO,
             self.local,
@@ -82,7 +85,7 @@ impl Initiator {
         payloads.push(Payload::from_notify_type(
             NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
         ));
-        payloads.push(Payload::Notify(Notify::signature_hash_algorithms(
+        payloads.push(Payload::Notify(Notify::new_signature_hash_algorithms(
             &authentication::SUPPORTED_SIGNATURE_HASHES,
         )));
         if self.config.private_extensions {
@@ -138,7 +141,8 @@ impl Initiator {
             let offered = |method: &KeyExchangeMethod| {
                 let mut proposals = self.config.proposals.iter();
                 *method != sa_init.key_exchange.method()
-                    && proposals.any(|proposal| proposal.key_exchange.method() == *method)
+                    && proposals
+                        .any(|proposal| proposal.key_exchange.initial_key_exchange() == *method)
             };
             let Some(method) = requested.ok().filter(offered) else {
                 return keep_waiting(self, sa_init);
@@ -161,9 +165,9 @@ impl Initiator {
         };
         self.responder_spi = header.responder_spi;
         self.outstanding = None;
-        let detection = nat::detect(&header, local, remote, &response.notifies);
+        let detection = nat::detect_nat(&header, local, remote, &response.notifies);
         let switch_ports = match self.config.nat_traversal {
-            NatTraversal::Auto => detection.nat_detected(),
+            NatTraversal::Auto => detection.is_nat_detected(),
             NatTraversal::Required => true,
             NatTraversal::Disabled => false,
         };
@@ -176,7 +180,7 @@ impl Initiator {
             None => self.send_auth_request(cx, sa),
         };
         if let Err(error) = next {
-            self.fail(error);
+            self.close_with_error(error);
         }
     }
 
@@ -190,12 +194,12 @@ impl Initiator {
     ) {
         sa_init.retries += 1;
         if sa_init.retries > MAX_SA_INIT_RETRIES {
-            return self.fail(InitiatorError::TooManyRetries);
+            return self.close_with_error(InitiatorError::TooManyRetries);
         }
         sa_init.unauthenticated_error = None;
         let sent = update(&mut sa_init, cx).and_then(|()| self.send_sa_init(cx, *sa_init));
         if let Err(error) = sent {
-            self.fail(error);
+            self.close_with_error(error);
         }
     }
 
@@ -233,7 +237,7 @@ impl Initiator {
         let peer_ke = response.key_exchange.as_ref();
         let peer_ke = peer_ke.filter(|peer_ke| peer_ke.method == key_exchange.method());
         let shared = key_exchange
-            .finish(&peer_ke.ok_or(missing)?.data)
+            .compute_shared_secret(&peer_ke.ok_or(missing)?.data)
             .map_err(|_| {
                 InitiatorError::InvalidPayloads("invalid public value in the KE payload")
             })?;
@@ -278,7 +282,10 @@ fn derive_ike_sa(
     {
         return None;
     }
-    let shared = sa_init.key_exchange.finish(&peer_ke.data).ok()?;
+    let shared = sa_init
+        .key_exchange
+        .compute_shared_secret(&peer_ke.data)
+        .ok()?;
     let init_params = key_schedule::SaInitParams {
         initiator_spi: header.initiator_spi,
         responder_spi: header.responder_spi,

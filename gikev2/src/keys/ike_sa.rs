@@ -49,7 +49,7 @@ impl IkeSaKeys {
     ///
     /// # Errors
     /// [`DerivationError`].
-    pub fn derive_initial(
+    pub fn derive_initial_keys(
         prf: Prf,
         aead: AeadAlgorithm,
         seed: &KeyDerivationSeed<'_>,
@@ -112,7 +112,7 @@ impl IkeSaKeys {
         seed: &KeyDerivationSeed<'_>,
         skeyseed: &Secret,
     ) -> Result<Self, DerivationError> {
-        let (prf_key_len, aead_key_len) = (prf.length(), aead.keying_material_length());
+        let (prf_key_len, aead_key_len) = (prf.output_length(), aead.keying_material_length());
         let parts = [
             seed.initiator_nonce,
             seed.responder_nonce,

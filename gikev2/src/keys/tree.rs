@@ -10,7 +10,7 @@ use super::wrap;
 
 /// Maximum length of a chain of wrapped LKH keys. Each key in a chain is encrypted with the next
 /// key.
-const MAX_CHAIN_LEN: usize = 64;
+const MAX_KEY_CHAIN_LEN: usize = 64;
 /// Maximum number of wrapped keys in one message.
 const MAX_WRAPPED_KEYS: usize = 4096;
 
@@ -30,7 +30,7 @@ pub enum KeyPathError {
     TooMany,
 }
 
-struct PathKey {
+struct LkhKey {
     key_id: u32,
     key: Secret,
 }
@@ -39,7 +39,7 @@ struct PathKey {
 /// key (the Rekey SA key) is not included. Empty if the group does not use LKH.
 #[derive(Default)]
 pub struct WorkingKeyPath {
-    keys: Vec<PathKey>,
+    keys: Vec<LkhKey>,
 }
 
 /// The result of [`WorkingKeyPath::unwrap_sa_key`].
@@ -102,7 +102,7 @@ impl WorkingKeyPath {
         let mut chain = vec![sa_key];
         let mut visited = BTreeSet::new();
         let known = self
-            .find_chain(&mut chain, &mut visited, wrap_keys)
+            .find_key_chain(&mut chain, &mut visited, wrap_keys)
             .ok_or(KeyPathError::NoPath)?;
 
         // Decrypt the chain, starting from a key that the member already has. Each decrypted key
@@ -114,7 +114,7 @@ impl WorkingKeyPath {
         let mut new_keys = Vec::with_capacity(chain.len());
         for wrapped in chain.iter().rev() {
             key = wrap::unwrap(&key, &wrapped.encrypted).map_err(|_| KeyPathError::Unwrap)?;
-            new_keys.push(PathKey {
+            new_keys.push(LkhKey {
                 key_id: wrapped.key_id,
                 key: key.clone_secret(),
             });
@@ -133,7 +133,7 @@ impl WorkingKeyPath {
         let kept = known
             .and_then(|index| self.keys.get(index..))
             .unwrap_or_default();
-        new_keys.extend(kept.iter().map(|kept| PathKey {
+        new_keys.extend(kept.iter().map(|kept| LkhKey {
             key_id: kept.key_id,
             key: kept.key.clone_secret(),
         }));
@@ -148,7 +148,7 @@ impl WorkingKeyPath {
     ///
     /// A message may contain several copies of a key, each wrapped for a different subtree. A
     /// depth-first search tries each copy.
-    fn find_chain<'m>(
+    fn find_key_chain<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,
         visited: &mut BTreeSet<u32>,
@@ -161,7 +161,7 @@ impl WorkingKeyPath {
         if let Some(index) = self.keys.iter().position(|known| known.key_id == kwk_id) {
             return Some(Some(index));
         }
-        if chain.len() >= MAX_CHAIN_LEN || !visited.insert(kwk_id) {
+        if chain.len() >= MAX_KEY_CHAIN_LEN || !visited.insert(kwk_id) {
             return None;
         }
         for candidate in wrap_keys
@@ -169,7 +169,7 @@ impl WorkingKeyPath {
             .filter(|candidate| candidate.key_id == kwk_id)
         {
             chain.push(candidate);
-            if let Some(found) = self.find_chain(chain, visited, wrap_keys) {
+            if let Some(found) = self.find_key_chain(chain, visited, wrap_keys) {
                 return Some(found);
             }
             chain.pop();
@@ -231,7 +231,7 @@ mod tests {
     fn replaces_keys_above_known_key() {
         let path = WorkingKeyPath {
             keys: [(2, 2), (5, 5), (11, 11)]
-                .map(|(key_id, byte)| PathKey {
+                .map(|(key_id, byte)| LkhKey {
                     key_id,
                     key: key(byte),
                 })
@@ -258,7 +258,7 @@ mod tests {
     fn the_excluded_member_finds_no_path() {
         let path = WorkingKeyPath {
             keys: [(2, 2), (5, 5), (12, 12)]
-                .map(|(key_id, byte)| PathKey {
+                .map(|(key_id, byte)| LkhKey {
                     key_id,
                     key: key(byte),
                 })

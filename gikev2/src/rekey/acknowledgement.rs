@@ -18,7 +18,7 @@ const REGISTRATION_ID_LENGTH: usize = 8;
 /// Fixed length of an acknowledgement in bytes.
 pub const ACKNOWLEDGEMENT_LENGTH: usize = mac_message::message_len(REGISTRATION_ID_LENGTH);
 
-const ACKNOWLEDGEMENT_KIND: MessageKind = MessageKind {
+const ACKNOWLEDGEMENT_MESSAGE_KIND: MessageKind = MessageKind {
     exchange: ExchangeType::GETVPN_REKEY_ACK,
     flags: Flags::RESPONSE,
     notify: NotifyType::GETVPN_REGISTRATION_ID,
@@ -49,7 +49,7 @@ pub fn build(
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
     mac_message::build(
-        ACKNOWLEDGEMENT_KIND,
+        ACKNOWLEDGEMENT_MESSAGE_KIND,
         spi,
         message_id,
         &registration_id.to_be_bytes(),
@@ -63,7 +63,7 @@ pub fn build(
 ///
 /// [`MacMessageError`].
 pub fn parse(message: &[u8]) -> Result<Acknowledgement, MacMessageError> {
-    let message = MacMessage::parse(ACKNOWLEDGEMENT_KIND, message)?;
+    let message = MacMessage::parse(ACKNOWLEDGEMENT_MESSAGE_KIND, message)?;
     Ok(Acknowledgement {
         spi: message.spi,
         message_id: message.message_id,

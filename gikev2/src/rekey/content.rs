@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::Secret;
 use crate::crypto::public_key::PublicKey;
-use crate::exchange::delivery::{InbandRekey, Registration, SaDeletions, collect_deletes};
+use crate::exchange::delivery::{InbandRekey, Registration, SaDeletions, merge_delete_payloads};
 use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::policy::{self, GsaExchangeKind, KeyPolicyMismatch};
@@ -46,7 +46,7 @@ pub(super) fn rekey_sa_from_registration(
     now: Instant,
     registration: &Registration,
 ) -> Result<Option<RekeySa>, KeyPolicyMismatch> {
-    let Some(policy) = registration.gsa.rekey() else {
+    let Some(policy) = registration.gsa.rekey_sa_policy() else {
         return Ok(None);
     };
     let (spi, material) = registration
@@ -106,7 +106,10 @@ pub(super) fn rekey_sa_from_inband_rekey(
     current: Option<&RekeySa>,
     rekey: &InbandRekey,
 ) -> Result<Option<RekeySa>, KeyPolicyMismatch> {
-    let policy = rekey.gsa.as_ref().and_then(GroupSecurityAssociation::rekey);
+    let policy = rekey
+        .gsa
+        .as_ref()
+        .and_then(GroupSecurityAssociation::rekey_sa_policy);
     let (Some(policy), Some((_, material))) = (policy, &rekey.rekey) else {
         return Ok(None);
     };
@@ -146,7 +149,7 @@ pub(super) fn parse(
     private: PrivateUseMode,
 ) -> Result<RekeyContent, RekeyError> {
     let payloads = Payloads::parse(chain, private).map_err(RekeyError::Unreadable)?;
-    let (deletes, deleted_rekey_sas) = collect_deletes(&payloads.deletes);
+    let (deletes, deleted_rekey_sas) = merge_delete_payloads(&payloads.deletes);
     let mut content = RekeyContent {
         deletes,
         deleted_rekey_sas,
@@ -182,7 +185,7 @@ pub(super) fn parse(
     }
     content.next_auth_key =
         parse_next_auth_key(&gsa, &sa.algorithm_identifier).map_err(RekeyError::Content)?;
-    if let (Some(policy), Some(bag)) = (gsa.rekey(), keys.rekey_sa_key_bag()) {
+    if let (Some(policy), Some(bag)) = (gsa.rekey_sa_policy(), keys.rekey_sa_key_bag()) {
         let unwrapped = path
             .unwrap_sa_key(default_key, &bag.sa_keys, keys.wrap_keys())
             .map_err(|_| RekeyError::Excluded(policy.spi))?;
@@ -224,7 +227,7 @@ fn validate_rekey(
     {
         return Err("unexpected GM_SENDER_ID attribute in a rekey");
     }
-    match (gsa.rekey(), keys.rekey_sa_key_bag()) {
+    match (gsa.rekey_sa_policy(), keys.rekey_sa_key_bag()) {
         (None, None) => {}
         // Accept the active Rekey SA's policy without a key. Only a new Rekey SA needs a key
         // (RFC 9838 §2.4.1).

@@ -23,7 +23,7 @@ use crate::{Entropy, Secret};
 pub use position::{MAX_LEAVES, TREE_DEGREE, TREE_DEPTH, TreePosition};
 
 /// Length of a tree key in bytes, equal to the KW_5649_256 key size.
-pub const KEY_LENGTH: usize = 32;
+pub const TREE_KEY_LENGTH: usize = 32;
 
 /// A node of the LKH key tree: a position, a Key ID and a key.
 pub struct TreeNode {
@@ -133,7 +133,7 @@ impl KeyTree {
     ///
     /// [`KeyTreeError::Malformed`] if a position, Key ID or key size is invalid, a Key ID is
     /// duplicated, or a node has no parent.
-    pub fn import(
+    pub fn from_nodes(
         nodes: impl IntoIterator<Item = TreeNode>,
         next_key_id: u32,
     ) -> Result<Self, KeyTreeError> {
@@ -146,7 +146,7 @@ impl KeyTree {
             let acceptable = node.position.is_valid()
                 && node.key_id != 0
                 && node.key_id < next_key_id
-                && node.key.as_bytes().len() == KEY_LENGTH
+                && node.key.as_bytes().len() == TREE_KEY_LENGTH
                 && key_ids.insert(node.key_id);
             if !acceptable || tree.nodes.insert(node.position, node).is_some() {
                 return Err(KeyTreeError::Malformed);
@@ -165,7 +165,7 @@ impl KeyTree {
     }
 
     /// Returns the position, Key ID and key of every node, ordered by position.
-    pub fn export(&self) -> impl Iterator<Item = (TreePosition, u32, &Secret)> {
+    pub fn export_nodes(&self) -> impl Iterator<Item = (TreePosition, u32, &Secret)> {
         self.nodes
             .iter()
             .map(|(position, node)| (*position, node.key_id, &node.key))
@@ -177,13 +177,14 @@ impl KeyTree {
     }
 
     /// Returns whether `leaf` is occupied.
-    pub fn contains(&self, leaf: u32) -> bool {
-        self.nodes.contains_key(&TreePosition::leaf(leaf))
+    pub fn contains_leaf(&self, leaf: u32) -> bool {
+        self.nodes
+            .contains_key(&TreePosition::from_leaf_index(leaf))
     }
 
     /// Returns the occupied leaves in ascending order.
-    pub fn leaves(&self) -> impl Iterator<Item = u32> {
-        let first = TreePosition::leaf(0);
+    pub fn occupied_leaves(&self) -> impl Iterator<Item = u32> {
+        let first = TreePosition::from_leaf_index(0);
         self.nodes
             .range(first..)
             .map(|(position, _)| position.index)
@@ -192,7 +193,7 @@ impl KeyTree {
     /// Returns the lowest free leaf, or `None` if the tree is full.
     pub fn first_free_leaf(&self) -> Option<u32> {
         let mut free = 0;
-        for used in self.leaves() {
+        for used in self.occupied_leaves() {
             if used != free {
                 break;
             }
@@ -208,7 +209,7 @@ impl KeyTree {
     ///
     /// [`KeyTreeError::NoSuchLeaf`], [`KeyTreeError::LeafInUse`],
     /// [`KeyTreeError::KeyIdsExhausted`].
-    pub fn plan_join(
+    pub fn plan_member_join(
         &self,
         leaf: u32,
         entropy: &mut dyn Entropy,
@@ -216,10 +217,10 @@ impl KeyTree {
         if leaf >= MAX_LEAVES {
             return Err(KeyTreeError::NoSuchLeaf(leaf));
         }
-        if self.contains(leaf) {
+        if self.contains_leaf(leaf) {
             return Err(KeyTreeError::LeafInUse(leaf));
         }
-        let missing = TreePosition::leaf(leaf)
+        let missing = TreePosition::from_leaf_index(leaf)
             .path_to_root()
             .filter(|position| !self.nodes.contains_key(position));
         self.build_change(Vec::new(), missing, entropy)
@@ -231,7 +232,7 @@ impl KeyTree {
     /// # Errors
     ///
     /// [`KeyTreeError::LeafFree`], [`KeyTreeError::KeyIdsExhausted`].
-    pub fn plan_exclusion(
+    pub fn plan_member_exclusion(
         &self,
         leaves: &[u32],
         entropy: &mut dyn Entropy,
@@ -239,11 +240,11 @@ impl KeyTree {
         let mut removed = BTreeSet::new();
         let mut ancestors = BTreeSet::new();
         for &leaf in leaves {
-            if !self.contains(leaf) {
+            if !self.contains_leaf(leaf) {
                 return Err(KeyTreeError::LeafFree(leaf));
             }
-            removed.insert(TreePosition::leaf(leaf));
-            ancestors.extend(TreePosition::leaf(leaf).path_to_root().skip(1));
+            removed.insert(TreePosition::from_leaf_index(leaf));
+            ancestors.extend(TreePosition::from_leaf_index(leaf).path_to_root().skip(1));
         }
         // Iterate in reverse to visit children before their parents. Positions are sorted by level.
         for &position in ancestors.iter().rev() {
@@ -278,7 +279,7 @@ impl KeyTree {
             nodes.push(TreeNode {
                 position,
                 key_id,
-                key: Secret::random(KEY_LENGTH, entropy),
+                key: Secret::random(TREE_KEY_LENGTH, entropy),
             });
         }
         Ok(TreeChange {
@@ -326,11 +327,11 @@ impl KeyTree {
     ) -> Result<RegistrationKeys, KeyTreeError> {
         let leaf_node = self
             .nodes
-            .get(&TreePosition::leaf(leaf))
+            .get(&TreePosition::from_leaf_index(leaf))
             .ok_or(KeyTreeError::LeafFree(leaf))?;
         let mut wrap_keys = Vec::new();
         let mut child = leaf_node;
-        for position in TreePosition::leaf(leaf).path_to_root().skip(1) {
+        for position in TreePosition::from_leaf_index(leaf).path_to_root().skip(1) {
             let node = self.nodes.get(&position).ok_or(KeyTreeError::Malformed)?;
             wrap_keys.push(wrap_with_node_key(node.key_id, &node.key, child)?);
             child = node;

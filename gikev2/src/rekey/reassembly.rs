@@ -92,18 +92,18 @@ impl RekeyReassembly {
         };
         set.digests.insert(position.number, digest);
         set.reassembly.insert_or_replace(now, decrypted);
-        let message = set.reassembly.assemble().map(|(chain, flags)| {
+        let message = set.reassembly.reassemble_message().map(|(chain, flags)| {
             let digests = set.digests.values().copied().collect();
             (chain, flags, digests)
         });
-        self.store_set(set);
+        self.store_fragment_set(set);
         Ok(message)
     }
 
     /// Stores a rekey's fragments. If the buffer is full, evicts the least recently updated rekey.
     /// The evicted rekey is unlikely to be genuine, because genuine fragments arrive in quick
     /// succession.
-    fn store_set(&mut self, set: FragmentSet) {
+    fn store_fragment_set(&mut self, set: FragmentSet) {
         if set.reassembly.deadline().is_none() {
             return; // Drop the oversized message.
         }

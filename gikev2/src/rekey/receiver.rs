@@ -92,7 +92,7 @@ impl Receiver {
 
     /// Returns the newest Rekey SA's SPI and next expected Message ID, or `None` if there is no
     /// Rekey SA.
-    pub fn position(&self) -> Option<RekeyPosition> {
+    pub fn rekey_position(&self) -> Option<RekeyPosition> {
         self.sas.last().map(|sa| RekeyPosition {
             spi: sa.spi,
             next_message_id: sa.next_message_id,
@@ -108,7 +108,7 @@ impl Receiver {
     /// * If the position did not change, the key servers were rolled back, for example to a backup.
     ///   The caller must create a new receiver with [`Self::from_registration`].
     pub fn is_newer_than(&self, registration: &Registration) -> bool {
-        let Some(policy) = registration.gsa.rekey() else {
+        let Some(policy) = registration.gsa.rekey_sa_policy() else {
             return false;
         };
         let first_message_id = policy.initial_message_id.unwrap_or(0);
@@ -161,7 +161,7 @@ impl Receiver {
         }
         let spi = new.as_ref().map(|sa| sa.spi);
         if let Some(new) = new {
-            self.install(now, new);
+            self.install_rekey_sa(now, new);
         }
         self.retire_deleted_sas(now, &rekey.deletes, &rekey.deleted_rekey_sas);
         Ok(spi)
@@ -184,11 +184,11 @@ impl Receiver {
         self.acknowledgement = registration
             .registration_id
             .map(|id| (id, key.clone_secret()));
-        self.install(now, sa);
+        self.install_rekey_sa(now, sa);
     }
 
     /// Activates a new Rekey SA and retires the older SAs after the deactivation delay.
-    fn install(&mut self, now: Instant, sa: RekeySa) {
+    fn install_rekey_sa(&mut self, now: Instant, sa: RekeySa) {
         let retires_at = now + self.deactivation_delay;
         for old in &mut self.sas {
             old.retires_at = Some(
@@ -204,7 +204,7 @@ impl Receiver {
     }
 
     fn record_next_spis_and_delay(&mut self, gsa: &GroupSecurityAssociation) {
-        if let Some(policy) = gsa.rekey() {
+        if let Some(policy) = gsa.rekey_sa_policy() {
             for spi in policy.next_spis.iter().take(MAX_ANNOUNCED_SPIS) {
                 if self.announced_spis.len() < MAX_ANNOUNCED_SPIS {
                     self.announced_spis.insert(*spi);
@@ -252,7 +252,7 @@ impl Receiver {
     /// `nonce` must be random. `estimate_ms` is the member's estimate of the current pseudotime.
     pub fn build_pseudotime_query(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::build_query(
+        time::build_time_query(
             self.sas.last()?.spi,
             *registration_id,
             nonce,
@@ -288,7 +288,7 @@ impl Receiver {
     /// response must echo `nonce`. `message` excludes the non-ESP marker.
     pub fn parse_pseudotime_response(&self, nonce: u64, message: &[u8]) -> Option<u64> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::parse_response(message, *registration_id, nonce, key)
+        time::parse_time_response(message, *registration_id, nonce, key)
     }
 
     /// Removes expired and retired Rekey SAs, and fragment sets that have timed out.

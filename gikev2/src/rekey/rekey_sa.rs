@@ -34,12 +34,12 @@ pub(super) struct RekeySa {
     /// The time at which this SA stops accepting new rekeys. Set when the SA is replaced or
     /// deleted. A retired SA still recognizes retransmissions of its last rekey.
     pub(super) retires_at: Option<Instant>,
-    last_message: Option<LastMessage>,
+    last_message: Option<LastAuthenticatedRekey>,
     reassembly: RekeyReassembly,
 }
 
 /// A record of the last authentic message, used to recognize retransmissions.
-struct LastMessage {
+struct LastAuthenticatedRekey {
     message_id: u32,
     /// SHA-256 hashes of the message's datagrams.
     digests: Vec<[u8; 32]>,
@@ -152,7 +152,8 @@ impl RekeySa {
         if self.retires_at.is_some_and(|retires_at| retires_at <= now) {
             return Err(RekeyError::UnknownSpi { announced: false });
         }
-        let Some((chain, flags, digests)) = self.open(now, message, digest)? else {
+        let Some((chain, flags, digests)) = self.decrypt_and_reassemble(now, message, digest)?
+        else {
             return Ok(AuthOutcome::Incomplete);
         };
         let new_signer = self.verify_signature(&header, flags, &chain)?;
@@ -161,7 +162,7 @@ impl RekeySa {
         }
         self.next_message_id = message_id.checked_add(1);
         self.reassembly.discard_up_to(message_id);
-        self.last_message = Some(LastMessage {
+        self.last_message = Some(LastAuthenticatedRekey {
             message_id,
             digests,
             acknowledged_at: None,
@@ -174,7 +175,7 @@ impl RekeySa {
     }
 
     /// Verifies the ICV, decrypts the message and reassembles fragments.
-    fn open(
+    fn decrypt_and_reassemble(
         &mut self,
         now: Instant,
         message: &Message<'_>,

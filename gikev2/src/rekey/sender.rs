@@ -18,7 +18,7 @@ use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
 use crate::keys::wrap::WrapError;
 use crate::wire::payload::PayloadChain;
-use crate::wire::writer::check_limit;
+use crate::wire::writer::check_size_limit;
 use crate::wire::{
     Authentication, Delete, ExchangeType, Flags, GroupSecurityAssociation, Header, KeyDownload,
     MemberKeyBag, Notify, Payload, PayloadType, RekeySpi, Spi, WrappedKey, WriteError,
@@ -105,15 +105,15 @@ pub fn build(
         message_id: message.message_id,
     };
     let mut chain = PayloadChain::write(&build_payloads(message, keys, signer)?)?;
-    sign(&header, &mut chain, signer)?;
+    sign_rekey(&header, &mut chain, signer)?;
     let first_iv = match message.message_id {
-        RESET_MESSAGE_ID => synthetic_iv(&chain.bytes),
+        RESET_MESSAGE_ID => derive_synthetic_iv(&chain.bytes),
         message_id => u64::from(message_id) << 32,
     };
     let iv = |fragment: u16| (first_iv ^ u64::from(fragment)).to_be_bytes();
     let datagrams = protect::seal(&header, keys.encryption_key(), iv, &chain, fragment_size)?;
     let max_len = datagrams.iter().map(Vec::len).max().unwrap_or(0);
-    check_limit("datagram without fragments", MAX_DATAGRAM_LEN, max_len)?;
+    check_size_limit("datagram without fragments", MAX_DATAGRAM_LEN, max_len)?;
     Ok(datagrams)
 }
 
@@ -122,7 +122,7 @@ pub fn build(
 /// Sets the top two bits so that the result cannot collide with an ordinary IV. Ordinary IVs start
 /// with the Message ID. No Message ID has both bits set, because the Rekey SA is replaced when the
 /// ID reaches 2^31.
-fn synthetic_iv(plaintext: &[u8]) -> u64 {
+fn derive_synthetic_iv(plaintext: &[u8]) -> u64 {
     let digest = sha256(&[plaintext]);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index])) | 0b11 << 62
 }
@@ -167,7 +167,11 @@ fn build_kd_payload(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDow
 
 /// Signs the headers and plaintext payloads, and writes the signature into the AUTH payload
 /// (RFC 9838 §2.4.1.1). The signature field is zero during signing.
-fn sign(header: &Header, chain: &mut PayloadChain, signer: &dyn Signer) -> Result<(), BuildError> {
+fn sign_rekey(
+    header: &Header,
+    chain: &mut PayloadChain,
+    signer: &dyn Signer,
+) -> Result<(), BuildError> {
     let range = chain
         .signature_range()
         .ok()

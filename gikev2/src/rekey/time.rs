@@ -35,15 +35,15 @@ use super::mac_message::{self, MacMessage, MacMessageError, MessageKind};
 /// Combined length in bytes of the registration ID, nonce and pseudotime.
 const NOTIFY_CONTENT_LENGTH: usize = 24;
 
-const QUERY_KIND: MessageKind = MessageKind {
+const QUERY_MESSAGE_KIND: MessageKind = MessageKind {
     exchange: ExchangeType::GETVPN_PSEUDOTIME,
     flags: Flags::INITIATOR,
     notify: NotifyType::GETVPN_PSEUDOTIME,
 };
 
-const RESPONSE_KIND: MessageKind = MessageKind {
+const RESPONSE_MESSAGE_KIND: MessageKind = MessageKind {
     flags: Flags::RESPONSE,
-    ..QUERY_KIND
+    ..QUERY_MESSAGE_KIND
 };
 
 /// Returns the all-zero MAC key used for the unauthenticated "register again" response.
@@ -77,7 +77,7 @@ pub struct TimeQuery {
 ///
 /// `nonce` must be random. `estimate_ms` is the member's own estimate of the clock. `key` is the
 /// member's acknowledgement key.
-pub(super) fn build_query(
+pub(super) fn build_time_query(
     spi: RekeySpi,
     registration_id: u64,
     nonce: u64,
@@ -85,7 +85,7 @@ pub(super) fn build_query(
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
     let content = encode_content(registration_id, nonce, estimate_ms);
-    mac_message::build(QUERY_KIND, spi, 0, &content, key)
+    mac_message::build(QUERY_MESSAGE_KIND, spi, 0, &content, key)
 }
 
 /// Builds a query that asks whether the member is still registered and has received every rekey.
@@ -100,7 +100,7 @@ pub(super) fn build_registration_check(
 ) -> Result<Vec<u8>, WriteError> {
     let content = encode_content(registration_id, nonce, 0);
     let header_message_id = next_message_id.saturating_add(1);
-    mac_message::build(QUERY_KIND, spi, header_message_id, &content, key)
+    mac_message::build(QUERY_MESSAGE_KIND, spi, header_message_id, &content, key)
 }
 
 /// Parses the response to a registration status query. The response must echo `nonce`. Returns
@@ -111,9 +111,9 @@ pub(super) fn parse_registration_check_response(
     nonce: u64,
     key: &Secret,
 ) -> Option<RegistrationCheckResponse> {
-    match parse_response(message, registration_id, nonce, key) {
+    match parse_time_response(message, registration_id, nonce, key) {
         Some(_) => Some(RegistrationCheckResponse::Registered),
-        None => parse_response(message, registration_id, nonce, &null_mac_key())
+        None => parse_time_response(message, registration_id, nonce, &null_mac_key())
             .map(|_| RegistrationCheckResponse::RegisterAgain),
     }
 }
@@ -124,7 +124,7 @@ pub(super) fn parse_registration_check_response(
 ///
 /// [`MacMessageError`].
 pub fn parse(message: &[u8]) -> Result<TimeQuery, MacMessageError> {
-    let message = MacMessage::parse(QUERY_KIND, message)?;
+    let message = MacMessage::parse(QUERY_MESSAGE_KIND, message)?;
     let [registration_id, nonce, estimate_ms] = decode_content(&message.content);
     Ok(TimeQuery {
         registration_id,
@@ -166,19 +166,19 @@ impl TimeQuery {
     /// Never fails in practice. The `Result` comes from the encoder.
     pub fn build_response(&self, pseudotime_ms: u64, key: &Secret) -> Result<Vec<u8>, WriteError> {
         let content = encode_content(self.registration_id, self.nonce, pseudotime_ms);
-        mac_message::build(RESPONSE_KIND, self.message.spi, 0, &content, key)
+        mac_message::build(RESPONSE_MESSAGE_KIND, self.message.spi, 0, &content, key)
     }
 }
 
 /// Parses a time response and returns the group clock (pseudotime). Returns `None` unless the
 /// response is authentic and echoes `nonce`.
-pub(super) fn parse_response(
+pub(super) fn parse_time_response(
     message: &[u8],
     registration_id: u64,
     nonce: u64,
     key: &Secret,
 ) -> Option<u64> {
-    let response = MacMessage::parse(RESPONSE_KIND, message).ok()?;
+    let response = MacMessage::parse(RESPONSE_MESSAGE_KIND, message).ok()?;
     let [registration, echoed_nonce, pseudotime_ms] = decode_content(&response.content);
     let matches_query = registration == registration_id && echoed_nonce == nonce;
     (matches_query && response.verify(key)).then_some(pseudotime_ms)
@@ -206,22 +206,22 @@ mod tests {
     #[test]
     fn response_is_bound_to_query_and_member() {
         let (key, other) = (Secret::new(vec![1; 32]), Secret::new(vec![2; 32]));
-        let request = build_query(SPI, 77, 5, 12_000, &key).expect("a message");
+        let request = build_time_query(SPI, 77, 5, 12_000, &key).expect("a message");
         let query = parse(&request).expect("a valid query");
         assert_eq!((query.registration_id, query.estimate_ms), (77, 12_000));
         assert!(query.verify(&key) && !query.verify(&other));
         let response = query.build_response(12_345, &key).expect("a message");
         assert_eq!(response.len(), request.len(), "no amplification");
-        assert_eq!(parse_response(&response, 77, 5, &key), Some(12_345));
+        assert_eq!(parse_time_response(&response, 77, 5, &key), Some(12_345));
         assert_eq!(
-            parse_response(&response, 77, 6, &key),
+            parse_time_response(&response, 77, 6, &key),
             None,
             "response to an earlier query"
         );
-        assert_eq!(parse_response(&response, 78, 5, &key), None);
-        assert_eq!(parse_response(&response, 77, 5, &other), None);
+        assert_eq!(parse_time_response(&response, 78, 5, &key), None);
+        assert_eq!(parse_time_response(&response, 77, 5, &other), None);
         assert_eq!(
-            parse_response(&request, 77, 5, &key),
+            parse_time_response(&request, 77, 5, &key),
             None,
             "a query is not a response"
         );
@@ -246,18 +246,18 @@ mod tests {
         );
         assert_eq!(read(&unknown, 6), None, "the response must echo the nonce");
         assert_eq!(
-            parse_response(&unknown, 77, 5, &key),
+            parse_time_response(&unknown, 77, 5, &key),
             None,
             "an unauthenticated response must not set the pseudotime"
         );
-        let time = build_query(SPI, 77, 5, 0, &key).expect("a message");
+        let time = build_time_query(SPI, 77, 5, 0, &key).expect("a message");
         assert_eq!(parse(&time).expect("a valid query").rekey_position(), None);
     }
 
     #[test]
     fn rejects_query_or_response_with_flipped_bit() {
         let key = Secret::new(vec![1; 32]);
-        let request = build_query(SPI, 77, 5, 0, &key).expect("a message");
+        let request = build_time_query(SPI, 77, 5, 0, &key).expect("a message");
         let query = parse(&request).expect("a valid query");
         let response = query.build_response(9, &key).expect("a message");
         // Skip byte 29, the payload header's reserved bits, which is the only byte that is not
@@ -269,7 +269,7 @@ mod tests {
                 forged.1[byte] ^= 1 << bit;
                 let accepted = parse(&forged.0).is_ok_and(|query| query.verify(&key));
                 assert!(!accepted, "bit {bit} of byte {byte} of the query");
-                assert_eq!(parse_response(&forged.1, 77, 5, &key), None);
+                assert_eq!(parse_time_response(&forged.1, 77, 5, &key), None);
             }
         }
     }

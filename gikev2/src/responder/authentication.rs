@@ -32,7 +32,7 @@ impl Responder {
             let reason = RejectReason::InvalidPayloads("GSA_AUTH without IDg");
             return self.reject_request(cx, sa, reply_path, header, reason);
         }
-        let local_auth = match self.authenticate(sa, header, &identity, &request) {
+        let local_auth = match self.authenticate_peer(sa, header, &identity, &request) {
             Ok(local_auth) => local_auth,
             Err(error) => {
                 let rejection = Payload::from_notify_type(NotifyType::AUTHENTICATION_FAILED);
@@ -70,7 +70,7 @@ impl Responder {
     }
 
     /// Verifies the peer's AUTH payload and returns the local IDr, CERT and AUTH payloads.
-    fn authenticate(
+    fn authenticate_peer(
         &self,
         sa: &mut IkeSa,
         header: &Header,

@@ -205,7 +205,7 @@ pub enum RekeySaKeyMaterial {
 
 /// An error responding to a registration request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RespondError {
+pub enum RegistrationResponseError {
     /// The response has already been sent, or the IKE SA no longer exists.
     #[error("the registration request is no longer pending")]
     Stale,

@@ -49,7 +49,7 @@ fn source_prefix(address: IpAddr) -> IpAddr {
 
 impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// Returns the total number of half-open IKE SAs.
-    pub fn total(&self) -> usize {
+    pub fn sa_count(&self) -> usize {
         self.total
     }
 
@@ -92,7 +92,7 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// Finds the source address with the most SAs and picks its oldest SA. If the requester has `n`
     /// SAs, that source must have at least `2 * (n + 1)`. The margin keeps sources with similar
     /// counts from evicting each other.
-    fn eviction_candidate(&self, requester: IpAddr) -> Option<(Name, Instant)> {
+    fn find_sa_to_evict(&self, requester: IpAddr) -> Option<(Name, Instant)> {
         let (prefix, min_count) = (
             source_prefix(requester),
             2 * (self.count_for_source(requester) + 1),
@@ -105,12 +105,12 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
 
     /// Selects a half-open SA with [`Self::find_sa_to_evict`]. Returns `None` if that SA is younger
     /// than `EVICTION_GRACE_PERIOD`.
-    pub(super) fn eviction_candidate_after_grace_period(
+    pub(super) fn find_sa_to_evict_after_grace_period(
         &self,
         now: Instant,
         source: IpAddr,
     ) -> Option<Name> {
-        self.eviction_candidate(source)
+        self.find_sa_to_evict(source)
             .filter(|(_, created_at)| now >= *created_at + EVICTION_GRACE_PERIOD)
             .map(|(oldest, _)| oldest)
     }
@@ -142,7 +142,7 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         if self.total < limit {
             return HalfOpenCapacity::Free;
         }
-        match self.eviction_candidate(source) {
+        match self.find_sa_to_evict(source) {
             Some((oldest, _)) => HalfOpenCapacity::Evict(oldest),
             None => HalfOpenCapacity::Full,
         }
@@ -204,7 +204,7 @@ mod tests {
         );
         half_open.remove(SOURCE, 5);
         half_open.remove(SOURCE, 5);
-        assert_eq!(half_open.total(), 2);
+        assert_eq!(half_open.sa_count(), 2);
         assert_eq!(
             half_open.check_capacity(now, OTHER_SOURCE, 3, 2),
             HalfOpenCapacity::Free
@@ -236,12 +236,12 @@ mod tests {
         );
         let third = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 3));
         assert_eq!(
-            half_open.eviction_candidate_after_grace_period(now, third),
+            half_open.find_sa_to_evict_after_grace_period(now, third),
             None
         );
         let later = now + EVICTION_GRACE_PERIOD;
         assert_eq!(
-            half_open.eviction_candidate_after_grace_period(later, third),
+            half_open.find_sa_to_evict_after_grace_period(later, third),
             Some(3)
         );
     }
@@ -264,7 +264,7 @@ mod tests {
             (1, 0)
         );
         half_open.remove(address("2001:db8::1"), 1);
-        assert_eq!(half_open.total(), 2);
+        assert_eq!(half_open.sa_count(), 2);
     }
 
     #[test]

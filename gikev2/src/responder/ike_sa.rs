@@ -123,7 +123,7 @@ struct CachedResponse {
 impl CachedResponse {
     /// Returns the cached response's datagrams, or an empty list if the rate limit applies. If a
     /// datagram exceeds `size` bytes, returns the response in minimum-size fragments instead.
-    fn retransmit(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
+    fn prepare_retransmission(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
         if self
             .retransmitted_at
             .is_some_and(|last| now < last + MIN_RETRANSMIT_INTERVAL)
@@ -278,7 +278,7 @@ impl IkeSa {
         self.update_fragment_size(message, datagram);
         match &mut self.cached_response {
             Some(cached_response) if cached_response.message_id == message_id => {
-                cached_response.retransmit(now, self.fragment_size)
+                cached_response.prepare_retransmission(now, self.fragment_size)
             }
             _ => Vec::new(),
         }
@@ -296,7 +296,7 @@ impl IkeSa {
         let cached_response = self.cached_response.as_mut();
         cached_response
             .filter(|cached_response| is_retransmission && cached_response.message_id == 0)
-            .map(|cached_response| cached_response.retransmit(now, self.fragment_size))
+            .map(|cached_response| cached_response.prepare_retransmission(now, self.fragment_size))
     }
 
     fn build_header(&self, exchange: ExchangeType, response: bool, message_id: u32) -> Header {

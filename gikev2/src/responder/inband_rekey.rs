@@ -112,7 +112,7 @@ fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, Inban
         .derive_key_wrap_key()
         .map_err(|_| InbandRekeyError::Encoding)?;
     let encoding = |_: WrapError| InbandRekeyError::Encoding;
-    let rekey = match (gsa.rekey(), rekey) {
+    let rekey = match (gsa.rekey_sa_policy(), rekey) {
         (None, None) => None,
         (Some(policy), Some((spi, key))) if policy.spi == *spi => {
             key_download::split_rekey_sa_keys(policy, key).map_err(InbandRekeyError::Content)?;

@@ -25,8 +25,9 @@ impl Responder {
             .key_exchange
             .as_ref()
             .filter(|peer_ke| peer_ke.method == method);
-        let result =
-            peer_ke.map(|peer_ke| key_exchange::respond(method, &peer_ke.data, cx.entropy));
+        let result = peer_ke.map(|peer_ke| {
+            key_exchange::respond_to_key_exchange(method, &peer_ke.data, cx.entropy)
+        });
         let Some(Ok((data, shared))) = result else {
             return self.reject_request(cx, sa, reply_path, header, RejectReason::KeyExchange);
         };

@@ -11,7 +11,7 @@ use crate::exchange::reassembly::ReassemblyBuffer;
 use crate::exchange::retransmit::{OutstandingRequest, PendingExchange, RetransmitAction};
 use crate::wire::payload::PayloadChain;
 use crate::wire::{
-    Delete, ExchangeType, Field, Header, Message, Notify, NotifyType, ParseError, Payload,
+    Delete, ExchangeType, FieldLocation, Header, Message, Notify, NotifyType, ParseError, Payload,
     ProtectedPayload,
 };
 
@@ -23,7 +23,7 @@ use super::{
 
 /// Retention period for a closed IKE SA. During this period, the key server still answers
 /// retransmissions of the peer's last request.
-const CLOSED_SA_LINGER: Duration = Duration::from_secs(5);
+const CLOSED_SA_RETENTION: Duration = Duration::from_secs(5);
 
 /// Maximum time that the key server waits for a response, including all retransmissions. This limit
 /// overrides the retransmission policy.
@@ -31,7 +31,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum size of an unauthenticated peer's reassembly buffer, in bytes. The limit allows eight 4
 /// KiB certificates. Real certificate chains are smaller.
-const MAX_UNAUTHENTICATED_BYTES: usize = 32 * 1024;
+const MAX_UNAUTHENTICATED_REASSEMBLY_BYTES: usize = 32 * 1024;
 
 impl Responder {
     /// Handles an encrypted message for `sa`.
@@ -54,7 +54,7 @@ impl Responder {
         if header.flags.is_response() {
             return self.handle_response(cx, sa, &message);
         }
-        match sa.window.position(header.message_id) {
+        match sa.window.classify_message_id(header.message_id) {
             WindowPosition::Outside => return SaDisposition::Keep,
             WindowPosition::Retransmitted => {
                 let response =
@@ -89,10 +89,10 @@ impl Responder {
     /// SA if the limit is exceeded.
     fn enforce_reassembly_limit(&mut self, sa: &IkeSa) -> SaDisposition {
         let buffered = sa.reassembly.buffered_bytes();
-        if !sa.state.is_half_open() || buffered <= MAX_UNAUTHENTICATED_BYTES {
+        if !sa.state.is_half_open() || buffered <= MAX_UNAUTHENTICATED_REASSEMBLY_BYTES {
             return SaDisposition::Keep;
         }
-        let field = Field::new("fragmented message", 0);
+        let field = FieldLocation::new("fragmented message", 0);
         let error = field.length_error("at most 32768 before authentication", buffered);
         self.report_sa_rejection(sa, RejectReason::Malformed(error));
         SaDisposition::Remove
@@ -206,11 +206,15 @@ impl Responder {
     pub(super) fn mark_closed(&mut self, cx: &ExchangeContext<'_>, sa: &mut IkeSa) {
         sa.state = State::Closed;
         sa.pending_exchange = None;
-        sa.deadline = cx.now + CLOSED_SA_LINGER;
+        sa.deadline = cx.now + CLOSED_SA_RETENTION;
     }
 
     /// Starts closing the IKE SA by sending a Delete request.
-    pub(super) fn close(&mut self, cx: &mut ExchangeContext<'_>, sa: &mut IkeSa) -> SaDisposition {
+    pub(super) fn close_ike_sa(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+        sa: &mut IkeSa,
+    ) -> SaDisposition {
         match sa.state {
             State::Established | State::AwaitingDecision(_) => {}
             State::Closing | State::Closed => return SaDisposition::Keep,
@@ -289,7 +293,7 @@ impl Responder {
             });
         }
         if std::mem::take(&mut sa.close_after_response) {
-            return self.close(cx, sa);
+            return self.close_ike_sa(cx, sa);
         }
         SaDisposition::Keep
     }
@@ -318,7 +322,7 @@ impl Responder {
             State::KeyExchange(_) | State::Authentication | State::Closing | State::Closed => {
                 SaDisposition::Remove
             }
-            State::Established => self.close(cx, sa),
+            State::Established => self.close_ike_sa(cx, sa),
             State::AwaitingDecision(_) => {
                 // Fail the registration, because the caller did not accept or reject it in time.
                 // The member can then try another key server.

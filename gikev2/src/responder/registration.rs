@@ -15,8 +15,8 @@ use super::event::MAX_NEARLY_EXHAUSTED_SAS;
 use super::ike_sa::{IkeSa, PendingRegistration, State};
 use super::{
     Event, ExchangeContext, IkeSaHandle, RegistrationHandle, RegistrationRejection,
-    RegistrationRequest, RegistrationResponse, RegistrationResponseKeys, RejectReason,
-    RekeySaKeyMaterial, ReplyPath, RespondError, Responder, SaDisposition,
+    RegistrationRequest, RegistrationResponse, RegistrationResponseError, RegistrationResponseKeys,
+    RejectReason, RekeySaKeyMaterial, ReplyPath, Responder, SaDisposition,
 };
 
 impl Responder {
@@ -34,10 +34,10 @@ impl Responder {
         handle: RegistrationHandle,
         registration: RegistrationResponse,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), RespondError> {
+    ) -> Result<(), RegistrationResponseError> {
         let mut sa = self.take_pending_sa(handle)?;
-        let response =
-            seal_registration_response(&mut sa, registration).ok_or(RespondError::Encoding);
+        let response = seal_registration_response(&mut sa, registration)
+            .ok_or(RegistrationResponseError::Encoding);
         let outcome = response.map(|datagrams| self.queue_datagrams(sa.reply_path, datagrams));
         let mut cx = ExchangeContext { now, entropy };
         let disposition = match outcome {
@@ -67,7 +67,7 @@ impl Responder {
         handle: RegistrationHandle,
         rejection: RegistrationRejection,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), RespondError> {
+    ) -> Result<(), RegistrationResponseError> {
         let mut sa = self.take_pending_sa(handle)?;
         let disposition =
             self.reject_registration(&mut ExchangeContext { now, entropy }, &mut sa, rejection);
@@ -75,14 +75,19 @@ impl Responder {
         Ok(())
     }
 
-    fn take_pending_sa(&mut self, handle: RegistrationHandle) -> Result<IkeSa, RespondError> {
+    fn take_pending_sa(
+        &mut self,
+        handle: RegistrationHandle,
+    ) -> Result<IkeSa, RegistrationResponseError> {
         let state = self.sas.get(&handle.ike_sa).map(|sa| &sa.state);
         let message_id = handle.message_id;
         if !matches!(state, Some(State::AwaitingDecision(it)) if it.request.message_id == message_id)
         {
-            return Err(RespondError::Stale);
+            return Err(RegistrationResponseError::Stale);
         }
-        self.sas.remove(&handle.ike_sa).ok_or(RespondError::Stale)
+        self.sas
+            .remove(&handle.ike_sa)
+            .ok_or(RegistrationResponseError::Stale)
     }
 
     /// Sends an error response to the pending registration. The IKE SA stays open so that the

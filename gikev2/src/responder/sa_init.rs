@@ -13,12 +13,12 @@ use crate::exchange::authentication::{self, Transcript};
 use crate::exchange::key_schedule::{KeySchedule, Role, SaInitParams};
 use crate::exchange::nat;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::proposal::{self, SelectionCriteria};
+use crate::exchange::proposal::{self, ProposalSelectionCriteria};
 use crate::wire::message::write_unencrypted;
 use crate::wire::nonce::NONCE_LENGTH;
 use crate::wire::{
-    Field, Flags, Header, IkeSpi, KeyExchange, Message, Nonce, Notify, NotifyType, ParseError,
-    Payload, SecurityAssociation, VendorId,
+    FieldLocation, Flags, Header, IkeSpi, KeyExchange, Message, Nonce, Notify, NotifyType,
+    ParseError, Payload, SecurityAssociation, VendorId,
 };
 
 use super::half_open::HalfOpenCapacity;
@@ -70,7 +70,7 @@ impl Responder {
         datagram: &[u8],
     ) -> Result<(), SaInitRejection> {
         if datagram.len() > MAX_SA_INIT_LEN {
-            let field = Field::new("IKE_SA_INIT request", 0);
+            let field = FieldLocation::new("IKE_SA_INIT request", 0);
             let error = field.length_error("at most 4096", datagram.len());
             return Err(SaInitRejection::from_parse_error(error));
         }
@@ -87,9 +87,9 @@ impl Responder {
             ));
         };
         self.check_cookie(cx, reply_path, header, &request, &nonce.0)?;
-        let evicted = self.check_capacity(cx.now, reply_path.remote)?;
+        let evicted = self.check_ike_sa_capacity(cx.now, reply_path.remote)?;
 
-        let criteria = SelectionCriteria {
+        let criteria = ProposalSelectionCriteria {
             proposals: &self.config.proposals,
             childless: self.config.childless,
             intermediate: request.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED),
@@ -103,8 +103,9 @@ impl Responder {
                 &selected_method,
             ));
         }
-        let (public_value, shared) = key_exchange::respond(suite.method, &peer_ke.data, cx.entropy)
-            .map_err(|_| SaInitRejection::new_invalid_syntax(RejectReason::KeyExchange))?;
+        let (public_value, shared) =
+            key_exchange::respond_to_key_exchange(suite.method, &peer_ke.data, cx.entropy)
+                .map_err(|_| SaInitRejection::new_invalid_syntax(RejectReason::KeyExchange))?;
 
         let mut local_nonce = vec![0; NONCE_LENGTH];
         cx.entropy.fill(&mut local_nonce);
@@ -118,7 +119,7 @@ impl Responder {
         let schedule = KeySchedule::new(Role::Responder, suite, init_params, &shared)
             .map_err(|_| SaInitRejection::new_no_proposal_chosen())?;
 
-        let detection = nat::detect(
+        let detection = nat::detect_nat(
             header,
             reply_path.local,
             reply_path.remote,
@@ -129,7 +130,7 @@ impl Responder {
             is_getvpn: self.config.private_extensions && request.has_getvpn_vendor_id(),
             hashes: request.signature_hashes(),
             behind_nat: detection.peer_behind_nat,
-            nat_detected: detection.nat_detected(),
+            nat_detected: detection.is_nat_detected(),
         };
         let mut payloads = vec![
             Payload::SecurityAssociation(SecurityAssociation {
@@ -143,7 +144,12 @@ impl Responder {
         ];
         if request.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
             let (spi, local, remote) = (header.initiator_spi, reply_path.local, reply_path.remote);
-            payloads.extend(nat::build_notifications(spi, responder_spi, local, remote));
+            payloads.extend(nat::build_nat_detection_notifications(
+                spi,
+                responder_spi,
+                local,
+                remote,
+            ));
         }
         if peer.fragmentation {
             payloads.push(Payload::from_notify_type(
@@ -160,12 +166,12 @@ impl Responder {
                 NotifyType::CHILDLESS_IKEV2_SUPPORTED,
             ));
         }
-        payloads.push(Payload::Notify(Notify::signature_hash_algorithms(
+        payloads.push(Payload::Notify(Notify::new_signature_hash_algorithms(
             &authentication::SUPPORTED_SIGNATURE_HASHES,
         )));
         if let Some(credentials) = &self.config.certificate {
             payloads.push(Payload::CertificateRequest(
-                credentials.certificate_request(),
+                credentials.build_certificate_request(),
             ));
         }
         if peer.is_getvpn {
@@ -215,7 +221,7 @@ impl Responder {
         if !self.half_open.requires_cookie(remote.ip(), limits) {
             return Ok(());
         }
-        self.cookies.rotate(cx.now, cx.entropy);
+        self.cookies.rotate_secret_if_expired(cx.now, cx.entropy);
         let received_cookie = request.cookie.as_deref().unwrap_or_default();
         if self.cookies.verify(received_cookie, nonce, remote, spi) {
             return Ok(());
@@ -235,7 +241,7 @@ impl Responder {
     /// When `max_registrations` is reached, looks for a source address that holds more than half of
     /// the slots and evicts its oldest SA. Any other SA can be evicted only after a grace period.
     /// This gives legitimate members time to finish when many register at once.
-    fn check_capacity(
+    fn check_ike_sa_capacity(
         &self,
         now: Instant,
         remote: SocketAddr,
@@ -257,7 +263,7 @@ impl Responder {
                 let oldest = self.half_open.find_sa_over_source_limit(half, remote.ip());
                 let idle = || {
                     self.half_open
-                        .eviction_candidate_after_grace_period(now, remote.ip())
+                        .find_sa_to_evict_after_grace_period(now, remote.ip())
                 };
                 let full = || SaInitRejection::new_silent_drop(RejectReason::RegistrationLimit);
                 oldest.or_else(idle).map(Some).ok_or_else(full)

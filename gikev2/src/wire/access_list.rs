@@ -18,10 +18,10 @@
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::ts::{AddressRange, PortRange};
-use super::writer::{Writer, check_limit};
+use super::writer::{Writer, check_size_limit};
 
 /// Maximum number of entries in an access list.
-pub const MAX_ENTRIES: usize = 2048;
+pub const MAX_ACCESS_LIST_ENTRIES: usize = 2048;
 
 /// The action for packets that match an access list entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -67,10 +67,10 @@ impl AccessList {
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut entries = Vec::new();
         while !reader.is_empty() {
-            if entries.len() == MAX_ENTRIES {
+            if entries.len() == MAX_ACCESS_LIST_ENTRIES {
                 return Err(reader
-                    .field("access list entries")
-                    .too_many_items_error(MAX_ENTRIES));
+                    .field_location("access list entries")
+                    .too_many_items_error(MAX_ACCESS_LIST_ENTRIES));
             }
             entries.push(AccessEntry::parse(reader)?);
         }
@@ -82,7 +82,11 @@ impl AccessList {
     /// # Errors
     /// [`WriteError`] if there are too many entries or an entry mixes address families.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        check_limit("access list entries", MAX_ENTRIES, self.entries.len())?;
+        check_size_limit(
+            "access list entries",
+            MAX_ACCESS_LIST_ENTRIES,
+            self.entries.len(),
+        )?;
         self.entries
             .iter()
             .try_for_each(|entry| entry.write(writer))
@@ -91,16 +95,16 @@ impl AccessList {
 
 impl AccessEntry {
     fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let action_field = reader.field("access list action");
+        let action_field = reader.field_location("access list action");
         let action = reader.read_u8(action_field.name)?;
-        let family = reader.field("access list family");
+        let family = reader.field_location("access list family");
         let ipv4 = match reader.read_u8(family.name)? {
             4 => true,
             6 => false,
             other => return Err(family.invalid_value_error("4 or 6", other)),
         };
         let protocol = reader.read_u8("access list protocol")?;
-        let association = reader.field("access list association");
+        let association = reader.field_location("access list association");
         let action = match (action, reader.read_u16(association.name)?) {
             (0, 0) => AccessAction::Deny,
             (0, other) => return Err(association.invalid_value_error("0 with deny", other)),

@@ -63,7 +63,7 @@ impl Attribute {
     /// [`WriteError`] if the value is too long or the type does not fit in 15 bits.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if self.attribute_type() & ATTRIBUTE_FORMAT_BIT != 0 {
-            return Err(WriteError::invalid("attribute type", "below 32768"));
+            return Err(WriteError::invalid_value("attribute type", "below 32768"));
         }
         match self {
             Self::Short {

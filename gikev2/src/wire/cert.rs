@@ -26,7 +26,7 @@ pub struct CertificateRequest {
 
 impl Certificate {
     /// Creates a CERT payload from a DER X.509 certificate.
-    pub fn x509(der: &[u8]) -> Self {
+    pub fn from_x509_der(der: &[u8]) -> Self {
         Self {
             encoding: CertificateEncoding::X509_SIGNATURE,
             data: der.to_vec(),

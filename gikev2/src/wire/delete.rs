@@ -7,7 +7,7 @@ use super::spi::{RekeySpi, Spi};
 use super::writer::{Writer, length_to_u16};
 
 /// Maximum number of SPIs in a Delete payload.
-const MAX_SPIS: usize = 1024;
+const MAX_SPIS_PER_DELETE: usize = 1024;
 
 /// A Delete payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Delete {
 
 impl Delete {
     /// Creates a Delete for all ESP SAs of the group.
-    pub fn all_data_sas() -> Self {
+    pub fn for_all_data_sas() -> Self {
         Self::Data {
             protocol: ProtocolId::ESP,
             spis: vec![Spi::ZERO],
@@ -39,16 +39,16 @@ impl Delete {
     }
 
     /// Creates a Delete payload that excludes its recipients from the group.
-    pub fn exclude_from_group() -> Self {
+    pub fn new_member_exclusion() -> Self {
         Self::Rekey(vec![RekeySpi::ZERO])
     }
 
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let protocol_field = reader.field("delete protocol");
+        let protocol_field = reader.field_location("delete protocol");
         let protocol = ProtocolId(reader.read_u8(protocol_field.name)?);
-        let size_field = reader.field("delete SPI size");
+        let size_field = reader.field_location("delete SPI size");
         let spi_size = reader.read_u8(size_field.name)?;
-        let count_field = reader.field("number of SPIs");
+        let count_field = reader.field_location("number of SPIs");
         let count = usize::from(reader.read_u16(count_field.name)?);
         let (size, at_least_one) = match protocol {
             ProtocolId::NONE | ProtocolId::IKE => (0, false),
@@ -63,8 +63,10 @@ impl Delete {
             let expected = "none for an IKE SA, at least one otherwise";
             return Err(count_field.length_error(expected, count));
         }
-        if count > MAX_SPIS {
-            return Err(reader.field("deleted SPIs").too_many_items_error(MAX_SPIS));
+        if count > MAX_SPIS_PER_DELETE {
+            return Err(reader
+                .field_location("deleted SPIs")
+                .too_many_items_error(MAX_SPIS_PER_DELETE));
         }
         match protocol {
             ProtocolId::IKE => Ok(Self::IkeSa),
@@ -88,7 +90,7 @@ impl Delete {
             Self::Rekey(spis) => (ProtocolId::GIKE_UPDATE, 16, spis.len()),
         };
         if size != 0 && count == 0 {
-            return Err(WriteError::invalid("deleted SPIs", "at least one"));
+            return Err(WriteError::invalid_value("deleted SPIs", "at least one"));
         }
         writer.write_u8(protocol.0);
         writer.write_u8(size);

@@ -1,6 +1,6 @@
 //! The Encrypted (SK) payload, in its format for AEAD ciphers (RFC 7296 §3.14, RFC 5282).
 
-use super::error::{Field, ParseError};
+use super::error::{FieldLocation, ParseError};
 use super::payload::PAYLOAD_HEADER_LENGTH;
 use super::registry::PayloadType;
 
@@ -30,6 +30,6 @@ pub(crate) fn check_body_length(body: &[u8], offset: usize) -> Result<(), ParseE
     if body.len() > IV_LENGTH + ICV_LENGTH {
         return Ok(());
     }
-    let field = Field::new("encrypted payload", offset);
+    let field = FieldLocation::new("encrypted payload", offset);
     Err(field.length_error("at least IV, Pad Length and ICV", body.len()))
 }

@@ -83,14 +83,14 @@ pub enum ParseError {
 
 /// A field's name and offset, used to build a [`ParseError`].
 #[derive(Debug, Clone, Copy)]
-pub struct Field {
+pub struct FieldLocation {
     /// The name of the field.
     pub name: &'static str,
     /// The byte offset of the field.
     pub offset: usize,
 }
 
-impl Field {
+impl FieldLocation {
     /// Creates a field location from a name and a byte offset.
     pub fn new(name: &'static str, offset: usize) -> Self {
         Self { name, offset }
@@ -126,13 +126,13 @@ impl Field {
     }
 
     /// Returns a [`ParseError::Duplicate`] for this field.
-    pub fn duplicate_error(self) -> ParseError {
+    pub fn duplicate_field_error(self) -> ParseError {
         let (field, offset) = (self.name, self.offset);
         ParseError::Duplicate { field, offset }
     }
 
     /// Returns a [`ParseError::Missing`] for this field.
-    pub fn missing_error(self) -> ParseError {
+    pub fn missing_field_error(self) -> ParseError {
         let (field, offset) = (self.name, self.offset);
         ParseError::Missing { field, offset }
     }
@@ -140,7 +140,7 @@ impl Field {
     /// Stores `value` in `slot`, or returns a duplicate error if the slot is already set.
     pub(crate) fn set_once<T>(self, slot: &mut Option<T>, value: T) -> Result<(), ParseError> {
         if slot.is_some() {
-            return Err(self.duplicate_error());
+            return Err(self.duplicate_field_error());
         }
         *slot = Some(value);
         Ok(())
@@ -172,7 +172,7 @@ pub enum WriteError {
 
 impl WriteError {
     /// Creates a [`Self::Invalid`] error.
-    pub fn invalid(field: &'static str, expected: &'static str) -> Self {
+    pub fn invalid_value(field: &'static str, expected: &'static str) -> Self {
         Self::Invalid { field, expected }
     }
 }

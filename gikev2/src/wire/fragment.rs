@@ -41,7 +41,7 @@ pub struct EncryptedFragment<'a> {
 
 /// Reads Fragment Number and Total Fragments.
 pub(crate) fn parse_fragment_number(reader: &mut Reader<'_>) -> Result<FragmentNumber, ParseError> {
-    let field = reader.field("fragment number");
+    let field = reader.field_location("fragment number");
     let number = reader.read_u16(field.name)?;
     let total = reader.read_u16("total fragments")?;
     if number == 0 || number > total {

@@ -7,7 +7,7 @@ pub mod group_wide;
 pub mod rekey;
 
 use super::attribute::Attribute;
-use super::error::{Field, ParseError, WriteError};
+use super::error::{FieldLocation, ParseError, WriteError};
 use super::private::{FIRST_PRIVATE_ATTRIBUTE, PrivateUseMode};
 use super::reader::Reader;
 use super::registry::{ProtocolId, TransformType};
@@ -19,9 +19,9 @@ pub use group_wide::{Direction, GroupWidePolicy};
 pub use rekey::RekeySaPolicy;
 
 /// Maximum number of SA policies in a GSA payload.
-pub const MAX_POLICIES: usize = 512;
+pub const MAX_SA_POLICIES: usize = 512;
 /// Maximum number of attributes in a policy.
-pub(crate) const MAX_ATTRIBUTES: usize = 64;
+pub(crate) const MAX_POLICY_ATTRIBUTES: usize = 64;
 
 /// The GSA payload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub(crate) fn find_transform(
 
 impl GroupSecurityAssociation {
     /// Returns the Rekey SA's policy, if any.
-    pub fn rekey(&self) -> Option<&RekeySaPolicy> {
+    pub fn rekey_sa_policy(&self) -> Option<&RekeySaPolicy> {
         self.policies.iter().find_map(|policy| match policy {
             SaPolicy::Rekey(policy) => Some(policy),
             SaPolicy::Data(_) => None,
@@ -71,7 +71,7 @@ impl GroupSecurityAssociation {
     }
 
     /// Returns the policies of the data SAs.
-    pub fn data(&self) -> impl Iterator<Item = &DataSaPolicy> {
+    pub fn data_sa_policies(&self) -> impl Iterator<Item = &DataSaPolicy> {
         self.policies.iter().filter_map(|policy| match policy {
             SaPolicy::Rekey(_) => None,
             SaPolicy::Data(policy) => Some(policy),
@@ -121,18 +121,21 @@ impl GroupSecurityAssociation {
             let mut body = reader.read_length_prefixed("GSA policy")?;
             if protocol == ProtocolId::NONE {
                 if gsa.group_wide.is_some() {
-                    return Err(Field::new("GW policy", offset).duplicate_error());
+                    return Err(FieldLocation::new("GW policy", offset).duplicate_field_error());
                 }
                 gsa.group_wide = Some(GroupWidePolicy::parse(&mut body, private)?);
                 continue;
             }
-            if gsa.policies.len() == MAX_POLICIES {
-                return Err(Field::new("GSA policies", offset).too_many_items_error(MAX_POLICIES));
+            if gsa.policies.len() == MAX_SA_POLICIES {
+                return Err(FieldLocation::new("GSA policies", offset)
+                    .too_many_items_error(MAX_SA_POLICIES));
             }
             check_spi_size(protocol, spi_size, offset)?;
             let policy = if protocol == ProtocolId::GIKE_UPDATE {
-                if gsa.rekey().is_some() {
-                    return Err(Field::new("GIKE_UPDATE policy", offset).duplicate_error());
+                if gsa.rekey_sa_policy().is_some() {
+                    return Err(
+                        FieldLocation::new("GIKE_UPDATE policy", offset).duplicate_field_error()
+                    );
                 }
                 SaPolicy::Rekey(RekeySaPolicy::parse(&mut body)?)
             } else {
@@ -182,13 +185,13 @@ pub(crate) fn check_spi_size(
         ProtocolId::GIKE_UPDATE => 16,
         ProtocolId::ESP | ProtocolId::AH => 4,
         other => {
-            let field = Field::new("protocol of a policy or key bag", offset);
+            let field = FieldLocation::new("protocol of a policy or key bag", offset);
             return Err(field.invalid_value_error("0, 2, 3 or 6", other.0));
         }
     };
     if spi_size == expected {
         return Ok(());
     }
-    let field = Field::new("SPI size of a policy or key bag", offset.saturating_add(1));
+    let field = FieldLocation::new("SPI size of a policy or key bag", offset.saturating_add(1));
     Err(field.invalid_value_error("16 for GIKE_UPDATE and 4 for ESP and AH", spi_size))
 }

@@ -1,10 +1,10 @@
 //! The 28-byte IKE header (RFC 7296 §3.1, RFC 9838 §4.1).
 
-use super::error::{Field, ParseError, WriteError};
+use super::error::{FieldLocation, ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::{ExchangeType, PayloadType};
 use super::spi::{IkeSpi, RekeySpi};
-use super::writer::check_limit;
+use super::writer::check_size_limit;
 
 /// Length of the IKE header in bytes.
 pub const HEADER_LENGTH: usize = 28;
@@ -80,12 +80,14 @@ impl Header {
         let next_payload = PayloadType(reader.read_u8("next payload")?);
         let version = reader.read_u8("version")?;
         if version >> 4 != IKE_VERSION >> 4 {
-            return Err(Field::new("version", 17).invalid_value_error("major version 2", version));
+            return Err(
+                FieldLocation::new("version", 17).invalid_value_error("major version 2", version)
+            );
         }
         let exchange = ExchangeType(reader.read_u8("exchange type")?);
         let flags = Flags(reader.read_u8("flags")?);
         let message_id = reader.read_u32("message ID")?;
-        check_length(&mut reader, datagram)?;
+        check_message_length(&mut reader, datagram)?;
         Ok(Self {
             initiator_spi,
             responder_spi,
@@ -101,7 +103,7 @@ impl Header {
     /// # Errors
     /// [`WriteError::TooLong`] if the length does not fit in 32 bits.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
-        check_limit("length of the message", u32::MAX as usize, length)?;
+        check_size_limit("length of the message", u32::MAX as usize, length)?;
         let mut bytes = [0; HEADER_LENGTH];
         bytes[..8].copy_from_slice(&self.initiator_spi.0);
         bytes[8..16].copy_from_slice(&self.responder_spi.0);
@@ -123,8 +125,8 @@ impl Header {
 /// # Errors
 /// [`ParseError::Length`] if the lengths differ, or [`ParseError::Truncated`].
 #[inline]
-pub fn check_length(reader: &mut Reader<'_>, datagram: &[u8]) -> Result<(), ParseError> {
-    let field = reader.field("length of the message");
+pub fn check_message_length(reader: &mut Reader<'_>, datagram: &[u8]) -> Result<(), ParseError> {
+    let field = reader.field_location("length of the message");
     let length = usize::try_from(reader.read_u32("length")?).unwrap_or(usize::MAX);
     if length != datagram.len() {
         return Err(field.length_error("the length of the datagram", length));

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::IdType;
-use super::writer::{Writer, check_limit};
+use super::writer::{Writer, check_size_limit};
 
 /// Maximum length of an identity in bytes. The limit is sized for X.509 distinguished names, which
 /// are the longest identities.
@@ -24,12 +24,12 @@ pub struct Identification {
 
 impl Identification {
     /// Creates an ID_FQDN identity.
-    pub fn fqdn(name: &str) -> Self {
+    pub fn from_fqdn(name: &str) -> Self {
         Self::new(IdType::FQDN, name.as_bytes())
     }
 
     /// Creates an ID_RFC822_ADDR (email address) identity.
-    pub fn email(address: &str) -> Self {
+    pub fn from_email(address: &str) -> Self {
         Self::new(IdType::RFC822_ADDRESS, address.as_bytes())
     }
 
@@ -53,7 +53,7 @@ impl Identification {
     }
 
     /// Creates an identity from a DER-encoded distinguished name.
-    pub fn distinguished_name(der: &[u8]) -> Self {
+    pub fn from_distinguished_name(der: &[u8]) -> Self {
         Self::new(IdType::DER_ASN1_DN, der)
     }
 
@@ -66,7 +66,7 @@ impl Identification {
     }
 
     /// Returns whether the identity is an IPv4 or IPv6 address.
-    pub fn is_address(&self) -> bool {
+    pub fn is_ip_address(&self) -> bool {
         matches!(self.id_type, IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS)
     }
 
@@ -81,13 +81,13 @@ impl Identification {
 
     /// Encodes the ID payload body: the ID type, three zero bytes and the identity data. The AUTH
     /// payload covers these bytes (RFC 7296 §2.15).
-    pub fn body(&self) -> Vec<u8> {
-        self.body_with_reserved_bytes([0; 3])
+    pub fn encode_body(&self) -> Vec<u8> {
+        self.encode_body_with_reserved_bytes([0; 3])
     }
 
     /// Encodes the ID payload body, filling its RESERVED field with the given bytes. This
     /// reproduces a peer's payload exactly.
-    pub(crate) fn body_with_reserved_bytes(&self, reserved: [u8; 3]) -> Vec<u8> {
+    pub(crate) fn encode_body_with_reserved_bytes(&self, reserved: [u8; 3]) -> Vec<u8> {
         [&[self.id_type.0][..], &reserved, &self.data].concat()
     }
 
@@ -98,7 +98,7 @@ impl Identification {
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let id_type = IdType(reader.read_u8("identification type")?);
         reader.take("identification reserved", 3)?;
-        let field = reader.field("identification");
+        let field = reader.field_location("identification");
         let data = reader.take_rest();
         if data.len() > MAX_IDENTIFICATION_LEN {
             return Err(field.length_error("at most 1024", data.len()));
@@ -116,8 +116,8 @@ impl Identification {
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        check_limit("identification", MAX_IDENTIFICATION_LEN, self.data.len())?;
-        writer.write_bytes(&self.body());
+        check_size_limit("identification", MAX_IDENTIFICATION_LEN, self.data.len())?;
+        writer.write_bytes(&self.encode_body());
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Key Download payload (RFC 9838 §4.5).
 
 use super::attribute::Attribute;
-use super::error::{Field, ParseError, WriteError};
+use super::error::{FieldLocation, ParseError, WriteError};
 use super::gsa::attributes::{AttributeReader, RawAttribute};
 use super::gsa::check_spi_size;
 use super::reader::Reader;
@@ -95,7 +95,7 @@ impl WrappedKey {
     fn parse(mut reader: Reader<'_>) -> Result<Self, ParseError> {
         let key_id = reader.read_u32("Key ID")?;
         let kwk_id = reader.read_u32("KWK ID")?;
-        let field = reader.field("encrypted key");
+        let field = reader.field_location("encrypted key");
         let encrypted = reader.take_rest();
         if !WRAPPED_KEY_LEN_RANGE.contains(&encrypted.len()) || !encrypted.len().is_multiple_of(8) {
             let expected = "a multiple of 8 from 16 to 264";
@@ -152,22 +152,27 @@ impl KeyDownload {
         while !reader.is_empty() {
             let offset = reader.offset();
             if download.bags.len() == MAX_KEY_BAGS {
-                return Err(Field::new("key bags", offset).too_many_items_error(MAX_KEY_BAGS));
+                return Err(
+                    FieldLocation::new("key bags", offset).too_many_items_error(MAX_KEY_BAGS)
+                );
             }
             let protocol = ProtocolId(reader.read_u8("key bag protocol")?);
             let spi_size = reader.read_u8("key bag SPI size")?;
             let mut body = reader.read_length_prefixed("key bag")?;
             let bag = if protocol == ProtocolId::NONE {
                 if download.member_key_bag().is_some() {
-                    return Err(Field::new("Member Key Bag", offset).duplicate_error());
+                    return Err(
+                        FieldLocation::new("Member Key Bag", offset).duplicate_field_error()
+                    );
                 }
                 KeyBag::Member(MemberKeyBag::parse(&mut body)?)
             } else {
                 check_spi_size(protocol, spi_size, offset)?;
-                parse_group_bag(protocol, &mut body, offset)?
+                parse_group_key_bag(protocol, &mut body, offset)?
             };
             if matches!(bag, KeyBag::Rekey(_)) && download.rekey_sa_key_bag().is_some() {
-                return Err(Field::new("Group Key Bag of the Rekey SA", offset).duplicate_error());
+                return Err(FieldLocation::new("Group Key Bag of the Rekey SA", offset)
+                    .duplicate_field_error());
             }
             download.bags.push(bag);
         }
@@ -181,7 +186,7 @@ impl KeyDownload {
                     let head = [ProtocolId::GIKE_UPDATE.0, 16];
                     writer.write_length_prefixed("Group Key Bag", head, |writer| {
                         writer.write_bytes(&bag.spi.0);
-                        write_group_bag(writer, &bag.sa_keys, &bag.unknown)
+                        write_group_key_bag(writer, &bag.sa_keys, &bag.unknown)
                     })?;
                 }
                 KeyBag::Data(bag) => {
@@ -191,7 +196,7 @@ impl KeyDownload {
                         |writer| {
                             writer.write_u32(bag.spi.0);
                             let keys = std::slice::from_ref(&bag.sa_key);
-                            write_group_bag(writer, keys, &bag.unknown)
+                            write_group_key_bag(writer, keys, &bag.unknown)
                         },
                     )?;
                 }
@@ -207,12 +212,12 @@ impl KeyDownload {
 }
 
 /// Parses a Group Key Bag, which holds one SA's SPI and key attributes.
-fn parse_group_bag(
+fn parse_group_key_bag(
     protocol: ProtocolId,
     reader: &mut Reader<'_>,
     offset: usize,
 ) -> Result<KeyBag, ParseError> {
-    let missing = Field::new("SA_KEY", offset).missing_error();
+    let missing = FieldLocation::new("SA_KEY", offset).missing_field_error();
     if protocol == ProtocolId::GIKE_UPDATE {
         let spi = RekeySpi(reader.read_array("key bag SPI")?);
         let (sa_keys, unknown) = parse_sa_keys(reader)?;
@@ -229,7 +234,7 @@ fn parse_group_bag(
     let (mut sa_keys, unknown) = parse_sa_keys(reader)?;
     let sa_key = sa_keys.pop().ok_or(missing)?;
     if !sa_keys.is_empty() {
-        return Err(Field::new("SA_KEY of a data SA", offset).duplicate_error());
+        return Err(FieldLocation::new("SA_KEY of a data SA", offset).duplicate_field_error());
     }
     Ok(KeyBag::Data(DataKeyBag {
         protocol,
@@ -247,9 +252,9 @@ fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attrib
     while let Some(attribute) = attributes.next_attribute()? {
         match GroupKeyBagAttributeType(attribute.attribute_type) {
             GroupKeyBagAttributeType::SA_KEY => {
-                let key = WrappedKey::parse(attribute.long_value("SA_KEY")?)?;
+                let key = WrappedKey::parse(attribute.tlv_value("SA_KEY")?)?;
                 if key.key_id != 0 {
-                    let field = attribute.field("Key ID of an SA_KEY");
+                    let field = attribute.field_location("Key ID of an SA_KEY");
                     return Err(field.invalid_value_error("0", key.key_id));
                 }
                 sa_keys.push(key);
@@ -261,13 +266,13 @@ fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attrib
 }
 
 /// Encodes one SA's key attributes: the wrapped keys (SA_KEY), then any unknown attributes.
-fn write_group_bag(
+fn write_group_key_bag(
     writer: &mut Writer,
     sa_keys: &[WrappedKey],
     unknown: &[Attribute],
 ) -> Result<(), WriteError> {
     if sa_keys.is_empty() {
-        return Err(WriteError::invalid("SA_KEY", "at least one"));
+        return Err(WriteError::invalid_value("SA_KEY", "at least one"));
     }
     for key in sa_keys {
         key.write(writer, GroupKeyBagAttributeType::SA_KEY.0)?;
@@ -282,21 +287,21 @@ impl MemberKeyBag {
         while let Some(attribute) = attributes.next_attribute()? {
             match MemberKeyBagAttributeType(attribute.attribute_type) {
                 MemberKeyBagAttributeType::WRAP_KEY => {
-                    let key = WrappedKey::parse(attribute.long_value("WRAP_KEY")?)?;
+                    let key = WrappedKey::parse(attribute.tlv_value("WRAP_KEY")?)?;
                     if key.key_id == 0 {
-                        let field = attribute.field("Key ID of a WRAP_KEY");
+                        let field = attribute.field_location("Key ID of a WRAP_KEY");
                         return Err(field.invalid_value_error("not 0", key.key_id));
                     }
                     bag.wrap_keys.push(key);
                 }
                 MemberKeyBagAttributeType::AUTH_KEY => {
-                    let mut value = attribute.long_value("AUTH_KEY")?;
+                    let mut value = attribute.tlv_value("AUTH_KEY")?;
                     if value.remaining() > MAX_AUTH_KEY_LEN {
-                        let field = value.field("AUTH_KEY");
+                        let field = value.field_location("AUTH_KEY");
                         return Err(field.length_error("at most 2048", value.remaining()));
                     }
                     let key = value.take_rest().to_vec();
-                    let field = attribute.field("AUTH_KEY");
+                    let field = attribute.field_location("AUTH_KEY");
                     field.set_once(&mut bag.auth_key, key)?;
                 }
                 MemberKeyBagAttributeType::GM_SENDER_ID => {
@@ -325,9 +330,9 @@ impl MemberKeyBag {
 
 /// Parses a Sender-ID of one to four bytes. RFC 9838 §4.5.3.3 does not specify a fixed width.
 fn parse_sender_id(attribute: &RawAttribute<'_>) -> Result<u32, ParseError> {
-    let mut value = attribute.long_value("GM_SENDER_ID")?;
+    let mut value = attribute.tlv_value("GM_SENDER_ID")?;
     if !(1..=4).contains(&value.remaining()) {
-        let field = value.field("GM_SENDER_ID");
+        let field = value.field_location("GM_SENDER_ID");
         return Err(field.length_error("1 to 4", value.remaining()));
     }
     Ok(value

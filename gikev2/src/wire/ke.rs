@@ -18,7 +18,7 @@ impl KeyExchange {
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let method = KeyExchangeMethod(reader.read_u16("key exchange method")?);
         reader.read_u16("key exchange reserved")?;
-        let field = reader.field("key exchange data");
+        let field = reader.field_location("key exchange data");
         let data = reader.take_rest().to_vec();
         if data.is_empty() {
             return Err(field.length_error("at least 1", 0));

@@ -13,7 +13,7 @@ pub struct Nonce(pub Vec<u8>);
 
 impl Nonce {
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let field = reader.field("nonce");
+        let field = reader.field_location("nonce");
         let data = reader.take_rest();
         if !(16..=256).contains(&data.len()) {
             return Err(field.length_error("16 to 256", data.len()));
@@ -23,7 +23,7 @@ impl Nonce {
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if !(16..=256).contains(&self.0.len()) {
-            return Err(WriteError::invalid("nonce", "16 to 256 bytes"));
+            return Err(WriteError::invalid_value("nonce", "16 to 256 bytes"));
         }
         writer.write_bytes(&self.0);
         Ok(())

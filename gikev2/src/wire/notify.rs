@@ -36,7 +36,7 @@ impl Notify {
     }
 
     /// Creates an UNSUPPORTED_CRITICAL_PAYLOAD notification for `payload_type` (RFC 7296 §2.5).
-    pub fn unsupported_critical_payload(payload_type: PayloadType) -> Self {
+    pub fn new_unsupported_critical_payload(payload_type: PayloadType) -> Self {
         Self::new(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD, &[payload_type.0])
     }
 
@@ -44,14 +44,14 @@ impl Notify {
     pub(crate) fn from_parse_error(error: ParseError) -> Self {
         match error {
             ParseError::UnsupportedCriticalPayload { payload_type } => {
-                Self::unsupported_critical_payload(payload_type)
+                Self::new_unsupported_critical_payload(payload_type)
             }
             _ => Self::without_data(NotifyType::INVALID_SYNTAX),
         }
     }
 
     /// Creates a SIGNATURE_HASH_ALGORITHMS notification (RFC 7427 §4).
-    pub fn signature_hash_algorithms(hashes: &[HashAlgorithmId]) -> Self {
+    pub fn new_signature_hash_algorithms(hashes: &[HashAlgorithmId]) -> Self {
         let data: Vec<u8> = hashes
             .iter()
             .flat_map(|hash| hash.0.to_be_bytes())
@@ -61,7 +61,7 @@ impl Notify {
 
     /// Returns the algorithms listed in a SIGNATURE_HASH_ALGORITHMS notification. Returns `None` if
     /// this is a different notification or the data has an odd length.
-    pub fn hash_algorithms(&self) -> Option<Vec<HashAlgorithmId>> {
+    pub fn parse_signature_hash_algorithms(&self) -> Option<Vec<HashAlgorithmId>> {
         let (hashes, rest) = self.data.as_chunks::<2>();
         let hashes = hashes.iter().copied().map(u16::from_be_bytes);
         (self.notify_type == NotifyType::SIGNATURE_HASH_ALGORITHMS && rest.is_empty())

@@ -21,7 +21,7 @@ use super::registry::{NotifyType, PayloadType};
 use super::sa::SecurityAssociation;
 use super::ts::{self, TrafficSelector};
 use super::vendor_id::VendorId;
-use super::writer::{Writer, check_limit};
+use super::writer::{Writer, check_size_limit};
 
 /// Length of the generic payload header in bytes.
 pub const PAYLOAD_HEADER_LENGTH: usize = 4;
@@ -98,7 +98,7 @@ impl PayloadChain {
     /// # Errors
     /// A [`WriteError`] that identifies the field that cannot be encoded.
     pub fn write(payloads: &[Payload]) -> Result<Self, WriteError> {
-        check_limit("payloads", MAX_PAYLOADS, payloads.len())?;
+        check_size_limit("payloads", MAX_PAYLOADS, payloads.len())?;
         let mut writer = Writer::new();
         for (index, payload) in payloads.iter().enumerate() {
             let next = first_payload_type(payloads.get(index + 1..).unwrap_or_default());
@@ -165,7 +165,10 @@ impl PayloadChain {
                 return Ok(());
             }
             if seen {
-                return Err(raw.body.field("AUTH payload").duplicate_error());
+                return Err(raw
+                    .body
+                    .field_location("AUTH payload")
+                    .duplicate_field_error());
             }
             seen = true;
             let mut body = raw.body;
@@ -199,7 +202,9 @@ pub(crate) fn for_each_payload<'a>(
     let mut count = 0;
     while payload_type != PayloadType::NONE {
         if count == MAX_PAYLOADS {
-            return Err(reader.field("payloads").too_many_items_error(MAX_PAYLOADS));
+            return Err(reader
+                .field_location("payloads")
+                .too_many_items_error(MAX_PAYLOADS));
         }
         count += 1;
         let next = PayloadType(reader.read_u8("next payload")?);
@@ -216,7 +221,7 @@ pub(crate) fn for_each_payload<'a>(
             _ => next,
         };
     }
-    reader.finish("payload chain")
+    reader.expect_end("payload chain")
 }
 
 impl Payload {
@@ -287,7 +292,7 @@ impl Payload {
             }
             PayloadType::KEY_DOWNLOAD => Self::KeyDownload(KeyDownload::parse(body)?),
             PayloadType::ENCRYPTED | PayloadType::ENCRYPTED_FRAGMENT => {
-                let (field, found) = (body.field("payload type"), raw.payload_type.0);
+                let (field, found) = (body.field_location("payload type"), raw.payload_type.0);
                 return Err(field.invalid_value_error(
                     "a type other than SK or SKF inside an encrypted payload",
                     found,
@@ -298,7 +303,7 @@ impl Payload {
             }
             _ => return Ok(None),
         };
-        raw.body.finish("payload")?;
+        raw.body.expect_end("payload")?;
         Ok(Some(payload))
     }
 

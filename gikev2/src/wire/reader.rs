@@ -1,6 +1,6 @@
 //! A bounds-checked reader whose errors identify the field being read.
 
-use super::error::{Field, ParseError};
+use super::error::{FieldLocation, ParseError};
 
 /// A sequential reader over a byte slice. Use [`Reader::sub_reader`] for a nested structure, so
 /// that parsing cannot run past the structure's end.
@@ -30,8 +30,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the location of the next field, for use in parse errors.
-    pub fn field(&self, name: &'static str) -> Field {
-        Field::new(name, self.offset)
+    pub fn field_location(&self, name: &'static str) -> FieldLocation {
+        FieldLocation::new(name, self.offset)
     }
 
     /// Returns the number of unread bytes.
@@ -128,7 +128,7 @@ impl<'a> Reader<'a> {
     /// [`ParseError::Length`] if the length is less than 4, [`ParseError::Truncated`] if the body
     /// extends past the enclosing structure.
     pub fn read_length_prefixed(&mut self, field: &'static str) -> Result<Reader<'a>, ParseError> {
-        let start = self.field(field);
+        let start = self.field_location(field);
         let found = usize::from(self.read_u16(field)?);
         let Some(length) = found.checked_sub(4) else {
             return Err(start.length_error("at least the structure's own header", found));
@@ -140,11 +140,11 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`ParseError::Length`] if there are trailing bytes.
-    pub fn finish(self, field: &'static str) -> Result<(), ParseError> {
+    pub fn expect_end(self, field: &'static str) -> Result<(), ParseError> {
         if self.rest.is_empty() {
             return Ok(());
         }
-        let field = self.field(field);
+        let field = self.field_location(field);
         Err(field.length_error("no bytes after the last field", self.rest.len()))
     }
 }

@@ -89,7 +89,7 @@ impl Transform {
 
     /// Creates an encryption transform. `key_bits` is the Key Length attribute, which AES requires
     /// and ChaCha20-Poly1305 omits (RFC 7634 §4).
-    pub fn encryption(id: EncryptionId, key_bits: Option<u16>) -> Self {
+    pub fn new_encryption(id: EncryptionId, key_bits: Option<u16>) -> Self {
         let mut transform = Self::new(TransformType::ENCRYPTION, id.0);
         transform
             .attributes
@@ -101,39 +101,39 @@ impl Transform {
     }
 
     /// Creates a PRF transform.
-    pub fn prf(id: PrfId) -> Self {
+    pub fn new_prf(id: PrfId) -> Self {
         Self::new(TransformType::PSEUDORANDOM_FUNCTION, id.0)
     }
 
     /// Creates an integrity transform.
-    pub fn integrity(id: IntegrityId) -> Self {
+    pub fn new_integrity(id: IntegrityId) -> Self {
         Self::new(TransformType::INTEGRITY, id.0)
     }
 
     /// Creates a transform for the IKE_SA_INIT key exchange method.
-    pub fn key_exchange(method: KeyExchangeMethod) -> Self {
+    pub fn new_key_exchange(method: KeyExchangeMethod) -> Self {
         Self::new(TransformType::KEY_EXCHANGE, method.0)
     }
 
     /// Creates an Additional Key Exchange 1 transform (RFC 9370).
-    pub fn additional_key_exchange(method: KeyExchangeMethod) -> Self {
+    pub fn new_additional_key_exchange(method: KeyExchangeMethod) -> Self {
         Self::new(TransformType::ADDITIONAL_KEY_EXCHANGE_1, method.0)
     }
 
     /// Creates a Sequence Numbers transform, which defines how ESP sequence numbers are used
     /// (RFC 9838 §4.4.2.1.3).
-    pub fn sequence_numbers(id: SequenceNumbersId) -> Self {
+    pub fn new_sequence_numbers(id: SequenceNumbersId) -> Self {
         Self::new(TransformType::SEQUENCE_NUMBERS, id.0)
     }
 
     /// Creates a Key Wrap Algorithm transform (RFC 9838 §4.4.2.1.2).
-    pub fn key_wrap(id: KeyWrapId) -> Self {
+    pub fn new_key_wrap(id: KeyWrapId) -> Self {
         Self::new(TransformType::KEY_WRAP, id.0)
     }
 
     /// Creates a rekey authentication (GCAUTH) transform with the Implicit method. With this
     /// method, rekeys are not signed (RFC 9838 §4.4.2.1.1).
-    pub fn implicit_authentication() -> Self {
+    pub fn new_implicit_authentication() -> Self {
         Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
             GroupControllerAuthenticationId::IMPLICIT.0,
@@ -142,7 +142,7 @@ impl Transform {
 
     /// Creates the transform that selects signed rekeys (GCAUTH, RFC 9838 §4.4.2.1.1).
     /// `algorithm_identifier` is the DER-encoded signature algorithm.
-    pub fn digital_signature(algorithm_identifier: &[u8]) -> Self {
+    pub fn new_signature_authentication(algorithm_identifier: &[u8]) -> Self {
         let mut transform = Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
             GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0,
@@ -194,7 +194,7 @@ impl Transform {
         let mut attributes = Vec::new();
         while !reader.is_empty() {
             if attributes.len() == MAX_TRANSFORM_ATTRIBUTES {
-                let field = reader.field("transform attributes");
+                let field = reader.field_location("transform attributes");
                 return Err(field.too_many_items_error(MAX_TRANSFORM_ATTRIBUTES));
             }
             attributes.push(Attribute::parse(reader)?);
@@ -224,10 +224,10 @@ pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>
     loop {
         if transforms.len() == MAX_TRANSFORMS {
             return Err(reader
-                .field("transforms")
+                .field_location("transforms")
                 .too_many_items_error(MAX_TRANSFORMS));
         }
-        let field = reader.field("transform last substructure");
+        let field = reader.field_location("transform last substructure");
         let last = reader.read_u8(field.name)?;
         if last != 0 && last != MORE_TRANSFORMS {
             return Err(field.invalid_value_error("0 or 3", last));
@@ -247,7 +247,7 @@ pub(crate) fn write_transforms(
     transforms: &[Transform],
 ) -> Result<(), WriteError> {
     let Some((last, others)) = transforms.split_last() else {
-        return Err(WriteError::invalid("transforms", "at least one"));
+        return Err(WriteError::invalid_value("transforms", "at least one"));
     };
     for transform in others {
         transform.write(writer, false)?;
@@ -261,10 +261,10 @@ impl SecurityAssociation {
         loop {
             if proposals.len() == MAX_PROPOSALS {
                 return Err(reader
-                    .field("proposals")
+                    .field_location("proposals")
                     .too_many_items_error(MAX_PROPOSALS));
             }
-            let field = reader.field("proposal last substructure");
+            let field = reader.field_location("proposal last substructure");
             let last = reader.read_u8(field.name)?;
             if last != 0 && last != MORE_PROPOSALS {
                 return Err(field.invalid_value_error("0 or 2", last));
@@ -280,7 +280,7 @@ impl SecurityAssociation {
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let Some((last, others)) = self.proposals.split_last() else {
-            return Err(WriteError::invalid("proposals", "at least one"));
+            return Err(WriteError::invalid_value("proposals", "at least one"));
         };
         for proposal in others {
             proposal.write(writer, false)?;
@@ -294,7 +294,7 @@ impl Proposal {
         let number = reader.read_u8("proposal number")?;
         let protocol = ProtocolId(reader.read_u8("proposal protocol")?);
         let spi_size = usize::from(reader.read_u8("proposal SPI size")?);
-        let count_field = reader.field("number of transforms");
+        let count_field = reader.field_location("number of transforms");
         let count = usize::from(reader.read_u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
         let transforms = if count == 0 && reader.is_empty() {
@@ -306,7 +306,7 @@ impl Proposal {
             let expected = "the number of transforms present";
             return Err(count_field.length_error(expected, count));
         }
-        reader.finish("proposal")?;
+        reader.expect_end("proposal")?;
         Ok(Self {
             number,
             protocol,

@@ -36,7 +36,7 @@ impl AddressRange {
     }
 
     /// Creates a range that contains only `address`.
-    pub fn single(address: IpAddr) -> Self {
+    pub fn from_address(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(address) => Self::V4(address, address),
             IpAddr::V6(address) => Self::V6(address, address),
@@ -52,7 +52,7 @@ impl AddressRange {
     }
 
     /// Returns the smallest sorted list of CIDR prefixes that covers exactly this range.
-    pub fn networks(&self) -> Vec<IpNet> {
+    pub fn cidr_prefixes(&self) -> Vec<IpNet> {
         match *self {
             Self::V4(first, last) => Ipv4Subnets::new(first, last, 0).map(IpNet::V4).collect(),
             Self::V6(first, last) => Ipv6Subnets::new(first, last, 0).map(IpNet::V6).collect(),
@@ -61,8 +61,8 @@ impl AddressRange {
 
     /// Formats the range as `any`, a single address, a CIDR prefix, or `first-last`.
     pub fn display_string(&self) -> String {
-        match self.networks().as_slice() {
-            _ if self.is_any() => "any".to_owned(),
+        match self.cidr_prefixes().as_slice() {
+            _ if self.matches_all_addresses() => "any".to_owned(),
             [single] if self.start() == self.end() => single.addr().to_string(),
             [network] => network.to_string(),
             _ => format!("{}-{}", self.start(), self.end()),
@@ -100,12 +100,12 @@ impl AddressRange {
     }
 
     /// Returns whether the range contains all of `other`.
-    pub fn covers(&self, other: &Self) -> bool {
+    pub fn contains_range(&self, other: &Self) -> bool {
         self.contains(other.start()) && self.contains(other.end())
     }
 
     /// Returns whether the range covers its entire address family.
-    pub fn is_any(&self) -> bool {
+    pub fn matches_all_addresses(&self) -> bool {
         matches!(*self, Self::ANY_V4 | Self::ANY_V6)
     }
 
@@ -138,7 +138,7 @@ impl AddressRange {
         ipv4: bool,
         field: &'static str,
     ) -> Result<Self, ParseError> {
-        let location = reader.field(field);
+        let location = reader.field_location(field);
         let (start, end) = if ipv4 {
             (
                 IpAddr::from(reader.read_array::<4>(field)?),
@@ -192,7 +192,7 @@ impl PortRange {
     };
 
     /// Creates a range that contains only `port`.
-    pub fn single(port: u16) -> Self {
+    pub fn from_port(port: u16) -> Self {
         Self {
             start: port,
             end: port,
@@ -207,7 +207,7 @@ impl PortRange {
     /// Parses the start and end ports. Rejects a reversed range, except for the special OPAQUE
     /// range (65535 to 0).
     pub(crate) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
-        let location = reader.field(field);
+        let location = reader.field_location(field);
         let range = Self {
             start: reader.read_u16(field)?,
             end: reader.read_u16(field)?,
@@ -254,14 +254,14 @@ impl TrafficSelector {
     /// [`ParseError`] if the type is unknown, the length does not match the type, or a range's
     /// start exceeds its end.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let type_field = reader.field("traffic selector type");
+        let type_field = reader.field_location("traffic selector type");
         let (ipv4, length) = match TrafficSelectorType(reader.read_u8(type_field.name)?) {
             TrafficSelectorType::IPV4_ADDRESS_RANGE => (true, 16),
             TrafficSelectorType::IPV6_ADDRESS_RANGE => (false, 40),
             other => return Err(type_field.invalid_value_error("7 or 8", other.0)),
         };
         let protocol = reader.read_u8("traffic selector protocol")?;
-        let field = reader.field("traffic selector");
+        let field = reader.field_location("traffic selector");
         let found = usize::from(reader.read_u16("traffic selector length")?);
         if found != length {
             return Err(field.length_error("16 for IPv4 and 40 for IPv6", found));
@@ -291,16 +291,16 @@ impl TrafficSelector {
 }
 
 /// Maximum number of selectors in a TSi or TSr payload.
-const MAX_SELECTORS: usize = 64;
+const MAX_TRAFFIC_SELECTORS: usize = 64;
 
 /// Parses the body of a TSi or TSr payload (RFC 7296 §3.13).
 pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelector>, ParseError> {
     let count = usize::from(reader.read_u8("number of traffic selectors")?);
     reader.take("traffic selectors reserved", 3)?;
-    if count > MAX_SELECTORS {
+    if count > MAX_TRAFFIC_SELECTORS {
         return Err(reader
-            .field("traffic selectors")
-            .too_many_items_error(MAX_SELECTORS));
+            .field_location("traffic selectors")
+            .too_many_items_error(MAX_TRAFFIC_SELECTORS));
     }
     (0..count).map(|_| TrafficSelector::parse(reader)).collect()
 }

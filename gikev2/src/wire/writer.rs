@@ -124,7 +124,7 @@ impl Writer {
 ///
 /// # Errors
 /// [`WriteError::TooLong`].
-pub fn check_limit(field: &'static str, limit: usize, found: usize) -> Result<(), WriteError> {
+pub fn check_size_limit(field: &'static str, limit: usize, found: usize) -> Result<(), WriteError> {
     if found > limit {
         return Err(WriteError::TooLong {
             field,
@@ -140,7 +140,7 @@ pub fn check_limit(field: &'static str, limit: usize, found: usize) -> Result<()
 /// # Errors
 /// [`WriteError::TooLong`] on overflow.
 pub fn length_to_u16(field: &'static str, found: usize) -> Result<u16, WriteError> {
-    check_limit(field, u16::MAX.into(), found).map(|()| found as u16)
+    check_size_limit(field, u16::MAX.into(), found).map(|()| found as u16)
 }
 
 /// Converts a length or count to `u8`.
@@ -148,5 +148,5 @@ pub fn length_to_u16(field: &'static str, found: usize) -> Result<u16, WriteErro
 /// # Errors
 /// [`WriteError::TooLong`] on overflow.
 pub fn length_to_u8(field: &'static str, found: usize) -> Result<u8, WriteError> {
-    check_limit(field, u8::MAX.into(), found).map(|()| found as u8)
+    check_size_limit(field, u8::MAX.into(), found).map(|()| found as u8)
 }

@@ -4,7 +4,9 @@ use aws_lc_rs::kem::{Ciphertext, DecapsulationKey, EncapsulationKey, ML_KEM_768}
 use gikev2::Entropy;
 use gikev2::crypto::aead::{AeadAlgorithm, AeadKey, OpenError};
 use gikev2::crypto::digest::sha256;
-use gikev2::crypto::key_exchange::{KeyExchangeError, PendingKeyExchange, is_supported, respond};
+use gikev2::crypto::key_exchange::{
+    KeyExchangeError, PendingKeyExchange, is_supported, respond_to_key_exchange,
+};
 use gikev2::crypto::prf::Prf;
 use gikev2::wire::{Attribute, EncryptionId, KeyExchangeMethod, PrfId, private};
 
@@ -57,7 +59,7 @@ fn prfs_match_rfc_4231_case_2() {
             "{prf:?}"
         );
         assert!(!prf.verify(b"Jefe", &parts[..1], &decode_hex(expected)));
-        assert_eq!(prf.length(), decode_hex(expected).len());
+        assert_eq!(prf.output_length(), decode_hex(expected).len());
         assert_eq!(Prf::from_id(prf.id()), Some(prf));
     }
     assert_eq!(Prf::from_id(PrfId(2)), None, "SHA-1 must be unsupported");
@@ -92,10 +94,11 @@ fn check_key_exchange_vector(
         let pending =
             PendingKeyExchange::new(method, &mut entropy_from_hex(private)).expect("a key");
         assert_eq!(hex::encode(pending.public_value()), hex::encode(&public));
-        let secret = pending.finish(&peer).expect("a valid value");
+        let secret = pending.compute_shared_secret(&peer).expect("a valid value");
         assert_eq!(hex::encode(secret.as_bytes()), hex::encode(&shared));
         let (value, secret) =
-            respond(method, &peer, &mut entropy_from_hex(private)).expect("an answer");
+            respond_to_key_exchange(method, &peer, &mut entropy_from_hex(private))
+                .expect("an answer");
         assert_eq!(value, public);
         assert!(secret.constant_time_eq(&shared));
     }
@@ -106,7 +109,7 @@ fn check_key_exchange_vector(
 fn x25519_matches_rfc_7748_section_6() {
     let bob = "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb";
     let alice = decode_hex("8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a");
-    let (public, shared) = respond(
+    let (public, shared) = respond_to_key_exchange(
         KeyExchangeMethod::CURVE25519,
         &alice,
         &mut entropy_from_hex(bob),
@@ -182,8 +185,12 @@ fn rejects_degenerate_public_values() {
                 continue;
             }
             let expected_error = KeyExchangeError::InvalidPublicValue(method);
-            assert_eq!(ours.finish(&value).err(), Some(expected_error));
-            let response = respond(method, &value, &mut FixedEntropy(vec![0x22; 96]));
+            assert_eq!(
+                ours.compute_shared_secret(&value).err(),
+                Some(expected_error)
+            );
+            let response =
+                respond_to_key_exchange(method, &value, &mut FixedEntropy(vec![0x22; 96]));
             assert_eq!(response.err(), Some(expected_error));
         }
         for wrong in [0, length - 1, length + 1] {
@@ -192,7 +199,10 @@ fn rejects_degenerate_public_values() {
                 expected: length,
                 found: wrong,
             };
-            assert_eq!(ours.finish(&vec![1; wrong]).err(), Some(expected_error));
+            assert_eq!(
+                ours.compute_shared_secret(&vec![1; wrong]).err(),
+                Some(expected_error)
+            );
         }
     }
     let unsupported = pending(Method::MODP_2048).err();
@@ -228,14 +238,17 @@ fn ml_kem_agrees_with_an_independent_implementation() {
     assert_eq!(pending.public_value().len(), 1184);
     let theirs = EncapsulationKey::new(&ML_KEM_768, pending.public_value()).expect("a key");
     let (ciphertext, secret) = theirs.encapsulate().expect("encapsulated");
-    let ours = pending.finish(ciphertext.as_ref()).expect("decapsulated");
+    let ours = pending
+        .compute_shared_secret(ciphertext.as_ref())
+        .expect("decapsulated");
     assert!(ours.constant_time_eq(secret.as_ref()));
 
     let theirs = DecapsulationKey::generate(&ML_KEM_768).expect("a key");
     let public = theirs.encapsulation_key().expect("a key");
     let public = public.key_bytes().expect("bytes");
     let (ciphertext, ours) =
-        respond(method, public.as_ref(), &mut FixedEntropy(vec![9; 32])).expect("encapsulated");
+        respond_to_key_exchange(method, public.as_ref(), &mut FixedEntropy(vec![9; 32]))
+            .expect("encapsulated");
     assert_eq!(ciphertext.len(), 1088);
     let secret = theirs
         .decapsulate(Ciphertext::from(ciphertext.as_slice()))
@@ -249,21 +262,24 @@ fn ml_kem_rejects_bad_keys_and_implicitly_rejects_bad_ciphertexts() {
     let mut entropy = FixedEntropy(vec![3; 32]);
     // FIPS 203 §7.2: coefficients must be below the modulus.
     assert_eq!(
-        respond(method, &[0xff; 1184], &mut entropy).err(),
+        respond_to_key_exchange(method, &[0xff; 1184], &mut entropy).err(),
         Some(KeyExchangeError::InvalidPublicValue(method))
     );
     let pending =
         PendingKeyExchange::new(method, &mut FixedEntropy((0..64).collect())).expect("keys");
     let (mut ciphertext, secret) =
-        respond(method, pending.public_value(), &mut entropy).expect("encapsulated");
+        respond_to_key_exchange(method, pending.public_value(), &mut entropy)
+            .expect("encapsulated");
     ciphertext[17] ^= 1;
-    let other = pending.finish(&ciphertext).expect("implicit rejection");
+    let other = pending
+        .compute_shared_secret(&ciphertext)
+        .expect("implicit rejection");
     assert!(!other.constant_time_eq(secret.as_bytes()));
     for length in [0, 1087, 1089] {
-        assert!(pending.finish(&vec![0; length]).is_err());
+        assert!(pending.compute_shared_secret(&vec![0; length]).is_err());
     }
     for length in [0, 1183, 1185] {
-        assert!(respond(method, &vec![0; length], &mut entropy).is_err());
+        assert!(respond_to_key_exchange(method, &vec![0; length], &mut entropy).is_err());
     }
 }
 

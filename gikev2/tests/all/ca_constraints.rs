@@ -90,10 +90,14 @@ fn enforces_name_constraints() {
         let leaf = params.signed_by(&key(), &second).expect("a certificate");
         let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
         let chain = [&leaf.der().to_vec(), &der(&second), &der(&first)];
-        let via_root = anchors.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
+        let via_root = anchors
+            .verify_chain(&chain.map(Vec::as_slice), NOW)
+            .map(|_| ());
         // Name constraints also apply when the constrained CA is itself the trust anchor.
         let trusted = TrustAnchors::new([der(&first)]).expect("a CA certificate");
-        let via_anchor = trusted.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
+        let via_anchor = trusted
+            .verify_chain(&chain.map(Vec::as_slice), NOW)
+            .map(|_| ());
         assert_eq!(via_root, via_anchor);
         match via_root {
             Ok(()) => true,
@@ -162,7 +166,7 @@ fn rejects_revoked_leaf_and_intermediate() {
     let verify = |lists: &[Vec<u8>]| {
         let anchors = TrustAnchors::new([der(&root)])?.with_revocation_lists(lists.to_vec())?;
         let chain: Vec<&[u8]> = chain.iter().map(Vec::as_slice).collect();
-        anchors.verify(&chain, NOW).map(|_| ())
+        anchors.verify_chain(&chain, NOW).map(|_| ())
     };
     assert_eq!(verify(&[]), Ok(()));
     assert_eq!(
@@ -217,6 +221,6 @@ fn accepts_certificate_without_extensions() {
     let [ca, member] =
         [OPENSSL_CA, OPENSSL_MEMBER].map(|digits| hex::decode(digits).expect("hexadecimal"));
     let anchors = TrustAnchors::new([ca]).expect("a CA certificate");
-    let peer = anchors.verify(&[&member], NOW).expect("a member");
+    let peer = anchors.verify_chain(&[&member], NOW).expect("a member");
     assert_eq!(peer.subject(), "CN=m-1");
 }

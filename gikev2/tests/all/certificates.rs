@@ -55,7 +55,7 @@ fn der(ca: &TestCa) -> Vec<u8> {
 
 fn verify(anchor: &TestCa, chain: &[&[u8]], time: u64) -> Result<(), CertificateError> {
     TrustAnchors::new([der(anchor)])?
-        .verify(chain, time)
+        .verify_chain(chain, time)
         .map(|_| ())
 }
 
@@ -228,7 +228,7 @@ fn formats_subject_in_reverse_order_with_escaping() {
             params.distinguished_name.push(kind.clone(), *value);
         }
         let leaf = issue(&params, &root);
-        let peer = anchors.verify(&[&leaf], NOW).expect("a valid chain");
+        let peer = anchors.verify_chain(&[&leaf], NOW).expect("a valid chain");
         peer.subject().to_owned()
     };
     assert_eq!(
@@ -270,24 +270,24 @@ fn identities_are_matched_by_kind() {
     ];
     let leaf = issue(&names, &root);
     let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
-    let peer = anchors.verify(&[&leaf], NOW).expect("a valid chain");
+    let peer = anchors.verify_chain(&[&leaf], NOW).expect("a valid chain");
     let address = |text: &str| Identification::from_ip_address(text.parse().expect("an address"));
     for covered in [
-        Identification::fqdn("M-1.member.getvpn"),
-        Identification::email("m-1@getvpn.example"),
+        Identification::from_fqdn("M-1.member.getvpn"),
+        Identification::from_email("m-1@getvpn.example"),
         address("192.0.2.7"),
         address("2001:db8::7"),
-        Identification::distinguished_name(peer.subject_der()),
+        Identification::from_distinguished_name(peer.subject_der()),
     ] {
         assert_eq!(peer.verify_identity(&covered), Ok(()), "{covered}");
     }
     for other in [
-        Identification::fqdn("m-2.member.getvpn"),
-        Identification::fqdn("m-1@getvpn.example"),
-        Identification::fqdn("m-1"),
-        Identification::email("m-1.member.getvpn"),
+        Identification::from_fqdn("m-2.member.getvpn"),
+        Identification::from_fqdn("m-1@getvpn.example"),
+        Identification::from_fqdn("m-1"),
+        Identification::from_email("m-1.member.getvpn"),
         Identification::from_key_id(b"m-1.member.getvpn"),
-        Identification::distinguished_name(b"m-1"),
+        Identification::from_distinguished_name(b"m-1"),
         address("192.0.2.8"),
     ] {
         assert!(
@@ -320,13 +320,13 @@ fn rejects_truncated_or_modified_certificate() {
         .expect("about one signature in 16 matches");
     let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
     for length in 0..leaf.len() {
-        assert!(anchors.verify(&[&leaf[..length]], NOW).is_err());
+        assert!(anchors.verify_chain(&[&leaf[..length]], NOW).is_err());
     }
     for position in 0..leaf.len() {
         let mut changed = leaf.clone();
         changed[position] ^= 0x04;
         assert!(
-            anchors.verify(&[&changed], NOW).is_err(),
+            anchors.verify_chain(&[&changed], NOW).is_err(),
             "byte {position} of {}",
             leaf.len()
         );

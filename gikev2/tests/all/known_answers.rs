@@ -82,7 +82,7 @@ fn shared_secret() -> (PendingKeyExchange, PendingKeyExchange, Secret) {
     let initiator = PendingKeyExchange::new(method, &mut constant_entropy(0x11)).expect("X25519");
     let responder = PendingKeyExchange::new(method, &mut constant_entropy(0x22)).expect("X25519");
     let shared = initiator
-        .finish(responder.public_value())
+        .compute_shared_secret(responder.public_value())
         .expect("valid value");
     (initiator, responder, shared)
 }
@@ -96,7 +96,7 @@ fn ike_sa_keys() -> IkeSaKeys {
         initiator_nonce: &ni,
         responder_nonce: &nr,
     };
-    IkeSaKeys::derive_initial(Prf::HmacSha256, AeadAlgorithm::AesGcm256, &seed, &shared)
+    IkeSaKeys::derive_initial_keys(Prf::HmacSha256, AeadAlgorithm::AesGcm256, &seed, &shared)
         .expect("derivable")
 }
 
@@ -147,7 +147,10 @@ fn psk_auth_matches_known_answer() {
     let keys = ike_sa_keys();
     let prf = Prf::HmacSha256;
     let mac = |name: &str, key: &Secret| {
-        prf.compute(key.as_bytes(), &[&Identification::fqdn(name).body()])
+        prf.compute(
+            key.as_bytes(),
+            &[&Identification::from_fqdn(name).encode_body()],
+        )
     };
     let initiator = mac("gm1.example.org", &keys.initiator_auth);
     let responder = mac("gcks.example.org", &keys.responder_auth);
@@ -232,7 +235,7 @@ fn gsa_auth_response_matches_known_answer() {
         bytes: decode_hex(GSA_AND_KD).into(),
     };
     let mut payloads = vec![
-        Payload::IdentificationResponder(Identification::fqdn("gcks.example.org")),
+        Payload::IdentificationResponder(Identification::from_fqdn("gcks.example.org")),
         Payload::Authentication(Authentication::SharedKey(decode_hex(
             "9bacacab974d63e66663ea1d558adcf535fb7ada048ae4dcc28707e9fe7577c2",
         ))),

@@ -46,7 +46,7 @@ fn detects_unusable_local_certificate() {
         signer: Arc::new(PrivateKey::from_der(key.serialized_der()).expect("a key")),
         trust_anchors: Arc::clone(&anchors),
     };
-    let identity = Identification::fqdn(NAME);
+    let identity = Identification::from_fqdn(NAME);
     let check =
         |chain: &[Vec<u8>], key: &KeyPair| make_credentials(chain, key).check_identity(&identity);
     let (good, intermediate) = (issue(params("edge", NAME)), root.der().to_vec());

@@ -289,14 +289,14 @@ fn every_algorithm_maps_to_its_hash_algorithm_id() {
             SignatureAlgorithm::from_algorithm_identifier(identifier),
             Some(algorithm)
         );
-        assert_ne!(algorithm.hash(), HashAlgorithmId::SHA1);
+        assert_ne!(algorithm.hash_algorithm_id(), HashAlgorithmId::SHA1);
     }
     assert_eq!(
-        SignatureAlgorithm::Ed25519.hash(),
+        SignatureAlgorithm::Ed25519.hash_algorithm_id(),
         HashAlgorithmId::IDENTITY
     );
     assert_eq!(
-        SignatureAlgorithm::RsaPssSha512.hash(),
+        SignatureAlgorithm::RsaPssSha512.hash_algorithm_id(),
         HashAlgorithmId::SHA2_512
     );
 }

@@ -66,11 +66,11 @@ impl PreSharedKeys for SinglePsk {
 }
 
 pub(crate) fn member_identity() -> Identification {
-    Identification::fqdn("m-1.member.getvpn")
+    Identification::from_fqdn("m-1.member.getvpn")
 }
 
 pub(crate) fn server_identity() -> Identification {
-    Identification::fqdn("ks-0.keyserver.getvpn")
+    Identification::from_fqdn("ks-0.keyserver.getvpn")
 }
 
 pub(crate) fn any_key_server() -> Vec<IdentityPattern> {
@@ -282,7 +282,7 @@ impl Pair {
 
     /// Hands a datagram to the member as if it had come from the key server.
     pub(crate) fn inject_to_member(&mut self, payload: &[u8]) {
-        let (local, remote) = self.member.addresses();
+        let (local, remote) = self.member.socket_addresses();
         self.member.handle_datagram(
             self.now,
             self.unix_time,

@@ -20,7 +20,7 @@ const MAX_QUEUED_PACKETS: usize = 64;
 
 /// Queue of packets that were read from the TUN device but not yet sent.
 #[derive(Default)]
-pub struct Backlog {
+pub struct SendBacklog {
     flows: VecDeque<FlowQueue>,
     count: usize,
     free: Vec<Box<[u8]>>,
@@ -32,7 +32,7 @@ struct FlowQueue {
     packets: VecDeque<(Box<[u8]>, usize)>,
 }
 
-impl Backlog {
+impl SendBacklog {
     /// Returns whether no packet is queued.
     pub fn is_empty(&self) -> bool {
         self.flows.is_empty()
@@ -99,7 +99,7 @@ impl Backlog {
     }
 
     /// Frees all but one of the unused buffers.
-    pub fn shrink(&mut self) {
+    pub fn free_spare_buffers(&mut self) {
         self.free.truncate(1);
         self.free.shrink_to_fit();
     }
@@ -121,7 +121,7 @@ mod tests {
 
     /// Enqueues a UDP packet from `port` whose last byte is `mark`. Returns whether the packet
     /// bypassed the queue.
-    fn enqueue_packet(backlog: &mut Backlog, port: u8, length: usize, mark: u8) -> bool {
+    fn enqueue_packet(backlog: &mut SendBacklog, port: u8, length: usize, mark: u8) -> bool {
         let buffer = backlog.next_read_buffer().expect("queue is not full");
         let packet = &mut buffer[virtio::HEADER_LEN..length];
         packet[..28].fill(0);
@@ -134,7 +134,7 @@ mod tests {
         backlog.enqueue(length).is_some()
     }
 
-    fn drain(backlog: &mut Backlog) -> Vec<u8> {
+    fn drain(backlog: &mut SendBacklog) -> Vec<u8> {
         let mut marks = Vec::new();
         while let Some(packet) = backlog.pop() {
             marks.push(*packet.last().expect("a byte"));
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn small_packet_overtakes_only_other_flows() {
-        let mut backlog = Backlog::default();
+        let mut backlog = SendBacklog::default();
         assert!(enqueue_packet(&mut backlog, 1, 100, 0), "nothing waits");
         assert!(!enqueue_packet(&mut backlog, 1, 60_000, 1));
         assert!(enqueue_packet(&mut backlog, 2, 100, 0), "another flow");
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn bulk_flows_are_served_round_robin_in_order() {
-        let mut backlog = Backlog::default();
+        let mut backlog = SendBacklog::default();
         for mark in [10, 11, 12] {
             enqueue_packet(&mut backlog, 1, 60_000, mark);
         }
@@ -170,14 +170,14 @@ mod tests {
 
     #[test]
     fn queue_is_bounded_and_shrinks() {
-        let mut backlog = Backlog::default();
+        let mut backlog = SendBacklog::default();
         for _ in 0..MAX_QUEUED_PACKETS {
             enqueue_packet(&mut backlog, 1, MIN_BULK_PACKET_LEN, 1);
         }
         assert!(backlog.next_read_buffer().is_none());
         assert_eq!(drain(&mut backlog).len(), MAX_QUEUED_PACKETS);
         assert!(backlog.has_spare_buffers());
-        backlog.shrink();
+        backlog.free_spare_buffers();
         assert!(!backlog.has_spare_buffers() && backlog.next_read_buffer().is_some());
     }
 }

@@ -105,14 +105,14 @@ pub struct SecurityAssociation {
     /// Time at which receivers stop accepting the SA.
     pub delete_at: Instant,
     /// Anti-replay settings.
-    pub anti_replay: AntiReplay,
+    pub anti_replay: AntiReplaySettings,
     /// Whether packets are sent as ESP-in-UDP or raw ESP.
     pub encapsulation: Encapsulation,
 }
 
 /// Anti-replay settings of an SA. The time window and the per-sender window can be combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct AntiReplay {
+pub struct AntiReplaySettings {
     /// The time-based anti-replay window, in whole milliseconds. This is the maximum difference
     /// between a packet's timestamp and the group's shared clock. If set, every packet carries an
     /// IP Delivery Delay Detection Protocol (IP-D3P) timestamp header.
@@ -122,7 +122,7 @@ pub struct AntiReplay {
     pub sender_window: bool,
 }
 
-impl AntiReplay {
+impl AntiReplaySettings {
     /// No replay protection.
     pub const NONE: Self = Self {
         time_window: None,

@@ -163,7 +163,7 @@ impl DeliveryQueue {
     }
 
     /// Frees the unused buffers.
-    pub fn shrink(&mut self) {
+    pub fn free_spare_buffers(&mut self) {
         self.free = Vec::new();
     }
 }
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(enqueue_packet(&mut queue, 1, 60_000, 2, false), [2]);
         assert!(enqueue_packet(&mut queue, 1, 60_000, 3, true).is_empty());
         assert!(queue.has_spare_buffers());
-        queue.shrink();
+        queue.free_spare_buffers();
         assert!(!queue.has_spare_buffers());
     }
 

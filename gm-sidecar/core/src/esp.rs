@@ -14,7 +14,7 @@ pub mod timestamp_header;
 
 pub use aead::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
 pub use key_material::{Algorithm, KeyMaterial, KeyMaterialError, SequenceNumbering};
-pub use layout::Layout;
+pub use layout::EspLayout;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Encapsulation {

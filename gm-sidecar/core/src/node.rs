@@ -8,8 +8,8 @@ use std::time::Duration;
 mod lifecycle;
 mod rolling_restart;
 
-pub use lifecycle::{Lifecycle, StartAction, StopAction};
-pub use rolling_restart::Takeover;
+pub use lifecycle::{ProcessLifecycle, StartAction, StopAction};
+pub use rolling_restart::RollingRestart;
 
 /// Maximum time to wait for a new member process to receive its keys. During a rolling restart of
 /// the node's members, this limits the total wait.

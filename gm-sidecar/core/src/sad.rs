@@ -21,7 +21,7 @@ mod route;
 mod sa_counters;
 mod send_stats;
 
-pub use gso_batch::MAX_SEGMENTS;
+pub use gso_batch::MAX_GSO_SEGMENTS;
 pub use inbound::{Inbound, RejectedPacket};
 pub use installed_data_plane::{InstallError, InstalledDataPlane, InstalledSa};
 pub use outbound::{Outbound, OutboundOutcome};
@@ -29,7 +29,7 @@ pub use outer_header::OuterHeader;
 pub use packet_too_big::IcmpPacketTooBig;
 pub use path_mtu::PathMtuCache;
 pub use replay::{ReplaySaId, ReplayTable, SenderWindow};
-pub use replay_windows::{QueueCount, ReplayWindows, WindowUsage};
+pub use replay_windows::{QueueCount, ReplayWindowUsage, ReplayWindows};
 pub use route::{PacketSink, Route, SendOutcome};
 pub use sa_counters::{
     CounterRegistry, IvCounterExhausted, SenderCounter, TrafficCounters, TrafficTotals,

@@ -186,19 +186,19 @@ impl AccessList {
     /// Looks up an outbound flow in the local bypass rules and in the rules of all groups.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         let rules = self.rules(flow.family).iter();
-        first_verdict(rules.filter(|rule| rule.matches(flow)))
+        select_verdict(rules.filter(|rule| rule.matches(flow)))
     }
 
     /// Looks up an inbound flow in the rules of one group. Skips the local bypass rules, because
     /// the sender did not apply them.
     pub fn lookup_in_group(&self, flow: &Flow, group: u16) -> Verdict {
         let rules = self.rules(flow.family).iter();
-        first_verdict(rules.filter(|rule| rule.group == Some(group) && rule.matches(flow)))
+        select_verdict(rules.filter(|rule| rule.group == Some(group) && rule.matches(flow)))
     }
 
     /// Returns whether the group has a rule that encrypts traffic between these addresses. Ignores
     /// protocols, ports and member-to-member rules.
-    pub fn protects_addresses(
+    pub fn has_encrypt_rule_for_addresses(
         &self,
         family: Family,
         source: u128,
@@ -215,7 +215,7 @@ impl AccessList {
     }
 
     /// Returns whether `group` has a member-to-member rule.
-    pub fn has_member_rule(&self, family: Family, group: u16) -> bool {
+    pub fn has_member_to_member_rule(&self, family: Family, group: u16) -> bool {
         let mut rules = self.rules(family).iter();
         rules.any(|rule| rule.group == Some(group) && rule.between_members)
     }
@@ -226,7 +226,7 @@ impl AccessList {
 /// A member-to-member rule gives way to the first matching rule with explicit addresses, if that
 /// rule encrypts. This is needed because gateways ignore member-to-member rules. The data path
 /// cannot tell whether the peer is a gateway or a pod.
-fn first_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
+fn select_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;
     };

@@ -31,7 +31,7 @@ impl FallbackRules {
         let bytes = std::fs::read(path).ok()?;
         match runtime::text::decode(&bytes) {
             Ok(text) => Self::parse(&text),
-            Err(_) => Self::parse(&runtime::text::decode_ascii(&bytes)),
+            Err(_) => Self::parse(&runtime::text::decode_lenient(&bytes)),
         }
     }
 
@@ -82,7 +82,7 @@ impl FallbackRules {
         };
         Some(Self {
             firewall,
-            plan: TrafficPlan::before_registration(closed, plaintext),
+            plan: TrafficPlan::for_unregistered_member(closed, plaintext),
         })
     }
 }

@@ -117,7 +117,7 @@ fn parses_proposals_or_uses_defaults() {
 fn flows_expand_to_families_and_port_ranges() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
     let flows: Vec<String> = config
-        .plaintext_before_registration()
+        .flows_allowed_before_registration()
         .iter()
         .map(ToString::to_string)
         .collect();
@@ -139,7 +139,7 @@ fn local_bypass_exclude_omits_bypass_before_registration() {
         "failureMode: FailClosed\nlocalBypass: Exclude",
     );
     let config = Config::parse(&text, Path::new("m.yaml")).expect("valid");
-    assert_eq!(config.plaintext_before_registration().len(), 2);
+    assert_eq!(config.flows_allowed_before_registration().len(), 2);
 }
 
 #[test]

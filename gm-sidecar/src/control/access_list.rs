@@ -2,15 +2,15 @@
 //! a group.
 
 pub use crds::member_report::AclEntryReport;
-use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 
 /// Converts the active access list to entries for the status report.
 pub fn build_access_list_report(plan: &TrafficPlan) -> Vec<AclEntryReport> {
-    let entry = |(index, entry): (usize, &PlanEntry)| AclEntryReport {
+    let entry = |(index, entry): (usize, &KernelPolicyEntry)| AclEntryReport {
         number: index.saturating_add(1),
         origin: match entry.origin {
-            Origin::Local => "local".to_owned(),
-            Origin::Group(number) => format!("group {number}"),
+            RuleOrigin::Local => "local".to_owned(),
+            RuleOrigin::Group(number) => format!("group {number}"),
         },
         action: action_label(entry.treatment).to_owned(),
         flow: entry.selector.to_string(),
@@ -42,7 +42,7 @@ mod tests {
     fn shows_local_and_group_entries_with_origin() {
         let any = Family::V4.address_range();
         let ten = AddressRange::from_network("10.0.0.0/8".parse().expect("a network"));
-        let entry = |origin, treatment, selector| PlanEntry {
+        let entry = |origin, treatment, selector| KernelPolicyEntry {
             origin,
             treatment,
             selector,
@@ -55,14 +55,14 @@ mod tests {
         };
         let plan = TrafficPlan {
             entries: vec![
-                entry(Origin::Local, FlowAction::Plaintext, ospf),
+                entry(RuleOrigin::Local, FlowAction::Plaintext, ospf),
                 entry(
-                    Origin::Group(7),
+                    RuleOrigin::Group(7),
                     both,
                     Selector::from_address_ranges(ten, ten),
                 ),
                 entry(
-                    Origin::Group(8),
+                    RuleOrigin::Group(8),
                     both,
                     Selector::from_address_ranges(any, any),
                 ),

@@ -20,7 +20,7 @@ pub enum ClientError {
 }
 
 /// Fetches the status of the member that listens on `socket`.
-pub fn status(socket: &Path) -> Result<Report, ClientError> {
+pub fn fetch_status(socket: &Path) -> Result<Report, ClientError> {
     let body = request(socket, "GET", "/v1/status", String::new())?;
     serde_json::from_str(&body).map_err(|error| unexpected_response(socket, error))
 }
@@ -50,7 +50,7 @@ pub(crate) fn listener_pid(socket: &Path) -> Option<i32> {
 
 /// Sends a request and returns the body of a successful response.
 fn request(socket: &Path, method: &str, path: &str, body: String) -> Result<String, ClientError> {
-    let response = unix_http::request(socket, method, path, body).map_err(|cause| {
+    let response = unix_http::send_request(socket, method, path, body).map_err(|cause| {
         ClientError::NoResponse {
             socket: socket.display().to_string(),
             cause,

@@ -2,21 +2,28 @@
 
 use std::time::Instant;
 
-use gm_core::drop_sources::{Offender, recent_offenders};
+use gm_core::drop_sources::{DropSource, recent_drop_sources};
 use gm_core::member::DropSourceReport;
 
 /// Lists the sources of a group's dropped packets, most recent first. `all` must contain the drops
 /// from both the data path and the firewall.
-pub fn build_group_report(group_id: u32, all: &[Offender], now: Instant) -> Vec<DropSourceReport> {
-    let report = |last: &Offender| DropSourceReport {
+pub fn build_group_report(
+    group_id: u32,
+    all: &[DropSource],
+    now: Instant,
+) -> Vec<DropSourceReport> {
+    let report = |last: &DropSource| DropSourceReport {
         source: last.source.to_string(),
         source_name: None,
         sender_id: last.sender_id.map(|sender_id| sender_id.0),
-        reason: last.offence.label().to_owned(),
+        reason: last.reason.label().to_owned(),
         packets: last.packets,
         last_seen_seconds: now.saturating_duration_since(last.last_seen).as_secs(),
     };
-    recent_offenders(group_id, all).iter().map(report).collect()
+    recent_drop_sources(group_id, all)
+        .iter()
+        .map(report)
+        .collect()
 }
 
 #[cfg(test)]
@@ -24,7 +31,7 @@ mod tests {
     use super::*;
     use crate::control::report::{GroupReport, Report};
     use crate::control::status_text::render;
-    use gm_core::drop_sources::Offence;
+    use gm_core::drop_sources::InboundDropReason;
     use gm_core::esp::SenderId;
     use std::time::Duration;
 
@@ -32,22 +39,22 @@ mod tests {
     #[test]
     fn shows_senders_of_dropped_packets_with_reason_count_and_age() {
         let seen = Instant::now();
-        let late = Offender {
+        let late = DropSource {
             group_id: 7,
             source: [10, 1, 0, 3].into(),
             sender_id: Some(SenderId(12)),
-            offence: Offence::TooOld,
+            reason: InboundDropReason::TooOld,
             packets: 4,
             last_seen: seen,
         };
-        let plaintext = Offender {
+        let plaintext = DropSource {
             source: [10, 1, 0, 9].into(),
             sender_id: None,
-            offence: Offence::Plaintext,
+            reason: InboundDropReason::Plaintext,
             last_seen: seen + Duration::from_secs(2),
             ..late
         };
-        let other_group = Offender {
+        let other_group = DropSource {
             group_id: 8,
             ..late
         };

@@ -4,11 +4,11 @@ pub use crds::member_report::{
     DeviceReport, FirewallReport, GroupReport, PacketTotals, ReplayWindowReport, Report,
     TrafficKeyReport,
 };
-use gm_core::sad::WindowUsage;
+use gm_core::sad::ReplayWindowUsage;
 
 use crate::datapath::{SaStatistics, TrafficTotals};
 
-pub(crate) fn packet_report(totals: &TrafficTotals) -> PacketTotals {
+pub(crate) fn build_packet_report(totals: &TrafficTotals) -> PacketTotals {
     PacketTotals {
         sent: totals.sent_packets,
         sent_octets: totals.sent_bytes,
@@ -17,7 +17,7 @@ pub(crate) fn packet_report(totals: &TrafficTotals) -> PacketTotals {
     }
 }
 
-pub(crate) fn replay_window_report(usage: WindowUsage) -> ReplayWindowReport {
+pub(crate) fn build_replay_window_report(usage: ReplayWindowUsage) -> ReplayWindowReport {
     ReplayWindowReport {
         kept: usage.kept as u64,
         evicted: usage.evicted,

@@ -113,16 +113,16 @@ fn format_group_section(group: &GroupReport) -> Vec<String> {
     }
     lines.push(format!(
         "  sender-id     {}   policy revision {}   pseudotime {} ms",
-        or_dash(group.sender_id),
-        or_dash(group.policy_revision),
-        or_dash(group.pseudotime_milliseconds),
+        format_or_dash(group.sender_id),
+        format_or_dash(group.policy_revision),
+        format_or_dash(group.pseudotime_milliseconds),
     ));
     let last = match (group.last_rekey_message_id, group.last_rekey_seconds) {
         (Some(number), Some(since)) => format!("number {number}, {since:.0} s ago"),
         _ => "none since the registration".to_owned(),
     };
     let expires_in = group.rekey_sa_remaining_seconds;
-    let expires_in = or_dash(expires_in.map(|seconds| format!("{seconds:.0} s")));
+    let expires_in = format_or_dash(expires_in.map(|seconds| format!("{seconds:.0} s")));
     lines.push(format!(
         "  last rekey    {last}; rekey SA ends in {expires_in}"
     ));
@@ -144,7 +144,7 @@ fn format_group_section(group: &GroupReport) -> Vec<String> {
 }
 
 fn format_drop_source_row(offender: &DropSourceReport) -> String {
-    let sender_id = or_dash(offender.sender_id);
+    let sender_id = format_or_dash(offender.sender_id);
     format!(
         "  {:<40}{sender_id:<11}{:<10}{:>9}{:>10}s",
         offender.source, offender.reason, offender.packets, offender.last_seen_seconds
@@ -166,7 +166,7 @@ fn format_key_row(key: &TrafficKeyReport) -> String {
     )
 }
 
-fn or_dash(value: Option<impl ToString>) -> String {
+fn format_or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 

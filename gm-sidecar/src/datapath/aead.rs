@@ -10,7 +10,7 @@ use gm_core::esp::{Algorithm, KeyMaterial};
 /// Total duration of the startup benchmark.
 const BENCHMARK_DURATION: Duration = Duration::from_millis(4);
 /// Number of packets that a backend seals and opens in one benchmark round.
-const PACKETS_PER_ROUND: u64 = 8;
+const PACKETS_PER_BENCHMARK_ROUND: u64 = 8;
 /// Length of a benchmark packet in bytes, about a full-size packet on Ethernet.
 const BENCHMARK_PACKET_LEN: usize = 1400;
 
@@ -67,7 +67,7 @@ impl Backend {
 fn benchmark_round(key: &dyn PacketAead) -> Duration {
     let mut packet = [0; BENCHMARK_PACKET_LEN + ICV_LEN];
     let start = Instant::now();
-    for number in 0..PACKETS_PER_ROUND {
+    for number in 0..PACKETS_PER_BENCHMARK_ROUND {
         let mut nonce = [0; 12];
         nonce[4..].copy_from_slice(&number.to_be_bytes());
         let (payload, icv) = packet.split_at_mut(BENCHMARK_PACKET_LEN);

@@ -28,16 +28,16 @@ const MAX_POLL_BUDGET: Duration = Duration::from_millis(5);
 /// The unit is packets per [`RATE_WINDOW`].
 ///
 /// A GRO batch counts as one packet. GRO traffic and request/response traffic stay below this rate.
-const HIGH_RATE_THRESHOLD: u32 = 32;
+const COALESCING_RATE_THRESHOLD: u32 = 32;
 const RATE_WINDOW: Duration = Duration::from_millis(1);
 /// How long the thread sleeps at high packet rates to let packets accumulate.
-const COALESCE_DELAY: Duration = Duration::from_micros(50);
+const RECEIVE_COALESCING_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
 const TIMER_SLACK_NS: libc::c_ulong = 1_000;
 
 /// Minimum gap between packets for traffic to count as sparse. Request/response traffic is a
 /// typical example.
-const MIN_SPARSE_GAP: Duration = Duration::from_micros(30);
+const SPARSE_TRAFFIC_MIN_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 
@@ -62,14 +62,14 @@ impl ArrivalRate {
     }
 
     /// Updates the rate estimate with the number of packets received since the last call.
-    fn record(&mut self, now: Instant, arrivals: u32) {
+    fn record_arrivals(&mut self, now: Instant, arrivals: u32) {
         self.arrivals = self.arrivals.saturating_add(arrivals);
         let elapsed = now.saturating_duration_since(self.window_start);
         if elapsed >= RATE_WINDOW {
             let windows =
                 u32::try_from(elapsed.as_micros() / RATE_WINDOW.as_micros()).unwrap_or(u32::MAX);
             *self = Self {
-                is_high: self.arrivals / windows.max(1) >= HIGH_RATE_THRESHOLD,
+                is_high: self.arrivals / windows.max(1) >= COALESCING_RATE_THRESHOLD,
                 ..Self::new(now)
             };
         }
@@ -100,7 +100,7 @@ impl PollBudget {
     }
 
     /// Deducts the duration of an unsuccessful busy poll from the budget.
-    fn spend(&mut self, duration: Duration) {
+    fn deduct_poll_time(&mut self, duration: Duration) {
         self.remaining = self.remaining.saturating_sub(duration);
     }
 }
@@ -141,7 +141,7 @@ impl BusyPoll {
     /// Updates the packet rate estimate after a read. `arrivals` is the number of datagrams or GRO
     /// batches. `more` indicates that the kernel has further packets queued.
     pub(super) fn record_arrivals(&mut self, now: Instant, arrivals: u32, more: bool) {
-        self.rate.record(now, arrivals);
+        self.rate.record_arrivals(now, arrivals);
         self.backlogged = more;
     }
 
@@ -153,7 +153,7 @@ impl BusyPoll {
 
     /// Returns whether packets are arriving one at a time. If so, the caller should forward each
     /// packet immediately instead of trying to read a batch.
-    pub(super) fn is_sparse(&self) -> bool {
+    pub(super) fn is_traffic_sparse(&self) -> bool {
         self.last_read_single && self.last_wait_long
     }
 
@@ -171,7 +171,7 @@ impl BusyPoll {
         let timeout = PollTimeout::from(holds_memory.then_some(BUFFER_IDLE_TIMEOUT_MS));
         self.last_wait_long = false;
         if self.rate.is_high && !self.backlogged {
-            thread::sleep(COALESCE_DELAY);
+            thread::sleep(RECEIVE_COALESCING_DELAY);
             if poll(sources, PollTimeout::ZERO)? > 0 {
                 return Ok(true);
             }
@@ -179,7 +179,7 @@ impl BusyPoll {
         }
         let start = Instant::now();
         let found = self.spin_then_block(start, sources, timeout);
-        self.last_wait_long = start.elapsed() >= MIN_SPARSE_GAP;
+        self.last_wait_long = start.elapsed() >= SPARSE_TRAFFIC_MIN_GAP;
         found
     }
 
@@ -193,7 +193,7 @@ impl BusyPoll {
             if spin(sources, start)? {
                 return Ok(true);
             }
-            self.budget.spend(start.elapsed());
+            self.budget.deduct_poll_time(start.elapsed());
         }
         Ok(poll(sources, timeout)? > 0)
     }
@@ -226,7 +226,7 @@ mod tests {
             .filter(|&wait| {
                 let spun = budget.has_poll_budget(from + STEP * wait);
                 if spun {
-                    budget.spend(SPIN_DURATION);
+                    budget.deduct_poll_time(SPIN_DURATION);
                 }
                 spun
             })
@@ -271,7 +271,7 @@ mod tests {
         let rate_after = |gap: Duration, arrivals: u32| {
             let mut rate = ArrivalRate::new(start);
             for step in 1..=100 {
-                rate.record(start + gap * step, arrivals);
+                rate.record_arrivals(start + gap * step, arrivals);
             }
             rate
         };
@@ -281,7 +281,7 @@ mod tests {
         );
         let mut rate = rate_after(Duration::from_micros(100), 10);
         assert!(rate.is_high);
-        rate.record(rate.window_start + Duration::from_secs(1), 10);
+        rate.record_arrivals(rate.window_start + Duration::from_secs(1), 10);
         assert!(!rate.is_high);
     }
 
@@ -291,7 +291,7 @@ mod tests {
         let mut is_sparse = |long_wait, packets, bytes| {
             busy_poll.last_wait_long = long_wait;
             busy_poll.record_read(packets, bytes);
-            busy_poll.is_sparse()
+            busy_poll.is_traffic_sparse()
         };
         assert!(is_sparse(true, 1, 100));
         assert!(!is_sparse(true, 2, 200), "two packets");

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use super::sockets::{SocketKind, Sockets};
 use super::{Config, StartError, sys};
 
-const TAG_END: u8 = 0;
+const FD_TAG_END_OF_LIST: u8 = 0;
 /// Type byte that is sent with a TUN file descriptor. For a socket, the type byte is its
 /// [`SocketKind`].
-const TAG_DEVICE: u8 = 1;
+const FD_TAG_TUN_QUEUE: u8 = 1;
 
 /// TUN and socket descriptors of a data path, indexed by queue.
 pub struct DatapathFds {
@@ -40,14 +40,14 @@ impl DatapathFds {
     /// Sends the descriptors to the peer process with `SCM_RIGHTS`.
     pub fn send(&self, mut to: &UnixStream) -> io::Result<()> {
         for (device, sockets) in self.devices.iter().zip(&self.sockets) {
-            sys::send_fd(to, TAG_DEVICE, device.as_fd())?;
+            sys::send_fd(to, FD_TAG_TUN_QUEUE, device.as_fd())?;
             for kind in SocketKind::ALL {
                 for socket in sockets.sockets_of_kind(kind) {
                     sys::send_fd(to, kind as u8, socket.as_fd())?;
                 }
             }
         }
-        to.write_all(&[TAG_END])
+        to.write_all(&[FD_TAG_END_OF_LIST])
     }
 
     /// Receives the TUN and socket descriptors from the previous member process. `mark` must be the
@@ -57,8 +57,8 @@ impl DatapathFds {
         while let (tag, Some(fd)) = sys::receive_fd(from)? {
             let kind = SocketKind::ALL.into_iter().find(|it| *it as u8 == tag);
             match (kind, sockets.last_mut()) {
-                (Some(kind), Some(queue)) => Sockets::adopt(queue, kind, fd.into()),
-                _ if tag == TAG_DEVICE => {
+                (Some(kind), Some(queue)) => Sockets::add_inherited_socket(queue, kind, fd.into()),
+                _ if tag == FD_TAG_TUN_QUEUE => {
                     devices.push(Arc::new(fd));
                     sockets.push(Sockets::empty(mark));
                 }

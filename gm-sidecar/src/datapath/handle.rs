@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use gm_core::drop_sources::Offender;
+use gm_core::drop_sources::DropSource;
 use gm_core::esp::{Encapsulation, SenderId, Spi};
 pub use gm_core::sad::InstallError;
-use gm_core::sad::{CounterRegistry, InstalledDataPlane, QueueCount, TrafficTotals, WindowUsage};
+use gm_core::sad::{
+    CounterRegistry, InstalledDataPlane, QueueCount, ReplayWindowUsage, TrafficTotals,
+};
 use gm_core::{DataPlane, DropReason};
 use runtime::lock;
 use tokio::sync::mpsc;
@@ -271,7 +273,7 @@ impl Handle {
 
     /// Returns an arbitrary socket, for interface ioctls.
     fn any_socket(&self) -> Option<RawFd> {
-        let source = self.fds.sockets.first()?.receive_sockets().next()?;
+        let source = self.fds.sockets.first()?.sockets_for_receiving().next()?;
         Some(source.socket.as_raw_fd())
     }
 
@@ -312,17 +314,17 @@ impl Handle {
     }
 
     /// Returns the senders whose packets recently failed anti-replay checks. A sender can be listed
-    /// once per receive queue. Use [`gm_core::drop_sources::recent_offenders`] to merge the
+    /// once per receive queue. Use [`gm_core::drop_sources::recent_drop_sources`] to merge the
     /// duplicates.
-    pub fn replay_offenders(&self) -> Vec<Offender> {
-        self.shared.replay_offenders()
+    pub fn replayed_packet_senders(&self) -> Vec<DropSource> {
+        self.shared.replayed_packet_senders()
     }
 
     /// Returns the counters of every installed SA.
     pub fn sa_statistics(&self) -> Vec<SaStatistics> {
         let installed = self.shared.installed.load();
         installed
-            .associations()
+            .security_associations()
             .iter()
             .map(|sa| SaStatistics {
                 spi: sa.spi,
@@ -330,14 +332,14 @@ impl Handle {
                 remaining_ivs: sa
                     .senders
                     .iter()
-                    .map(|(_, counter)| counter.remaining())
+                    .map(|(_, counter)| counter.remaining_ivs())
                     .min(),
             })
             .collect()
     }
 
     /// Returns the number of current and evicted anti-replay windows.
-    pub fn replay_window_usage(&self) -> WindowUsage {
+    pub fn replay_window_usage(&self) -> ReplayWindowUsage {
         self.shared.windows.usage()
     }
 

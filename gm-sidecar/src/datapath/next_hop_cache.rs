@@ -94,18 +94,18 @@ impl NextHopCache {
     pub(super) fn send(
         &mut self,
         route: &Route,
-        burst: &[u8],
+        batch: &[u8],
         segment: usize,
         through_stack: impl FnOnce(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let Some(key) = cache_key(route) else {
-            return through_stack(burst);
+            return through_stack(batch);
         };
         let sockets = self.sockets.get_or_insert_with(|| Sockets::open().ok());
         let Some(sockets) = sockets else {
-            return through_stack(burst);
+            return through_stack(batch);
         };
-        if sockets.drain_changes() {
+        if sockets.drain_netlink_events() {
             self.entries.clear();
         }
         let now = Instant::now();
@@ -114,10 +114,10 @@ impl NextHopCache {
             if self.entries.len() >= MAX_ENTRIES {
                 self.entries.clear();
             }
-            sockets.set_capture(true)?;
-            let sent = through_stack(burst);
-            let to = sockets.captured_next_hop(route);
-            sockets.set_capture(false)?;
+            sockets.set_frame_capture_enabled(true)?;
+            let sent = through_stack(batch);
+            let to = sockets.read_captured_next_hop(route);
+            sockets.set_frame_capture_enabled(false)?;
             self.entries.insert(
                 key,
                 CacheEntry {
@@ -129,9 +129,9 @@ impl NextHopCache {
         };
         let sent_bytes = entry.next_hop.as_ref().map_or(0, |to| {
             let header = |length| route.ipv4_header(length);
-            sys::send_frames(sockets.sender.as_raw_fd(), to, burst, segment, header)
+            sys::send_frames(sockets.sender.as_raw_fd(), to, batch, segment, header)
         });
-        match burst.get(sent_bytes..) {
+        match batch.get(sent_bytes..) {
             Some(rest) if !rest.is_empty() => through_stack(rest),
             _ => Ok(()),
         }
@@ -157,12 +157,12 @@ impl Sockets {
             capture,
             changes,
         };
-        sockets.set_capture(false)?;
+        sockets.set_frame_capture_enabled(false)?;
         Ok(sockets)
     }
 
     /// Drains the netlink socket and returns whether it reported any change since the last call.
-    fn drain_changes(&self) -> bool {
+    fn drain_netlink_events(&self) -> bool {
         let socket = self.changes.as_raw_fd();
         let mut any = false;
         // Drain the netlink notifications. Count `ENOBUFS` as a network change, because it means
@@ -174,7 +174,7 @@ impl Sockets {
     }
 
     /// Enables or disables the capture of outgoing frames. Capturing costs a copy per frame.
-    fn set_capture(&self, on: bool) -> io::Result<()> {
+    fn set_frame_capture_enabled(&self, on: bool) -> io::Result<()> {
         sys::set_option(
             self.capture.as_raw_fd(),
             libc::SOL_PACKET,
@@ -184,7 +184,7 @@ impl Sockets {
     }
 
     /// Drains the captured frames and returns the next hop that the kernel used for `route`.
-    fn captured_next_hop(&self, route: &Route) -> Option<libc::sockaddr_ll> {
+    fn read_captured_next_hop(&self, route: &Route) -> Option<libc::sockaddr_ll> {
         let mut seen = None;
         while let Some((frame, link)) = next_frame(self.capture.as_raw_fd()) {
             // Use the first frame that matches the route. With stacked devices, such as a VLAN on a
@@ -272,7 +272,7 @@ mod tests {
         esp: &EspSockets,
         mut arrived: &Socket,
     ) -> (bool, Vec<Vec<u8>>) {
-        let socket = esp.send_socket(Family::V4, Encapsulation::Raw, 0);
+        let socket = esp.socket_for_sending(Family::V4, Encapsulation::Raw, 0);
         let socket = socket.expect("a socket").as_raw_fd();
         let marks = sys::SendOptions {
             source: ROUTE.source,
@@ -286,8 +286,8 @@ mod tests {
             used_stack = true;
             sys::send_without_gso(socket, (ROUTE.destination, 0).into(), &marks, rest, 100)
         };
-        let burst: Vec<u8> = (0..=255).collect();
-        let sent = cache.send(&ROUTE, &burst, 100, through_stack);
+        let batch: Vec<u8> = (0..=255).collect();
+        let sent = cache.send(&ROUTE, &batch, 100, through_stack);
         sent.expect("it is sent");
         let mut frames = Vec::new();
         let mut frame = [0; 2000];

@@ -22,15 +22,15 @@ use runtime::lock;
 
 use super::sockets::Sockets;
 use crate::firewall::{
-    FirewallError, TableFamily, delete_table_commands, fast_path_mark, remove_table, run_nft,
+    FirewallError, TableFamily, fast_path_mark, format_delete_table_script, remove_table, run_nft,
 };
 
 /// Size in bytes of the largest packet that can bypass the IP stack.
 pub(super) const MAX_PACKET_LEN: usize = 2047;
 /// Time to wait for more flows, so that one nftables update can add them all.
-const BATCH_WINDOW: Duration = Duration::from_millis(500);
+const NFT_UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between requests to add the same ESP flow to the fast path.
-const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_ADD_FLOW_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of flows waiting to be added to nftables. Also limits how many flows each receive
 /// thread remembers.
 const MAX_PENDING_FLOWS: usize = 1024;
@@ -65,10 +65,10 @@ pub(super) struct RxFastPath {
     rules: FastPathRules,
     sockets: Vec<Arc<Sockets>>,
     stale_rules_removed: Once,
-    worker: Mutex<Option<Worker>>,
+    worker: Mutex<Option<NftUpdateThread>>,
 }
 
-struct Worker {
+struct NftUpdateThread {
     flows: SyncSender<Flow>,
     thread: JoinHandle<()>,
 }
@@ -83,14 +83,14 @@ struct FastPathRules {
 /// Per-flow rate limiter for adding ESP flows to the receive fast path. Each receive thread has
 /// one.
 #[derive(Default)]
-pub(super) struct SubmittedFlows(HashMap<Flow, Instant>);
+pub(super) struct FlowRateLimiter(HashMap<Flow, Instant>);
 
-impl SubmittedFlows {
+impl FlowRateLimiter {
     /// Returns whether the rate limit allows adding this flow to the fast path now. If so, records
     /// the current time for the flow.
-    pub(super) fn should_submit(&mut self, flow: Flow, now: Instant) -> bool {
+    pub(super) fn try_acquire(&mut self, flow: Flow, now: Instant) -> bool {
         let fresh = |submitted_at: &Instant| {
-            now.saturating_duration_since(*submitted_at) < RESUBMIT_INTERVAL
+            now.saturating_duration_since(*submitted_at) < MIN_ADD_FLOW_INTERVAL
         };
         if self.0.get(&flow).is_some_and(fresh) {
             return false;
@@ -156,7 +156,7 @@ impl RxFastPath {
             *worker = thread
                 .spawn(run)
                 .ok()
-                .map(|thread| Worker { flows, thread });
+                .map(|thread| NftUpdateThread { flows, thread });
         }
         if let Some(worker) = &*worker {
             // Send the flow to the nftables update thread. Ignore a full channel, because the
@@ -168,7 +168,7 @@ impl RxFastPath {
     /// Stops the nftables update thread. Blocks until that thread has removed the fast path rules.
     pub(super) fn shutdown(&self) {
         let worker = lock(&self.worker).take();
-        if let Some(Worker { flows, thread }) = worker {
+        if let Some(NftUpdateThread { flows, thread }) = worker {
             drop(flows);
             let _ = thread.join();
         }
@@ -182,15 +182,17 @@ fn run_worker(rules: &FastPathRules, sockets: &[Arc<Sockets>], flows: &Receiver<
     }
     while let Ok(first) = flows.recv() {
         let mut batch = vec![first];
-        let deadline = Instant::now() + BATCH_WINDOW;
+        let deadline = Instant::now() + NFT_UPDATE_BATCH_DELAY;
         while let Ok(flow) = flows.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         {
             batch.push(flow);
         }
         // On failure, reinstall the table and retry: another process may have flushed the host's
         // ruleset.
-        let added = rules.add(&batch);
-        if let Err(error) = added.or_else(|_| rules.install().and_then(|()| rules.add(&batch))) {
+        let added = rules.add_flows(&batch);
+        if let Err(error) =
+            added.or_else(|_| rules.install().and_then(|()| rules.add_flows(&batch)))
+        {
             tracing::debug!(%error, "cannot add flows to the raw ESP fast path");
         }
     }
@@ -211,7 +213,7 @@ fn table_name(member: &str) -> String {
 }
 
 /// Removes the fast path rules of `member`, if there are any.
-pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
+pub(crate) fn remove_fast_path_rules(member: &str) -> Result<(), FirewallError> {
     remove_table(TableFamily::Netdev, &table_name(member))
 }
 
@@ -229,13 +231,13 @@ impl FastPathRules {
              \tchain arriving {{\n\t\ttype filter hook ingress devices = {{ {} }} priority filter; policy accept;\n\
              \t\tmeta pkttype host ip protocol esp ip hdrlength 5 ip frag-off & 0x3fff == 0 ip length <= {MAX_PACKET_LEN} \
              ip saddr . ip daddr . esp spi @flows meta mark set {mark:#x} meta pkttype set other\n\t}}\n}}\n",
-            delete_table_commands("netdev", table),
+            format_delete_table_script("netdev", table),
             interfaces.join(", "),
         );
         run_nft(&["-f", "-"], &script).map(drop)
     }
 
-    fn add(&self, flows: &[Flow]) -> Result<(), FirewallError> {
+    fn add_flows(&self, flows: &[Flow]) -> Result<(), FirewallError> {
         let elements: Vec<String> = flows
             .iter()
             .map(|flow| format!("{} . {} . {}", flow.source, flow.destination, flow.spi.0))
@@ -270,7 +272,7 @@ mod tests {
     fn drain(sockets: &Sockets) -> Vec<bool> {
         let mut arrived = Vec::new();
         let mut buffer = [0; MAX_PACKET_LEN];
-        for source in sockets.receive_sockets() {
+        for source in sockets.sockets_for_receiving() {
             let socket = source.socket.as_raw_fd();
             let mut next = || {
                 if source.is_fast_path {

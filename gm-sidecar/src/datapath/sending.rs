@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gm_core::backlog::Backlog;
+use gm_core::backlog::SendBacklog;
 use gm_core::sad::Outbound;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags};
@@ -19,7 +19,7 @@ use super::transmitter::Transmitter;
 const MAX_READS_PER_BATCH: u32 = 64;
 /// Number of large packets to read from the TUN device before one of them is sent. Reading ahead
 /// keeps packets from piling up in the TUN queue.
-const READ_AHEAD_PACKETS: u32 = 4;
+const MAX_READ_AHEAD_PACKETS: u32 = 4;
 /// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
 /// busy loop.
 const READ_ERROR_BACKOFF: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ impl Sender {
         let drops = Arc::clone(&self.shared.drops);
         let mut outbound =
             Outbound::new(drops, self.sockets.source_port_count()).with_queue(self.queue);
-        let mut backlog = Backlog::default();
+        let mut backlog = SendBacklog::default();
         let mut busy_poll = BusyPoll::new();
         let mut sources = [
             PollFd::new(self.tun.as_fd(), PollFlags::POLLIN),
@@ -60,13 +60,13 @@ impl Sender {
         while !self.shared.is_stopping() {
             // Treat an interrupted poll as a spurious wakeup.
             if busy_poll.wait(&mut sources, backlog.has_spare_buffers()) == Ok(false) {
-                backlog.shrink();
+                backlog.free_spare_buffers();
                 continue;
             }
             if sources[1].any() == Some(true) {
                 self.shared.handle_wake(self.queue, ThreadRole::Out);
             }
-            let max_reads = if busy_poll.is_sparse() {
+            let max_reads = if busy_poll.is_traffic_sparse() {
                 1
             } else {
                 MAX_READS_PER_BATCH
@@ -91,7 +91,7 @@ impl Sender {
         max_reads: u32,
         outbound: &mut Outbound,
         wire: &mut Transmitter<'_>,
-        backlog: &mut Backlog,
+        backlog: &mut SendBacklog,
     ) -> (u32, u64) {
         let installed = self.shared.installed.load();
         let now = Instant::now();
@@ -104,7 +104,7 @@ impl Sender {
             let (mut ahead, mut skipped_backlog) = (0, false);
             while !failed
                 && reads < max_reads
-                && ahead < READ_AHEAD_PACKETS
+                && ahead < MAX_READ_AHEAD_PACKETS
                 && let Some(buffer) = backlog.next_read_buffer()
             {
                 match nix::unistd::read(&self.tun, buffer) {
@@ -136,7 +136,7 @@ impl Sender {
             }
         }
         outbound.flush(now, wire);
-        let (packets, bytes) = outbound.take_totals();
+        let (packets, bytes) = outbound.take_sent_totals();
         if packets > 0 {
             self.shared
                 .traffic_counters(self.queue)

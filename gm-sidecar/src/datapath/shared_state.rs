@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
-use gm_core::drop_sources::{Offender, Offenders};
+use gm_core::drop_sources::{DropSource, DropSourceTable};
 use gm_core::sad::{
     IcmpPacketTooBig, InstalledDataPlane, QueueCount, ReplayWindows, TrafficCounters, TrafficTotals,
 };
@@ -47,7 +47,7 @@ struct Queue {
     /// packets.
     totals: TrafficCounters,
     pmtu_mailbox: PendingPmtuReports,
-    offenders: Mutex<Offenders>,
+    offenders: Mutex<DropSourceTable>,
     wake_fds: [EventFd; 2],
 }
 
@@ -163,14 +163,14 @@ impl DatapathState {
     ///
     /// Never blocks. If the list of senders is locked, this sender is not recorded. The packet
     /// still counts as dropped.
-    pub(super) fn record_offender(&self, queue: usize, offender: Offender) {
+    pub(super) fn record_replayed_packet_sender(&self, queue: usize, offender: DropSource) {
         if let Ok(mut offenders) = self.queues[queue].offenders.try_lock() {
-            offenders.add(offender);
+            offenders.record_drops(offender);
         }
     }
 
     /// Returns the senders whose packets failed anti-replay checks on any queue.
-    pub(super) fn replay_offenders(&self) -> Vec<Offender> {
+    pub(super) fn replayed_packet_senders(&self) -> Vec<DropSource> {
         let mut all = Vec::new();
         for queue in &self.queues {
             all.extend_from_slice(lock(&queue.offenders).as_slice());

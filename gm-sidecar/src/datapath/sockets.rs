@@ -84,7 +84,7 @@ impl Sockets {
     }
 
     /// Adds a socket inherited from another process.
-    pub(super) fn adopt(&mut self, kind: SocketKind, socket: Socket) {
+    pub(super) fn add_inherited_socket(&mut self, kind: SocketKind, socket: Socket) {
         match kind {
             SocketKind::UdpV4 => self.udp[family_index(Family::V4)].push(socket),
             SocketKind::UdpV6 => self.udp[family_index(Family::V6)].push(socket),
@@ -148,7 +148,7 @@ impl Sockets {
 
     /// Selects the socket for an outgoing ESP packet. For UDP, `port_index` selects the source
     /// port. An out-of-range index selects the first port.
-    pub(super) fn send_socket(
+    pub(super) fn socket_for_sending(
         &self,
         family: Family,
         encapsulation: Encapsulation,
@@ -199,7 +199,7 @@ impl Sockets {
         sender_id_bits: u8,
     ) -> io::Result<()> {
         let share = (queue, queues, sender_id_bits);
-        self.receive_sockets().try_for_each(|source| {
+        self.sockets_for_receiving().try_for_each(|source| {
             steering::attach_steering_filters(&source, fast_path_mark(self.mark), share)
         })
     }
@@ -213,7 +213,7 @@ impl Sockets {
     }
 
     /// Returns all receiving sockets.
-    pub(super) fn receive_sockets(&self) -> impl Iterator<Item = RxSocket<'_>> {
+    pub(super) fn sockets_for_receiving(&self) -> impl Iterator<Item = RxSocket<'_>> {
         let source = |socket, family, encapsulation, is_fast_path| RxSocket {
             socket,
             family,
@@ -301,7 +301,7 @@ fn open_raw(config: &Config, family: Family) -> io::Result<Socket> {
 fn open_fast_path(config: &Config) -> io::Result<Socket> {
     // Use protocol 0, so that the socket receives nothing until `enable_fast_path` binds it.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-    socket.attach_filter(&steering::mark_filter(fast_path_mark(config.mark)))?;
+    socket.attach_filter(&steering::build_fwmark_filter(fast_path_mark(config.mark)))?;
     set_receive_buffer(&socket)?;
     Ok(socket)
 }

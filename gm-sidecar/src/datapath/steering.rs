@@ -107,7 +107,7 @@ pub(super) fn attach_steering_filters(
 }
 
 /// Returns a filter that accepts only packets with `mark`.
-pub(super) fn mark_filter(mark: u32) -> Vec<SockFilter> {
+pub(super) fn build_fwmark_filter(mark: u32) -> Vec<SockFilter> {
     build_filter(&[(LOAD_32_BITS, MARK_OFFSET, 0), (JUMP_UNLESS_EQUAL, mark, 1)])
 }
 

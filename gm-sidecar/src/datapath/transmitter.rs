@@ -53,10 +53,10 @@ impl<'a> Transmitter<'a> {
         }
     }
 
-    fn try_send(&self, route: &Route, burst: &[u8], segment_size: usize) -> io::Result<()> {
+    fn try_send(&self, route: &Route, batch: &[u8], segment_size: usize) -> io::Result<()> {
         let socket = self
             .sockets
-            .send_socket(route.family, route.encapsulation, route.source_port_index)
+            .socket_for_sending(route.family, route.encapsulation, route.source_port_index)
             .ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))?
             .as_raw_fd();
         let multicast = route.destination.is_multicast();
@@ -80,33 +80,33 @@ impl<'a> Transmitter<'a> {
             self.set_dont_fragment(socket, route.dont_fragment)?;
         }
         if route.fragment_outer {
-            return self.send_in_fragments(socket, to, &options, burst);
+            return self.send_in_fragments(socket, to, &options, batch);
         }
         if route.encapsulation == Encapsulation::Raw {
             let through_stack =
                 |rest: &[u8]| sys::send_without_gso(socket, to, &options, rest, segment_size);
             let mut next_hops = self.next_hops.borrow_mut();
-            return next_hops.send(route, burst, segment_size, through_stack);
+            return next_hops.send(route, batch, segment_size, through_stack);
         }
-        if burst.len() <= segment_size {
-            return sys::send(socket, to, &options, burst);
+        if batch.len() <= segment_size {
+            return sys::send(socket, to, &options, batch);
         }
         // Send without GSO if it is unsupported or the destination is multicast. A GSO batch stays
         // unsegmented when it crosses network namespaces. Multicast forwarding would silently drop
         // it for exceeding the next link's MTU.
         if multicast || !self.gso_enabled.get() {
-            return sys::send_without_gso(socket, to, &options, burst, segment_size);
+            return sys::send_without_gso(socket, to, &options, batch, segment_size);
         }
         let gso_options = SendOptions {
             segment_size: u16::try_from(segment_size).ok(),
             ..options
         };
-        match sys::send(socket, to, &gso_options, burst) {
+        match sys::send(socket, to, &gso_options, batch) {
             // Disable GSO: the egress device lacks checksum offload, or the kernel lacks
             // `UDP_SEGMENT`.
             Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::EOPNOTSUPP)) => {
                 self.gso_enabled.set(false);
-                sys::send_without_gso(socket, to, &options, burst, segment_size)
+                sys::send_without_gso(socket, to, &options, batch, segment_size)
             }
             sent => sent,
         }
@@ -155,10 +155,10 @@ impl<'a> Transmitter<'a> {
 
 impl Transmitter<'_> {
     /// Sends a batch of ESP packets to one destination.
-    fn send_burst(&self, route: &Route, burst: &[u8], segment_size: usize) -> SendOutcome {
-        match self.try_send(route, burst, segment_size) {
+    fn send_batch(&self, route: &Route, batch: &[u8], segment_size: usize) -> SendOutcome {
+        match self.try_send(route, batch, segment_size) {
             Ok(()) => SendOutcome::Sent,
-            Err(error) if is_too_big(&error, burst.len() > segment_size) => self
+            Err(error) if is_too_big(&error, batch.len() > segment_size) => self
                 .sockets
                 .path_mtu(route.destination)
                 .map_or(SendOutcome::Failed, SendOutcome::TooBig),
@@ -174,7 +174,7 @@ impl Transmitter<'_> {
     fn replicate_as_unicast(
         &self,
         route: &Route,
-        burst: &[u8],
+        batch: &[u8],
         segment_size: usize,
         to: &[IpAddr],
     ) -> SendOutcome {
@@ -189,7 +189,7 @@ impl Transmitter<'_> {
                 hop_limit: REPLICATED_MULTICAST_HOP_LIMIT,
                 ..*route
             };
-            outcome = worst_outcome(outcome, self.send_burst(&copy, burst, segment_size));
+            outcome = worst_outcome(outcome, self.send_batch(&copy, batch, segment_size));
         }
         outcome
     }
@@ -209,14 +209,14 @@ fn worst_outcome(one: SendOutcome, other: SendOutcome) -> SendOutcome {
 }
 
 impl PacketSink for Transmitter<'_> {
-    fn send(&mut self, route: &Route, burst: &[u8], segment_size: usize) -> SendOutcome {
+    fn send(&mut self, route: &Route, batch: &[u8], segment_size: usize) -> SendOutcome {
         if route.destination.is_multicast() {
             let copies = self.shared.copies.load();
             if let Some(receivers) = copies.unicast_destinations(route.group_id) {
-                return self.replicate_as_unicast(route, burst, segment_size, receivers);
+                return self.replicate_as_unicast(route, batch, segment_size, receivers);
             }
         }
-        self.send_burst(route, burst, segment_size)
+        self.send_batch(route, batch, segment_size)
     }
 
     fn reply(&mut self, packet: &[u8]) {
@@ -231,10 +231,10 @@ impl PacketSink for Transmitter<'_> {
 
 /// Returns whether `error` means that the path MTU was exceeded. Kernels before 6.14 return
 /// `EINVAL` for a GSO batch with oversized segments.
-fn is_too_big(error: &io::Error, burst: bool) -> bool {
+fn is_too_big(error: &io::Error, is_gso_batch: bool) -> bool {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => true,
-        Some(libc::EINVAL) => burst,
+        Some(libc::EINVAL) => is_gso_batch,
         _ => false,
     }
 }

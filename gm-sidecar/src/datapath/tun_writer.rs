@@ -19,7 +19,7 @@ pub(super) struct DeliveryStats {
 }
 
 /// Writes the packets at `ranges` in `buffer` to the TUN device, in order.
-pub(super) fn deliver(
+pub(super) fn write_packets_to_tun(
     tun: &OwnedFd,
     offloads: GsoSupport,
     buffer: &[u8],
@@ -28,7 +28,7 @@ pub(super) fn deliver(
     let mut delivered = DeliveryStats::default();
     let mut rest = ranges;
     while !rest.is_empty() {
-        let run = coalesce::next_run(buffer, rest, offloads);
+        let run = coalesce::coalesce_next_run(buffer, rest, offloads);
         let (current, later) = rest.split_at(run.packets.clamp(1, rest.len()));
         rest = later;
         let mut parts = [IoSlice::new(&[]); MAX_SEGMENTS + 1];
@@ -47,7 +47,8 @@ pub(super) fn deliver(
             }
             // The kernel rejected the GSO batch. Retry its packets individually.
             Err(Errno::EINVAL) if current.len() > 1 => {
-                let individually = deliver(tun, GsoSupport::default(), buffer, current);
+                let individually =
+                    write_packets_to_tun(tun, GsoSupport::default(), buffer, current);
                 delivered.packets += individually.packets;
                 delivered.bytes += individually.bytes;
                 delivered.rejected += individually.rejected;

@@ -14,9 +14,9 @@ use crate::network::{NetworkError, check_interfaces};
 use crate::{credentials, privileges};
 
 /// Device node for creating TUN interfaces.
-const TUN_DEVICE: &str = "/dev/net/tun";
+const TUN_DEVICE_PATH: &str = "/dev/net/tun";
 /// UDP port for ESP and for registration with NAT traversal.
-const ESP_PORT: u16 = 4500;
+const NAT_T_PORT: u16 = 4500;
 /// Value of the `LISTEN` state in `/proc/net/tcp`.
 const TCP_LISTEN_STATE: &str = "0A";
 
@@ -25,7 +25,8 @@ const TCP_LISTEN_STATE: &str = "0A";
 pub(super) fn validate_credentials(config: &Config) -> Result<Vec<String>, String> {
     let groups = credentials::load_group_settings(config).map_err(|error| error.to_string())?;
     let mut warnings = Vec::new();
-    for (group, error) in credentials::certificate_warnings(&groups, clock::since_epoch().as_secs())
+    for (group, error) in
+        credentials::collect_certificate_warnings(&groups, clock::since_epoch().as_secs())
     {
         if error.is_validity_period_error() {
             return Err(format!(
@@ -63,7 +64,7 @@ pub(super) async fn validate_interfaces(config: &Config) -> Result<(), String> {
 pub(super) fn collect_warnings(config: &Config) -> Vec<String> {
     let mut found: Vec<String> = secret_files(config)
         .iter()
-        .filter_map(|file| key_file::world_readable_warning(file))
+        .filter_map(|file| key_file::build_world_readable_warning(file))
         .collect();
     if config.interfaces.len() > 1 && config.local_interface.is_none() {
         found.push(format!(
@@ -81,9 +82,13 @@ pub(super) fn find_startup_blockers(config: &Config) -> Vec<String> {
     if !privileges::has_net_admin() {
         found.push("the capability CAP_NET_ADMIN is missing; run as root".to_owned());
     }
-    if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN_DEVICE) {
+    if let Err(error) = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open(TUN_DEVICE_PATH)
+    {
         found.push(format!(
-            "{TUN_DEVICE} cannot be opened ({error}); load it with `modprobe tun`"
+            "{TUN_DEVICE_PATH} cannot be opened ({error}); load it with `modprobe tun`"
         ));
     }
     if !is_on_path("nft") {
@@ -109,7 +114,7 @@ fn secret_files(config: &Config) -> Vec<PathBuf> {
             let key = certificate.map(|files| &files.key_file);
             authentication.pre_shared_key_file.iter().chain(key)
         })
-        .map(|file| config.resolve(file))
+        .map(|file| config.resolve_path(file))
         .collect();
     files.sort_unstable();
     files.dedup();
@@ -127,10 +132,10 @@ fn find_port_conflicts(config: &Config, read_table: impl Fn(&str) -> String) -> 
     let taken = |names: [&str; 2], port: u16, state: Option<&str>| {
         names
             .iter()
-            .any(|name| has_port(&read_table(name), port, state))
+            .any(|name| has_socket_on_port(&read_table(name), port, state))
     };
     let mut found = Vec::new();
-    let mut needed = vec![config.ike.port, ESP_PORT];
+    let mut needed = vec![config.ike.port, NAT_T_PORT];
     needed.dedup();
     for port in needed.into_iter().filter(|port| *port != 0) {
         if taken(["udp", "udp6"], port, None) {
@@ -143,18 +148,18 @@ fn find_port_conflicts(config: &Config, read_table: impl Fn(&str) -> String) -> 
         && listen.port() != 0
         && taken(["tcp", "tcp6"], listen.port(), Some(TCP_LISTEN_STATE))
     {
-        found.push(metrics_conflict_message(listen));
+        found.push(format_metrics_port_conflict(listen));
     }
     found
 }
 
-fn metrics_conflict_message(listen: SocketAddr) -> String {
+fn format_metrics_port_conflict(listen: SocketAddr) -> String {
     format!("metrics.listen: {listen} may be in use by another process; find it with `ss -ltnp`")
 }
 
 /// Returns whether a `/proc/net` socket table has an entry with this local port and, if given,
 /// state. Lines look like `0: 00000000:0350 00000000:0000 07 ...`.
-fn has_port(table: &str, port: u16, state: Option<&str>) -> bool {
+fn has_socket_on_port(table: &str, port: u16, state: Option<&str>) -> bool {
     table.lines().skip(1).any(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let local = fields.next().and_then(|local| local.rsplit_once(':'));

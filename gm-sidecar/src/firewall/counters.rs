@@ -21,7 +21,7 @@ const NFT_OBJECT_COUNTER: u32 = 1;
 const NFTA_COUNTER_PACKETS: u16 = 2;
 
 /// Returns the packet counts by counter name, or an empty map if `table` does not exist.
-pub(super) fn read(table: &str) -> io::Result<BTreeMap<String, u64>> {
+pub(super) fn read_packet_counts(table: &str) -> io::Result<BTreeMap<String, u64>> {
     let socket = connect()?;
     let request = NfTablesMessage::GetObject(vec![
         DefaultNla::new(NFTA_OBJ_TABLE, [table.as_bytes(), &[0]].concat()),
@@ -78,7 +78,10 @@ mod tests {
     fn counters_match_nft_listing() {
         in_new_netns(|| {
             ip("link set lo up");
-            assert_eq!(read("t").expect("netlink query"), BTreeMap::new());
+            assert_eq!(
+                read_packet_counts("t").expect("netlink query"),
+                BTreeMap::new()
+            );
             let rules = "table inet t { counter seen { }; counter other { packets 7 bytes 8 }; \
                          chain c { type filter hook output priority 0; udp dport 9 counter name seen; }; }; \
                          table inet t2 { counter third { }; }";
@@ -92,7 +95,7 @@ mod tests {
                 .expect("nft")
                 .stdout;
             let listed = crate::firewall::TableSnapshot::parse(&String::from_utf8_lossy(&listing));
-            let counted = read("t").expect("netlink query");
+            let counted = read_packet_counts("t").expect("netlink query");
             assert_eq!(counted, listed.counters);
             assert_eq!((counted["seen"], counted["other"]), (3, 7));
         });

@@ -42,12 +42,12 @@ pub enum RulesetChange {
 }
 
 /// Subscription to the nftables events that affect one member.
-pub struct RuleEvents {
+pub struct RulesetWatcher {
     socket: TokioSocket,
     table: String,
 }
 
-impl RuleEvents {
+impl RulesetWatcher {
     /// Subscribes to events for the table of `member`. Requires a tokio runtime.
     pub fn subscribe(member: &str) -> io::Result<Self> {
         Ok(Self {
@@ -60,7 +60,7 @@ impl RuleEvents {
     /// Cancel-safe. Fails if the netlink socket is no longer usable.
     pub async fn changed(&self) -> io::Result<RulesetChange> {
         loop {
-            let first = self.parse_received(self.socket.recv_from_full().await)?;
+            let first = self.parse_recv_result(self.socket.recv_from_full().await)?;
             if let Some(change) = merge_changes(first, self.drain()?) {
                 return Ok(change);
             }
@@ -74,17 +74,17 @@ impl RuleEvents {
         loop {
             match self.socket.socket_ref().recv_from_full() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(last),
-                received => last = merge_changes(last, self.parse_received(received)?),
+                received => last = merge_changes(last, self.parse_recv_result(received)?),
             }
         }
     }
 
-    fn parse_received(
+    fn parse_recv_result(
         &self,
         received: io::Result<(Vec<u8>, SocketAddr)>,
     ) -> io::Result<Option<RulesetChange>> {
         match received {
-            Ok((bytes, _)) => Ok(last_change(&bytes, &self.table)),
+            Ok((bytes, _)) => Ok(parse_last_ruleset_change(&bytes, &self.table)),
             // The socket buffer overflowed and events were lost, so assume that the table changed.
             Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                 Ok(Some(RulesetChange::Modified))
@@ -108,7 +108,7 @@ fn merge_changes(
 
 /// Parses a netlink datagram and returns the last change that it reports for this nftables table. A
 /// malformed message is treated as a table modification.
-fn last_change(mut bytes: &[u8], table: &str) -> Option<RulesetChange> {
+fn parse_last_ruleset_change(mut bytes: &[u8], table: &str) -> Option<RulesetChange> {
     let mut last = None;
     while !bytes.is_empty() {
         let Ok(message) = NetlinkBuffer::new_checked(bytes) else {
@@ -162,7 +162,7 @@ mod tests {
 
     /// Runs an `nft` command and returns the resulting change. The kernel sends its events before
     /// `nft` exits.
-    fn change_after(events: &RuleEvents, command: &str) -> Option<RulesetChange> {
+    fn change_after(events: &RulesetWatcher, command: &str) -> Option<RulesetChange> {
         run_nft(&["-f", "-"], command).expect("nft");
         events.drain().expect("a socket")
     }
@@ -173,7 +173,7 @@ mod tests {
         in_new_netns(|| {
             let runtime = crate::test_support::test_netns::runtime();
             runtime.block_on(async {
-                let events = RuleEvents::subscribe("m-1").expect("a socket");
+                let events = RulesetWatcher::subscribe("m-1").expect("a socket");
                 let own = "table inet getvpn_m-1 { chain c { tcp dport 7 drop; }; }";
                 let other = "table inet getvpn_m-12 { chain c { drop; }; }";
                 assert_eq!(change_after(&events, own), Some(RulesetChange::Modified));

@@ -7,7 +7,7 @@
 use gm_core::member::traffic_plan::{FlowAction, TrafficPlan};
 
 use super::match_expressions::{
-    has_ports, non_initial_fragment_match, selector_match, without_ports,
+    format_selector_match, has_ports, non_initial_fragment_expression, without_ports,
 };
 
 /// Name of the prerouting base chain that detects fragments.
@@ -35,7 +35,7 @@ pub(crate) fn needs_fragment_marking(plan: &TrafficPlan) -> bool {
 }
 
 /// Returns the rules of the prerouting base chain.
-pub(super) fn base_chain_rules(device: &str) -> [String; 4] {
+pub(super) fn build_base_chain_rules(device: &str) -> [String; 4] {
     [
         "type filter hook prerouting priority mangle; policy accept;".to_owned(),
         format!("iifname \"{device}\" accept"),
@@ -50,7 +50,7 @@ pub(super) fn build_marking_rules(plan: &TrafficPlan, own_mark: u32) -> Vec<Stri
     let set_mark = format!("meta mark set {:#x} return", fragment_mark(own_mark));
     let mut rules = Vec::new();
     for entry in &plan.entries {
-        let conditions = selector_match(&entry.selector);
+        let conditions = format_selector_match(&entry.selector);
         let encrypts = matches!(entry.treatment, FlowAction::Protect { outbound: true, .. });
         if !encrypts || !has_ports(&entry.selector) {
             // Set no firewall mark for this entry's fragments. The entry either does not encrypt or
@@ -58,8 +58,8 @@ pub(super) fn build_marking_rules(plan: &TrafficPlan, own_mark: u32) -> Vec<Stri
             rules.push(format!("{conditions} return"));
             continue;
         }
-        let later = selector_match(&without_ports(&entry.selector));
-        let fragment = non_initial_fragment_match(entry.selector.family());
+        let later = format_selector_match(&without_ports(&entry.selector));
+        let fragment = non_initial_fragment_expression(entry.selector.family());
         rules.push(format!("{conditions} {set_mark}"));
         rules.push(format!("{later} {fragment} {set_mark}"));
     }

@@ -8,7 +8,7 @@
 use gm_core::ip::Family;
 use gm_core::ip::flow::address_to_u128;
 use gm_core::member::flow::ANY_PORT;
-use gm_core::member::traffic_plan::{FlowAction, PlanEntry, TrafficPlan};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
 use super::match_expressions::MEMBER_TRAFFIC_MARK;
@@ -73,12 +73,12 @@ pub(super) fn build_jump_rules(plan: &TrafficPlan) -> Vec<String> {
 /// The quoted packet was inbound, so the rules use the inbound selectors. They drop the error only
 /// if this member encrypts its own traffic for the matching entry.
 pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
-    let rule = |(selector, entry): &(Selector, &PlanEntry)| {
+    let rule = |(selector, entry): &(Selector, &KernelPolicyEntry)| {
         let verdict = match entry.treatment {
             FlowAction::Protect { outbound: true, .. } => "counter name clear_outbound drop",
             FlowAction::Protect { .. } | FlowAction::Plaintext => "return",
         };
-        format!("{} {verdict}", quoted_packet_match(selector))
+        format!("{} {verdict}", format_quoted_packet_match(selector))
     };
     ordered_entries(plan, Direction::Inbound)
         .iter()
@@ -87,7 +87,7 @@ pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
 }
 
 /// Returns a match expression for ICMP errors whose quoted packet matches `selector`.
-fn quoted_packet_match(selector: &Selector) -> String {
+fn format_quoted_packet_match(selector: &Selector) -> String {
     let (version, offsets) = match selector.family() {
         Family::V4 => ("ipv4", IPV4_OFFSETS),
         Family::V6 => ("ipv6", IPV6_OFFSETS),
@@ -102,7 +102,7 @@ fn quoted_packet_match(selector: &Selector) -> String {
         (offsets.source, &selector.source),
         (offsets.destination, &selector.destination),
     ] {
-        if !range.is_any() && !between_members {
+        if !range.matches_all_addresses() && !between_members {
             parts.push(format!(
                 "@th,{offset},{} {:#x}-{:#x}",
                 offsets.address_bits,

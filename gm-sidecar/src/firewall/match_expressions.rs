@@ -13,7 +13,7 @@ use gm_core::spd::{AddressRange, Selector};
 pub(crate) const MEMBER_TRAFFIC_MARK: u32 = 0x4b;
 
 /// Returns a match expression for non-initial fragments.
-pub(super) fn non_initial_fragment_match(family: Family) -> &'static str {
+pub(super) fn non_initial_fragment_expression(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip frag-off & 0x1fff != 0",
         Family::V6 => "frag frag-off != 0",
@@ -30,7 +30,7 @@ pub(super) fn without_ports(selector: &Selector) -> Selector {
 }
 
 /// Formats interface names as an anonymous `nft` set.
-pub(super) fn interface_set(all: &[impl std::fmt::Display]) -> String {
+pub(super) fn format_interface_set(all: &[impl std::fmt::Display]) -> String {
     let all: Vec<String> = all.iter().map(|name| format!("\"{name}\"")).collect();
     format!("{{ {} }}", all.join(", "))
 }
@@ -47,7 +47,7 @@ pub(crate) fn family_keywords(family: Family) -> (&'static str, &'static str) {
     }
 }
 
-pub(crate) fn selector_match(selector: &Selector) -> String {
+pub(crate) fn format_selector_match(selector: &Selector) -> String {
     let (protocol, family) = family_keywords(selector.family());
     let mut parts = vec![format!("meta nfproto {family}")];
     let between_members = selector.is_between_members();
@@ -56,16 +56,16 @@ pub(crate) fn selector_match(selector: &Selector) -> String {
         ("saddr", &selector.source),
         ("daddr", &selector.destination),
     ] {
-        if !range.is_any() && !between_members {
+        if !range.matches_all_addresses() && !between_members {
             parts.push(format!("{protocol} {field} {}", format_range(range)));
         }
     }
-    parts.extend(Some(transport_match(selector)).filter(|it| !it.is_empty()));
+    parts.extend(Some(format_transport_match(selector)).filter(|it| !it.is_empty()));
     parts.join(" ")
 }
 
 /// Returns the conditions for the protocol and the ports of a selector.
-pub(crate) fn transport_match(selector: &Selector) -> String {
+pub(crate) fn format_transport_match(selector: &Selector) -> String {
     let mut parts = Vec::new();
     if let Some(number) = selector.protocol {
         parts.push(format!("meta l4proto {number}"));
@@ -82,13 +82,13 @@ pub(crate) fn transport_match(selector: &Selector) -> String {
 }
 
 pub(super) fn format_range(range: &AddressRange) -> String {
-    match range.networks().as_slice() {
+    match range.cidr_prefixes().as_slice() {
         [network] => network.to_string(),
         _ => format!("{}-{}", range.start(), range.end()),
     }
 }
 
-pub(super) fn address_match(field: &str, address: IpAddr) -> String {
+pub(super) fn format_address_match(field: &str, address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("ip {field} {address}"),
         IpAddr::V6(address) => format!("ip6 {field} {address}"),

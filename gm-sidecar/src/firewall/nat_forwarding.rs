@@ -17,25 +17,25 @@ use super::fragments::fast_path_mark;
 use super::match_expressions::{family_keywords, format_range};
 
 /// Name of the chain that drops a packet after NAT and records its source.
-pub(super) const DROP_CHAIN: &str = "translated_drop";
+pub(super) const POST_NAT_DROP_CHAIN: &str = "translated_drop";
 /// Name of the chain that marks NATed flows for encryption.
-const MARK_CHAIN: &str = "translated_mark";
+const NAT_MARKING_CHAIN: &str = "translated_mark";
 
 /// Maximum number of NATed source addresses that nftables tracks per IP version. Packets from
 /// additional addresses are dropped and counted.
-const MAX_SOURCES: usize = 4096;
+const MAX_SNAT_SOURCES: usize = 4096;
 
 /// Returns the firewall mark for packets that need encryption after source NAT. It is derived from
 /// the member's `SO_MARK` value.
-pub(crate) fn translated_mark(own: u32) -> u32 {
+pub(crate) fn snat_traffic_mark(own: u32) -> u32 {
     fast_path_mark(own).checked_add(1).unwrap_or(1)
 }
 
 /// Returns the `nft` declarations for tracking source NAT. A map holds the translated address of
 /// each original source address. A set duplicates the map's keys, because older kernels cannot test
 /// whether a map contains a key.
-pub(super) fn declare_sets() -> String {
-    let limits = format!("size {MAX_SOURCES}; flags dynamic; timeout 24h;");
+pub(super) fn format_set_declarations() -> String {
+    let limits = format!("size {MAX_SNAT_SOURCES}; flags dynamic; timeout 24h;");
     let declare = |family| {
         format!(
             "\tset translated_{family} {{ type {family}_addr; {limits} }}\n\
@@ -52,7 +52,7 @@ pub(super) fn build_chains(
     device: &str,
     own_mark: u32,
 ) -> [(&'static str, Vec<String>); 4] {
-    let mark = translated_mark(own_mark);
+    let mark = snat_traffic_mark(own_mark);
     let mut drops = Vec::new();
     // Use priority -90, so that this chain runs after destination NAT and before routing.
     let mut routes = vec!["type filter hook prerouting priority -90; policy accept;".to_owned()];
@@ -66,7 +66,7 @@ pub(super) fn build_chains(
              update @translations_{family} {{ {original} : {ip} saddr }}"
         ));
         routes.push(format!(
-            "meta mark 0 {ip} saddr @translated_{family} ct direction original jump {MARK_CHAIN}"
+            "meta mark 0 {ip} saddr @translated_{family} ct direction original jump {NAT_MARKING_CHAIN}"
         ));
         translates.push(format!(
             "meta nfproto {family} oifname \"{device}\" meta mark {mark:#x} snat {ip} to {ip} saddr map @translations_{family}"
@@ -74,11 +74,11 @@ pub(super) fn build_chains(
     }
     drops.push("drop".to_owned());
     routes.push(format!(
-        "meta mark 0 ct direction reply ct status dnat jump {MARK_CHAIN}"
+        "meta mark 0 ct direction reply ct status dnat jump {NAT_MARKING_CHAIN}"
     ));
     [
-        (DROP_CHAIN, drops),
-        (MARK_CHAIN, mark_rules(plan, mark)),
+        (POST_NAT_DROP_CHAIN, drops),
+        (NAT_MARKING_CHAIN, build_marking_rules(plan, mark)),
         ("translated_route", routes),
         ("translated_source", translates),
     ]
@@ -88,7 +88,7 @@ pub(super) fn build_chains(
 ///
 /// The rules skip packets that already match the policy before NAT. Those packets keep their
 /// original source address.
-fn mark_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
+fn build_marking_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let (mut covered, mut marked) = (BTreeSet::new(), BTreeSet::new());
     for (_, selector) in plan.outbound_rules().filter(|(protect, _)| *protect) {
         let (ip, _) = family_keywords(selector.family());

@@ -9,17 +9,17 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use gm_core::drop_sources::{Offence, Offender, Offenders};
-use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
+use gm_core::drop_sources::{DropSource, DropSourceTable, InboundDropReason};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 
 /// Name prefix of the nftables chains that drop plaintext packets. The group ID completes the name.
 /// The sets of plaintext senders use the same prefix.
 const DROP_CHAIN_PREFIX: &str = "clear_group_";
 /// Maximum number of recorded sources per group and IP version.
-const MAX_SOURCES: usize = 64;
+const MAX_PLAINTEXT_SOURCES: usize = 64;
 /// Time that nftables remembers a plaintext sender after its last packet. The member polls the
 /// firewall much more often than this.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+const PLAINTEXT_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A sender of plaintext packets, parsed from an nftables set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,23 +40,23 @@ pub(super) fn chain_name(group_id: u32) -> String {
 
 /// Returns the IDs of the groups that require inbound traffic to be encrypted.
 fn groups_requiring_encryption(plan: &TrafficPlan) -> BTreeSet<u32> {
-    let enforcing_group = |entry: &PlanEntry| match (entry.origin, entry.treatment) {
-        (Origin::Group(group_id), FlowAction::Protect { inbound: true, .. }) => Some(group_id),
+    let enforcing_group = |entry: &KernelPolicyEntry| match (entry.origin, entry.treatment) {
+        (RuleOrigin::Group(group_id), FlowAction::Protect { inbound: true, .. }) => Some(group_id),
         _ => None,
     };
     plan.entries.iter().filter_map(enforcing_group).collect()
 }
 
 /// Returns the declarations of the sets that record plaintext senders.
-pub(super) fn declare_sets(plan: &TrafficPlan) -> String {
+pub(super) fn format_set_declarations(plan: &TrafficPlan) -> String {
     let mut text = String::new();
     for group_id in groups_requiring_encryption(plan) {
         for family in ["ipv4", "ipv6"] {
             let _ = writeln!(
                 text,
-                "\tset {}_{family} {{ type {family}_addr; size {MAX_SOURCES}; flags dynamic; timeout {}s; }}",
+                "\tset {}_{family} {{ type {family}_addr; size {MAX_PLAINTEXT_SOURCES}; flags dynamic; timeout {}s; }}",
                 chain_name(group_id),
-                SOURCE_TIMEOUT.as_secs()
+                PLAINTEXT_SOURCE_TIMEOUT.as_secs()
             );
         }
     }
@@ -108,7 +108,7 @@ pub(super) fn parse_sources(group_id: u32, line: &str) -> impl Iterator<Item = P
             group_id,
             source: words.first()?.parse().ok()?,
             packets: after("packets")?.parse().ok()?,
-            idle: SOURCE_TIMEOUT.saturating_sub(expires_in),
+            idle: PLAINTEXT_SOURCE_TIMEOUT.saturating_sub(expires_in),
         })
     })
 }
@@ -136,15 +136,15 @@ fn parse_duration(text: &str) -> Option<Duration> {
 
 /// Most recent plaintext senders, retained after they expire from the kernel's sets.
 #[derive(Debug, Default)]
-pub struct PlaintextSources {
-    recent: Offenders,
+pub struct PlaintextSourceTracker {
+    recent: DropSourceTable,
     /// Packet counts from the previous read of the nftables sets, keyed by group ID and source
     /// address.
     last_counts: BTreeMap<(u32, IpAddr), u64>,
     updated_at: Option<Instant>,
 }
 
-impl PlaintextSources {
+impl PlaintextSourceTracker {
     /// Updates the list of plaintext senders from the current contents of the nftables sets.
     pub fn update(&mut self, now: Instant, sources: &[PlaintextSource]) {
         let mut before = std::mem::take(&mut self.last_counts);
@@ -152,7 +152,7 @@ impl PlaintextSources {
         // nftables set elements might have expired since then. Such gaps occur because this method
         // runs only when new packets were counted.
         let last = self.updated_at.replace(now);
-        if last.is_some_and(|last| now.saturating_duration_since(last) > SOURCE_TIMEOUT) {
+        if last.is_some_and(|last| now.saturating_duration_since(last) > PLAINTEXT_SOURCE_TIMEOUT) {
             before.clear();
         }
         for seen in sources {
@@ -163,11 +163,11 @@ impl PlaintextSources {
             let known = before.get(&key).filter(|known| **known <= seen.packets);
             let packets = seen.packets - known.copied().unwrap_or(0);
             if packets > 0 {
-                self.recent.add(Offender {
+                self.recent.record_drops(DropSource {
                     group_id: seen.group_id,
                     source: seen.source,
                     sender_id: None,
-                    offence: Offence::Plaintext,
+                    reason: InboundDropReason::Plaintext,
                     packets,
                     last_seen: now.checked_sub(seen.idle).unwrap_or(now),
                 });
@@ -176,7 +176,7 @@ impl PlaintextSources {
     }
 
     /// Returns the most recent plaintext senders of all groups.
-    pub fn recent_senders(&self) -> &[Offender] {
+    pub fn recent_senders(&self) -> &[DropSource] {
         self.recent.as_slice()
     }
 }
@@ -221,16 +221,16 @@ mod tests {
     #[test]
     fn count_restarts_after_entry_expires() {
         let now = Instant::now();
-        let mut known = PlaintextSources::default();
+        let mut known = PlaintextSourceTracker::default();
         known.update(now, &[source(2, 0)]);
-        known.update(now + 2 * SOURCE_TIMEOUT, &[source(3, 0)]);
+        known.update(now + 2 * PLAINTEXT_SOURCE_TIMEOUT, &[source(3, 0)]);
         assert_eq!(known.recent_senders()[0].packets, 5);
     }
 
     #[test]
     fn repeated_updates_count_each_packet_once() {
         let now = Instant::now() + Duration::from_secs(60);
-        let mut known = PlaintextSources::default();
+        let mut known = PlaintextSourceTracker::default();
         let mut update = |sources: &[PlaintextSource]| {
             known.update(now, sources);
             let last = known.recent_senders().first().expect("a source");

@@ -9,7 +9,7 @@
 //! Unlike packets from the IP stack, such frames have no route attached. The rules in this module
 //! therefore drop frames without a route.
 
-use super::{Firewall, FirewallError, apply_nft_script, delete_table_commands, table_name};
+use super::{Firewall, FirewallError, apply_nft_script, format_delete_table_script, table_name};
 use crate::messages;
 
 /// Installs nftables rules that drop frames sent with packet sockets on the protected interfaces.
@@ -18,7 +18,7 @@ use crate::messages;
 /// ESP with a packet socket. The rules remain after the process exits.
 pub(crate) fn block_raw_frames_on_interfaces(firewall: &Firewall) {
     let allowed = ["@ll,96,16 0x0806", "@ll,96,16 0x0800 @ll,184,8 50"];
-    install(
+    install_egress_filter(
         &interface_table_name(&firewall.member),
         &firewall.interfaces,
         &allowed,
@@ -28,10 +28,10 @@ pub(crate) fn block_raw_frames_on_interfaces(firewall: &Firewall) {
 /// Drops all frames written directly to the TUN device, which must already exist.
 pub(crate) fn block_raw_frames_on_tun(firewall: &Firewall) {
     let device = std::slice::from_ref(&firewall.device);
-    install(&tun_table_name(&firewall.member), device, &[]);
+    install_egress_filter(&tun_table_name(&firewall.member), device, &[]);
 }
 
-fn install(table: &str, devices: &[String], allowed: &[&str]) {
+fn install_egress_filter(table: &str, devices: &[String], allowed: &[&str]) {
     let devices: Vec<String> = devices.iter().map(|name| format!("{name:?}")).collect();
     // Allow packets from the IP stack. `rtclassid >= 0` matches any packet that has a route, and
     // frames from packet sockets have none.
@@ -41,7 +41,7 @@ fn install(table: &str, devices: &[String], allowed: &[&str]) {
         "{}table netdev {table} {{\n\tchain leaving {{\n\
          \t\ttype filter hook egress devices = {{ {} }} priority filter; policy accept;\n\
          {}\t\tcounter drop\n\t}}\n}}\n",
-        delete_table_commands("netdev", table),
+        format_delete_table_script("netdev", table),
         devices.join(", "),
         allowed.concat(),
     );
@@ -51,10 +51,10 @@ fn install(table: &str, devices: &[String], allowed: &[&str]) {
 }
 
 /// Removes the rules of `member`; does nothing when there are none.
-pub(super) fn remove(member: &str) -> Result<(), FirewallError> {
+pub(super) fn remove_egress_filters(member: &str) -> Result<(), FirewallError> {
     let tables = [interface_table_name(member), tun_table_name(member)];
     let text = tables
-        .map(|table| delete_table_commands("netdev", &table))
+        .map(|table| format_delete_table_script("netdev", &table))
         .concat();
     match apply_nft_script(&text) {
         // Treat a rejected command as success. A kernel without the nftables netdev family rejects
@@ -97,7 +97,7 @@ mod tests {
                     restrict_mark_to_ports,
                     ..super::super::tests::test_firewall()
                 };
-                let closed = TrafficPlan::before_registration(true, Vec::new());
+                let closed = TrafficPlan::for_unregistered_member(true, Vec::new());
                 firewall.install(&closed).expect("installed");
                 let socket = UdpSocket::bind("10.0.0.1:0").expect("a socket");
                 SockRef::from(&socket)

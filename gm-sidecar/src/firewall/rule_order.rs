@@ -1,6 +1,6 @@
 //! Evaluation order of the access list entries in the firewall's inbound and outbound chains.
 
-use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan};
+use gm_core::member::traffic_plan::{KernelPolicyEntry, RuleOrigin, TrafficPlan};
 use gm_core::spd::Selector;
 
 /// Direction of a packet relative to this member.
@@ -24,11 +24,11 @@ impl Direction {
 pub(super) fn ordered_entries(
     plan: &TrafficPlan,
     direction: Direction,
-) -> Vec<(Selector, &PlanEntry)> {
-    let (local, group): (Vec<&PlanEntry>, Vec<&PlanEntry>) = plan
+) -> Vec<(Selector, &KernelPolicyEntry)> {
+    let (local, group): (Vec<&KernelPolicyEntry>, Vec<&KernelPolicyEntry>) = plan
         .entries
         .iter()
-        .partition(|entry| entry.origin == Origin::Local);
+        .partition(|entry| entry.origin == RuleOrigin::Local);
     let local = local.into_iter().map(|entry| match direction {
         Direction::Outbound => (entry.selector.clone(), entry),
         Direction::Inbound => (entry.selector.reversed(), entry),

@@ -11,22 +11,23 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use gm_core::ip::Family;
-use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 use gm_core::spd::Selector;
 
 use super::match_expressions::{
-    address_match, family_keywords, format_range, has_ports, interface_set,
-    non_initial_fragment_match, selector_match, without_ports,
+    family_keywords, format_address_match, format_interface_set, format_range,
+    format_selector_match, has_ports, non_initial_fragment_expression, without_ports,
 };
 use super::rule_order::{Direction, ordered_entries};
 use super::{
-    BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_PREFIX,
-    delete_table_commands, fragments, icmp_errors, nat_forwarding, plaintext_sources, table_name,
+    BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_NAME_PREFIX,
+    format_delete_table_script, fragments, icmp_errors, nat_forwarding, plaintext_sources,
+    table_name,
 };
 
 /// Netfilter priority for a chain that runs after source NAT and all other filters. Only
 /// conntrack's confirmation hook runs later.
-const LAST_PRIORITY: &str = "2147483646";
+const LAST_HOOK_PRIORITY: &str = "2147483646";
 
 /// ICMPv6 types that a link needs to work: neighbour discovery, router discovery and MLD.
 pub(crate) const ND_AND_MLD_TYPES: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
@@ -39,7 +40,7 @@ const MAX_UNMATCHED_SAMPLES: usize = 16;
 
 /// Position of a policy chain relative to NAT.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CheckStage {
+enum PolicyCheckStage {
     /// The only policy check, used on a host without NAT.
     Only,
     /// The final policy check, which sees the addresses after NAT.
@@ -51,7 +52,7 @@ enum CheckStage {
 
 impl Firewall {
     /// Builds the `nft` script that installs the rules for a traffic policy.
-    pub fn ruleset(&self, plan: &TrafficPlan) -> String {
+    pub fn build_ruleset(&self, plan: &TrafficPlan) -> String {
         let name = table_name(&self.member);
         let (protected, unprotected) = self.interface_match_expressions();
         let mut text = format!(
@@ -60,21 +61,21 @@ impl Firewall {
              \tcounter clear_outbound {{ }}\n\tcounter clear_inbound {{ }}\n\
              \tcounter {BYPASS_COUNTER_PREFIX}outbound {{ }}\n\tcounter {BYPASS_COUNTER_PREFIX}inbound {{ }}\n\
              \tcounter {FAIL_OPEN_COUNTER_PREFIX}outbound {{ }}\n\tcounter {FAIL_OPEN_COUNTER_PREFIX}inbound {{ }}\n\
-             \tcounter {UNMATCHED_SOURCE_PREFIX}outbound {{ }}\n",
-            delete_table_commands("inet", &name)
+             \tcounter {UNMATCHED_SOURCE_NAME_PREFIX}outbound {{ }}\n",
+            format_delete_table_script("inet", &name)
         );
         for family in ["ipv4", "ipv6"] {
             let _ = writeln!(
                 text,
-                "\tset {UNMATCHED_SOURCE_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
+                "\tset {UNMATCHED_SOURCE_NAME_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
             );
         }
-        text.push_str(&plaintext_sources::declare_sets(plan));
+        text.push_str(&plaintext_sources::format_set_declarations(plan));
         // Omit the NAT chains while failing closed. That state allows only the locally configured
         // plaintext flows, which use pre-NAT addresses.
         let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
-            text.push_str(&nat_forwarding::declare_sets());
+            text.push_str(&nat_forwarding::format_set_declarations());
         }
         let mut add_chain = |chain_name: &str, rules: &[String]| {
             let _ = writeln!(text, "\tchain {chain_name} {{");
@@ -83,7 +84,7 @@ impl Firewall {
             }
             text.push_str("\t}\n");
         };
-        add_chain("unmatched", &unmatched_rules(plan));
+        add_chain("unmatched", &build_unmatched_source_rules(plan));
         add_chain(
             icmp_errors::QUOTED_PACKET_CHAIN,
             &icmp_errors::build_quoted_packet_rules(plan),
@@ -91,9 +92,9 @@ impl Firewall {
         for (chain_name, rules) in plaintext_sources::build_drop_chains(plan) {
             add_chain(&chain_name, &rules);
         }
-        let mut stage = CheckStage::Only;
+        let mut stage = PolicyCheckStage::Only;
         if has_nat {
-            stage = CheckStage::AfterNat;
+            stage = PolicyCheckStage::AfterNat;
             for (chain_name, rules) in nat_forwarding::build_chains(plan, &self.device, self.mark) {
                 add_chain(chain_name, &rules);
             }
@@ -103,26 +104,26 @@ impl Firewall {
             ] {
                 add_chain(
                     chain_name,
-                    &policy_rules(plan, direction, CheckStage::BeforeNat),
+                    &build_policy_rules(plan, direction, PolicyCheckStage::BeforeNat),
                 );
             }
             add_chain(
                 "before_source_nat",
-                &self.output_rules(plan, "filter", "outbound_before_nat"),
+                &self.build_output_rules(plan, "filter", "outbound_before_nat"),
             );
             let before = format_filter_hook("prerouting", "-110");
             add_chain(
                 "before_destination_nat",
-                &self.input_rules(before, &unprotected, "inbound_before_nat"),
+                &self.build_input_rules(before, &unprotected, "inbound_before_nat"),
             );
         }
         add_chain(
             "outbound_policy",
-            &policy_rules(plan, Direction::Outbound, stage),
+            &build_policy_rules(plan, Direction::Outbound, stage),
         );
         add_chain(
             "inbound_policy",
-            &policy_rules(plan, Direction::Inbound, stage),
+            &build_policy_rules(plan, Direction::Inbound, stage),
         );
         if fragments::needs_fragment_marking(plan) {
             add_chain(
@@ -131,17 +132,21 @@ impl Firewall {
             );
             add_chain(
                 fragments::FRAGMENT_BASE_CHAIN,
-                &fragments::base_chain_rules(&self.device),
+                &fragments::build_base_chain_rules(&self.device),
             );
         }
-        let priority = if plan.closed { "filter" } else { LAST_PRIORITY };
+        let priority = if plan.closed {
+            "filter"
+        } else {
+            LAST_HOOK_PRIORITY
+        };
         add_chain(
             "output",
-            &self.output_rules(plan, priority, "outbound_policy"),
+            &self.build_output_rules(plan, priority, "outbound_policy"),
         );
         add_chain(
             "input",
-            &self.input_rules(
+            &self.build_input_rules(
                 format_filter_hook("input", "filter"),
                 &unprotected,
                 "inbound_policy",
@@ -160,7 +165,7 @@ impl Firewall {
                 format!(
                     "oifname \"{}\" meta mark != {:#x} jump unmatched",
                     self.device,
-                    nat_forwarding::translated_mark(self.mark)
+                    nat_forwarding::snat_traffic_mark(self.mark)
                 ),
                 // Check only the inbound policy here. The postrouting chain checks the outbound
                 // policy.
@@ -174,34 +179,34 @@ impl Firewall {
     /// Returns the interface name matches for the protected and the unprotected interfaces.
     fn interface_match_expressions(&self) -> (String, String) {
         if self.interfaces.is_empty() {
-            let own = interface_set(&["lo", self.device.as_str()]);
+            let own = format_interface_set(&["lo", self.device.as_str()]);
             (format!("!= {own}"), own)
         } else {
-            let named = interface_set(&self.interfaces);
+            let named = format_interface_set(&self.interfaces);
             (named.clone(), format!("!= {named}"))
         }
     }
 
     /// Returns the rules of the outbound base chain. The chain hooks postrouting, because Service
     /// DNAT in the output hook can change a packet's destination and route.
-    fn output_rules(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
+    fn build_output_rules(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
         // Choose the interfaces that are exempt from filtering. While failing closed, blocked
         // traffic is routed to the TUN device, so it cannot leak even without a firewall. Filter
         // that device too, so that applications get an error and the drops are counted.
         let exempt = match (plan.closed, self.interfaces.is_empty()) {
             (false, _) => self.interface_match_expressions().1,
-            (true, true) => interface_set(&["lo"]),
+            (true, true) => format_interface_set(&["lo"]),
             (true, false) => {
                 let named = self.interfaces.iter().map(String::as_str);
                 let all: Vec<&str> = named.chain([self.device.as_str()]).collect();
-                format!("!= {}", interface_set(&all))
+                format!("!= {}", format_interface_set(&all))
             }
         };
         let mut rules = vec![
             format_filter_hook("postrouting", priority),
             format!("oifname {exempt} accept"),
         ];
-        let own = self.own_packet_conditions().into_iter();
+        let own = self.build_own_traffic_matches().into_iter();
         rules
             .extend(own.map(|conditions| format!("meta mark {:#x} {conditions}accept", self.mark)));
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
@@ -211,7 +216,7 @@ impl Firewall {
             // groups that this member has already joined.
             let encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
             rules.extend(encrypted.map(|(_, selector)| {
-                let conditions = selector_match(selector);
+                let conditions = format_selector_match(selector);
                 format!("oifname \"{}\" {conditions} accept", self.device)
             }));
         }
@@ -223,7 +228,7 @@ impl Firewall {
     ///
     /// A packet bypasses the outbound policy if it has the member's `SO_MARK` and matches one
     /// expression. Each non-empty expression ends with a space.
-    fn own_packet_conditions(&self) -> Vec<String> {
+    fn build_own_traffic_matches(&self) -> Vec<String> {
         let Some(key_server_ports) = &self.restrict_mark_to_ports else {
             return vec![String::new()];
         };
@@ -231,13 +236,13 @@ impl Firewall {
         let mut own: Vec<String> = ports.map(|port| format!("udp dport {port} ")).collect();
         own.push("meta l4proto esp ".to_owned());
         own.extend(self.operator.map(|operator| {
-            let address = address_match("daddr", operator.ip());
+            let address = format_address_match("daddr", operator.ip());
             format!("{address} tcp dport {} ", operator.port())
         }));
         own
     }
 
-    fn input_rules(&self, hook: String, unprotected: &str, policy: &str) -> Vec<String> {
+    fn build_input_rules(&self, hook: String, unprotected: &str, policy: &str) -> Vec<String> {
         let mut rules = vec![
             hook,
             format!("iifname {unprotected} accept"),
@@ -260,12 +265,12 @@ impl Firewall {
             // member's own sockets, identified by `SO_MARK`, can connect to the operator.
             rules.push(format!(
                 "{} tcp sport {} tcp flags & (syn | ack) != syn accept",
-                address_match("saddr", operator.ip()),
+                format_address_match("saddr", operator.ip()),
                 operator.port()
             ));
         }
         for group in &self.rekey_groups {
-            let address = address_match("daddr", group.ip());
+            let address = format_address_match("daddr", group.ip());
             rules.push(format!("{address} udp dport {} accept", group.port()));
         }
         rules.push(format!("jump {policy}"));
@@ -273,7 +278,11 @@ impl Firewall {
     }
 }
 
-fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> Vec<String> {
+fn build_policy_rules(
+    plan: &TrafficPlan,
+    direction: Direction,
+    stage: PolicyCheckStage,
+) -> Vec<String> {
     let mut rules = Vec::new();
     if plan.closed {
         for flow in &plan.allow_plaintext {
@@ -281,7 +290,7 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
                 Direction::Outbound => flow.clone(),
                 Direction::Inbound => flow.reversed(),
             };
-            rules.push(bypass_rule(&directed, direction));
+            rules.push(build_bypass_rule(&directed, direction));
         }
         rules.push(format!("counter name closed_{} drop", direction.name()));
         return rules;
@@ -290,9 +299,9 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
         rules.extend(icmp_errors::build_jump_rules(plan));
     }
     for (selector, entry) in ordered_entries(plan, direction) {
-        rules.extend(entry_rules(&selector, entry, direction, stage));
+        rules.extend(build_rules_for_entry(&selector, entry, direction, stage));
     }
-    if stage == CheckStage::BeforeNat {
+    if stage == PolicyCheckStage::BeforeNat {
         return rules;
     }
     if plan.exposed {
@@ -301,7 +310,7 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
             direction.name()
         ));
     }
-    if direction == Direction::Outbound && !unmatched_rules(plan).is_empty() {
+    if direction == Direction::Outbound && !build_unmatched_source_rules(plan).is_empty() {
         rules.push("jump unmatched".to_owned());
     }
     rules
@@ -312,21 +321,21 @@ fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> 
 ///
 /// These packets are never encrypted. They either leave as plaintext or are dropped after entering
 /// the TUN device.
-fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
+fn build_unmatched_source_rules(plan: &TrafficPlan) -> Vec<String> {
     let mut sources: BTreeMap<(Family, String), Option<Vec<String>>> = BTreeMap::new();
     let group = plan.entries.iter();
-    for entry in group.filter(|entry| entry.origin != Origin::Local) {
+    for entry in group.filter(|entry| entry.origin != RuleOrigin::Local) {
         if !matches!(entry.treatment, FlowAction::Protect { outbound: true, .. }) {
             continue;
         }
         for selector in [&entry.selector, &entry.selector.reversed()] {
-            if selector.destination.is_any() || selector.is_between_members() {
+            if selector.destination.matches_all_addresses() || selector.is_between_members() {
                 continue;
             }
             let known = sources
                 .entry((selector.family(), format_range(&selector.destination)))
                 .or_insert_with(|| Some(Vec::new()));
-            if selector.source.is_any() {
+            if selector.source.matches_all_addresses() {
                 *known = None;
             } else if let Some(known) = known {
                 let source = format_range(&selector.source);
@@ -345,8 +354,8 @@ fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
                 .map(|source| format!("{protocol} saddr != {source}"))
                 .collect();
             Some(format!(
-                "meta nfproto {family} {} {protocol} daddr {destination} counter name {UNMATCHED_SOURCE_PREFIX}outbound \
-                 add @{UNMATCHED_SOURCE_PREFIX}{family} {{ {protocol} saddr . {protocol} daddr }} return",
+                "meta nfproto {family} {} {protocol} daddr {destination} counter name {UNMATCHED_SOURCE_NAME_PREFIX}outbound \
+                 add @{UNMATCHED_SOURCE_NAME_PREFIX}{family} {{ {protocol} saddr . {protocol} daddr }} return",
                 others.join(" ")
             ))
         })
@@ -355,11 +364,11 @@ fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
 
 /// Returns the nftables rules for one access list entry. `selector` is the entry's selector,
 /// possibly with source and destination swapped.
-fn entry_rules(
+fn build_rules_for_entry(
     selector: &Selector,
-    entry: &PlanEntry,
+    entry: &KernelPolicyEntry,
     direction: Direction,
-    stage: CheckStage,
+    stage: PolicyCheckStage,
 ) -> Vec<String> {
     let treatment = entry.treatment;
     let drops = match (treatment, direction) {
@@ -367,11 +376,11 @@ fn entry_rules(
         (FlowAction::Protect { outbound, .. }, Direction::Outbound) => outbound,
         (FlowAction::Protect { inbound, .. }, Direction::Inbound) => inbound,
     };
-    let conditions = selector_match(selector);
+    let conditions = format_selector_match(selector);
     if !drops {
         return match treatment {
-            FlowAction::Plaintext if stage != CheckStage::BeforeNat => {
-                vec![bypass_rule(selector, direction)]
+            FlowAction::Plaintext if stage != PolicyCheckStage::BeforeNat => {
+                vec![build_bypass_rule(selector, direction)]
             }
             FlowAction::Plaintext | FlowAction::Protect { .. } => {
                 vec![format!("{conditions} return")]
@@ -379,11 +388,11 @@ fn entry_rules(
         };
     }
     let drop_action = match (direction, entry.origin) {
-        (Direction::Inbound, Origin::Group(group_id)) => {
+        (Direction::Inbound, RuleOrigin::Group(group_id)) => {
             format!("jump {}", plaintext_sources::chain_name(group_id))
         }
-        (Direction::Outbound, _) if stage == CheckStage::AfterNat => {
-            format!("jump {}", nat_forwarding::DROP_CHAIN)
+        (Direction::Outbound, _) if stage == PolicyCheckStage::AfterNat => {
+            format!("jump {}", nat_forwarding::POST_NAT_DROP_CHAIN)
         }
         _ => "drop".to_owned(),
     };
@@ -392,16 +401,16 @@ fn entry_rules(
     // Add a second rule that drops non-initial fragments by address and protocol. Forwarded
     // fragments after the first carry no ports, so the port rule would miss them.
     if has_ports(selector) {
-        let fragment = non_initial_fragment_match(selector.family());
-        let portless_conditions = selector_match(&without_ports(selector));
+        let fragment = non_initial_fragment_expression(selector.family());
+        let portless_conditions = format_selector_match(&without_ports(selector));
         rules.push(format!("{portless_conditions} {fragment} {verdict}"));
     }
     rules
 }
 
 /// Returns a rule that counts and allows plaintext packets matching `selector`.
-fn bypass_rule(selector: &Selector, direction: Direction) -> String {
-    let conditions = selector_match(selector);
+fn build_bypass_rule(selector: &Selector, direction: Direction) -> String {
+    let conditions = format_selector_match(selector);
     format!(
         "{conditions} counter name {BYPASS_COUNTER_PREFIX}{} return",
         direction.name()

@@ -10,7 +10,7 @@
 use std::{fs, io};
 
 use super::{
-    FirewallError, TableFamily, apply_nft_script, delete_table_commands, remove_table,
+    FirewallError, TableFamily, apply_nft_script, format_delete_table_script, remove_table,
     run_nft_list, table_name,
 };
 use crate::netfilter::conntrack;
@@ -36,12 +36,12 @@ pub fn has_legacy_nat() -> bool {
 ///
 /// Returns a [`FirewallError`] if `nft` fails.
 pub fn sync_snat_exemption(member: &str, mark: u32) -> Result<bool, FirewallError> {
-    let own = exemption_table(member);
+    let own = exemption_table_name(member);
     let chains = run_nft_list(&["chains"])?;
     let is_installed = chains.contains(&format!("table inet {own} {{"));
     let is_needed = has_nat_chain(&chains, "postrouting") || has_legacy_nat();
     if is_needed && !is_installed {
-        apply_nft_script(&ruleset(&own, mark))?;
+        apply_nft_script(&build_exemption_ruleset(&own, mark))?;
         match delete_snat_entries() {
             Ok(forgotten) => tracing::info!(
                 forgotten,
@@ -52,7 +52,7 @@ pub fn sync_snat_exemption(member: &str, mark: u32) -> Result<bool, FirewallErro
             }
         }
     } else if is_installed && !is_needed {
-        remove(member)?;
+        remove_snat_exemption(member)?;
     }
     Ok(is_needed || has_nat_chain(&chains, "prerouting"))
 }
@@ -66,11 +66,11 @@ fn delete_snat_entries() -> io::Result<usize> {
 }
 
 /// Removes the source NAT exemption of `member`, if there is one.
-pub(super) fn remove(member: &str) -> Result<(), FirewallError> {
-    remove_table(TableFamily::Inet, &exemption_table(member))
+pub(super) fn remove_snat_exemption(member: &str) -> Result<(), FirewallError> {
+    remove_table(TableFamily::Inet, &exemption_table_name(member))
 }
 
-fn exemption_table(member: &str) -> String {
+fn exemption_table_name(member: &str) -> String {
     format!("{}_addresses", table_name(member))
 }
 
@@ -88,7 +88,7 @@ fn has_nat_chain(chains: &str, hook: &str) -> bool {
     })
 }
 
-fn ruleset(table: &str, mark: u32) -> String {
+fn build_exemption_ruleset(table: &str, mark: u32) -> String {
     let keep = |version: &str, protocol: &str| {
         format!(
             "\t\tmeta nfproto {version} meta mark {mark:#x} snat {protocol} to {protocol} saddr\n"
@@ -97,7 +97,7 @@ fn ruleset(table: &str, mark: u32) -> String {
     format!(
         "{}table inet {table} {{\n\tchain kept {{\n\
          \t\ttype nat hook postrouting priority 99; policy accept;\n{}{}\t}}\n}}\n",
-        delete_table_commands("inet", table),
+        format_delete_table_script("inet", table),
         keep("ipv4", "ip"),
         keep("ipv6", "ip6"),
     )

@@ -2,7 +2,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use gm_core::ip::Family;
-use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use gm_core::spd::{AddressRange, Selector};
 
 use crate::test_support::test_netns::{in_new_netns, ip};
@@ -40,19 +40,19 @@ const PROTECT_BOTH: FlowAction = FlowAction::Protect {
 };
 
 fn open_plan() -> TrafficPlan {
-    let entry = |origin, treatment, selector| PlanEntry {
+    let entry = |origin, treatment, selector| KernelPolicyEntry {
         origin,
         treatment,
         selector,
     };
-    let group = Origin::Group(7);
+    let group = RuleOrigin::Group(7);
     TrafficPlan {
         closed: false,
         exposed: false,
         allow_plaintext: Vec::new(),
         entries: vec![
             entry(
-                Origin::Local,
+                RuleOrigin::Local,
                 FlowAction::Plaintext,
                 web("0.0.0.0/0", "10.9.0.0/16"),
             ),
@@ -81,7 +81,7 @@ fn closed_plan() -> TrafficPlan {
         Selector::from_address_ranges(Family::V4.address_range(), Family::V4.address_range());
     ssh.protocol = Some(6);
     ssh.source_ports = 22..=22;
-    TrafficPlan::before_registration(true, vec![ssh])
+    TrafficPlan::for_unregistered_member(true, vec![ssh])
 }
 
 /// Asserts that `text` equals the golden file, reporting the first line that differs.
@@ -95,7 +95,7 @@ fn assert_golden(text: &str, golden: &str) {
 #[test]
 fn closed_ruleset_matches_golden_file() {
     assert_golden(
-        &test_firewall().ruleset(&closed_plan()),
+        &test_firewall().build_ruleset(&closed_plan()),
         include_str!("golden_closed.nft"),
     );
 }
@@ -103,7 +103,7 @@ fn closed_ruleset_matches_golden_file() {
 #[test]
 fn registered_ruleset_matches_golden_file() {
     assert_golden(
-        &test_firewall().ruleset(&open_plan()),
+        &test_firewall().build_ruleset(&open_plan()),
         include_str!("golden_open.nft"),
     );
 }
@@ -117,8 +117,8 @@ fn registration_removes_fail_close_rules() {
         ..open_plan()
     };
     let (closed, open) = (
-        test_firewall().ruleset(&closed_plan()),
-        test_firewall().ruleset(&open),
+        test_firewall().build_ruleset(&closed_plan()),
+        test_firewall().build_ruleset(&open),
     );
     for rule in ["sport 22-22", "counter name closed_outbound drop"] {
         assert!(closed.contains(rule), "{closed}");
@@ -129,14 +129,15 @@ fn registration_removes_fail_close_rules() {
 
 #[test]
 fn counts_plaintext_while_failing_open() {
-    let exposed = test_firewall().ruleset(&TrafficPlan::before_registration(false, Vec::new()));
+    let exposed =
+        test_firewall().build_ruleset(&TrafficPlan::for_unregistered_member(false, Vec::new()));
     for direction in ["outbound", "inbound"] {
         let rule =
             format!("\tchain {direction}_policy {{\n\t\tcounter name exposed_{direction}\n\t}}");
         assert!(exposed.contains(&rule), "{exposed}");
     }
     for plan in [closed_plan(), open_plan()] {
-        let text = test_firewall().ruleset(&plan);
+        let text = test_firewall().build_ruleset(&plan);
         assert!(!text.contains("counter name exposed_"), "{text}");
     }
 }
@@ -144,10 +145,16 @@ fn counts_plaintext_while_failing_open() {
 #[test]
 #[ignore = "needs root"]
 fn the_kernel_accepts_both_rulesets() {
-    test_firewall().check(&closed_plan()).expect("closed rules");
-    test_firewall().check(&open_plan()).expect("open rules");
-    let exposed = TrafficPlan::before_registration(false, Vec::new());
-    test_firewall().check(&exposed).expect("exposed rules");
+    test_firewall()
+        .validate_ruleset(&closed_plan())
+        .expect("closed rules");
+    test_firewall()
+        .validate_ruleset(&open_plan())
+        .expect("open rules");
+    let exposed = TrafficPlan::for_unregistered_member(false, Vec::new());
+    test_firewall()
+        .validate_ruleset(&exposed)
+        .expect("exposed rules");
 }
 
 #[test]
@@ -189,8 +196,8 @@ fn drops_plaintext_icmp_error_quoting_protected_packet() {
             ..test_firewall()
         };
         let plan = TrafficPlan {
-            entries: vec![PlanEntry {
-                origin: Origin::Group(7),
+            entries: vec![KernelPolicyEntry {
+                origin: RuleOrigin::Group(7),
                 treatment: PROTECT_BOTH,
                 selector: Selector {
                     protocol: Some(17),
@@ -230,8 +237,8 @@ fn records_senders_of_plaintext_protected_traffic() {
             ..test_firewall()
         };
         let plan = TrafficPlan {
-            entries: vec![PlanEntry {
-                origin: Origin::Group(7),
+            entries: vec![KernelPolicyEntry {
+                origin: RuleOrigin::Group(7),
                 treatment: FlowAction::Protect {
                     outbound: false,
                     inbound: true,

@@ -62,7 +62,11 @@ impl RekeyMulticastGroup {
 impl IkeSockets {
     /// Joins the multicast groups in `desired` and leaves all others. `interfaces` lists the
     /// indices of the interfaces to use.
-    pub fn set_rekey_groups(&mut self, desired: &[RekeyMulticastGroup], interfaces: &[u32]) {
+    pub fn set_rekey_multicast_groups(
+        &mut self,
+        desired: &[RekeyMulticastGroup],
+        interfaces: &[u32],
+    ) {
         let stale: Vec<RekeyMulticastGroup> = self
             .groups
             .keys()
@@ -97,7 +101,7 @@ impl IkeSockets {
         interfaces: &[u32],
     ) -> io::Result<MulticastSubscription> {
         let address = group.address;
-        if address.port() == self.local_port(address) && self.socket_to(address).is_some() {
+        if address.port() == self.local_port(address) && self.socket_for_peer(address).is_some() {
             self.with_shared_socket(group, interfaces, join);
             return Ok(MulticastSubscription::Shared);
         }
@@ -121,7 +125,7 @@ impl IkeSockets {
         interfaces: &[u32],
         operation: fn(&Socket, &RekeyMulticastGroup, u32) -> io::Result<()>,
     ) {
-        let Some(socket) = self.socket_to(group.address) else {
+        let Some(socket) = self.socket_for_peer(group.address) else {
             return;
         };
         let Ok(socket) = rustix::io::dup(socket) else {

@@ -69,7 +69,7 @@ pub(crate) fn delete_matching(
     let count = stale.len();
     for (source, original) in stale {
         let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original)]);
-        send(&socket, netfilter_family(source), delete, NLM_F_ACK)?;
+        send(&socket, to_netfilter_family(source), delete, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
             // Ignore `NotFound`: the conntrack entry has expired since the dump.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -98,7 +98,7 @@ fn parse_tuples(message: NetfilterMessage) -> Option<(Vec<Tuple>, ConntrackTuple
     Some((original?, ConntrackTuple { seen, ..reply? }))
 }
 
-pub(super) fn netfilter_family(address: IpAddr) -> NetfilterProtoFamily {
+pub(super) fn to_netfilter_family(address: IpAddr) -> NetfilterProtoFamily {
     match address {
         IpAddr::V4(_) => NetfilterProtoFamily::IPv4,
         IpAddr::V6(_) => NetfilterProtoFamily::IPv6,

@@ -26,7 +26,7 @@ const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
 /// One component of a concatenated nftables key or value.
 #[derive(Clone, Copy)]
-pub(crate) enum Field {
+pub(crate) enum ElementField {
     Address(IpAddr),
     Protocol(u8),
     Port(u16),
@@ -35,36 +35,36 @@ pub(crate) enum Field {
 }
 
 /// The value of an nftables map element.
-pub(crate) enum Value {
+pub(crate) enum ElementValue {
     /// No value. Set elements have only a key.
     None,
-    Fields(Vec<Field>),
+    Fields(Vec<ElementField>),
     /// A `goto` verdict to the named chain.
     Goto(String),
 }
 
-struct Operation {
+struct ElementChange {
     set: String,
-    key: Vec<Field>,
+    key: Vec<ElementField>,
     /// The value to store, or `None` to delete the element.
-    value: Option<Value>,
+    value: Option<ElementValue>,
 }
 
 /// A batch of changes to nftables sets and maps, applied atomically.
 #[derive(Default)]
-pub(crate) struct Batch(Vec<Operation>);
+pub(crate) struct ElementBatch(Vec<ElementChange>);
 
-impl Batch {
+impl ElementBatch {
     /// Adds an element. Adding an existing element with the same value is not an error.
-    pub(crate) fn add(&mut self, set: String, key: Vec<Field>, value: Value) {
+    pub(crate) fn add(&mut self, set: String, key: Vec<ElementField>, value: ElementValue) {
         let value = Some(value);
-        self.0.push(Operation { set, key, value });
+        self.0.push(ElementChange { set, key, value });
     }
 
     /// Deletes an element, which must exist.
-    pub(crate) fn delete(&mut self, set: String, key: Vec<Field>) {
+    pub(crate) fn delete(&mut self, set: String, key: Vec<ElementField>) {
         let value = None;
-        self.0.push(Operation { set, key, value });
+        self.0.push(ElementChange { set, key, value });
     }
 
     /// Adds `address` to an nftables set if `present` is true, and removes it otherwise. The set is
@@ -73,9 +73,9 @@ impl Batch {
         let version = if address.is_ipv4() { 4 } else { 6 };
         let (set, key) = (
             format!("{name}_ipv{version}"),
-            vec![Field::Address(address)],
+            vec![ElementField::Address(address)],
         );
-        self.add(set.clone(), key.clone(), Value::None);
+        self.add(set.clone(), key.clone(), ElementValue::None);
         if !present {
             self.delete(set, key);
         }
@@ -89,9 +89,9 @@ impl Batch {
             let elements = same.iter().filter_map(|it| {
                 let key = format_fields(&it.key);
                 Some(match it.value.as_ref()? {
-                    Value::None => key,
-                    Value::Fields(fields) => format!("{key} : {}", format_fields(fields)),
-                    Value::Goto(chain) => format!("{key} : goto {chain}"),
+                    ElementValue::None => key,
+                    ElementValue::Fields(fields) => format!("{key} : {}", format_fields(fields)),
+                    ElementValue::Goto(chain) => format!("{key} : goto {chain}"),
                 })
             });
             let elements = elements.collect::<Vec<_>>().join(", ");
@@ -102,7 +102,7 @@ impl Batch {
     }
 }
 
-impl fmt::Display for Field {
+impl fmt::Display for ElementField {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => address.fmt(formatter),
@@ -113,34 +113,34 @@ impl fmt::Display for Field {
     }
 }
 
-fn format_fields(fields: &[Field]) -> String {
-    let fields: Vec<String> = fields.iter().map(Field::to_string).collect();
+fn format_fields(fields: &[ElementField]) -> String {
+    let fields: Vec<String> = fields.iter().map(ElementField::to_string).collect();
     fields.join(" . ")
 }
 
 /// Encodes fields in the nftables register layout, where each field is aligned to four bytes.
-fn encode_fields(fields: &[Field]) -> DataAttribute {
+fn encode_fields(fields: &[ElementField]) -> DataAttribute {
     let mut bytes = Vec::new();
     for field in fields {
         match *field {
-            Field::Address(IpAddr::V4(address)) => bytes.extend(address.octets()),
-            Field::Address(IpAddr::V6(address)) => bytes.extend(address.octets()),
-            Field::Protocol(number) => bytes.push(number),
-            Field::Port(number) => bytes.extend(number.to_be_bytes()),
-            Field::Index(number) => bytes.extend(number.to_ne_bytes()),
+            ElementField::Address(IpAddr::V4(address)) => bytes.extend(address.octets()),
+            ElementField::Address(IpAddr::V6(address)) => bytes.extend(address.octets()),
+            ElementField::Protocol(number) => bytes.push(number),
+            ElementField::Port(number) => bytes.extend(number.to_be_bytes()),
+            ElementField::Index(number) => bytes.extend(number.to_ne_bytes()),
         }
         bytes.resize(bytes.len().next_multiple_of(4), 0);
     }
     DataAttribute::Value(bytes)
 }
 
-impl Operation {
+impl ElementChange {
     fn into_netlink_message(self, table: &str) -> NetfilterMessage {
         let deletes = self.value.is_none();
         let data = match self.value {
-            None | Some(Value::None) => None,
-            Some(Value::Fields(fields)) => Some(encode_fields(&fields)),
-            Some(Value::Goto(chain)) => Some(DataAttribute::Verdict(vec![
+            None | Some(ElementValue::None) => None,
+            Some(ElementValue::Fields(fields)) => Some(encode_fields(&fields)),
+            Some(ElementValue::Goto(chain)) => Some(DataAttribute::Verdict(vec![
                 VerdictAttribute::Code(Verdict::Goto),
                 VerdictAttribute::Chain(chain),
             ])),
@@ -170,7 +170,7 @@ pub(crate) struct SetElementClient(Option<Socket>);
 
 impl SetElementClient {
     /// Applies `batch` to `table` atomically. Fails if the batch exceeds the socket buffer.
-    pub(crate) fn commit(&mut self, table: &str, batch: Batch) -> io::Result<()> {
+    pub(crate) fn commit(&mut self, table: &str, batch: ElementBatch) -> io::Result<()> {
         let Some(last) = batch.0.len().checked_sub(1) else {
             return Ok(());
         };
@@ -205,7 +205,7 @@ impl SetElementClient {
 
     /// Lists the elements of an nftables set as `(key, time until expiry)` pairs. Elements without
     /// a timeout are omitted.
-    pub(crate) fn list(
+    pub(crate) fn list_expiring_elements(
         &mut self,
         table: &str,
         set: String,
@@ -224,7 +224,7 @@ impl SetElementClient {
             {
                 for attribute in message.attributes {
                     if let SetElementList::Elements(elements) = attribute {
-                        found.extend(elements.into_iter().filter_map(decode));
+                        found.extend(elements.into_iter().filter_map(decode_key_and_expiry));
                     }
                 }
             }
@@ -234,7 +234,9 @@ impl SetElementClient {
     }
 }
 
-fn decode(element: ListAttribute<SetElementAttribute>) -> Option<(Vec<u8>, Duration)> {
+fn decode_key_and_expiry(
+    element: ListAttribute<SetElementAttribute>,
+) -> Option<(Vec<u8>, Duration)> {
     let ListAttribute::Element(attributes) = element else {
         return None;
     };

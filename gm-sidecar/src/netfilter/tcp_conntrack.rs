@@ -12,7 +12,7 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
 use serde::{Deserialize, Serialize};
 
-use super::conntrack::{ConntrackTuple, netfilter_family};
+use super::conntrack::{ConntrackTuple, to_netfilter_family};
 use crate::netlink::receive;
 
 // Conntrack constants from `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
@@ -71,7 +71,7 @@ impl TcpTuple {
 
 /// A conntrack entry for a TCP connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct TcpConntrackEntry {
     /// Client-to-server addresses before NAT.
     pub(crate) original: TcpTuple,
     /// Client-to-server addresses after NAT.
@@ -80,7 +80,7 @@ pub(crate) struct Entry {
     state: u8,
 }
 
-impl Entry {
+impl TcpConntrackEntry {
     /// Returns whether netfilter NAT applies to the connection. IPVS rewrites addresses without
     /// setting the NAT status.
     pub(crate) fn has_nat(&self) -> bool {
@@ -131,7 +131,7 @@ impl ConntrackTable {
         super::connect().map(Self)
     }
 
-    pub(crate) fn get(&self, connection: TcpTuple) -> io::Result<Option<Entry>> {
+    pub(crate) fn get(&self, connection: TcpTuple) -> io::Result<Option<TcpConntrackEntry>> {
         self.request(ConntrackMessage::Get, connection, Vec::new(), 0)
     }
 
@@ -163,8 +163,8 @@ impl ConntrackTable {
             build_liberal_tracking_attribute(Some(TCP_CONNTRACK_ESTABLISHED)),
         ];
         if translated != original {
-            attributes.push(nat_attribute(CTA_NAT_SRC, translated.source));
-            attributes.push(nat_attribute(CTA_NAT_DST, translated.destination));
+            attributes.push(build_nat_attribute(CTA_NAT_SRC, translated.source));
+            attributes.push(build_nat_attribute(CTA_NAT_DST, translated.destination));
         }
         self.request(ConntrackMessage::New, original, attributes, NLM_F_CREATE)
             .map(drop)
@@ -176,11 +176,11 @@ impl ConntrackTable {
         connection: TcpTuple,
         mut attributes: Vec<Attribute>,
         flags: u16,
-    ) -> io::Result<Option<Entry>> {
+    ) -> io::Result<Option<TcpConntrackEntry>> {
         attributes.push(Attribute::CtaTupleOrig(connection.encode()));
         super::send(
             &self.0,
-            netfilter_family(connection.source.ip()),
+            to_netfilter_family(connection.source.ip()),
             message(attributes),
             NLM_F_ACK | flags,
         )?;
@@ -189,7 +189,7 @@ impl ConntrackTable {
             if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) =
                 response.inner
             {
-                entry = Entry::decode(attributes);
+                entry = TcpConntrackEntry::decode(attributes);
             }
         });
         match result {
@@ -212,7 +212,7 @@ fn build_liberal_tracking_attribute(state: Option<u8>) -> Attribute {
     Attribute::CtaProtoInfo(vec![ProtoInfo::TCP(fields)])
 }
 
-fn nat_attribute(kind: u16, to: SocketAddr) -> Attribute {
+fn build_nat_attribute(kind: u16, to: SocketAddr) -> Attribute {
     let nested = |kind: u16, parts: &[DefaultNla]| {
         let mut bytes = vec![0; parts.buffer_len()];
         parts.emit(&mut bytes);

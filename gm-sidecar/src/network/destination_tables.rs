@@ -14,7 +14,9 @@ use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::known_sources;
-use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, default_route_prefix};
+use super::routing_plan::{
+    MAIN_TABLE_ID, Route, RouteKind, RoutingPlan, RoutingRule, default_route_prefix,
+};
 
 /// Parity of the routing table IDs in use. Updates alternate between even and odd IDs, so that an
 /// active table is never modified.
@@ -56,16 +58,16 @@ impl RoutingPlan {
         );
         let mut compacted = Vec::new();
         for family in [Family::V4, Family::V6] {
-            let mut compact_family = |list: &[Rule]| {
+            let mut compact_family = |list: &[RoutingRule]| {
                 let of_family = list.iter().filter(|rule| rule.family == family);
                 let list = of_family.cloned().collect();
-                self.compact_rules(list, tunnel_table, &mut tables, has_later_rules)
+                self.merge_rules_of_family(list, tunnel_table, &mut tables, has_later_rules)
             };
             let known = compact_family(&by_source);
             // Omit source-matching rules from this list if `known` is not empty. They would be
             // unreachable, because `known` handles all packets that have a source address.
-            let is_reachable = |rule: &&Rule| known.is_empty() || rule.source.is_none();
-            let list: Vec<Rule> = list.iter().filter(is_reachable).cloned().collect();
+            let is_reachable = |rule: &&RoutingRule| known.is_empty() || rule.source.is_none();
+            let list: Vec<RoutingRule> = list.iter().filter(is_reachable).cloned().collect();
             let unknown = compact_family(&list);
             compacted.extend(known_sources::combine_rule_lists(
                 family,
@@ -83,13 +85,13 @@ impl RoutingPlan {
 
     /// Merges the rules of one IP version into routing tables. Consecutive rules share a table if
     /// they have the same source and match only on addresses.
-    fn compact_rules(
+    fn merge_rules_of_family(
         &mut self,
-        mut list: Vec<Rule>,
+        mut list: Vec<RoutingRule>,
         tunnel_table: u32,
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
-    ) -> Vec<Rule> {
+    ) -> Vec<RoutingRule> {
         // Sort the rules by source prefix, so that more of them can be merged. Sort only within a
         // run of rules that select the same table, where order does not matter. Put a rule first if
         // it can merge with the previous run. Put other mergeable rules last, next to the following
@@ -98,13 +100,16 @@ impl RoutingPlan {
         let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
             let mut same_source: HashMap<Option<IpNet>, usize> = HashMap::new();
-            for source in same.iter().filter_map(|rule| rule.merge_key(tunnel_table)) {
+            for source in same
+                .iter()
+                .filter_map(|rule| rule.source_if_mergeable(tunnel_table))
+            {
                 *same_source.entry(source).or_default() += 1;
             }
             remaining -= same.len();
             let all = same.len();
             same.sort_by_cached_key(|rule| {
-                let source = rule.merge_key(tunnel_table);
+                let source = rule.source_if_mergeable(tunnel_table);
                 let count = source.and_then(|source| same_source.get(&source).copied());
                 let rank = match count {
                     Some(_) if source == previous_source => 0,
@@ -114,15 +119,17 @@ impl RoutingPlan {
                 };
                 (rank, source)
             });
-            previous_source = same.last().and_then(|rule| rule.merge_key(tunnel_table));
+            previous_source = same
+                .last()
+                .and_then(|rule| rule.source_if_mergeable(tunnel_table));
         }
         let mut compacted = Vec::new();
         let mut rest = list.as_slice();
         while let Some(first) = rest.first() {
-            let source = first.merge_key(tunnel_table);
-            let same_source = rest
-                .iter()
-                .take_while(|rule| source.is_some() && rule.merge_key(tunnel_table) == source);
+            let source = first.source_if_mergeable(tunnel_table);
+            let same_source = rest.iter().take_while(|rule| {
+                source.is_some() && rule.source_if_mergeable(tunnel_table) == source
+            });
             let (run, after) = rest.split_at(same_source.count().max(1));
             let matched_later = |network: IpNet| {
                 has_later_rules
@@ -133,7 +140,12 @@ impl RoutingPlan {
             if run.len() > 1
                 && let Some(table) = tables.next()
             {
-                compacted.extend(self.merge_into_table(run, tunnel_table, table, matched_later));
+                compacted.extend(self.convert_rules_to_routes(
+                    run,
+                    tunnel_table,
+                    table,
+                    matched_later,
+                ));
             } else {
                 compacted.extend_from_slice(run);
             }
@@ -147,18 +159,18 @@ impl RoutingPlan {
     ///
     /// Each unencrypted destination gets a `throw` route. Its original rule is also kept if
     /// `matched_later` reports an overlap with a later rule.
-    fn merge_into_table(
+    fn convert_rules_to_routes(
         &mut self,
-        run: &[Rule],
+        run: &[RoutingRule],
         tunnel_table: u32,
         table: u32,
         matched_later: impl Fn(IpNet) -> bool,
-    ) -> Vec<Rule> {
-        let into_table = |rule: &Rule| Rule {
+    ) -> Vec<RoutingRule> {
+        let into_table = |rule: &RoutingRule| RoutingRule {
             source: rule.source,
-            ..Rule::new(rule.family, table)
+            ..RoutingRule::new(rule.family, table)
         };
-        let mut remaining: Vec<Rule> = run.first().map(into_table).into_iter().collect();
+        let mut remaining: Vec<RoutingRule> = run.first().map(into_table).into_iter().collect();
         let sources: HashMap<IpNet, Option<IpAddr>> = self
             .routes
             .iter()
@@ -199,18 +211,18 @@ impl RoutingPlan {
     }
 }
 
-impl Rule {
+impl RoutingRule {
     /// Returns the rule's optional source prefix, or `None` if the rule cannot become a route.
     ///
     /// To become a route, a rule must match only on addresses. It must also select `tunnel_table`
     /// or the main table.
-    fn merge_key(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
+    fn source_if_mergeable(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,
             destination: self.destination,
             ..Self::new(self.family, self.table)
         };
-        (*self == by_addresses && [tunnel_table, MAIN_TABLE].contains(&self.table))
+        (*self == by_addresses && [tunnel_table, MAIN_TABLE_ID].contains(&self.table))
             .then_some(self.source)
     }
 
@@ -239,15 +251,15 @@ mod tests {
     const DESTINATIONS: [&str; 4] = ["192.0.2.1", "10.0.0.1", "10.1.0.1", "10.2.0.1"];
     const TCP: u8 = 6;
 
-    fn rule(network: Option<&str>, protocol: Option<u8>, table: u32) -> Rule {
-        Rule {
+    fn rule(network: Option<&str>, protocol: Option<u8>, table: u32) -> RoutingRule {
+        RoutingRule {
             destination: network.map(|network| network.parse().expect("network")),
             protocol,
-            ..Rule::new(Family::V4, table)
+            ..RoutingRule::new(Family::V4, table)
         }
     }
 
-    fn plan(rules: Vec<Rule>) -> RoutingPlan {
+    fn plan(rules: Vec<RoutingRule>) -> RoutingPlan {
         let routes = rules
             .iter()
             .filter(|rule| rule.table == TUNNEL)
@@ -284,7 +296,7 @@ mod tests {
                 .max_by_key(|route| route.destination.prefix_len());
             match route.map(|route| route.kind) {
                 Some(RouteKind::Tunnel) => return true,
-                None if rule.table == MAIN_TABLE => return false,
+                None if rule.table == MAIN_TABLE_ID => return false,
                 _ => {}
             }
         }
@@ -294,10 +306,10 @@ mod tests {
     /// Checks every list of four rules over four destinations, with and without a protocol match.
     #[test]
     fn compaction_preserves_routing_decisions() {
-        let rules: Vec<Rule> = NETWORKS
+        let rules: Vec<RoutingRule> = NETWORKS
             .into_iter()
             .flat_map(|network| {
-                [MAIN_TABLE, TUNNEL].into_iter().flat_map(move |table| {
+                [MAIN_TABLE_ID, TUNNEL].into_iter().flat_map(move |table| {
                     [None, Some(TCP)]
                         .into_iter()
                         .map(move |protocol| rule(network, protocol, table))
@@ -308,7 +320,7 @@ mod tests {
         for _ in 0..4 {
             lists = lists
                 .iter()
-                .flat_map(|list: &Vec<Rule>| {
+                .flat_map(|list: &Vec<RoutingRule>| {
                     rules
                         .iter()
                         .map(move |rule| [list.as_slice(), std::slice::from_ref(rule)].concat())
@@ -337,9 +349,9 @@ mod tests {
         let networks: Vec<String> = (0..1000)
             .map(|number| format!("10.{}.{}.0/24", number / 250, number % 250))
             .collect();
-        let list: Vec<Rule> = networks
+        let list: Vec<RoutingRule> = networks
             .iter()
-            .zip([MAIN_TABLE, TUNNEL].into_iter().cycle())
+            .zip([MAIN_TABLE_ID, TUNNEL].into_iter().cycle())
             .map(|(network, table)| rule(Some(network), None, table))
             .collect();
         let [even, odd] = [TableParity::Even, TableParity::Even.opposite()]
@@ -351,10 +363,10 @@ mod tests {
 
     #[test]
     fn interleaved_reverse_rules_do_not_prevent_merging() {
-        let list: Vec<Rule> = ["10.1.0.0/16", "10.2.0.0/16", "10.3.0.0/16"]
+        let list: Vec<RoutingRule> = ["10.1.0.0/16", "10.2.0.0/16", "10.3.0.0/16"]
             .into_iter()
             .flat_map(|network| {
-                let back = Rule {
+                let back = RoutingRule {
                     source: Some(network.parse().expect("network")),
                     ..rule(Some("10.9.0.0/16"), None, TUNNEL)
                 };
@@ -370,22 +382,22 @@ mod tests {
 
     #[test]
     fn plaintext_and_protected_rules_merge_across_protocol_rules() {
-        let ssh = rule(None, Some(TCP), MAIN_TABLE);
+        let ssh = rule(None, Some(TCP), MAIN_TABLE_ID);
         let list = vec![
             ssh.clone(),
-            rule(Some("10.1.0.0/16"), None, MAIN_TABLE),
+            rule(Some("10.1.0.0/16"), None, MAIN_TABLE_ID),
             ssh,
             rule(None, None, TUNNEL),
         ];
         let planned = plan(list).merge_rules_into_tables(TUNNEL, TableParity::Even, false);
         let tables: Vec<u32> = planned.rules.iter().map(|rule| rule.table).collect();
-        assert_eq!(tables, [MAIN_TABLE, MAIN_TABLE, TUNNEL + 2]);
+        assert_eq!(tables, [MAIN_TABLE_ID, MAIN_TABLE_ID, TUNNEL + 2]);
     }
 
     #[test]
     fn plaintext_does_not_fall_through_to_third_party_rules() {
         let list = [Some("10.1.0.0/16"), Some("10.2.0.0/16")];
-        let plaintext = list.map(|network| rule(network, None, MAIN_TABLE));
+        let plaintext = list.map(|network| rule(network, None, MAIN_TABLE_ID));
         let rules = |has_later_rules| {
             plan(plaintext.to_vec())
                 .merge_rules_into_tables(TUNNEL, TableParity::Even, has_later_rules)

@@ -50,7 +50,7 @@ impl EgressMap {
     /// Determines which parts of `network` are routed through unprotected interfaces. Yields
     /// `(prefix, is_unprotected)` pairs: first `network`, then each subnet that differs from its
     /// parent.
-    pub(super) fn classify(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
+    pub(super) fn classify_subnets(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
         let enclosing = |(other, _): &&(IpNet, bool)| other.contains(&network);
         let whole = self.boundaries.iter().rfind(enclosing);
         let parts = self
@@ -91,7 +91,7 @@ mod tests {
             ("10.7.8.0/24", 0, true),
             ("10.7.9.0/24", 0, false),
         ]);
-        let inside = |text| map.classify(network(text)).collect::<Vec<_>>();
+        let inside = |text| map.classify_subnets(network(text)).collect::<Vec<_>>();
         assert_eq!(
             inside("10.0.0.0/8"),
             [
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn default_route_classifies_remaining_prefixes() {
         let map = egress_map(&[("0.0.0.0/0", 0, true), ("10.9.0.0/16", 0, false)]);
-        let all: Vec<_> = map.classify(network("10.0.0.0/8")).collect();
+        let all: Vec<_> = map.classify_subnets(network("10.0.0.0/8")).collect();
         assert_eq!(
             all,
             [

@@ -14,10 +14,10 @@ const RTNETLINK_GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 
 /// CPU budget for checking the network configuration, as a divisor: 20 allows 5% of one CPU. The
 /// budget matters if routes change constantly, as in a full Internet table.
-const CPU_SHARE_DIVISOR: u32 = 20;
+const CPU_BUDGET_DIVISOR: u32 = 20;
 /// Token bucket size of the rate limiter. It lets a few rapid network changes be handled without
 /// delay.
-const BURST_ALLOWANCE: Duration = Duration::from_secs(2);
+const RATE_LIMIT_BURST: Duration = Duration::from_secs(2);
 
 /// A rate-limited watcher for changes to the host's network configuration.
 pub struct NetworkEvents {
@@ -50,26 +50,26 @@ impl NetworkEvents {
         }
         // Discard events that arrived during the sleep. The caller is about to reread the network
         // configuration anyway.
-        self.drain()?;
+        self.drain_events()?;
         self.check_at = None;
         Ok(())
     }
 
     /// Records the CPU time spent rechecking the network configuration, for rate limiting.
-    pub fn record_check(&mut self, cpu_time: Duration) {
+    pub fn record_cpu_time(&mut self, cpu_time: Duration) {
         self.replenished_at =
-            self.replenished_at.max(Instant::now()) + cpu_time.saturating_mul(CPU_SHARE_DIVISOR);
+            self.replenished_at.max(Instant::now()) + cpu_time.saturating_mul(CPU_BUDGET_DIVISOR);
     }
 
     /// Returns the time at which the rate limit next allows checking the network configuration.
     fn next_check_at(&self) -> Instant {
         self.replenished_at
-            .checked_sub(BURST_ALLOWANCE)
+            .checked_sub(RATE_LIMIT_BURST)
             .unwrap_or(self.replenished_at)
     }
 
     /// Discards all pending events and returns whether there were any.
-    fn drain(&self) -> io::Result<bool> {
+    fn drain_events(&self) -> io::Result<bool> {
         let mut any = false;
         loop {
             match self.socket.socket_ref().recv_from_full().map(drop) {
@@ -117,28 +117,28 @@ mod tests {
                     "-6 rule add to 2001:db8:7::/64 lookup 9 pref 99",
                 ] {
                     ip(command);
-                    assert!(events.drain().expect("a socket"), "{command}");
+                    assert!(events.drain_events().expect("a socket"), "{command}");
                 }
                 for sysctl in ["rp_filter", "forwarding"] {
                     let path = format!("/proc/sys/net/ipv4/conf/eth0/{sysctl}");
                     std::fs::write(path, "1").expect("write sysctl");
-                    assert!(events.drain().expect("a socket"), "{sysctl}");
+                    assert!(events.drain_events().expect("a socket"), "{sysctl}");
                 }
                 ip("route show");
                 ip("neighbour add 192.0.2.9 lladdr 02:00:00:00:00:01 dev eth0");
-                assert!(!events.drain().expect("a socket"));
+                assert!(!events.drain_events().expect("a socket"));
                 ip("rule delete pref 99");
                 events.changed().await.expect("a socket");
-                assert!(!events.drain().expect("a socket"));
+                assert!(!events.drain_events().expect("a socket"));
 
                 for _ in 0..5 {
-                    events.record_check(Duration::from_millis(1));
+                    events.record_cpu_time(Duration::from_millis(1));
                     assert!(
                         events.next_check_at() <= Instant::now(),
                         "short checks are not delayed"
                     );
                 }
-                events.record_check(Duration::from_secs(60));
+                events.record_cpu_time(Duration::from_secs(60));
                 assert!(events.next_check_at() > Instant::now() + Duration::from_secs(600));
             });
         });

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Network;
+use super::RoutingManager;
 use super::destination_tables::TableParity;
 
 /// The `ip rule` preferences and routing table IDs that a member process uses.
@@ -16,7 +16,7 @@ pub struct RoutingIdsInUse {
     odd_tables: bool,
 }
 
-impl Network {
+impl RoutingManager {
     pub fn routing_ids_in_use(&self) -> RoutingIdsInUse {
         RoutingIdsInUse {
             first_preference: self.first_preference,
@@ -28,7 +28,7 @@ impl Network {
     ///
     /// The next routing update installs new rules and routes before removing the old ones. It
     /// avoids the preferences and table IDs in `previous`.
-    pub fn take_over(&mut self, previous: RoutingIdsInUse) {
+    pub fn take_over_routing(&mut self, previous: RoutingIdsInUse) {
         self.first_preference = previous.first_preference;
         self.table_parity = if previous.odd_tables {
             TableParity::Odd

@@ -18,7 +18,10 @@ const ADDRESS_FLAGS_TO_AVOID: [AddressHeaderFlags; 3] = [
 
 /// Selects the best source address for reaching `remote`, preferring the first on a tie. Returns
 /// `None` if there is no usable address of that IP version.
-pub(super) fn select_source(addresses: &[AddressMessage], remote: IpAddr) -> Option<IpAddr> {
+pub(super) fn select_source_address(
+    addresses: &[AddressMessage],
+    remote: IpAddr,
+) -> Option<IpAddr> {
     addresses
         .iter()
         .filter_map(|found| Some((local_address(found)?, found.header.flags)))
@@ -76,13 +79,13 @@ mod tests {
         ];
         let remote = ip("2001:db8:9::1");
         for best in ["2001:db8::2", "2001:db8::1", "2001:db8::3", "2001:db8::4"] {
-            let chosen = select_source(&all, remote);
+            let chosen = select_source_address(&all, remote);
             assert_eq!(chosen, Some(ip(best)));
             all.retain(|other| local_address(other) != chosen);
         }
-        assert_eq!(select_source(&all, remote), Some(ip("2001:db8::5")));
-        assert_eq!(select_source(&all[1..], remote), None);
-        assert_eq!(select_source(&all, ip("192.0.2.1")), None);
+        assert_eq!(select_source_address(&all, remote), Some(ip("2001:db8::5")));
+        assert_eq!(select_source_address(&all[1..], remote), None);
+        assert_eq!(select_source_address(&all, ip("192.0.2.1")), None);
     }
 
     #[test]
@@ -90,6 +93,9 @@ mod tests {
         let mut link = address_message("192.0.2.2", AddressHeaderFlags::Permanent);
         let ours = ip("192.0.2.1");
         link.attributes.push(AddressAttribute::Local(ours));
-        assert_eq!(select_source(&[link], ip("198.51.100.1")), Some(ours));
+        assert_eq!(
+            select_source_address(&[link], ip("198.51.100.1")),
+            Some(ours)
+        );
     }
 }

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
-use super::{Network, NetworkError, StackedInterface, interface_address, stacked_interfaces};
+use super::{
+    NetworkError, RoutingManager, StackedInterface, interface_address, stacked_interfaces,
+};
 
-impl Network {
+impl RoutingManager {
     /// Returns the smallest MTU of the protected interfaces. Errors: Returns a [`NetworkError`] if
     /// an interface no longer exists.
     pub async fn link_mtu(&self) -> Result<u16, NetworkError> {
@@ -61,14 +63,16 @@ impl Network {
                 .await;
         };
         let known = self.kernel.interface_addresses(interface).await?;
-        interface_address::select_source(&known, remote).ok_or_else(|| NetworkError::NoAddress {
-            interface: interface.to_owned(),
-            remote,
+        interface_address::select_source_address(&known, remote).ok_or_else(|| {
+            NetworkError::NoAddress {
+                interface: interface.to_owned(),
+                remote,
+            }
         })
     }
 
     /// Returns the addresses of the protected interfaces, as of the last routing update.
-    pub fn addresses(&self) -> &[IpAddr] {
+    pub fn protected_interface_addresses(&self) -> &[IpAddr] {
         self.applied_inputs
             .as_ref()
             .map_or(&[], |inputs| &inputs.host.addresses)
@@ -89,7 +93,7 @@ impl Network {
     /// such as a bridge or bond.
     pub async fn stacked_interfaces(&self) -> Result<Vec<StackedInterface>, NetworkError> {
         let (links, addressed) = (
-            self.kernel.links().await?,
+            self.kernel.list_links().await?,
             self.kernel.interfaces_with_addresses().await?,
         );
         Ok(stacked_interfaces::find_stacked_interfaces(

@@ -42,12 +42,12 @@ async fn collect_dump<T>(
     match items.try_collect().await {
         Ok(items) => Ok(items),
         // Treat an unsupported address family as having no rules or routes.
-        Err(error) if errno(&error) == Some(EAFNOSUPPORT) => Ok(Vec::new()),
+        Err(error) if extract_errno(&error) == Some(EAFNOSUPPORT) => Ok(Vec::new()),
         Err(error) => Err(to_network_error(action.to_owned(), &error)),
     }
 }
 
-fn errno(error: &rtnetlink::Error) -> Option<i32> {
+fn extract_errno(error: &rtnetlink::Error) -> Option<i32> {
     match error {
         rtnetlink::Error::NetlinkError(message) => Some(message.raw_code().abs()),
         _ => None,
@@ -55,7 +55,7 @@ fn errno(error: &rtnetlink::Error) -> Option<i32> {
 }
 
 fn to_network_error(action: String, error: &rtnetlink::Error) -> NetworkError {
-    let cause = match errno(error) {
+    let cause = match extract_errno(error) {
         Some(EPERM | EACCES) => return NetworkError::Forbidden { action },
         Some(code) => std::io::Error::from_raw_os_error(code).to_string(),
         None => error.to_string(),
@@ -72,14 +72,14 @@ fn to_ip_address(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// Converts a netlink result, treating the errno values in `ignored` as success.
-fn convert_netlink_result(
+fn check_netlink_result(
     result: Result<(), rtnetlink::Error>,
     ignored: &[i32],
     action: impl FnOnce() -> String,
 ) -> Result<(), NetworkError> {
     match result {
         Ok(()) => Ok(()),
-        Err(error) if errno(&error).is_some_and(|code| ignored.contains(&code)) => Ok(()),
+        Err(error) if extract_errno(&error).is_some_and(|code| ignored.contains(&code)) => Ok(()),
         Err(error) => Err(to_network_error(action(), &error)),
     }
 }

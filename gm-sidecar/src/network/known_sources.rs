@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use gm_core::ip::Family;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::routing_plan::{MAIN_TABLE, Rule};
+use super::routing_plan::{MAIN_TABLE_ID, RoutingRule};
 
 /// Joins two lists of routing rules, adding `goto` rules that select between them.
 ///
@@ -20,17 +20,17 @@ use super::routing_plan::{MAIN_TABLE, Rule};
 /// source address.
 pub(super) fn combine_rule_lists(
     family: Family,
-    unknown: Vec<Rule>,
-    known: Vec<Rule>,
+    unknown: Vec<RoutingRule>,
+    known: Vec<RoutingRule>,
     translated_mark: Option<u32>,
-) -> Vec<Rule> {
+) -> Vec<RoutingRule> {
     if known.is_empty() {
         return unknown;
     }
-    let goto = |source: Option<IpNet>, offset: usize| Rule {
+    let goto = |source: Option<IpNet>, offset: usize| RoutingRule {
         source,
         goto_offset: Some(u32::try_from(offset).unwrap_or(u32::MAX)),
-        ..Rule::new(family, MAIN_TABLE)
+        ..RoutingRule::new(family, MAIN_TABLE_ID)
     };
     let mut joined = match family {
         // Match on source 0.0.0.0, which means that the packet has no source address yet.
@@ -48,7 +48,7 @@ pub(super) fn combine_rule_lists(
             .to_vec(),
     };
     if translated_mark.is_some() {
-        let translated = Rule {
+        let translated = RoutingRule {
             mark: translated_mark,
             ..goto(None, joined.len() + 1)
         };
@@ -63,7 +63,7 @@ pub(super) fn combine_rule_lists(
 
 /// Returns the indices of `rules` in installation order, with `goto` targets first. Rules are
 /// deleted in the reverse order.
-pub(super) fn install_order(rules: &[Rule]) -> Vec<usize> {
+pub(super) fn indices_in_install_order(rules: &[RoutingRule]) -> Vec<usize> {
     let ends = rules
         .iter()
         .enumerate()
@@ -90,8 +90,10 @@ mod tests {
     #[test]
     fn gotos_target_list_boundaries_and_targets_install_first() {
         for family in [Family::V4, Family::V6] {
-            let list = |tables: std::ops::Range<u32>| -> Vec<Rule> {
-                tables.map(|table| Rule::new(family, table)).collect()
+            let list = |tables: std::ops::Range<u32>| -> Vec<RoutingRule> {
+                tables
+                    .map(|table| RoutingRule::new(family, table))
+                    .collect()
             };
             let rules = combine_rule_lists(family, list(10..13), list(20..22), None);
             let target = |index: usize| {
@@ -104,7 +106,10 @@ mod tests {
                 [target(0), target(1), target(5), target(8)],
                 [first, 6, 8, 8]
             );
-            assert_eq!(install_order(&rules), [6, 7, 8, 0, 1, 2, 3, 4, 5]);
+            assert_eq!(
+                indices_in_install_order(&rules),
+                [6, 7, 8, 0, 1, 2, 3, 4, 5]
+            );
             assert_eq!(
                 combine_rule_lists(family, list(10..13), Vec::new(), None),
                 list(10..13)

@@ -2,7 +2,7 @@
 
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 
-pub(super) fn name(link: &LinkMessage) -> Option<&str> {
+pub(super) fn link_name(link: &LinkMessage) -> Option<&str> {
     link.attributes
         .iter()
         .find_map(|attribute| match attribute {
@@ -11,7 +11,7 @@ pub(super) fn name(link: &LinkMessage) -> Option<&str> {
         })
 }
 
-pub(super) fn kind(link: &LinkMessage) -> Option<&InfoKind> {
+pub(super) fn link_kind(link: &LinkMessage) -> Option<&InfoKind> {
     let kinds = link
         .attributes
         .iter()

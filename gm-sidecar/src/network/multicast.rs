@@ -19,13 +19,13 @@ use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 const MAX_EAGER_JOIN_GROUPS: u128 = 16;
 
 /// A multicast membership: group address and interface index.
-type Membership = (IpAddr, u32);
+type MulticastMembership = (IpAddr, u32);
 
 /// State for keeping the TUN device and the protected interfaces in the same multicast groups.
 pub struct MulticastMirror {
     devices: Vec<u32>,
     ranges: Vec<AddressRange>,
-    joined: BTreeMap<Membership, Socket>,
+    joined: BTreeMap<MulticastMembership, Socket>,
 }
 
 impl MulticastMirror {
@@ -52,15 +52,18 @@ impl MulticastMirror {
 
     /// Joins or leaves protected multicast groups, so that the TUN device and the protected
     /// interfaces have the same memberships.
-    pub fn update(&mut self) {
+    pub fn sync_memberships(&mut self) {
         if self.ranges.is_empty() && self.joined.is_empty() {
             return;
         }
         let mut desired = self.groups_to_join_eagerly();
-        for (membership, users) in kernel_memberships() {
+        for (membership, users) in read_multicast_memberships() {
             let ours = usize::from(self.joined.contains_key(&membership));
             let (group, device) = membership;
-            if users > ours && self.devices.contains(&device) && self.is_protected(group) {
+            if users > ours
+                && self.devices.contains(&device)
+                && self.is_protected_multicast_group(group)
+            {
                 desired.insert(group);
             }
         }
@@ -91,13 +94,13 @@ impl MulticastMirror {
         self.ranges
             .iter()
             .filter(|range| size(range) < MAX_EAGER_JOIN_GROUPS)
-            .flat_map(AddressRange::networks)
+            .flat_map(AddressRange::cidr_prefixes)
             .flat_map(|network| network.hosts())
             .filter(IpAddr::is_multicast)
             .collect()
     }
 
-    fn is_protected(&self, group: IpAddr) -> bool {
+    fn is_protected_multicast_group(&self, group: IpAddr) -> bool {
         !is_link_scope(group) && self.ranges.iter().any(|range| range.contains(group))
     }
 }
@@ -127,7 +130,7 @@ fn join_multicast_group(group: IpAddr, device: u32) -> std::io::Result<Socket> {
 }
 
 /// Returns every multicast membership in the network namespace, with its user count.
-fn kernel_memberships() -> Vec<(Membership, usize)> {
+fn read_multicast_memberships() -> Vec<(MulticastMembership, usize)> {
     let mut found = parse_igmp(&fs::read_to_string("/proc/net/igmp").unwrap_or_default());
     found.extend(parse_igmp6(
         &fs::read_to_string("/proc/net/igmp6").unwrap_or_default(),
@@ -137,7 +140,7 @@ fn kernel_memberships() -> Vec<(Membership, usize)> {
 
 /// Parses `/proc/net/igmp`. Each interface line is followed by an indented line per group, with the
 /// address in native-endian hexadecimal.
-fn parse_igmp(text: &str) -> Vec<(Membership, usize)> {
+fn parse_igmp(text: &str) -> Vec<(MulticastMembership, usize)> {
     let mut found = Vec::new();
     let mut device = None;
     for line in text.lines().skip(1) {
@@ -158,7 +161,7 @@ fn parse_igmp(text: &str) -> Vec<(Membership, usize)> {
 
 /// Parses `/proc/net/igmp6`. Each line starts with the interface index, device name, address (32
 /// hex digits) and user count.
-fn parse_igmp6(text: &str) -> Vec<(Membership, usize)> {
+fn parse_igmp6(text: &str) -> Vec<(MulticastMembership, usize)> {
     text.lines()
         .filter_map(|line| {
             let mut words = line.split_whitespace();

@@ -21,11 +21,11 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::egress_map::EgressMap;
 use crate::firewall::{
-    MEMBER_TRAFFIC_MARK, fragment_mark, needs_fragment_marking, translated_mark,
+    MEMBER_TRAFFIC_MARK, fragment_mark, needs_fragment_marking, snat_traffic_mark,
 };
 
-pub(super) const MAIN_TABLE: u32 = 254;
-pub(super) const LOCAL_TABLE: u32 = 255;
+pub(super) const MAIN_TABLE_ID: u32 = 254;
+pub(super) const LOCAL_TABLE_ID: u32 = 255;
 
 /// Protocols whose ports routing rules can match: TCP, UDP, DCCP and SCTP.
 const PROTOCOLS_WITH_PORTS: [u8; 4] = [6, 17, 33, 132];
@@ -36,7 +36,7 @@ const MAX_RULES_FROM_PREFIX_SPLITTING: usize = 256;
 
 /// A policy routing rule. Its position in the list determines its preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Rule {
+pub(super) struct RoutingRule {
     pub(super) family: Family,
     pub(super) mark: Option<u32>,
     pub(super) input_interface: Option<String>,
@@ -127,7 +127,7 @@ impl HostNetwork {
             .unprotected_networks
             .iter()
             .any(|other| other.contains(&network));
-        let parts = self.egress.classify(network).skip(1);
+        let parts = self.egress.classify_subnets(network).skip(1);
         std::iter::once((network, whole))
             .chain(parts)
             .map(|(part, unprotected)| {
@@ -143,7 +143,7 @@ impl HostNetwork {
 
 impl RoutingParams {
     /// Returns the ID of the table that intercepts ESP for hosts behind this gateway.
-    pub(super) fn transit_table(&self) -> u32 {
+    pub(super) fn transit_table_id(&self) -> u32 {
         self.table.saturating_add(1)
     }
 
@@ -153,7 +153,7 @@ impl RoutingParams {
     /// The copy gives ESP a separate path MTU cache. Application traffic to another member caches
     /// the TUN device's smaller MTU in the main table. If ESP used that value, the inner and outer
     /// MTUs would keep shrinking each other.
-    fn own_traffic_table(&self) -> u32 {
+    fn own_traffic_table_id(&self) -> u32 {
         self.table.saturating_sub(1)
     }
 }
@@ -161,16 +161,16 @@ impl RoutingParams {
 /// Desired routing rules and routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RoutingPlan {
-    pub(super) rules: Vec<Rule>,
+    pub(super) rules: Vec<RoutingRule>,
     /// Routing rules for packets that already have a source address. If this list is empty, `rules`
     /// handles those packets too.
-    pub(super) by_source: Vec<Rule>,
+    pub(super) by_source: Vec<RoutingRule>,
     /// Mark of forwarded packets that are source-NATed to an address of this host.
     pub(super) translated_mark: Option<u32>,
     pub(super) routes: Vec<Route>,
 }
 
-impl Rule {
+impl RoutingRule {
     /// Creates a rule that sends all packets of `family` to `table`.
     pub(super) fn new(family: Family, table: u32) -> Self {
         Self {
@@ -191,7 +191,7 @@ impl Rule {
 impl Route {
     /// Returns `(table, destination, is_prohibit)`, which uniquely identifies the route in the
     /// kernel. A `prohibit` route is distinct because it has its own metric.
-    pub(super) fn key(&self) -> (u32, IpNet, bool) {
+    pub(super) fn unique_key(&self) -> (u32, IpNet, bool) {
         let is_fallback = self.kind == RouteKind::Prohibit;
         (self.table, self.destination, is_fallback)
     }
@@ -202,7 +202,7 @@ impl RoutingPlan {
     pub(super) fn build(plan: &TrafficPlan, params: &RoutingParams, host: &HostNetwork) -> Self {
         let mut desired = Self {
             translated_mark: (!host.forwarding_families.is_empty())
-                .then(|| translated_mark(params.mark)),
+                .then(|| snat_traffic_mark(params.mark)),
             ..Self::default()
         };
         for family in [Family::V4, Family::V6] {
@@ -218,7 +218,7 @@ impl RoutingPlan {
                 desired.add_tunnel_routes(&to_routing_selector(selector), params, host);
             }
         }
-        let table = params.own_traffic_table();
+        let table = params.own_traffic_table_id();
         let copies = host.main_routes.iter().cloned();
         desired
             .routes
@@ -226,7 +226,9 @@ impl RoutingPlan {
         fail_close::add_routes(&mut desired, plan, params, host);
         // Keep only the first route for each destination.
         let mut known = HashSet::new();
-        desired.routes.retain(|route| known.insert(route.key()));
+        desired
+            .routes
+            .retain(|route| known.insert(route.unique_key()));
         desired
     }
 
@@ -249,7 +251,7 @@ impl RoutingPlan {
                 preferred_source,
             });
         };
-        for destination in selector.destination.networks() {
+        for destination in selector.destination.cidr_prefixes() {
             for (network, kind) in host.build_tunnel_routes(destination) {
                 add(params.table, network, kind);
             }
@@ -259,7 +261,7 @@ impl RoutingPlan {
                 && network.addr().is_multicast()
                 && network.prefix_len() > 8
             {
-                add(LOCAL_TABLE, destination, RouteKind::TunnelMulticast);
+                add(LOCAL_TABLE_ID, destination, RouteKind::TunnelMulticast);
             }
         }
     }
@@ -273,23 +275,23 @@ fn build_rules(
     host: &HostNetwork,
     family: Family,
     match_source: bool,
-) -> Vec<Rule> {
+) -> Vec<RoutingRule> {
     let mut rules = Vec::new();
     if !host.main_routes.is_empty() {
-        rules.push(Rule {
+        rules.push(RoutingRule {
             mark: Some(params.mark),
-            ..Rule::new(family, params.own_traffic_table())
+            ..RoutingRule::new(family, params.own_traffic_table_id())
         });
     }
     rules.extend([
         // Route our own ESP packets and decrypted packets through the main table.
-        Rule {
+        RoutingRule {
             mark: Some(params.mark),
-            ..Rule::new(family, MAIN_TABLE)
+            ..RoutingRule::new(family, MAIN_TABLE_ID)
         },
-        Rule {
+        RoutingRule {
             input_interface: Some(params.tun.clone()),
-            ..Rule::new(family, MAIN_TABLE)
+            ..RoutingRule::new(family, MAIN_TABLE_ID)
         },
     ]);
     // Add the rules that forward IKE traffic to key servers behind this host. They must precede the
@@ -302,22 +304,22 @@ fn build_rules(
     );
     rules.extend(transit_esp::build_rules(plan, params, host, family));
     if host.forwarding_families.contains(&family) && needs_fragment_marking(plan) {
-        rules.push(Rule {
+        rules.push(RoutingRule {
             mark: Some(fragment_mark(params.mark)),
-            ..Rule::new(family, params.table)
+            ..RoutingRule::new(family, params.table)
         });
     }
     let unprotected = host.unprotected_networks.iter();
     let unprotected = unprotected.filter(|network| default_route_prefix(family).contains(*network));
-    rules.extend(unprotected.map(|network| Rule {
+    rules.extend(unprotected.map(|network| RoutingRule {
         destination: Some(*network),
-        ..Rule::new(family, MAIN_TABLE)
+        ..RoutingRule::new(family, MAIN_TABLE_ID)
     }));
     let entries = plan
         .outbound_rules()
         .filter(|(_, selector)| selector.family() == family);
     for (protect, selector) in entries {
-        let table = if protect { params.table } else { MAIN_TABLE };
+        let table = if protect { params.table } else { MAIN_TABLE_ID };
         let sources = source_prefixes_to_match(selector, host, match_source);
         rules.extend(build_acl_entry_rules(selector, table, &sources));
     }
@@ -350,7 +352,7 @@ pub(super) fn build_acl_entry_rules(
     selector: &Selector,
     table: u32,
     sources: &[Option<IpNet>],
-) -> Vec<Rule> {
+) -> Vec<RoutingRule> {
     let has_ports = selector
         .protocol
         .is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
@@ -360,15 +362,15 @@ pub(super) fn build_acl_entry_rules(
         (has_ports && *range != ANY_PORT).then(|| ((*range.start()).max(1), (*range.end()).max(1)))
     };
     let mut rules = Vec::new();
-    for destination in to_routing_selector(selector).destination.networks() {
-        rules.extend(sources.iter().map(|source| Rule {
+    for destination in to_routing_selector(selector).destination.cidr_prefixes() {
+        rules.extend(sources.iter().map(|source| RoutingRule {
             mark: selector.is_between_members().then_some(MEMBER_TRAFFIC_MARK),
             source: *source,
             destination: (destination.prefix_len() != 0).then_some(destination),
             protocol: selector.protocol,
             source_ports: ports(&selector.source_ports),
             destination_ports: ports(&selector.destination_ports),
-            ..Rule::new(selector.family(), table)
+            ..RoutingRule::new(selector.family(), table)
         }));
     }
     rules
@@ -386,7 +388,7 @@ pub(super) fn source_prefixes_to_match(
 ) -> Vec<Option<IpNet>> {
     let is_inside = |address: &IpAddr| selector.source.contains(*address);
     let ours = host.addresses.iter().any(is_inside);
-    if to_routing_selector(selector).source.is_any() || (ours && !match_source) {
+    if to_routing_selector(selector).source.matches_all_addresses() || (ours && !match_source) {
         return vec![None];
     }
     if !ours
@@ -395,7 +397,12 @@ pub(super) fn source_prefixes_to_match(
     {
         return Vec::new();
     }
-    selector.source.networks().into_iter().map(Some).collect()
+    selector
+        .source
+        .cidr_prefixes()
+        .into_iter()
+        .map(Some)
+        .collect()
 }
 
 /// Returns whether routing must also match on source addresses, which takes a second rule list.
@@ -411,7 +418,7 @@ fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) ->
                 && !selector.source.contains(*address)
         };
         selector.family() == family
-            && !to_routing_selector(selector).source.is_any()
+            && !to_routing_selector(selector).source.matches_all_addresses()
             && source_prefixes_to_match(selector, host, false) == [None]
             && (host.forwarding_families.contains(&family) || own().any(outside))
     })

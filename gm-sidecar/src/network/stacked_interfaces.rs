@@ -6,7 +6,7 @@
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
 
 use super::NetworkError;
-use super::link_attributes::{kind, name};
+use super::link_attributes::{link_kind, link_name};
 
 /// A protected interface and the unprotected upper device that handles its IP traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(super) fn find_stacked_interfaces(
     interfaces: &[String],
 ) -> Vec<StackedInterface> {
     let is_protected = |link: &&LinkMessage| {
-        name(link).is_some_and(|it| interfaces.iter().any(|other| other == it))
+        link_name(link).is_some_and(|it| interfaces.iter().any(|other| other == it))
     };
     let mut found = Vec::new();
     for lower in links.iter().filter(is_protected) {
@@ -48,7 +48,7 @@ pub(super) fn find_stacked_interfaces(
             continue;
         }
         found.extend(tops.into_iter().filter_map(|upper| {
-            let (lower, upper) = (name(lower)?.to_owned(), name(upper)?.to_owned());
+            let (lower, upper) = (link_name(lower)?.to_owned(), link_name(upper)?.to_owned());
             Some(StackedInterface { lower, upper })
         }));
     }
@@ -71,7 +71,7 @@ fn upper_devices<'a>(
         // ours.
         let is_child = other.attributes.contains(&LinkAttribute::Link(index))
             && !attributes.any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
-        match kind(other) {
+        match link_kind(other) {
             // Do not treat a VRF as an upper device, because interfaces in a VRF keep their own
             // addresses.
             Some(InfoKind::Vrf) => false,

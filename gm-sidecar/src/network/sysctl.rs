@@ -12,7 +12,7 @@ const RP_FILTER_STRICT: i32 = 1;
 pub(super) const RP_FILTER_LOOSE: i32 = 2;
 
 /// Returns whether IP forwarding is enabled for `family`.
-pub(super) fn is_forwarding(family: Family) -> bool {
+pub(super) fn is_forwarding_enabled(family: Family) -> bool {
     let path = match family {
         Family::V4 => "/proc/sys/net/ipv4/ip_forward",
         Family::V6 => "/proc/sys/net/ipv6/conf/all/forwarding",
@@ -23,18 +23,18 @@ pub(super) fn is_forwarding(family: Family) -> bool {
 /// Returns whether IPv6 is disabled on `device` or missing from the kernel. IPv6 routes cannot be
 /// added in either case.
 pub(super) fn is_ipv6_disabled(device: &str) -> bool {
-    read_int(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6")) != Some(0)
+    read_sysctl_int(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6")) != Some(0)
 }
 
 /// Returns the device's `rp_filter` value if the effective mode is strict. The effective mode is
 /// the maximum of the device's value and the `all` value.
 pub(super) fn rp_filter_if_strict(device: &str) -> Option<i32> {
-    let read = |name: &str| read_int(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
+    let read = |name: &str| read_sysctl_int(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
     let own = read(device)?;
     let host = read("all").unwrap_or(0);
     (own.max(host) == RP_FILTER_STRICT).then_some(own)
 }
 
-fn read_int(path: &str) -> Option<i32> {
+fn read_sysctl_int(path: &str) -> Option<i32> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
@@ -20,8 +20,8 @@ fn plan(entries: &[(FlowAction, &str)]) -> TrafficPlan {
             Family::V4 => "0.0.0.0/0",
             Family::V6 => "::/0",
         };
-        PlanEntry {
-            origin: Origin::Group(1),
+        KernelPolicyEntry {
+            origin: RuleOrigin::Group(1),
             treatment: *treatment,
             selector: Selector::from_address_ranges(
                 AddressRange::from_network(everywhere.parse().expect("a network")),
@@ -77,13 +77,13 @@ fn set_up_gateway() {
 
 /// Runs `setup` in a new network namespace, then calls `work` with a `Network` that protects `eth0`
 /// and the TUN device's index.
-fn with_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, setup: fn()) {
+fn with_network(work: impl AsyncFnOnce(RoutingManager, u32) + Send + 'static, setup: fn()) {
     in_new_netns(move || {
         setup();
         let runtime = crate::test_support::test_netns::runtime();
         runtime.block_on(async {
             let (config, protected) = (NetworkConfig::default(), ["eth0".to_owned()]);
-            let network = Network::open(&config, &protected, "getvpn0").await;
+            let network = RoutingManager::open(&config, &protected, "getvpn0").await;
             let network = network.expect("open rtnetlink");
             let device = network
                 .kernel
@@ -95,10 +95,10 @@ fn with_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, setup: fn
     });
 }
 
-fn between(source: &str, destination: &str) -> PlanEntry {
+fn between(source: &str, destination: &str) -> KernelPolicyEntry {
     let range = |text: &str| AddressRange::from_network(text.parse().expect("a network"));
-    PlanEntry {
-        origin: Origin::Group(1),
+    KernelPolicyEntry {
+        origin: RuleOrigin::Group(1),
         treatment: PROTECT,
         selector: Selector::from_address_ranges(range(source), range(destination)),
     }
@@ -107,7 +107,7 @@ fn between(source: &str, destination: &str) -> PlanEntry {
 #[test]
 #[ignore = "needs root"]
 fn next_hops_come_from_main_table() {
-    let work = async |network: Network, _| {
+    let work = async |network: RoutingManager, _| {
         ip("route add 10.8.0.0/16 nexthop via 10.1.1.9 nexthop via 10.1.1.8");
         ip("route add 10.9.0.0/16 via 10.1.1.7 table 100");
         ip("route add fd00:8::/64 via fe80::1 dev eth0");
@@ -121,7 +121,7 @@ fn next_hops_come_from_main_table() {
 #[test]
 #[ignore = "needs root"]
 fn gateway_routes_to_tun_by_source_and_destination() {
-    let work = async |mut network: Network, tun: u32| {
+    let work = async |mut network: RoutingManager, tun: u32| {
         let plan = TrafficPlan {
             entries: vec![
                 between("10.0.0.0/8", "10.0.0.0/8"),
@@ -129,7 +129,7 @@ fn gateway_routes_to_tun_by_source_and_destination() {
             ],
             ..TrafficPlan::default()
         };
-        network.apply(&plan, tun).await.expect("a plan");
+        network.install_routing(&plan, tun).await.expect("a plan");
         for (packet, expected) in [
             // Local sockets, with and without a bound source address.
             ("10.9.0.5", "getvpn0"),
@@ -174,7 +174,10 @@ fn gateway_routes_to_tun_by_source_and_destination() {
             entry
         };
         many.entries = (1..=1100).map(one).collect();
-        network.apply(&many, tun).await.expect("many rules");
+        network
+            .install_routing(&many, tun)
+            .await
+            .expect("many rules");
         assert_eq!(
             egress_device("10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 1100"),
             "getvpn0"
@@ -182,7 +185,7 @@ fn gateway_routes_to_tun_by_source_and_destination() {
 
         // An empty plan removes all previous policy rules.
         network
-            .apply(&TrafficPlan::default(), tun)
+            .install_routing(&TrafficPlan::default(), tun)
             .await
             .expect("none");
         assert_eq!(egress_device("10.9.0.5 from 10.7.0.5 iif site"), "eth0");
@@ -194,7 +197,7 @@ fn gateway_routes_to_tun_by_source_and_destination() {
 #[test]
 #[ignore = "needs root"]
 fn marked_fragments_route_to_tun_for_port_rules() {
-    let work = async |mut network: Network, tun: u32| {
+    let work = async |mut network: RoutingManager, tun: u32| {
         let mut entry = between("10.0.0.0/8", "10.0.0.0/8");
         entry.selector.protocol = Some(17);
         entry.selector.destination_ports = 5004..=5004;
@@ -202,7 +205,7 @@ fn marked_fragments_route_to_tun_for_port_rules() {
             entries: vec![entry],
             ..TrafficPlan::default()
         };
-        network.apply(&plan, tun).await.expect("a plan");
+        network.install_routing(&plan, tun).await.expect("a plan");
         for (packet, expected) in [
             (
                 "10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 5004",
@@ -232,12 +235,12 @@ fn marked_fragments_route_to_tun_for_port_rules() {
 #[test]
 #[ignore = "needs root"]
 fn fail_close_routes_to_tun_and_prohibits_without_it() {
-    let work = async |mut network: Network, tun: u32| {
+    let work = async |mut network: RoutingManager, tun: u32| {
         let mut ssh = between("0.0.0.0/0", "0.0.0.0/0").selector;
         ssh.protocol = Some(6);
         ssh.source_ports = 22..=22;
-        let plan = TrafficPlan::before_registration(true, vec![ssh]);
-        network.apply(&plan, tun).await.expect("a plan");
+        let plan = TrafficPlan::for_unregistered_member(true, vec![ssh]);
+        network.install_routing(&plan, tun).await.expect("a plan");
         let devices = || {
             [
                 "203.0.113.1",
@@ -266,7 +269,10 @@ fn fail_close_routes_to_tun_and_prohibits_without_it() {
             ip_output("route show table all")
         );
         assert_eq!(devices()[4..], open);
-        let gone = network.apply(&plan, tun).await.expect_err("no device");
+        let gone = network
+            .install_routing(&plan, tun)
+            .await
+            .expect_err("no device");
         assert!(matches!(gone, NetworkError::DeviceGone(_)), "{gone}");
         // The fail-close routes outlive the device until they are removed explicitly.
         network.remove_routing().await.expect("remove routing");
@@ -296,7 +302,7 @@ fn new_plan_fully_replaces_previous_routing() {
         let runtime = crate::test_support::test_netns::runtime();
         runtime.block_on(async {
             let mut network =
-                Network::open(&NetworkConfig::default(), &["eth0".to_owned()], "getvpn0")
+                RoutingManager::open(&NetworkConfig::default(), &["eth0".to_owned()], "getvpn0")
                     .await
                     .expect("open rtnetlink");
             let device = network
@@ -310,7 +316,10 @@ fn new_plan_fully_replaces_previous_routing() {
                 (FlowAction::Plaintext, "fd00:1::/32"),
                 (PROTECT, "fd00::/16"),
             ]);
-            network.apply(&first, device).await.expect("the first list");
+            network
+                .install_routing(&first, device)
+                .await
+                .expect("the first list");
             assert!(
                 routes_to_tun("10.2.0.1")
                     && !routes_to_tun("10.1.0.1")
@@ -332,7 +341,10 @@ fn new_plan_fully_replaces_previous_routing() {
                 (PROTECT, "10.0.0.0/8"),
                 (PROTECT, "fd00::/16"),
             ]);
-            network.apply(&second, device).await.expect("the second");
+            network
+                .install_routing(&second, device)
+                .await
+                .expect("the second");
             assert!(routes_to_tun("10.1.0.1") && !routes_to_tun("10.2.0.1"));
             assert!(routes_to_tun("fd00:1::1") && !routes_to_tun("fd00:2::1"));
 

@@ -7,7 +7,7 @@
 use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
 use super::kernel::RtnetlinkClient;
-use super::link_attributes::{kind, name};
+use super::link_attributes::{link_kind, link_name};
 use super::{NetworkError, stacked_interfaces};
 
 /// Fallback tunnel devices that kernel modules create in every network namespace, even if unused.
@@ -17,15 +17,15 @@ const FALLBACK_TUNNELS: [&str; 9] = [
 
 /// Returns the name and type of each tunnel device other than `own`, such as `wg0 (wireguard)`.
 /// Read-only. Requires a tokio runtime.
-pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
-    let links = RtnetlinkClient::open()?.links().await?;
+pub async fn list_other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
+    let links = RtnetlinkClient::open()?.list_links().await?;
     let mut found: Vec<String> = links
         .iter()
         .filter(|link| {
-            let is_fallback = name(link).is_some_and(|name| FALLBACK_TUNNELS.contains(&name));
+            let is_fallback = link_name(link).is_some_and(|name| FALLBACK_TUNNELS.contains(&name));
             !is_fallback || link.header.flags.contains(LinkFlags::Up)
         })
-        .filter_map(|link| Some((name(link)?, tunnel_kind(link)?)))
+        .filter_map(|link| Some((link_name(link)?, tunnel_kind(link)?)))
         .filter(|(name, _)| *name != own)
         .map(|(name, kind)| format!("{name} ({kind})"))
         .collect();
@@ -39,9 +39,9 @@ pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
 /// netlink fails.
 pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError> {
     let kernel = RtnetlinkClient::open()?;
-    let links = kernel.links().await?;
+    let links = kernel.list_links().await?;
     // Ignore alternative interface names (`altname`), because firewall rules cannot match them.
-    let exists = |interface: &&String| links.iter().any(|link| name(link) == Some(interface));
+    let exists = |interface: &&String| links.iter().any(|link| link_name(link) == Some(interface));
     if let Some(absent) = interfaces.iter().find(|interface| !exists(interface)) {
         return Err(NetworkError::NoInterface(absent.clone()));
     }
@@ -64,8 +64,8 @@ pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError>
 /// plain container networks use them too.
 fn find_encrypting_tunnel(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkError> {
     links.iter().find_map(|link| {
-        let name = name(link).filter(|name| interfaces.iter().any(|other| other == name))?;
-        match kind(link)? {
+        let name = link_name(link).filter(|name| interfaces.iter().any(|other| other == name))?;
+        match link_kind(link)? {
             kind @ (InfoKind::Wireguard | InfoKind::Xfrm | InfoKind::Vti | InfoKind::Vti6) => {
                 Some(NetworkError::EncryptingTunnel {
                     interface: name.to_owned(),
@@ -80,7 +80,7 @@ fn find_encrypting_tunnel(links: &[LinkMessage], interfaces: &[String]) -> Optio
 /// Returns the link type if the device is a tunnel. Devices of unknown type do not count as
 /// tunnels.
 fn tunnel_kind(link: &LinkMessage) -> Option<&InfoKind> {
-    let kind = kind(link)?;
+    let kind = link_kind(link)?;
     matches!(
         kind,
         InfoKind::Tun

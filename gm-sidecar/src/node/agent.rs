@@ -17,7 +17,7 @@ use runtime::{lock, log_event};
 use serde::Serialize;
 
 use super::error::NodeError;
-use super::installer::Installer;
+use super::installer::CniInstaller;
 use super::members::{self, Members};
 use super::readiness::{self, Readiness};
 use super::{feed_relay, member, running_pods, state, uninstall};
@@ -28,7 +28,7 @@ use crate::netfilter::tcp_conntrack::TcpTuple;
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const SOCKET_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between installations of the CNI plugin. Prevents a busy loop if another CNI
 /// plugin keeps undoing the installation.
 const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,7 +41,7 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// State shared by the agent's threads.
 struct Agent {
     members: Members,
-    installer: Installer,
+    installer: CniInstaller,
     /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
     /// Whether a replacement agent has taken over by sending [`Request::HandOver`].
@@ -64,14 +64,16 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals
         .thread_block()
-        .map_err(NodeError::io("block signals"))?;
-    let agent = Agent::new(Installer {
+        .map_err(NodeError::with_operation("block signals"))?;
+    let agent = Agent::new(CniInstaller {
         config_directory: arguments.network_configurations.clone(),
         binary_directory: arguments.network_plugins.clone(),
     });
     agent.start()?;
     agent.spawn_critical_thread("signals", move |agent| {
-        let signal = signals.wait().map_err(NodeError::io("wait for signals"))?;
+        let signal = signals
+            .wait()
+            .map_err(NodeError::with_operation("wait for signals"))?;
         tracing::info!(%signal, "stopping the node agent");
         agent.shut_down(Ok(()));
         Ok(())
@@ -85,13 +87,13 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
         // installation starts during shutdown.
         let _readiness = lock(&agent.readiness);
         agent.installer.remove()?;
-        state::remove_all();
+        state::remove_all_files();
     }
     Ok(result?)
 }
 
 impl Agent {
-    fn new(installer: Installer) -> Arc<Self> {
+    fn new(installer: CniInstaller) -> Arc<Self> {
         Arc::new(Self {
             members: Members::default(),
             installer,
@@ -104,10 +106,10 @@ impl Agent {
     /// Binds the sockets and spawns the main threads.
     fn start(self: &Arc<Self>) -> Result<(), NodeError> {
         let directory = state::members_directory();
-        crate::create_private_dir(&directory).map_err(NodeError::file(&directory))?;
+        crate::create_private_dir(&directory).map_err(NodeError::with_path(&directory))?;
         let probes = readiness::probe_address()
             .and_then(|address| UnixListener::bind_addr(&address))
-            .map_err(NodeError::io("bind the readiness socket"))?;
+            .map_err(NodeError::with_operation("bind the readiness socket"))?;
         self.spawn_critical_thread("readiness", move |agent| {
             accept_loop(&probes, |stream| {
                 respond(&stream, agent.check_ready());
@@ -117,28 +119,30 @@ impl Agent {
 
         // Ask the previous agent, if any, to hand over its members. In a rolling update, the old
         // agent runs until the new one is ready.
-        let has_predecessor = agent_api::call::<()>(&Request::HandOver, READ_TIMEOUT)
-            .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
-            .is_ok();
-        let requests = bind_replacing_socket(&agent_api::socket_path())?;
+        let has_predecessor =
+            agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT)
+                .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
+                .is_ok();
+        let requests = unlink_and_bind(&agent_api::socket_path())?;
         self.spawn_critical_thread("requests", move |agent| {
             accept_loop(&requests, |stream| {
                 let agent = Arc::clone(agent);
-                thread::Builder::new().spawn(move || agent.serve(&stream))?;
+                thread::Builder::new().spawn(move || agent.serve_connection(&stream))?;
                 Ok(())
             })
         });
 
-        let feed_path = crate::pod::feed::agent_socket();
-        let feeds = bind_replacing_socket(&feed_path)?;
+        let feed_path = crate::pod::feed::relay_socket_path();
+        let feeds = unlink_and_bind(&feed_path)?;
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
-            .map_err(NodeError::file(&feed_path))?;
+            .map_err(NodeError::with_path(&feed_path))?;
         self.spawn_critical_thread("feed", move |_| {
-            feed_relay::serve(feeds).map_err(NodeError::io("relay the operator's updates"))
+            feed_relay::serve_members(feeds)
+                .map_err(NodeError::with_operation("relay the operator's updates"))
         });
 
         self.spawn_critical_thread("members", move |agent| {
-            agent.members.take_over(has_predecessor);
+            agent.members.take_over_members(has_predecessor);
             agent.spawn_critical_thread("installer", |agent| {
                 // On an inotify error, report not ready but keep running. Exiting would interrupt
                 // the members' traffic and would not fix the error.
@@ -169,7 +173,7 @@ impl Agent {
                 fail(&agent, error);
             }
         });
-        if let Err(error) = spawned.map_err(NodeError::io("spawn a thread")) {
+        if let Err(error) = spawned.map_err(NodeError::with_operation("spawn a thread")) {
             fail(self, error);
         }
     }
@@ -182,7 +186,7 @@ impl Agent {
     fn check_ready(&self) -> Result<(), NodeError> {
         self.exit.get().cloned().transpose()?;
         let readiness = lock(&self.readiness);
-        readiness.check(self.installer.is_configured(), Instant::now())
+        readiness.check_ready(self.installer.has_config_file(), Instant::now())
     }
 
     /// Installs the CNI plugin, and reinstalls it whenever the CNI configuration directory changes.
@@ -201,7 +205,7 @@ impl Agent {
             if self.members.is_spawning_disabled() {
                 return Ok(());
             }
-            if !self.installer.is_configured() {
+            if !self.installer.has_config_file() {
                 readiness.record_missing_config(Instant::now());
             }
             readiness.record_install(self.installer.install());
@@ -211,7 +215,7 @@ impl Agent {
                 .as_ref()
                 .map_err(|error| *error)
                 .and_then(Inotify::read_events)
-                .map_err(NodeError::file(directory))?;
+                .map_err(NodeError::with_path(directory))?;
         }
     }
 
@@ -230,19 +234,19 @@ impl Agent {
     }
 
     /// Reads one request and writes its response.
-    fn serve(self: &Arc<Self>, stream: &UnixStream) {
+    fn serve_connection(self: &Arc<Self>, stream: &UnixStream) {
         let result = stream
-            .set_read_timeout(Some(READ_TIMEOUT))
+            .set_read_timeout(Some(SOCKET_READ_TIMEOUT))
             .and_then(|()| agent_api::read_message(stream.take(MAX_REQUEST_BYTES)))
             .map_err(NodeError::InvalidRequest)
-            .and_then(|request| self.handle(request));
+            .and_then(|request| self.handle_request(request));
         respond(stream, result);
     }
 
-    fn handle(self: &Arc<Self>, request: Request) -> Result<ResponsePayload, NodeError> {
+    fn handle_request(self: &Arc<Self>, request: Request) -> Result<ResponsePayload, NodeError> {
         match request {
             Request::Add(Sandbox { id, .. }) | Request::Check { id } | Request::Remove { id }
-                if !state::is_valid_id(&id) =>
+                if !state::is_valid_sandbox_id(&id) =>
             {
                 return Err(NodeError::InvalidSandboxId(id));
             }
@@ -250,7 +254,7 @@ impl Agent {
                 let member = self.members.add(sandbox)?;
                 member.wait_for_keys(Instant::now() + KEY_WAIT_TIMEOUT)?;
             }
-            Request::Check { id } => member::check_keys(&id)?,
+            Request::Check { id } => member::check_has_keys(&id)?,
             Request::Remove { id } => self.members.remove(&id),
             Request::HandOver => {
                 self.is_replaced.store(true, Ordering::Relaxed);
@@ -270,9 +274,9 @@ impl Agent {
 }
 
 /// Binds a Unix socket at `path`. First deletes any socket file that a previous agent created.
-fn bind_replacing_socket(path: &Path) -> Result<UnixListener, NodeError> {
+fn unlink_and_bind(path: &Path) -> Result<UnixListener, NodeError> {
     state::remove_file(path)?;
-    UnixListener::bind(path).map_err(NodeError::file(path))
+    UnixListener::bind(path).map_err(NodeError::with_path(path))
 }
 
 fn accept_loop(listener: &UnixListener, handle: impl Fn(UnixStream) -> io::Result<()>) -> ! {
@@ -301,7 +305,7 @@ mod tests {
     use crate::agent_api::tests::RELEASED_SANDBOX;
 
     fn agent() -> Arc<Agent> {
-        Agent::new(Installer {
+        Agent::new(CniInstaller {
             config_directory: PathBuf::new(),
             binary_directory: PathBuf::new(),
         })
@@ -330,7 +334,11 @@ mod tests {
     fn rejections_keep_their_encoding() {
         let agent = agent();
         agent.members.disable_spawning();
-        let send = |request: &str| exchange(&format!("{request}\n"), |stream| agent.serve(stream));
+        let send = |request: &str| {
+            exchange(&format!("{request}\n"), |stream| {
+                agent.serve_connection(stream)
+            })
+        };
         assert_eq!(
             send(&format!(r#"{{"Add":{RELEASED_SANDBOX}}}"#)),
             "{\"Err\":\"the node agent is being replaced\"}\n"

@@ -18,9 +18,9 @@ use crate::agent_api::RequestError;
 pub(super) const PLUGIN_NAME: &str = "getvpn";
 /// CNI capability that makes containerd and CRI-O include the pod's annotations in `runtimeConfig`.
 pub(super) const POD_ANNOTATIONS_CAPABILITY: &str = "io.kubernetes.cri.pod-annotations";
-pub(super) const LATEST_VERSION: &str = "1.1.0";
+pub(super) const LATEST_CNI_VERSION: &str = "1.1.0";
 /// Supported CNI versions. In all of them, a plugin can return `prevResult` unchanged.
-pub(super) const SUPPORTED_VERSIONS: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+pub(super) const SUPPORTED_CNI_VERSIONS: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// The operation in `CNI_COMMAND`.
 #[derive(Clone, Copy, Debug)]
@@ -142,7 +142,7 @@ pub(super) enum CniError {
 
 impl CniError {
     /// Returns the error code defined by the CNI specification.
-    pub(super) fn code(&self) -> u32 {
+    pub(super) fn cni_error_code(&self) -> u32 {
         const ERR_INVALID_ENVIRONMENT: u32 = 4;
         const ERR_IO_FAILURE: u32 = 5;
         const ERR_DECODING_FAILURE: u32 = 6;

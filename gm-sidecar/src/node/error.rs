@@ -61,7 +61,7 @@ pub(crate) enum NodeError {
 
 impl NodeError {
     /// Returns a `map_err` adapter that adds the path to an I/O error.
-    pub(super) fn file<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> Self {
+    pub(super) fn with_path<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> Self {
         move |source| Self::File {
             path: path.to_owned(),
             source: source.into(),
@@ -69,7 +69,9 @@ impl NodeError {
     }
 
     /// Returns a `map_err` adapter that adds the failed operation to an I/O error.
-    pub(super) fn io<E: Into<io::Error>>(operation: &'static str) -> impl FnOnce(E) -> Self {
+    pub(super) fn with_operation<E: Into<io::Error>>(
+        operation: &'static str,
+    ) -> impl FnOnce(E) -> Self {
         move |source| Self::Io {
             operation,
             source: source.into(),

@@ -36,7 +36,10 @@ struct GroupRelay {
 
 /// Applies `change` to the relay state and queues the resulting messages. If a send queue is full,
 /// closes that connection so that the peer reconnects.
-fn update_and_send(streams: &Mutex<RelayState>, change: impl FnOnce(&mut RelayState)) {
+fn update_relay_and_send_outputs(
+    streams: &Mutex<RelayState>,
+    change: impl FnOnce(&mut RelayState),
+) {
     let mut streams = lock(streams);
     change(&mut streams);
     for output in streams.relay.take_outputs() {
@@ -60,7 +63,7 @@ fn update_and_send(streams: &Mutex<RelayState>, change: impl FnOnce(&mut RelaySt
 }
 
 /// Serves the members that connect to `listener`.
-pub(super) fn serve(listener: UnixListener) -> io::Result<()> {
+pub(super) fn serve_members(listener: UnixListener) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     crate::build_runtime()?.block_on(async {
         let listener = tokio::net::UnixListener::from_std(listener)?;
@@ -98,7 +101,7 @@ async fn serve_member(
         group
     };
     let (sender, outgoing) = json_lines::channel();
-    update_and_send(&group.streams, |streams| {
+    update_relay_and_send_outputs(&group.streams, |streams| {
         streams.members.insert(id, sender);
         streams.relay.subscribe(id);
     });
@@ -108,14 +111,14 @@ async fn serve_member(
         MAX_REQUEST_BYTES,
         IDLE_TIMEOUT,
         |request| {
-            update_and_send(&group.streams, |streams| {
+            update_relay_and_send_outputs(&group.streams, |streams| {
                 streams.relay.handle_request(id, request)
             });
             Ok(())
         },
     )
     .await;
-    update_and_send(&group.streams, |streams| {
+    update_relay_and_send_outputs(&group.streams, |streams| {
         streams.members.remove(&id);
         streams.relay.unsubscribe(id);
     });
@@ -134,7 +137,9 @@ impl GroupRelay {
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-                update_and_send(&shared, |streams| streams.relay.send_heartbeat_if_idle());
+                update_relay_and_send_outputs(&shared, |streams| {
+                    streams.relay.send_heartbeat_if_idle()
+                });
             }
         });
         Self {
@@ -151,7 +156,7 @@ async fn relay_subscription(
 ) -> io::Result<()> {
     let stream = operator.subscribe(group).await.map_err(io::Error::other)?;
     let (sender, outgoing) = json_lines::channel();
-    update_and_send(streams, |streams| {
+    update_relay_and_send_outputs(streams, |streams| {
         streams.operator = Some(sender);
         streams.relay.handle_connect();
     });
@@ -161,7 +166,9 @@ async fn relay_subscription(
         MAX_RESPONSE_BYTES,
         IDLE_TIMEOUT,
         |response| {
-            update_and_send(streams, |streams| streams.relay.handle_response(response));
+            update_relay_and_send_outputs(streams, |streams| {
+                streams.relay.handle_response(response)
+            });
             Ok(())
         },
     )

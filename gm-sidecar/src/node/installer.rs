@@ -22,17 +22,17 @@ const CONFIG_FILE: &str = "00-getvpn.conflist";
 
 /// Installer of getvpn's CNI plugin on a node.
 #[derive(Debug)]
-pub(super) struct Installer {
+pub(super) struct CniInstaller {
     pub(super) config_directory: PathBuf,
     pub(super) binary_directory: PathBuf,
 }
 
-impl Installer {
+impl CniInstaller {
     /// Installs the CNI plugin's binary and configuration file, unless they are up to date. A
     /// failure leaves the previous configuration in place.
     pub(super) fn install(&self) -> Result<(), NodeError> {
-        let primary = self.primary_config()?;
-        let json = fs::read(&primary).map_err(NodeError::file(&primary))?;
+        let primary = self.find_primary_config()?;
+        let json = fs::read(&primary).map_err(NodeError::with_path(&primary))?;
         let entry = json!({
             "type": PLUGIN_NAME,
             "capabilities": { POD_ANNOTATIONS_CAPABILITY: true },
@@ -49,7 +49,7 @@ impl Installer {
         }
         let (mut list, mut plugins) =
             split_config(&json).map_err(|error| error.with_path(&primary))?;
-        self.validate(&plugins)
+        self.validate_plugin_chain(&plugins)
             .map_err(|error| error.with_path(&primary))?;
         self.install_binary()?;
         plugins.push(entry);
@@ -58,7 +58,7 @@ impl Installer {
     }
 
     /// Checks that this plugin can be chained after `plugins`.
-    fn validate(&self, plugins: &[Value]) -> Result<(), CniConfigError> {
+    fn validate_plugin_chain(&self, plugins: &[Value]) -> Result<(), CniConfigError> {
         let types = || plugins.iter().filter_map(|plugin| plugin["type"].as_str());
         if types().any(|name| name.starts_with("multus")) {
             return Err(CniConfigError::Multus);
@@ -73,8 +73,8 @@ impl Installer {
     }
 
     fn install_binary(&self) -> Result<(), NodeError> {
-        let binary =
-            fs::read("/proc/self/exe").map_err(NodeError::io("read the agent's binary"))?;
+        let binary = fs::read("/proc/self/exe")
+            .map_err(NodeError::with_operation("read the agent's binary"))?;
         let path = self.binary_directory.join(PLUGIN_NAME);
         if fs::read(&path).is_ok_and(|installed| installed == binary) {
             return Ok(());
@@ -83,7 +83,7 @@ impl Installer {
     }
 
     /// Returns whether getvpn's CNI configuration file exists.
-    pub(super) fn is_configured(&self) -> bool {
+    pub(super) fn has_config_file(&self) -> bool {
         self.config_directory.join(CONFIG_FILE).exists()
     }
 
@@ -95,12 +95,12 @@ impl Installer {
 
     /// Finds the node's primary CNI configuration file, which the container runtime would use
     /// without getvpn.
-    fn primary_config(&self) -> Result<PathBuf, NodeError> {
+    fn find_primary_config(&self) -> Result<PathBuf, NodeError> {
         let directory = &self.config_directory;
         let copy = directory.join(CONFIG_FILE);
         let paths: Vec<PathBuf> = fs::read_dir(directory)
             .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
-            .map_err(NodeError::file(directory))?;
+            .map_err(NodeError::with_path(directory))?;
         let is_candidate = |path: &PathBuf| {
             let extension = path.extension().and_then(|extension| extension.to_str());
             *path != copy
@@ -138,7 +138,7 @@ fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), NodeErro
         .and_then(|()| fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)))
         .and_then(|()| fs::File::open(&temporary)?.sync_all())
         .and_then(|()| fs::rename(&temporary, path))
-        .map_err(NodeError::file(path))
+        .map_err(NodeError::with_path(path))
 }
 
 #[cfg(test)]
@@ -147,13 +147,13 @@ mod tests {
 
     struct Node {
         _root: tempfile::TempDir,
-        installer: Installer,
+        installer: CniInstaller,
     }
 
     impl Node {
         fn new() -> Self {
             let root = tempfile::tempdir().expect("a directory");
-            let installer = Installer {
+            let installer = CniInstaller {
                 config_directory: root.path().join("net.d"),
                 binary_directory: root.path().join("bin"),
             };

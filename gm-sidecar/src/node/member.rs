@@ -1,4 +1,5 @@
-//! Supervises one member process in its pod's network namespace, as directed by a [`Lifecycle`].
+//! Supervises one member process in its pod's network namespace, as directed by a
+//! [`ProcessLifecycle`].
 
 use std::io::{self, BufRead, BufReader, PipeReader};
 use std::process::{Child, Command, Stdio};
@@ -7,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crds::pod;
-use gm_core::node::{Lifecycle, StartAction, StopAction};
+use gm_core::node::{ProcessLifecycle, StartAction, StopAction};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -36,15 +37,15 @@ pub(super) struct Supervisor {
 /// member to get keys.
 pub(super) struct Member {
     sandbox: Sandbox,
-    state: Mutex<State>,
+    state: Mutex<MemberProcessState>,
     /// Condition variable that wakes the supervisor from its backoff sleep when restarts are
     /// disabled.
-    retired: Condvar,
+    restarts_disabled: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    lifecycle: Lifecycle,
+struct MemberProcessState {
+    lifecycle: ProcessLifecycle,
     /// The error from entering the pod's network namespace or dropping privileges. If set, no
     /// member process is spawned.
     setup_error: Option<Arc<NodeError>>,
@@ -65,7 +66,7 @@ impl Supervisor {
         let member = Arc::new(Member {
             sandbox,
             state: Mutex::default(),
-            retired: Condvar::new(),
+            restarts_disabled: Condvar::new(),
         });
         let shared = Arc::clone(&member);
         let thread = thread::Builder::new()
@@ -74,7 +75,7 @@ impl Supervisor {
                     shared.supervise(build_member_command);
                 }
             })
-            .map_err(NodeError::io("spawn a thread"))?;
+            .map_err(NodeError::with_operation("spawn a thread"))?;
         Ok(Self { member, thread })
     }
 
@@ -112,7 +113,7 @@ impl Member {
     /// Disables restarts and leaves the current process running.
     pub(super) fn disable_restarts(&self) {
         lock(&self.state).lifecycle.disable_restarts();
-        self.retired.notify_all();
+        self.restarts_disabled.notify_all();
     }
 
     /// Blocks until the member has keys. If `deadline` passes first, returns an error that explains
@@ -161,7 +162,9 @@ impl Member {
             let mut state = lock(&self.state);
             match state.lifecycle.poll_start(Instant::now()) {
                 StartAction::Done => return,
-                StartAction::Backoff(delay) => drop(self.retired.wait_timeout(state, delay)),
+                StartAction::Backoff(delay) => {
+                    drop(self.restarts_disabled.wait_timeout(state, delay))
+                }
                 StartAction::Spawn => match spawn_with_log_pipe(command(&self.sandbox)) {
                     Ok((child, log)) => {
                         state.lifecycle.handle_spawn(child.id().cast_signed());
@@ -210,14 +213,14 @@ impl Member {
 }
 
 /// Checks that the member of sandbox `id` has keys.
-pub(super) fn check_keys(id: &str) -> Result<(), NodeError> {
+pub(super) fn check_has_keys(id: &str) -> Result<(), NodeError> {
     probe::run(Probe::Ready, &control_socket(id)).map_err(|reason| NodeError::NoKeys { reason })
 }
 
 fn drop_privileges() -> Result<(), NodeError> {
     privileges::drop_unneeded_capabilities()?;
     // Set `no_new_privs`, so that `execve` does not restore the dropped capabilities.
-    prctl::set_no_new_privs().map_err(NodeError::io("set no_new_privs"))
+    prctl::set_no_new_privs().map_err(NodeError::with_operation("set no_new_privs"))
 }
 
 fn build_member_command(sandbox: &Sandbox) -> Command {
@@ -264,7 +267,7 @@ mod tests {
         let member = Arc::new(Member {
             sandbox: serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox"),
             state: Mutex::default(),
-            retired: Condvar::new(),
+            restarts_disabled: Condvar::new(),
         });
         let shared = Arc::clone(&member);
         let thread = thread::spawn(move || {

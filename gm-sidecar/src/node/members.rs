@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crds::node_member::PodName;
 use crds::pod::{MEMBER_NAME, TUN_NAME};
-use gm_core::node::Takeover;
+use gm_core::node::RollingRestart;
 use runtime::{lock, log_event};
 
 use super::error::NodeError;
@@ -71,7 +71,7 @@ impl Members {
             netns::run_in_namespace(&sandbox.netns, || {
                 let routing = NetworkConfig::default();
                 crate::build_runtime()
-                    .map_err(NodeError::io("create an async runtime"))?
+                    .map_err(NodeError::with_operation("create an async runtime"))?
                     .block_on(crate::cleanup::remove_kernel_state(
                         MEMBER_NAME,
                         &routing,
@@ -86,7 +86,7 @@ impl Members {
 
     /// Removes members whose pod sandbox no longer exists. This covers missed CNI DEL calls. A
     /// leftover member process would keep the network namespace alive.
-    pub(super) fn remove_orphans(&self) {
+    pub(super) fn remove_orphaned_members(&self) {
         for sandbox in state::sandboxes().filter(|sandbox| !sandbox.netns.exists()) {
             self.remove(&sandbox.id);
         }
@@ -94,9 +94,9 @@ impl Members {
 
     /// Starts a new member process for each of the previous agent's pods. If that agent is still
     /// running, waits until the new processes have keys or a timeout expires.
-    pub(super) fn take_over(&self, has_predecessor: bool) {
-        self.remove_orphans();
-        let mut takeover = Takeover::<Arc<Member>>::new(Instant::now(), has_predecessor);
+    pub(super) fn take_over_members(&self, has_predecessor: bool) {
+        self.remove_orphaned_members();
+        let mut takeover = RollingRestart::<Arc<Member>>::new(Instant::now(), has_predecessor);
         for sandbox in state::sandboxes() {
             if let Some((member, deadline)) = takeover.member_to_wait_for(Instant::now())
                 && let Err(error) = member.wait_for_keys(deadline)
@@ -105,7 +105,7 @@ impl Members {
             }
             let pod = sandbox.pod.clone();
             match self.add(sandbox) {
-                Ok(member) => takeover.handle_start(member),
+                Ok(member) => takeover.record_started_member(member),
                 Err(error) => log_event!(&messages::NODE_MEMBER_START_FAILED, %pod, fault = %error),
             }
         }
@@ -154,9 +154,11 @@ pub(super) fn move_nat_entries_into_pod(
         .ok_or_else(|| NodeError::MemberNotFound {
             uid: uid.to_owned(),
         })?;
-    let node = ConntrackTable::open().map_err(NodeError::io("open the node's conntrack table"))?;
+    let node = ConntrackTable::open()
+        .map_err(NodeError::with_operation("open the node's conntrack table"))?;
     netns::run_in_namespace(&sandbox.netns, || {
-        open_connections::take_over_node_nat(&node, &sandbox.addresses, services)
-            .map_err(NodeError::io("move conntrack entries into the pod"))
+        open_connections::take_over_node_nat(&node, &sandbox.addresses, services).map_err(
+            NodeError::with_operation("move conntrack entries into the pod"),
+        )
     })
 }

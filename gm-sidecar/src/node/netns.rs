@@ -25,13 +25,13 @@ pub(super) struct Netns {
 /// Returns the ID of the sandbox whose network namespace is at `path`.
 pub(super) fn sandbox_id(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_str()?;
-    state::is_valid_id(name).then(|| name.to_owned())
+    state::is_valid_sandbox_id(name).then(|| name.to_owned())
 }
 
 /// Moves this thread into a network namespace. Child threads and processes inherit the namespace.
 pub(super) fn enter(path: &Path) -> Result<(), NodeError> {
-    let file = File::open(path).map_err(NodeError::file(path))?;
-    setns(file, CloneFlags::CLONE_NEWNET).map_err(NodeError::file(path))
+    let file = File::open(path).map_err(NodeError::with_path(path))?;
+    setns(file, CloneFlags::CLONE_NEWNET).map_err(NodeError::with_path(path))
 }
 
 /// Runs `task` on a temporary thread in a network namespace.
@@ -44,7 +44,7 @@ pub(super) fn run_in_namespace<T: Send>(
 }
 
 /// Lists the node's network namespaces, skipping those that cannot be entered.
-pub(super) fn list() -> Vec<Netns> {
+pub(super) fn list_namespaces() -> Vec<Netns> {
     let inspect = |path: PathBuf| {
         let id = sandbox_id(&path)?;
         let addresses = run_in_namespace(&path, local_addresses)
@@ -64,7 +64,8 @@ pub(super) fn list() -> Vec<Netns> {
 }
 
 fn local_addresses() -> Result<Vec<IpAddr>, NodeError> {
-    let interfaces = nix::ifaddrs::getifaddrs().map_err(NodeError::io("list IP addresses"))?;
+    let interfaces =
+        nix::ifaddrs::getifaddrs().map_err(NodeError::with_operation("list IP addresses"))?;
     let addresses = interfaces.filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));

@@ -11,8 +11,8 @@ use std::time::Duration;
 use crds::node_member::PodName;
 
 use super::cni::{
-    CniCommand, CniConfig, CniError, CniOutput, CniResult, LATEST_VERSION, PLUGIN_NAME,
-    SUPPORTED_VERSIONS,
+    CniCommand, CniConfig, CniError, CniOutput, CniResult, LATEST_CNI_VERSION, PLUGIN_NAME,
+    SUPPORTED_CNI_VERSIONS,
 };
 use super::{netns, state};
 use crate::agent_api::{self, Request, Sandbox};
@@ -23,15 +23,15 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// The `CNI_*` environment variables. An unset variable is empty.
 #[derive(Default)]
-struct Environment {
+struct CniEnvironment {
     command: String,
     netns: PathBuf,
     args: String,
 }
 
-impl Environment {
+impl CniEnvironment {
     /// Returns the value of a key in `CNI_ARGS`.
-    fn argument(&self, name: &'static str) -> Result<String, CniError> {
+    fn cni_argument(&self, name: &'static str) -> Result<String, CniError> {
         self.args
             .split(';')
             .filter_map(|pair| pair.split_once('='))
@@ -62,7 +62,7 @@ pub(crate) fn is_invoked_as_cni_plugin() -> bool {
 /// Executes the container runtime's command.
 pub(crate) fn main() -> ExitCode {
     let variable = |name| std::env::var(name).unwrap_or_default();
-    let environment = Environment {
+    let environment = CniEnvironment {
         command: variable("CNI_COMMAND"),
         netns: variable("CNI_NETNS").into(),
         args: variable("CNI_ARGS"),
@@ -81,40 +81,40 @@ pub(crate) fn main() -> ExitCode {
 }
 
 /// Executes the CNI command and returns the message for stdout, if any.
-fn run(environment: &Environment, stdin: impl io::Read) -> Option<CniOutput> {
+fn run(environment: &CniEnvironment, stdin: impl io::Read) -> Option<CniOutput> {
     let config = CniConfig::read(stdin);
     let version = config
         .as_ref()
         .ok()
         .and_then(|config| config.cni_version.clone());
-    dispatch(environment, config).unwrap_or_else(|error| {
+    dispatch_command(environment, config).unwrap_or_else(|error| {
         Some(CniOutput::Error {
-            cni_version: version.unwrap_or_else(|| LATEST_VERSION.to_owned()),
-            code: error.code(),
+            cni_version: version.unwrap_or_else(|| LATEST_CNI_VERSION.to_owned()),
+            code: error.cni_error_code(),
             msg: format!("getvpn: {error}"),
         })
     })
 }
 
 /// Executes the CNI command. An invalid `config` fails only ADD, so DEL always works.
-fn dispatch(
-    environment: &Environment,
+fn dispatch_command(
+    environment: &CniEnvironment,
     config: Result<CniConfig, CniError>,
 ) -> Result<Option<CniOutput>, CniError> {
     match environment.command.parse()? {
-        CniCommand::Add => return Ok(Some(CniOutput::Result(add(environment, config?)?))),
+        CniCommand::Add => return Ok(Some(CniOutput::Result(handle_add(environment, config?)?))),
         CniCommand::Version => {
             return Ok(Some(CniOutput::Version {
-                cni_version: LATEST_VERSION,
-                supported_versions: SUPPORTED_VERSIONS,
+                cni_version: LATEST_CNI_VERSION,
+                supported_versions: SUPPORTED_CNI_VERSIONS,
             }));
         }
         CniCommand::Check => {
             if let Some(id) = environment.member_sandbox_id() {
-                agent_api::call::<()>(&Request::Check { id }, AGENT_TIMEOUT)?;
+                agent_api::call_node_agent::<()>(&Request::Check { id }, AGENT_TIMEOUT)?;
             }
         }
-        CniCommand::Del => delete(environment),
+        CniCommand::Del => handle_del(environment),
         // Ignore the CNI GC command. It relies on container IDs, which we do not record. The node
         // agent instead removes a member once the pod's network namespace is gone.
         CniCommand::Gc => {}
@@ -125,50 +125,50 @@ fn dispatch(
     Ok(None)
 }
 
-fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, CniError> {
+fn handle_add(environment: &CniEnvironment, mut config: CniConfig) -> Result<CniResult, CniError> {
     let result = config.prev_result.take().ok_or(CniError::NotChained)?;
     // Record which pod owns this network namespace, even for a non-member. The agent needs this if
     // the pod joins a group later, because a lookup by IP address can be ambiguous.
     if let (Some(id), Ok(uid)) = (
         environment.sandbox_id(),
-        environment.argument("K8S_POD_UID"),
+        environment.cni_argument("K8S_POD_UID"),
     ) && let Err(error) = state::save_netns_owner(&id, &uid)
     {
         runtime::print_error!("getvpn: cannot record the owner of the sandbox: {error}");
     }
     if let Some(annotation) = config.member_annotation() {
         let sandbox = build_sandbox(environment, annotation, &result)?;
-        agent_api::call::<()>(&Request::Add(sandbox), AGENT_TIMEOUT)?;
+        agent_api::call_node_agent::<()>(&Request::Add(sandbox), AGENT_TIMEOUT)?;
     }
     Ok(result)
 }
 
 /// Handles the CNI DEL command. Errors are only logged, because the pod is deleted regardless. If
 /// the node agent is down, it removes the pod's member after restarting.
-fn delete(environment: &Environment) {
+fn handle_del(environment: &CniEnvironment) {
     if let Some(id) = environment.sandbox_id()
         && let Err(error) = state::remove_netns_owner(&id)
     {
         runtime::print_error!("getvpn: cannot remove the sandbox's owner record: {error}");
     }
     if let Some(id) = environment.member_sandbox_id()
-        && let Err(error) = agent_api::call::<()>(&Request::Remove { id }, AGENT_TIMEOUT)
+        && let Err(error) = agent_api::call_node_agent::<()>(&Request::Remove { id }, AGENT_TIMEOUT)
     {
         runtime::print_error!("getvpn: cannot remove the member: {error}");
     }
 }
 
 fn build_sandbox(
-    environment: &Environment,
+    environment: &CniEnvironment,
     annotation: &str,
     result: &CniResult,
 ) -> Result<Sandbox, CniError> {
     Ok(Sandbox {
         member: serde_json::from_str(annotation).map_err(CniError::DecodeAnnotation)?,
         pod: PodName {
-            namespace: environment.argument("K8S_POD_NAMESPACE")?,
-            name: environment.argument("K8S_POD_NAME")?,
-            uid: environment.argument("K8S_POD_UID")?,
+            namespace: environment.cni_argument("K8S_POD_NAMESPACE")?,
+            name: environment.cni_argument("K8S_POD_NAME")?,
+            uid: environment.cni_argument("K8S_POD_UID")?,
         },
         id: environment.sandbox_id().ok_or(CniError::InvalidNetns)?,
         netns: environment.netns.clone(),
@@ -191,9 +191,9 @@ mod tests {
 
     /// Runs a command without `CNI_NETNS`, so that no file or socket on this machine is used.
     fn invoke(command: &str, stdin: impl ToString) -> Value {
-        let environment = Environment {
+        let environment = CniEnvironment {
             command: command.to_owned(),
-            ..Environment::default()
+            ..CniEnvironment::default()
         };
         json!(run(&environment, stdin.to_string().as_bytes()))
     }
@@ -224,7 +224,7 @@ mod tests {
         for command in ["DEL", "CHECK", "GC", "STATUS"] {
             assert_eq!(invoke(command, "{"), Value::Null, "{command}");
         }
-        let versions = json!({"cniVersion": "1.1.0", "supportedVersions": SUPPORTED_VERSIONS});
+        let versions = json!({"cniVersion": "1.1.0", "supportedVersions": SUPPORTED_CNI_VERSIONS});
         assert_eq!(invoke("VERSION", ""), versions);
     }
 
@@ -247,12 +247,12 @@ mod tests {
             "0.4.0"
         );
         let unreachable = RequestError::Unreachable(io::ErrorKind::NotFound.into());
-        assert_eq!(CniError::from(unreachable).code(), 11);
+        assert_eq!(CniError::from(unreachable).cni_error_code(), 11);
     }
 
     #[test]
     fn the_sandbox_has_the_pod_its_addresses_and_the_annotation() {
-        let environment = Environment {
+        let environment = CniEnvironment {
             command: "ADD".to_owned(),
             netns: "/run/netns/cni-1".into(),
             args: "K8S_POD_UID=7;IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0".into(),

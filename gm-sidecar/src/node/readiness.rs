@@ -26,14 +26,14 @@ pub(super) fn probe_address() -> io::Result<SocketAddr> {
 }
 
 /// Runs the readiness probe against the agent in this pod.
-pub(crate) fn probe() -> Result<(), NodeError> {
+pub(crate) fn probe_agent() -> Result<(), NodeError> {
     let query = || -> io::Result<Response<()>> {
         let stream = UnixStream::connect_addr(&probe_address()?)?;
         stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
         read_message(stream)
     };
     Ok(query()
-        .map_err(NodeError::io("reach the node agent"))?
+        .map_err(NodeError::with_operation("reach the node agent"))?
         .into_result()?)
 }
 
@@ -54,9 +54,9 @@ impl Readiness {
         }
     }
 
-    /// Returns an error unless the node agent is ready. `is_configured` tells whether getvpn's CNI
-    /// configuration file exists.
-    pub(super) fn check(&self, is_configured: bool, now: Instant) -> Result<(), NodeError> {
+    /// Returns an error unless the node agent is ready. `has_config_file` tells whether getvpn's
+    /// CNI configuration file exists.
+    pub(super) fn check_ready(&self, is_configured: bool, now: Instant) -> Result<(), NodeError> {
         self.installed.clone()?;
         if self.was_config_removed_repeatedly(now) || !is_configured {
             return Err(NodeError::CniConfigRemoved);
@@ -100,16 +100,16 @@ mod tests {
     #[test]
     fn the_agent_is_ready_once_installed_unless_its_configuration_keeps_disappearing() {
         let (mut readiness, now) = (Readiness::new(), Instant::now());
-        readiness.check(true, now).expect_err("taking over");
+        readiness.check_ready(true, now).expect_err("taking over");
         readiness.record_missing_config(now);
         readiness.record_install(Ok(()));
-        readiness.check(false, now).expect_err("missing");
+        readiness.check_ready(false, now).expect_err("missing");
         readiness.record_missing_config(now);
-        readiness.check(true, now).expect("removed only once");
+        readiness.check_ready(true, now).expect("removed only once");
         readiness.record_missing_config(now);
-        readiness.check(true, now).expect_err("removed twice");
+        readiness.check_ready(true, now).expect_err("removed twice");
         readiness
-            .check(true, now + CONFIG_REMOVAL_WINDOW)
+            .check_ready(true, now + CONFIG_REMOVAL_WINDOW)
             .expect("recovered");
     }
 }

@@ -23,13 +23,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Long-polls the operator for pods that join or leave a group, until this agent stops or is
 /// replaced. No pod joins or leaves while the operator is unreachable.
 pub(super) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
-    let executor = crate::build_runtime().map_err(NodeError::io("create an async runtime"))?;
+    let executor =
+        crate::build_runtime().map_err(NodeError::with_operation("create an async runtime"))?;
     let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
     let wait = Duration::from_secs(CHANGES_WAIT_SECONDS);
     let mut logged = Vec::new();
     while !members.is_spawning_disabled() {
         let started = Instant::now();
-        members.remove_orphans();
+        members.remove_orphaned_members();
         let pods = state::sandboxes().map(|sandbox| sandbox.pod).collect();
         let response = executor.block_on(operator.post(CHANGES, &RunningPods { pods }, wait));
         let errors = match response {
@@ -72,7 +73,7 @@ fn apply_membership_changes(members: &Members, mut changes: Changes) -> Vec<Stri
     if changes.join.is_empty() {
         return errors;
     }
-    let namespaces = netns::list();
+    let namespaces = netns::list_namespaces();
     for joining in changes.join {
         let pod = joining.pod.clone();
         match build_sandbox(joining, &namespaces).and_then(|sandbox| members.add(sandbox)) {

@@ -18,7 +18,7 @@ use crate::{NODE_DIRECTORY, messages};
 const SANDBOX_FILE: &str = "sandbox.json";
 
 /// Returns whether a sandbox ID is safe to use as a file name.
-pub(super) fn is_valid_id(id: &str) -> bool {
+pub(super) fn is_valid_sandbox_id(id: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !id.is_empty() && id.len() <= 128 && !id.starts_with('.') && id.bytes().all(is_allowed)
 }
@@ -62,28 +62,28 @@ pub(super) fn save_sandbox(directory: &Path, sandbox: &Sandbox) -> Result<(), No
     }
     crate::create_private_dir(directory)
         .and_then(|()| fs::write(directory.join(SANDBOX_FILE), serde_json::to_vec(sandbox)?))
-        .map_err(NodeError::file(directory))
+        .map_err(NodeError::with_path(directory))
 }
 
-fn owners_directory() -> PathBuf {
+fn netns_owners_directory() -> PathBuf {
     Path::new(NODE_DIRECTORY).join("networks")
 }
 
 /// Records which pod owns a network namespace, whether or not that pod is a member.
 pub(super) fn save_netns_owner(id: &str, uid: &str) -> Result<(), NodeError> {
-    let path = owners_directory().join(id);
-    crate::create_private_dir(&owners_directory())
+    let path = netns_owners_directory().join(id);
+    crate::create_private_dir(&netns_owners_directory())
         .and_then(|()| fs::write(&path, uid))
-        .map_err(NodeError::file(&path))
+        .map_err(NodeError::with_path(&path))
 }
 
 pub(super) fn load_netns_owner(id: &str) -> Option<String> {
-    let path = owners_directory().join(id);
+    let path = netns_owners_directory().join(id);
     ok_or_log(&path, fs::read_to_string(&path))
 }
 
 pub(super) fn remove_netns_owner(id: &str) -> Result<(), NodeError> {
-    remove_file(&owners_directory().join(id))
+    remove_file(&netns_owners_directory().join(id))
 }
 
 /// Deletes the state directory of a member. Failures are logged.
@@ -93,7 +93,7 @@ pub(super) fn remove_member(id: &str) {
 }
 
 /// Deletes all state files and sockets. Failures are logged.
-pub(super) fn remove_all() {
+pub(super) fn remove_all_files() {
     for path in list_directory(Path::new(NODE_DIRECTORY)) {
         let result = if path.is_dir() {
             fs::remove_dir_all(&path)
@@ -108,7 +108,7 @@ pub(super) fn remove_all() {
 pub(super) fn remove_file(path: &Path) -> Result<(), NodeError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result.map_err(NodeError::file(path)),
+        result => result.map_err(NodeError::with_path(path)),
     }
 }
 
@@ -137,9 +137,9 @@ mod tests {
 
     #[test]
     fn an_id_cannot_escape_the_directory() {
-        assert!(is_valid_id("0a1b-c"));
+        assert!(is_valid_sandbox_id("0a1b-c"));
         for id in ["", ".", "..", "a/b", "/etc", "a b"] {
-            assert!(!is_valid_id(id), "{id}");
+            assert!(!is_valid_sandbox_id(id), "{id}");
         }
     }
 
@@ -149,7 +149,10 @@ mod tests {
             member_directory("a"),
             Path::new("/run/getvpn/node/members/a")
         );
-        assert_eq!(owners_directory(), Path::new("/run/getvpn/node/networks"));
+        assert_eq!(
+            netns_owners_directory(),
+            Path::new("/run/getvpn/node/networks")
+        );
 
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("sandbox.json");

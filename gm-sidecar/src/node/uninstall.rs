@@ -47,19 +47,19 @@ enum DaemonSetState {
 }
 
 #[derive(Deserialize)]
-struct DaemonSet {
-    metadata: Metadata,
+struct PartialDaemonSet {
+    metadata: DaemonSetMetadata,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Metadata {
+struct DaemonSetMetadata {
     deletion_timestamp: Option<String>,
 }
 
 /// Error querying the Kubernetes API server.
 #[derive(Debug, thiserror::Error)]
-enum QueryError {
+enum ApiQueryError {
     #[error("environment variable {0} is unset or invalid")]
     Environment(&'static str),
     #[error(transparent)]
@@ -83,15 +83,15 @@ enum QueryError {
 /// start without a member.
 pub(super) fn is_uninstalled(is_replaced: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + RETRY_TIMEOUT;
-    poll_is_uninstalled(deadline, is_replaced, || {
+    detect_uninstall_with_retries(deadline, is_replaced, || {
         crate::build_runtime()?.block_on(query_daemon_set())
     })
 }
 
-fn poll_is_uninstalled(
+fn detect_uninstall_with_retries(
     deadline: Instant,
     is_replaced: impl Fn() -> bool,
-    query: impl Fn() -> Result<DaemonSetState, QueryError>,
+    query: impl Fn() -> Result<DaemonSetState, ApiQueryError>,
 ) -> bool {
     while !is_replaced() {
         match query() {
@@ -108,12 +108,12 @@ fn poll_is_uninstalled(
     false
 }
 
-async fn query_daemon_set() -> Result<DaemonSetState, QueryError> {
-    let host: IpAddr = parse_variable("KUBERNETES_SERVICE_HOST")?;
-    let address = SocketAddr::new(host, parse_variable("KUBERNETES_SERVICE_PORT")?);
+async fn query_daemon_set() -> Result<DaemonSetState, ApiQueryError> {
+    let host: IpAddr = parse_env_var("KUBERNETES_SERVICE_HOST")?;
+    let address = SocketAddr::new(host, parse_env_var("KUBERNETES_SERVICE_PORT")?);
     let read = |name| {
         let path = Path::new(SERVICE_ACCOUNT_DIRECTORY).join(name);
-        fs::read_to_string(&path).map_err(NodeError::file(&path))
+        fs::read_to_string(&path).map_err(NodeError::with_path(&path))
     };
     let request = build_request(
         address,
@@ -129,16 +129,16 @@ async fn query_daemon_set() -> Result<DaemonSetState, QueryError> {
     let connector = TlsConnector::from(Arc::new(config));
     let stream = timeout(IO_TIMEOUT, TcpStream::connect(address)).await??;
     let stream = timeout(IO_TIMEOUT, connector.connect(host.into(), stream)).await??;
-    let state = timeout(IO_TIMEOUT, send(stream, request)).await?;
+    let state = timeout(IO_TIMEOUT, send_daemon_set_request(stream, request)).await?;
     Ok(state.unwrap_or_else(|error| {
         tracing::debug!(%error, "invalid or truncated response from the API server");
         DaemonSetState::Inconclusive
     }))
 }
 
-fn parse_variable<T: FromStr>(name: &'static str) -> Result<T, QueryError> {
+fn parse_env_var<T: FromStr>(name: &'static str) -> Result<T, ApiQueryError> {
     let value = std::env::var(name).unwrap_or_default();
-    value.parse().map_err(|_| QueryError::Environment(name))
+    value.parse().map_err(|_| ApiQueryError::Environment(name))
 }
 
 fn build_request(
@@ -160,7 +160,7 @@ fn build_request(
 }
 
 /// Sends `request` to the API server and derives the DaemonSet's state from the response.
-async fn send(
+async fn send_daemon_set_request(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Empty<Bytes>>,
 ) -> io::Result<DaemonSetState> {
@@ -180,7 +180,7 @@ async fn send(
         StatusCode::OK => {
             let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
             let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-            let DaemonSet { metadata } = serde_json::from_slice(&body)?;
+            let PartialDaemonSet { metadata } = serde_json::from_slice(&body)?;
             match metadata.deletion_timestamp {
                 Some(_) => DaemonSetState::Deleted,
                 None => DaemonSetState::Present,
@@ -224,7 +224,9 @@ mod tests {
         };
         let address = "[fd00::1]:443".parse().expect("an address");
         let request = build_request(address, "ns", "t\n").expect("a request");
-        tokio::join!(send(client, request), serve).0.ok()
+        tokio::join!(send_daemon_set_request(client, request), serve)
+            .0
+            .ok()
     }
 
     #[tokio::test]
@@ -252,19 +254,22 @@ mod tests {
             (Unauthorized, true),
             (Inconclusive, false),
         ] {
-            assert_eq!(poll_is_uninstalled(now, || false, || Ok(state)), expected);
+            assert_eq!(
+                detect_uninstall_with_retries(now, || false, || Ok(state)),
+                expected
+            );
             // The next agent starts during the query.
             let is_replaced = Cell::new(false);
-            assert!(!poll_is_uninstalled(
+            assert!(!detect_uninstall_with_retries(
                 now,
                 || is_replaced.replace(true),
                 || Ok(state)
             ));
         }
-        assert!(!poll_is_uninstalled(
+        assert!(!detect_uninstall_with_retries(
             now,
             || false,
-            || Err(QueryError::Environment("A"))
+            || Err(ApiQueryError::Environment("A"))
         ));
     }
 }

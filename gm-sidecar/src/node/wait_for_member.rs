@@ -29,7 +29,7 @@ pub(crate) fn run() -> Result<(), NodeError> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals
         .thread_block()
-        .map_err(NodeError::io("block signals"))?;
+        .map_err(NodeError::with_operation("block signals"))?;
     let (sender, received) = mpsc::channel();
     std::thread::spawn(move || sender.send(signals.wait()));
     let mut logged = String::new();

@@ -41,14 +41,14 @@ impl TcpSockets {
             netlink::send(&socket, SockDiagMessage::InetRequest(request), NLM_F_DUMP)?;
             netlink::receive(&socket, |message| {
                 if let SockDiagMessage::InetResponse(response) = message {
-                    sockets.add(response.header.state, &response.header.socket_id);
+                    sockets.add_socket(response.header.state, &response.header.socket_id);
                 }
             })?;
         }
         Ok(sockets)
     }
 
-    fn add(&mut self, state: u8, id: &SocketId) {
+    fn add_socket(&mut self, state: u8, id: &SocketId) {
         let source = SocketAddr::new(id.source_address.to_canonical(), id.source_port);
         let destination =
             SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);

@@ -104,7 +104,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     let targets = [service, (address(servers, 2), 80).into()];
     let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
 
-    start_tracking("pod").expect("tracked");
+    start_connection_tracking("pod").expect("tracked");
     translate("output");
     filter("no_new", "input", "meta l4proto tcp ct state new drop");
     exchange(&connections, 1);
@@ -134,14 +134,14 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
         "delete table {header} proxy; delete table inet no_new"
     ))
     .expect("committed");
-    stop_tracking("pod").expect("released");
+    stop_connection_tracking("pod").expect("released");
     exchange(&connections, 1);
     for (client, _) in connections {
         socket2::SockRef::from(&client)
             .set_linger(Some(Duration::ZERO))
             .expect("set");
     }
-    stop_tracking("pod").expect("released");
+    stop_connection_tracking("pod").expect("released");
     assert!(!has_table(TableFamily::Inet, &table_name("pod")));
 }
 

@@ -21,7 +21,7 @@ use crate::credential_reload::CredentialWatcher;
 use crate::credentials;
 use crate::metrics::LatestReport;
 use crate::runner::ConfigUpdate;
-use crate::tables::Tables;
+use crate::tables::NftablesTables;
 
 /// Retry delay after the first failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
@@ -32,16 +32,16 @@ const MAX_STARTUP_BACKOFF: Duration = Duration::from_secs(2);
 /// Minimum interval between requests to the operator, regardless of the response.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay before a changed status report is sent to the operator.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum certificate age for an early renewal. The member renews early if a key server rejects
 /// the certificate.
 const MIN_AGE_FOR_EARLY_RENEWAL: Duration = Duration::from_secs(60);
 /// Timeout for the operator to send each group's member addresses and Services. It leaves time for
 /// the operator replicas to elect a leader.
-const FEED_TIMEOUT: Duration = Duration::from_secs(20);
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error from one enrolment attempt. The error is only logged, and the attempt is retried.
-type AttemptError = Box<dyn std::error::Error + Send + Sync>;
+type EnrolmentAttemptError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Enrolment client, which obtains the member's certificates and configuration from the operator.
 pub(super) struct Enrolment {
@@ -66,7 +66,7 @@ impl Enrolment {
     pub(super) fn new(
         pod_env: PodEnvironment,
         operator: OperatorClient,
-        tables: Tables,
+        tables: NftablesTables,
         latest: LatestReport,
     ) -> Result<Self, PodError> {
         let failed = |error: rcgen::Error| PodError::CertificateRequest(error.to_string());
@@ -94,8 +94,8 @@ impl Enrolment {
     }
 
     /// Enrols, retrying until the operator returns a usable configuration.
-    pub(super) async fn initial_config(&mut self) -> Result<ConfigUpdate, PodError> {
-        state::write_key(
+    pub(super) async fn fetch_initial_config(&mut self) -> Result<ConfigUpdate, PodError> {
+        state::write_private_key(
             &self.pod_env.state_dir,
             &Zeroizing::new(self.key.serialize_pem()),
         )?;
@@ -103,7 +103,7 @@ impl Enrolment {
         let mut last_logged = String::new();
         loop {
             let problem = match self.enrol().await {
-                Ok(update) if self.wait_for_feeds().await => return Ok(update),
+                Ok(update) if self.wait_for_initial_sync().await => return Ok(update),
                 Ok(_) => "the operator has not sent the member addresses and Services".to_owned(),
                 Err(problem) => problem.to_string(),
             };
@@ -118,14 +118,14 @@ impl Enrolment {
 
     /// Waits until the operator has sent the member addresses and Services of every group. Returns
     /// `false` on timeout.
-    async fn wait_for_feeds(&self) -> bool {
-        let synchronized = self.subscriptions.wait_for_sync();
-        tokio::time::timeout(FEED_TIMEOUT, synchronized)
+    async fn wait_for_initial_sync(&self) -> bool {
+        let synchronized = self.subscriptions.wait_for_initial_sync();
+        tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synchronized)
             .await
             .is_ok()
     }
 
-    async fn enrol(&mut self) -> Result<ConfigUpdate, AttemptError> {
+    async fn enrol(&mut self) -> Result<ConfigUpdate, EnrolmentAttemptError> {
         let request = EnrolRequest {
             version: runtime::version::number().to_owned(),
             certificate_request: self.csr_pem.clone(),
@@ -151,12 +151,15 @@ impl Enrolment {
 
     /// Parses the configuration in `response` and loads the credentials. Also subscribes to the
     /// operator's updates for the configured groups.
-    fn apply_response(&mut self, response: &WatchResponse) -> Result<ConfigUpdate, AttemptError> {
+    fn apply_response(
+        &mut self,
+        response: &WatchResponse,
+    ) -> Result<ConfigUpdate, EnrolmentAttemptError> {
         let text = response.configuration.to_string();
         let base = &self.pod_env.state_dir;
         let mut config = Config::parse(&text, &base.join("configuration"))?;
         config.base.clone_from(base);
-        config.control_socket = Some(self.pod_env.control_socket());
+        config.control_socket = Some(self.pod_env.control_socket_path());
         let PodEnvironment {
             interfaces,
             failure_mode,
@@ -167,9 +170,9 @@ impl Enrolment {
         let settings = credentials::load_group_settings(&config)?;
         self.credential_watcher = Some(files);
         self.subscriptions
-            .update(response.feed.as_ref(), &self.operator);
+            .apply_settings(response.feed.as_ref(), &self.operator);
         self.revision.clone_from(&response.revision);
-        let recreated_groups = self.recreated_groups(response);
+        let recreated_groups = self.find_recreated_groups(response);
         // Ignore an empty `origins` list, because older operators do not send this field.
         if !response.origins.is_empty() {
             self.origins.clone_from(&response.origins);
@@ -183,7 +186,7 @@ impl Enrolment {
 
     /// Returns the IDs of groups that were deleted and recreated since the operator's previous
     /// response. Recreating a group changes its opaque `origin` ID.
-    fn recreated_groups(&self, response: &WatchResponse) -> Vec<u32> {
+    fn find_recreated_groups(&self, response: &WatchResponse) -> Vec<u32> {
         let differs = |now: &&GroupOrigin| {
             let mut known = self.origins.iter();
             known.any(|it| it.group_id == now.group_id && it.origin != now.origin)
@@ -194,7 +197,7 @@ impl Enrolment {
 
     /// Sends each new configuration to `updates` and renews certificates when due. Runs until the
     /// channel closes.
-    pub(super) async fn watch(mut self, updates: mpsc::Sender<ConfigUpdate>) {
+    pub(super) async fn watch_config(mut self, updates: mpsc::Sender<ConfigUpdate>) {
         let mut backoff = INITIAL_BACKOFF;
         loop {
             let now = runtime::clock::now();
@@ -221,7 +224,7 @@ impl Enrolment {
                 }
             };
             if let Some(update) = new_config.or_else(|| self.reload_credentials()) {
-                self.wait_for_feeds().await;
+                self.wait_for_initial_sync().await;
                 if updates.send(update).await.is_err() {
                     return;
                 }
@@ -238,12 +241,12 @@ impl Enrolment {
             .and_then(CredentialWatcher::reload_if_changed)
     }
 
-    async fn long_poll(&mut self) -> Result<Option<ConfigUpdate>, AttemptError> {
+    async fn long_poll(&mut self) -> Result<Option<ConfigUpdate>, EnrolmentAttemptError> {
         // Use a shorter long-poll timeout in a sidecar. A sidecar checks for a changed pre-shared
         // key only between polls.
         let max_wait = match self.pod_env.on_node {
             Some(_) => Duration::from_secs(MAX_WAIT_SECONDS.into()),
-            None => REPORT_INTERVAL,
+            None => STATUS_REPORT_INTERVAL,
         };
         let until_renewal = self.renew_at.map_or(max_wait, |at| {
             at.saturating_duration_since(runtime::clock::now())
@@ -256,9 +259,9 @@ impl Enrolment {
         };
         let outdated = async {
             loop {
-                tokio::time::sleep(REPORT_INTERVAL).await;
+                tokio::time::sleep(STATUS_REPORT_INTERVAL).await;
                 if self.build_status_report() != request.report
-                    || should_renew_early(&self.latest.get(), REPORT_INTERVAL)
+                    || should_renew_early(&self.latest.get(), STATUS_REPORT_INTERVAL)
                 {
                     break;
                 }
@@ -272,7 +275,7 @@ impl Enrolment {
             return Ok(None);
         };
         // Enrol again if a group was added or recreated. A recreated group may have different CAs.
-        if self.lacks_certificate(&response) || !self.recreated_groups(&response).is_empty() {
+        if self.lacks_certificate(&response) || !self.find_recreated_groups(&response).is_empty() {
             return self.enrol().await.map(Some);
         }
         let update = self.apply_response(&response)?;

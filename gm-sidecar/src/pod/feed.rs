@@ -21,7 +21,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::NodeModePod;
 use super::operator::OperatorClient;
-use crate::tables::Tables;
+use crate::tables::NftablesTables;
 
 /// Delay before the first reconnection attempt.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Returns the path of the Unix socket on which the node agent relays the operator's updates. A
 /// member subscribes by sending the group name as the first line.
-pub(crate) fn agent_socket() -> PathBuf {
+pub(crate) fn relay_socket_path() -> PathBuf {
     PathBuf::from(crate::NODE_DIRECTORY).join("feed.sock")
 }
 
@@ -65,14 +65,14 @@ pub(crate) async fn reconnect_forever<F: Future<Output = io::Result<()>>>(
 
 /// The active subscriptions to the operator's updates, one per group. They are cancelled on drop.
 pub(super) struct Subscriptions {
-    tables: Tables,
+    tables: NftablesTables,
     on_node: Option<NodeModePod>,
     running: BTreeMap<(u32, String), AbortHandle>,
     tasks: JoinSet<()>,
 }
 
 impl Subscriptions {
-    pub(super) fn new(tables: Tables, on_node: Option<NodeModePod>) -> Self {
+    pub(super) fn new(tables: NftablesTables, on_node: Option<NodeModePod>) -> Self {
         Self {
             tables,
             on_node,
@@ -82,7 +82,7 @@ impl Subscriptions {
     }
 
     /// Starts and cancels subscriptions to match `settings`.
-    pub(super) fn update(
+    pub(super) fn apply_settings(
         &mut self,
         settings: Option<&SubscriptionSettings>,
         operator: &OperatorClient,
@@ -109,14 +109,14 @@ impl Subscriptions {
     }
 
     /// Waits until the operator has sent the initial state of every group.
-    pub(super) async fn wait_for_sync(&self) {
-        self.tables.wait_for_sync().await;
+    pub(super) async fn wait_for_initial_sync(&self) {
+        self.tables.wait_for_initial_sync().await;
     }
 }
 
 struct Subscription {
     group: crds::feed::SubscribedGroup,
-    tables: Tables,
+    tables: NftablesTables,
     operator: OperatorClient,
     on_node: Option<NodeModePod>,
 }
@@ -129,7 +129,7 @@ impl Subscription {
                 .process_updates(stream.map_err(io::Error::other)?, JoinRequest::default())
                 .await;
         };
-        let mut stream = UnixStream::connect(agent_socket()).await?;
+        let mut stream = UnixStream::connect(relay_socket_path()).await?;
         stream
             .write_all(format!("{}\n", self.group.name).as_bytes())
             .await?;

@@ -1,7 +1,7 @@
 //! Sets up the Unix socket for handover between a pod's old and new member processes. A handover
 //! happens when the node agent is replaced.
 
-use runtime::shutdown::Trigger;
+use runtime::shutdown::ShutdownTrigger;
 use tokio::net::UnixListener;
 use tokio::sync::oneshot;
 
@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::runner::{HandoverState, RunOptions};
 
 /// File name of the handover socket. It lives in the member's private state directory.
-const SOCKET_FILE: &str = "successor.sock";
+const HANDOVER_SOCKET_FILE: &str = "successor.sock";
 
 /// Sets up handover between member processes. Requires a tokio runtime.
 ///
@@ -19,13 +19,13 @@ const SOCKET_FILE: &str = "successor.sock";
 pub(super) fn set_up_handover(
     pod_env: &PodEnvironment,
     config: &Config,
-    shutdown: Trigger,
+    shutdown: ShutdownTrigger,
 ) -> Result<RunOptions, PodError> {
-    let path = pod_env.state_dir.join(SOCKET_FILE);
-    let failed = |error: std::io::Error| PodError::file(&path, error);
+    let path = pod_env.state_dir.join(HANDOVER_SOCKET_FILE);
+    let failed = |error: std::io::Error| PodError::with_path(&path, error);
     let inherited = if pod_env.has_predecessor() {
-        let (mark, queues) = (config.network.mark, config.queues().count());
-        HandoverState::request(&path, mark, queues.into()).map_err(failed)?
+        let (mark, queues) = (config.network.mark, config.queue_count().count());
+        HandoverState::request_from_previous_process(&path, mark, queues.into()).map_err(failed)?
     } else {
         None
     };

@@ -71,7 +71,7 @@ pub enum OperatorError {
     Rejected { reason: String, message: String },
 }
 
-fn request_error(cause: impl ToString) -> OperatorError {
+fn to_request_error(cause: impl ToString) -> OperatorError {
     OperatorError::Unreachable(cause.to_string())
 }
 
@@ -94,7 +94,7 @@ impl OperatorClient {
 
     /// Makes the client send requests on behalf of a pod. Used in node mode, where the client
     /// authenticates with the node agent's token.
-    pub fn on_behalf_of(self, on_node: Option<NodeModePod>) -> Self {
+    pub fn on_behalf_of_pod(self, on_node: Option<NodeModePod>) -> Self {
         Self { on_node, ..self }
     }
 
@@ -109,7 +109,7 @@ impl OperatorClient {
     ///
     /// The address changes if the operator is reinstalled. The caller must then update the
     /// firewall, which allows only one operator address.
-    pub(super) fn watch_address(&self) -> watch::Receiver<Option<SocketAddr>> {
+    pub(super) fn watch_operator_address(&self) -> watch::Receiver<Option<SocketAddr>> {
         self.address.subscribe()
     }
 
@@ -122,8 +122,8 @@ impl OperatorClient {
         wait: Duration,
     ) -> Result<Option<A>, OperatorError> {
         let exchange = async {
-            let body = serde_json::to_vec(body).map_err(request_error)?;
-            let next_hops = network::next_hops().await.unwrap_or_else(|error| {
+            let body = serde_json::to_vec(body).map_err(to_request_error)?;
+            let next_hops = network::list_next_hops().await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot read the pod's default gateways for the operator");
                 Vec::new()
             });
@@ -159,7 +159,7 @@ impl OperatorClient {
                 let status = response.status();
                 if status == StatusCode::SWITCHING_PROTOCOLS {
                     let upgraded = hyper::upgrade::on(response).await;
-                    return upgraded.map(TokioIo::new).map_err(request_error);
+                    return upgraded.map(TokioIo::new).map_err(to_request_error);
                 }
                 let body = read_body(response).await?;
                 let rejection = serde_json::from_slice::<RejectionBody>(&body);
@@ -171,7 +171,7 @@ impl OperatorClient {
                     parse_response::<()>(status, &body)?;
                 }
             }
-            Err(request_error("cannot reach the leader replica"))
+            Err(to_request_error("cannot reach the leader replica"))
         };
         with_timeout(RESPONSE_TIMEOUT, subscribe).await
     }
@@ -186,25 +186,26 @@ impl OperatorClient {
         let stream = self.connect().await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
-            .map_err(request_error)?;
+            .map_err(to_request_error)?;
         let authorization = Zeroizing::new(format!("Bearer {}", token.trim()));
         let mut authorization = header::HeaderValue::from_str(&authorization)
-            .map_err(|_| request_error("the token is not a valid HTTP header value"))?;
+            .map_err(|_| to_request_error("the token is not a valid HTTP header value"))?;
         authorization.set_sensitive(true);
         let request = request
             .method(Method::POST)
             .header(header::HOST, "enrolment")
             .header(header::AUTHORIZATION, authorization)
             .body(Full::new(Bytes::from(body)))
-            .map_err(request_error)?;
+            .map_err(to_request_error)?;
         // Drive the connection in a background task, which exits after the response. Ignore its
         // result, because `send_request` reports connection errors.
         tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(request_error)
+        sender.send_request(request).await.map_err(to_request_error)
     }
 
     async fn connect(&self) -> Result<tokio_rustls::client::TlsStream<TcpStream>, OperatorError> {
-        let failed_at = |what: &str, error: &dyn Display| request_error(format!("{what}: {error}"));
+        let failed_at =
+            |what: &str, error: &dyn Display| to_request_error(format!("{what}: {error}"));
         let endpoint: SocketAddr = self
             .read_file(pod_layout::ENDPOINT_FILE)?
             .trim()
@@ -230,14 +231,16 @@ impl OperatorClient {
         };
         match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
             Ok(result) => result.map_err(|error| failed_at(&endpoint.to_string(), &error)),
-            Err(_) => Err(request_error(format!("{endpoint}: connection timed out"))),
+            Err(_) => Err(to_request_error(format!(
+                "{endpoint}: connection timed out"
+            ))),
         }
     }
 
     fn read_file(&self, name: &str) -> Result<String, OperatorError> {
         let path = self.directory.join(name);
         std::fs::read_to_string(&path)
-            .map_err(|error| request_error(format!("{}: {error}", path.display())))
+            .map_err(|error| to_request_error(format!("{}: {error}", path.display())))
     }
 }
 
@@ -246,14 +249,14 @@ async fn with_timeout<T>(
     request: impl Future<Output = Result<T, OperatorError>>,
 ) -> Result<T, OperatorError> {
     let result = tokio::time::timeout(limit, request).await;
-    result.map_err(|_| request_error("timed out waiting for a response"))?
+    result.map_err(|_| to_request_error("timed out waiting for a response"))?
 }
 
 async fn read_body(response: Response<Incoming>) -> Result<Bytes, OperatorError> {
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await;
-    Ok(body.map_err(request_error)?.to_bytes())
+    Ok(body.map_err(to_request_error)?.to_bytes())
 }
 
 /// Opens a TCP socket with `mark` set, so that its packets pass the firewall.
@@ -305,7 +308,7 @@ fn parse_response<A: DeserializeOwned>(
     if status.is_success() {
         return serde_json::from_slice(body)
             .map(Some)
-            .map_err(|error| request_error(format!("cannot parse the response: {error}")));
+            .map_err(|error| to_request_error(format!("cannot parse the response: {error}")));
     }
     let rejection: RejectionBody = serde_json::from_slice(body).unwrap_or_else(|_| RejectionBody {
         reason: status.as_str().to_owned(),
@@ -332,7 +335,7 @@ mod tests {
     async fn notifies_watchers_when_endpoint_address_changes() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let operator = OperatorClient::new(directory.path(), 0, OperatorTrust::default());
-        let mut address = operator.watch_address();
+        let mut address = operator.watch_operator_address();
         for endpoint in ["127.0.0.1:1", "127.0.0.2:1"] {
             std::fs::write(directory.path().join(pod_layout::ENDPOINT_FILE), endpoint)
                 .expect("written");

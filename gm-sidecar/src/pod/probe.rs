@@ -35,7 +35,7 @@ pub fn run(probe: Probe, socket: &Path) -> Result<(), String> {
 }
 
 fn run_once(probe: Probe, socket: &Path) -> Result<(), String> {
-    let report = client::status(socket).map_err(|error| error.to_string())?;
+    let report = client::fetch_status(socket).map_err(|error| error.to_string())?;
     match probe {
         Probe::Live => Ok(()),
         Probe::Startup | Probe::Ready if report.ready => Ok(()),

@@ -20,7 +20,7 @@ pub(super) fn write_ca_pins(directory: &Path, fingerprints: &[String]) -> Result
     write_atomically(&directory.join(CA_PINS_FILE), &fingerprints.join("\n"))
 }
 
-pub(super) fn write_key(directory: &Path, pem: &str) -> Result<(), PodError> {
+pub(super) fn write_private_key(directory: &Path, pem: &str) -> Result<(), PodError> {
     write_atomically(&directory.join(pod_layout::KEY_FILE), pem)
 }
 
@@ -33,9 +33,9 @@ pub(super) fn write_certificates(
         // Reject group names that would allow path traversal. This is defence in depth, because the
         // API server already rejects such names.
         if Path::new(&certificate.group).components().count() != 1 || certificate.group == ".." {
-            return Err(PodError::file(&group, "is not a valid group name"));
+            return Err(PodError::with_path(&group, "is not a valid group name"));
         }
-        create_private_dir(&group).map_err(|error| PodError::file(&group, error))?;
+        create_private_dir(&group).map_err(|error| PodError::with_path(&group, error))?;
         write_atomically(&group.join(pod_layout::CHAIN_FILE), &certificate.chain)?;
         write_atomically(
             &group.join(pod_layout::GROUP_TRUST_FILE),
@@ -56,7 +56,7 @@ fn write_atomically(path: &Path, text: &str) -> Result<(), PodError> {
         .open(&new)
         .and_then(|mut file| file.write_all(text.as_bytes()))
         .and_then(|()| fs::rename(&new, path));
-    written.map_err(|error| PodError::file(path, error))
+    written.map_err(|error| PodError::with_path(path, error))
 }
 
 #[cfg(test)]
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn writes_private_files_and_rejects_path_traversal() {
         let directory = tempfile::tempdir().expect("directory");
-        write_key(directory.path(), "key").expect("written");
+        write_private_key(directory.path(), "key").expect("written");
         write_certificates(directory.path(), &[certificate("voice")]).expect("written");
         for file in ["member.key", "voice/chain.pem", "voice/trust.pem"] {
             let mode = fs::metadata(directory.path().join(file))

@@ -8,15 +8,15 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::{ProbeKind, ReachProbe};
+use super::{ProbeKind, ReachabilityProbe};
 use crate::firewall::{
-    FirewallError, TableFamily, TableSnapshot, apply_nft_script, delete_table_commands,
+    FirewallError, TableFamily, TableSnapshot, apply_nft_script, format_delete_table_script,
     remove_table, run_nft_list,
 };
 
 /// Name prefix of the temporary nftables counter tables. The PID completes the name. A member's
 /// regular tables never use this prefix.
-const TABLE_PREFIX: &str = "getvpn-reach-";
+const COUNTER_TABLE_PREFIX: &str = "getvpn-reach-";
 
 /// Temporary nftables table that counts a probe's plaintext packets. The table is removed on drop.
 pub(super) struct PlaintextCounter {
@@ -25,14 +25,14 @@ pub(super) struct PlaintextCounter {
 
 impl PlaintextCounter {
     /// Installs the counter rules, after removing tables left by dead processes.
-    pub(super) fn new(probe: &ReachProbe, device: &str) -> Result<Self, FirewallError> {
+    pub(super) fn new(probe: &ReachabilityProbe, device: &str) -> Result<Self, FirewallError> {
         let listing = run_nft_list(&["tables", "inet"])?;
         let is_running = |pid: &str| Path::new("/proc").join(pid).exists();
-        for table in orphaned_tables(&listing, is_running) {
+        for table in find_orphaned_tables(&listing, is_running) {
             remove_table(TableFamily::Inet, table)?;
         }
         // Include the PID in the name, because several processes may probe concurrently.
-        let table = format!("{TABLE_PREFIX}{}", std::process::id());
+        let table = format!("{COUNTER_TABLE_PREFIX}{}", std::process::id());
         apply_nft_script(&render_ruleset(&table, probe, device))?;
         Ok(Self { table })
     }
@@ -55,12 +55,12 @@ impl Drop for PlaintextCounter {
 
 /// Returns the nftables counter tables that dead processes left behind. `listing` is the output of
 /// `nft list tables`.
-fn orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec<&str> {
+fn find_orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec<&str> {
     let tables = listing
         .lines()
         .filter_map(|line| line.strip_prefix("table inet "));
     let is_abandoned = |table: &&str| {
-        let pid = table.strip_prefix(TABLE_PREFIX);
+        let pid = table.strip_prefix(COUNTER_TABLE_PREFIX);
         pid.is_some_and(|pid| !is_running(pid))
     };
     tables.filter(is_abandoned).collect()
@@ -68,7 +68,7 @@ fn orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec<&str
 
 /// Renders the nftables rules that count plaintext probe packets. Outbound packets are counted
 /// after filtering (priority 0). Inbound packets are counted before filtering.
-fn render_ruleset(table: &str, probe: &ReachProbe, device: &str) -> String {
+fn render_ruleset(table: &str, probe: &ReachabilityProbe, device: &str) -> String {
     let host = probe.target.ip();
     let (family, echo) = match host {
         IpAddr::V4(_) => ("ip", "icmp"),
@@ -96,7 +96,7 @@ fn render_ruleset(table: &str, probe: &ReachProbe, device: &str) -> String {
          \t\toifname != \"{device}\" {family} daddr {host} {to_host} counter name clear_outbound\n\t}}\n\
          \tchain input {{\n\t\ttype filter hook prerouting priority -300; policy accept;\n\
          \t\tiifname != \"{device}\" {family} saddr {host} {from_host} counter name clear_inbound\n\t}}\n}}\n",
-        delete_table_commands("inet", table)
+        format_delete_table_script("inet", table)
     )
 }
 
@@ -109,8 +109,8 @@ mod tests {
     use crate::firewall::run_nft;
     use crate::test_support::test_netns::{in_new_netns, ip};
 
-    fn test_probe(target: &str, kind: ProbeKind) -> ReachProbe {
-        ReachProbe {
+    fn test_probe(target: &str, kind: ProbeKind) -> ReachabilityProbe {
+        ReachabilityProbe {
             target: target.parse().expect("an address"),
             kind,
             source_port: 61_009,
@@ -145,7 +145,7 @@ mod tests {
     fn finds_only_tables_of_dead_processes() {
         let listing = "table inet getvpn_m-1\ntable inet getvpn_reach-7\ntable inet getvpn-reach-7\n\
                        table inet getvpn-reach-8\n";
-        let found = orphaned_tables(listing, |pid| pid == "8");
+        let found = find_orphaned_tables(listing, |pid| pid == "8");
         assert_eq!(found, ["getvpn-reach-7"]);
     }
 

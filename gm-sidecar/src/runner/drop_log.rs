@@ -22,7 +22,10 @@ impl DropLogLimiter {
         counters: &[(DropReason, u64)],
     ) -> Vec<(DropReason, u64)> {
         let mut to_log = Vec::new();
-        for &(reason, count) in counters.iter().filter(|(reason, _)| is_abnormal(*reason)) {
+        for &(reason, count) in counters
+            .iter()
+            .filter(|(reason, _)| is_unexpected_drop(*reason))
+        {
             let last_logged = self.last_logged.get(&reason);
             let new = count.saturating_sub(last_logged.map_or(0, |(count, _)| *count));
             let due = last_logged
@@ -37,7 +40,7 @@ impl DropLogLimiter {
 }
 
 /// Returns whether drops for `reason` are unexpected in normal operation.
-fn is_abnormal(reason: DropReason) -> bool {
+fn is_unexpected_drop(reason: DropReason) -> bool {
     !matches!(
         reason,
         DropReason::Dummy | DropReason::IkeDatagram | DropReason::OwnPacket | DropReason::TooBig

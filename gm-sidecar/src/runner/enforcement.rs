@@ -6,19 +6,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use gm_core::drop_sources::Offender;
+use gm_core::drop_sources::DropSource;
 use gm_core::member::{GroupMember, TrafficPlan};
 use runtime::health::Health;
 use runtime::{clock, log_event};
 
 use crate::control::report::FirewallReport;
 use crate::firewall::{
-    Firewall, PlaintextSources, RulesetChange, has_legacy_nat, has_source_address_tracking,
+    Firewall, PlaintextSourceTracker, RulesetChange, has_legacy_nat, has_source_address_tracking,
     is_bypass_counter, is_drop_counter, is_fail_open_counter, is_unmatched_source_counter,
     sync_snat_exemption,
 };
 use crate::messages;
-use crate::network::{MulticastMirror, Network, NetworkError};
+use crate::network::{MulticastMirror, NetworkError, RoutingManager};
 
 /// Name of the readiness check that fails if the firewall rules cannot be installed.
 const FIREWALL_READINESS_CHECK: &str = "guard";
@@ -69,7 +69,7 @@ pub(super) struct PolicyEnforcer {
     /// destination of such a flow, but no rule covers the source.
     unmatched: BTreeSet<(IpAddr, IpAddr)>,
     /// Hosts that sent protected traffic in plaintext.
-    plaintext_sources: PlaintextSources,
+    plaintext_sources: PlaintextSourceTracker,
     /// Whether the last routing update succeeded.
     pub(super) routes_applied: bool,
     /// Fatal error, set if the TUN device was deleted and encryption is no longer possible.
@@ -102,7 +102,7 @@ impl PolicyEnforcer {
             previous_counts: BTreeMap::new(),
             current_counts: BTreeMap::new(),
             unmatched: BTreeSet::new(),
-            plaintext_sources: PlaintextSources::default(),
+            plaintext_sources: PlaintextSourceTracker::default(),
             routes_applied: false,
             device_gone: None,
         };
@@ -111,15 +111,15 @@ impl PolicyEnforcer {
             // or were installed by a previous process.
             enforcement.installed_plan = None;
         }
-        enforcement.sync_nat();
+        enforcement.adapt_to_host_nat();
         enforcement
     }
 
     /// Builds a report of the firewall's status and cumulative packet counts. Uses cached counter
     /// values.
-    pub(super) fn report(&self, member: &GroupMember) -> FirewallReport {
+    pub(super) fn build_firewall_report(&self, member: &GroupMember) -> FirewallReport {
         let counted = |include: fn(&str) -> bool| {
-            let all = self.total_counts().into_iter();
+            let all = self.total_packet_counts().into_iter();
             all.filter(|(counter, _)| include(counter)).collect()
         };
         let example = |(source, destination): &(_, _)| format!("{source} to {destination}");
@@ -136,12 +136,12 @@ impl PolicyEnforcer {
     }
 
     /// Returns whether the firewall rules apply to `interface`.
-    pub(super) fn protects(&self, interface: &String) -> bool {
+    pub(super) fn protects_interface(&self, interface: &String) -> bool {
         self.firewall.interfaces.contains(interface)
     }
 
     /// Returns the hosts that sent protected traffic in plaintext, as of the last check.
-    pub(super) fn plaintext_senders(&self) -> &[Offender] {
+    pub(super) fn plaintext_senders(&self) -> &[DropSource] {
         self.plaintext_sources.recent_senders()
     }
 
@@ -155,7 +155,7 @@ impl PolicyEnforcer {
         }
     }
 
-    fn total_counts(&self) -> BTreeMap<String, u64> {
+    fn total_packet_counts(&self) -> BTreeMap<String, u64> {
         let mut counted = self.previous_counts.clone();
         for (rule, count) in &self.current_counts {
             let total = counted.entry(rule.clone()).or_default();
@@ -175,7 +175,7 @@ impl PolicyEnforcer {
 
     /// Updates the firewall's list of key server ports. The list restricts where packets with the
     /// member's fwmark may go. Does nothing if the firewall has no such restriction.
-    pub(super) fn set_key_servers(&mut self, key_servers: &[SocketAddr]) {
+    pub(super) fn set_key_server_ports(&mut self, key_servers: &[SocketAddr]) {
         let ports = key_servers.iter().map(SocketAddr::port).collect();
         if let Some(known) = &mut self.firewall.restrict_mark_to_ports
             && *known != ports
@@ -196,14 +196,14 @@ impl PolicyEnforcer {
 
     /// Returns whether the firewall update for a new policy can be deferred. Deferring is safe if
     /// the installed rules are at least as strict as the new policy.
-    pub(super) fn can_defer_update(&self, plan: &TrafficPlan) -> bool {
+    pub(super) fn can_defer_firewall_update(&self, plan: &TrafficPlan) -> bool {
         let installed = self.installed_plan.as_ref();
         installed.is_some_and(|installed| installed.can_delay_switch_to(plan))
     }
 
     /// Returns whether the new policy switches any encrypted flow to plaintext.
     pub(super) fn switches_flows_to_plaintext(&self, plan: &TrafficPlan) -> bool {
-        self.desired_plan.may_encrypt_more_than(plan)
+        self.desired_plan.could_lose_encryption_in(plan)
     }
 
     /// Reads the firewall counters. Returns `false` if the rules turn out to be missing or
@@ -305,11 +305,11 @@ impl PolicyEnforcer {
         }
         // Always recheck the host's NAT rules. A NAT chain may have been added even if `change`
         // reports something else.
-        self.sync_nat();
+        self.adapt_to_host_nat();
     }
 
     /// Detects third-party NAT, adapts the firewall to it and exempts ESP from source NAT.
-    fn sync_nat(&mut self) {
+    fn adapt_to_host_nat(&mut self) {
         match sync_snat_exemption(&self.firewall.member, self.firewall.mark) {
             Ok(has_nat) => {
                 self.firewall_stale |= self.firewall.host_has_nat != has_nat;
@@ -323,10 +323,10 @@ impl PolicyEnforcer {
     ///
     /// This happens, for example, when an interface is added to a bridge. The firewall then also
     /// covers the bridge, to prevent leaks.
-    pub(super) async fn verify_interfaces(&mut self, network: &Network) {
+    pub(super) async fn verify_interfaces(&mut self, network: &RoutingManager) {
         let checked = network.stacked_interfaces().await.and_then(|mut stacked| {
             for stacked in &stacked {
-                if !self.protects(&stacked.upper) {
+                if !self.protects_interface(&stacked.upper) {
                     self.firewall.interfaces.push(stacked.upper.clone());
                     self.firewall_stale = true;
                     let error = NetworkError::from(stacked.clone());
@@ -350,7 +350,7 @@ impl PolicyEnforcer {
     fn install_firewall(&mut self) {
         match self.firewall.install(&self.desired_plan) {
             Ok(()) => {
-                self.previous_counts = self.total_counts();
+                self.previous_counts = self.total_packet_counts();
                 self.current_counts.clear();
                 self.firewall_stale = false;
                 self.listing = None;
@@ -367,9 +367,9 @@ impl PolicyEnforcer {
     }
 
     /// Routes protected traffic into the TUN device.
-    pub(super) async fn set_routes(&mut self, plan: &TrafficPlan, network: &mut Network) {
+    pub(super) async fn set_routes(&mut self, plan: &TrafficPlan, network: &mut RoutingManager) {
         self.multicast.set_policy(plan);
-        let applied = network.apply(plan, self.tun).await;
+        let applied = network.install_routing(plan, self.tun).await;
         self.routes_applied = applied.is_ok();
         match applied {
             Ok(()) => self.health.unblock_readiness(ROUTES_READINESS_CHECK),
@@ -382,13 +382,13 @@ impl PolicyEnforcer {
                 }
             }
         }
-        if self.routes_applied && self.addresses != network.addresses() {
-            self.addresses = network.addresses().to_vec();
+        if self.routes_applied && self.addresses != network.protected_interface_addresses() {
+            self.addresses = network.protected_interface_addresses().to_vec();
             // If the host uses NAT, schedule a firewall reinstall. The host's addresses changed, so
             // the firewall must forget the NAT addresses that it learned.
             self.firewall_stale |= self.firewall.host_has_nat;
         }
-        self.multicast.update();
+        self.multicast.sync_memberships();
     }
 
     /// Runs the periodic firewall check and restores the rules if they were changed. Normally reads
@@ -410,7 +410,7 @@ impl PolicyEnforcer {
     }
 
     /// Reapplies the routes for the host's current network configuration.
-    pub(super) async fn verify_routes(&mut self, network: &mut Network) {
+    pub(super) async fn verify_routes(&mut self, network: &mut RoutingManager) {
         let plan = self.desired_plan.clone();
         self.set_routes(&plan, network).await;
     }

@@ -34,7 +34,7 @@ impl EventLog {
             _ => Some(0),
         };
         let Some(left_out) = left_out else {
-            return messages::for_event(&event.kind).count();
+            return messages::message_for_event(&event.kind).count();
         };
         self.trace_event(now, event);
         log_member_event(event, left_out);
@@ -85,7 +85,7 @@ impl EventLog {
             } => {
                 // Start the span at the time when the key server created the rekey.
                 let created_at = now.checked_sub(*age).unwrap_or(now);
-                traces::record("rekey", created_at, |span| {
+                traces::record_span("rekey", created_at, |span| {
                     let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
                     span.set_attribute("getvpn.group_id", i64::from(group));
                     span.set_attribute("getvpn.result", "accepted");
@@ -94,11 +94,13 @@ impl EventLog {
                     span.set_attribute("getvpn.new_rekey_sa", *new_rekey_sa);
                 });
             }
-            MemberEventKind::RekeyRejected { label, .. } => traces::record("rekey", now, |span| {
-                span.set_attribute("getvpn.group_id", i64::from(group));
-                span.set_attribute("getvpn.result", *label);
-                span.set_error(*label);
-            }),
+            MemberEventKind::RekeyRejected { label, .. } => {
+                traces::record_span("rekey", now, |span| {
+                    span.set_attribute("getvpn.group_id", i64::from(group));
+                    span.set_attribute("getvpn.result", *label);
+                    span.set_error(*label);
+                })
+            }
             _ => {}
         }
     }
@@ -115,7 +117,7 @@ impl EventLog {
         // Start the span now if no start time was recorded. That happens when there is no route to
         // the key server.
         let started_at = attempt.map_or(now, |(started_at, _)| started_at);
-        traces::record("registration", started_at, |span| {
+        traces::record_span("registration", started_at, |span| {
             span.set_attribute("getvpn.group_id", i64::from(group));
             span.set_attribute("getvpn.key_server", key_server.to_string());
             if let Some((_, reason)) = attempt {
@@ -128,7 +130,7 @@ impl EventLog {
 
 /// Logs `event`. `left_out` is the number of similar events suppressed since the last log line.
 fn log_member_event(event: &MemberEvent, left_out: u64) {
-    let (group, message) = (event.group_id, messages::for_event(&event.kind));
+    let (group, message) = (event.group_id, messages::message_for_event(&event.kind));
     match &event.kind {
         MemberEventKind::RegistrationStarted {
             key_server,

@@ -48,7 +48,11 @@ impl HandoverState {
     ///
     /// The old TUN device cannot be reused if its queue count differs from `queues`. This function
     /// then waits for the previous process to exit and returns `None`.
-    pub fn request(socket: &Path, mark: u32, queues: usize) -> io::Result<Option<Self>> {
+    pub fn request_from_previous_process(
+        socket: &Path,
+        mark: u32,
+        queues: usize,
+    ) -> io::Result<Option<Self>> {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
         let fds = DatapathFds::receive(&stream, mark)?;

@@ -10,7 +10,7 @@ use runtime::clock;
 use runtime::entropy;
 
 use super::Runner;
-use crate::firewall::{RuleEvents, RulesetChange};
+use crate::firewall::{RulesetChange, RulesetWatcher};
 use crate::network::NetworkEvents;
 use crate::{await_or_pending, messages};
 
@@ -29,7 +29,7 @@ const MIN_REMAINING_IVS: u64 = 1 << 24;
 /// Netlink event subscriptions. A field is `None` if its subscription failed.
 pub(super) struct KernelEvents {
     /// Subscription to nftables changes.
-    rules: Option<RuleEvents>,
+    rules: Option<RulesetWatcher>,
     /// Subscription to link, address, route and routing rule changes.
     network: Option<NetworkEvents>,
 }
@@ -46,7 +46,7 @@ impl KernelEvents {
     /// Subscribes to netlink events. Call this before reading the kernel's state, so that no change
     /// is missed.
     pub(super) fn subscribe(member: &str) -> Self {
-        let rules = RuleEvents::subscribe(member).inspect_err(|error| {
+        let rules = RulesetWatcher::subscribe(member).inspect_err(|error| {
             tracing::warn!(%error, "cannot subscribe to nftables events; falling back to polling");
         });
         let network = NetworkEvents::subscribe().inspect_err(|error| {
@@ -59,8 +59,8 @@ impl KernelEvents {
     }
 
     /// Waits for the next kernel event. Cancel-safe.
-    pub(super) async fn next(&mut self) -> KernelEvent {
-        let rules = self.rules.as_ref().map(RuleEvents::changed);
+    pub(super) async fn next_event(&mut self) -> KernelEvent {
+        let rules = self.rules.as_ref().map(RulesetWatcher::changed);
         let network = self.network.as_mut().map(NetworkEvents::changed);
         tokio::select! {
             biased;
@@ -111,7 +111,7 @@ impl Runner {
             self.without_multicast = without;
         }
         if let Some(events) = &mut self.kernel_events.network {
-            events.record_check(thread_cpu_time().saturating_sub(start));
+            events.record_cpu_time(thread_cpu_time().saturating_sub(start));
         }
     }
 
@@ -122,7 +122,7 @@ impl Runner {
                 self.install_data_plane();
             }
         }
-        self.enforcement.multicast.update();
+        self.enforcement.multicast.sync_memberships();
         if let Some(address) = &self.operator {
             self.enforcement.set_operator_address(*address.borrow());
         }
@@ -136,15 +136,15 @@ impl Runner {
             }
             // Poll for a change of the local source address. Netlink events would cause false
             // alarms, because an address disappears briefly during renewal.
-            self.check_source_address().await;
+            self.refresh_source_addresses().await;
         }
         self.process_packet_counters();
-        self.latest.set(self.report());
+        self.latest.set(self.build_status_report());
     }
 
     /// Looks up the local address used to reach each group's key server. Passes the result to the
     /// group's state machine.
-    pub(super) async fn check_source_address(&mut self) {
+    pub(super) async fn refresh_source_addresses(&mut self) {
         let from = self.config.local_interface.as_deref();
         for membership in self.member.memberships_mut() {
             let Some(key_server) = membership.registered_key_server() else {
@@ -152,7 +152,7 @@ impl Runner {
             };
             // Skip this group if there is no route to its key server.
             if let Ok(found) = self.network.source_address_for(key_server.ip(), from).await {
-                membership.handle_local_address(clock::now(), found, &mut entropy::fill);
+                membership.reregister_if_address_changed(clock::now(), found, &mut entropy::fill);
             }
         }
     }

@@ -29,19 +29,19 @@ impl Runner {
         // Keep the current queue count, because each running queue needs a Sender-ID.
         config.packet_queues = self.config.packet_queues;
         for settings in &mut settings {
-            settings.queues = config.queues();
+            settings.queues = config.queue_count();
         }
         if let Err(error) = self.ike.ensure_bound(&config.key_servers()) {
             tracing::error!(%error, "cannot open an IKE socket for some key servers");
         }
         self.enforcement.set_ike_ports(self.ike.ports());
-        self.enforcement.set_key_servers(&config.key_servers());
+        self.enforcement.set_key_server_ports(&config.key_servers());
         let services_changed = config.services != self.config.services;
         self.policies_outdated |= config.network_policies != self.config.network_policies;
         if config
             .interfaces
             .iter()
-            .any(|name| !self.enforcement.protects(name))
+            .any(|name| !self.enforcement.protects_interface(name))
         {
             let reason =
                 "the configuration names new interfaces; restart the member to protect them";
@@ -57,7 +57,7 @@ impl Runner {
         let changed = self.member.reconfigure(
             settings,
             config.failure_mode,
-            config.plaintext_before_registration(),
+            config.flows_allowed_before_registration(),
             clock::now(),
             &mut entropy::fill,
         );
@@ -84,7 +84,7 @@ impl Runner {
     /// Reinstalls any outdated or missing nftables tables for member addresses, Services and
     /// NetworkPolicies.
     pub(super) fn sync_nftables_tables(&mut self) {
-        self.tables.restore_if_needed();
+        self.tables.reinstall_tables_if_needed();
         let MemberConfig {
             name,
             tun_device,
@@ -92,9 +92,9 @@ impl Runner {
             ..
         } = &*self.config;
         self.policies_outdated |=
-            network_policies.is_some() && !network_policies::is_installed(name);
+            network_policies.is_some() && !network_policies::has_installed_rules(name);
         if self.policies_outdated {
-            match network_policies::install(name, tun_device, network_policies.as_ref()) {
+            match network_policies::install_rules(name, tun_device, network_policies.as_ref()) {
                 Ok(()) => {
                     self.policies_outdated = false;
                     self.health

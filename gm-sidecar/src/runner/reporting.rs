@@ -6,14 +6,14 @@ use super::Runner;
 use crate::control::access_list::build_access_list_report;
 use crate::control::drop_sources;
 use crate::control::report::{
-    DeviceReport, Report, fill_packet_counts, packet_report, replay_window_report,
+    DeviceReport, Report, build_packet_report, build_replay_window_report, fill_packet_counts,
 };
 
 impl Runner {
-    pub(super) fn report(&self) -> Report {
+    pub(super) fn build_status_report(&self) -> Report {
         let counters = self.data_path.counters();
         let statistics = self.data_path.sa_statistics();
-        let mut offenders = self.data_path.replay_offenders();
+        let mut offenders = self.data_path.replayed_packet_senders();
         offenders.extend_from_slice(self.enforcement.plaintext_senders());
         let ready = self.health.check_readiness();
         let now = clock::now();
@@ -29,13 +29,13 @@ impl Runner {
             uptime_seconds: now.saturating_duration_since(self.started).as_secs(),
             ready: ready.is_ok(),
             not_ready: ready.err(),
-            guard: self.enforcement.report(&self.member),
+            guard: self.enforcement.build_firewall_report(&self.member),
             device: DeviceReport {
                 name: self.data_path.tun_name().to_owned(),
                 mtu: self.data_path.tun_mtu(),
             },
-            packets: packet_report(&counters.totals),
-            queues: counters.queues.iter().map(packet_report).collect(),
+            packets: build_packet_report(&counters.totals),
+            queues: counters.queues.iter().map(build_packet_report).collect(),
             without_multicast: self.without_multicast.clone(),
             drops: counters
                 .drops
@@ -43,8 +43,8 @@ impl Runner {
                 .filter(|(_, count)| *count > 0)
                 .map(|(reason, count)| (reason.label().to_owned(), *count))
                 .collect(),
-            replay_windows: replay_window_report(self.data_path.replay_window_usage()),
-            access_list: build_access_list_report(&self.member.traffic_plan()),
+            replay_windows: build_replay_window_report(self.data_path.replay_window_usage()),
+            access_list: build_access_list_report(&self.member.build_traffic_plan()),
             groups,
         }
     }

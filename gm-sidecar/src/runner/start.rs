@@ -10,7 +10,7 @@ use gm_core::member::{GroupMember, TrafficPlan};
 use prometheus_client::registry::Registry;
 use runtime::clock;
 use runtime::health::Health;
-use runtime::shutdown::{Shutdown, Trigger};
+use runtime::shutdown::{Shutdown, ShutdownTrigger};
 use tokio::sync::mpsc;
 
 use super::drop_log::DropLogLimiter;
@@ -22,7 +22,7 @@ use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
 use crate::datapath::{self, DatapathFds, Handle, StartError};
 use crate::firewall::{Firewall, FirewallError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
-use crate::network::{self, Network, NetworkError, check_interfaces, other_tunnels};
+use crate::network::{self, NetworkError, RoutingManager, check_interfaces, list_other_tunnels};
 use crate::{control, credentials, messages, metrics, network_policies, privileges};
 
 /// Capacity of the control socket's command channel.
@@ -69,7 +69,8 @@ pub async fn install_initial_firewall(
         restrict_mark_to_ports: None,
         host_has_nat: false,
     };
-    let plan = TrafficPlan::before_registration(closed, config.plaintext_before_registration());
+    let plan =
+        TrafficPlan::for_unregistered_member(closed, config.flows_allowed_before_registration());
     if closed {
         let result = check_interfaces_and_install_firewall(&firewall, &plan).await;
         if let Err(RunError::Firewall(_)) = &result {
@@ -91,7 +92,7 @@ pub async fn install_initial_firewall(
 async fn block_with_routes(config: &Config, plan: &TrafficPlan) {
     let closed = async {
         let (interfaces, device) = (&config.interfaces, &config.tun_device);
-        let mut network = Network::open(&config.network, interfaces, device).await?;
+        let mut network = RoutingManager::open(&config.network, interfaces, device).await?;
         network.block_with_routes(plan).await
     };
     match closed.await {
@@ -172,13 +173,14 @@ pub async fn run(
     (firewall, plan): (Firewall, TrafficPlan),
     options: RunOptions,
     inputs: RunnerInputs,
-    trigger: Trigger,
+    trigger: ShutdownTrigger,
     shutdown: Shutdown,
 ) -> Result<Option<Handover>, RunError> {
     let settings = credentials::load_group_settings(&config)?;
-    for (group, error) in
-        credentials::certificate_warnings(&settings, runtime::clock::since_epoch().as_secs())
-    {
+    for (group, error) in credentials::collect_certificate_warnings(
+        &settings,
+        runtime::clock::since_epoch().as_secs(),
+    ) {
         if error.is_validity_period_error() {
             tracing::warn!(group, %error, "key servers refuse this member until its certificate is renewed");
         }
@@ -189,11 +191,11 @@ pub async fn run(
     health.block_readiness("keys", "not registered yet");
     inputs.tables.start(&config, health.clone())?;
     let (device, policies) = (&config.tun_device, config.network_policies.as_ref());
-    network_policies::install(&config.name, device, policies)?;
+    network_policies::install_rules(&config.name, device, policies)?;
     let mut network =
-        Network::open(&config.network, &config.interfaces, &config.tun_device).await?;
+        RoutingManager::open(&config.network, &config.interfaces, &config.tun_device).await?;
     let inherited = options.inherited.map(|state| {
-        network.take_over(state.routes);
+        network.take_over_routing(state.routes);
         (state.predecessor, state.fds)
     });
     let (predecessor, fds) = inherited.unzip();
@@ -210,7 +212,7 @@ pub async fn run(
         raw_sockets::block_raw_frames_on_tun(&firewall);
     }
     if let Some(datagrams) = data_path.take_ike_receiver() {
-        ike.share_esp_port(datagrams, data_path.ike_sender());
+        ike.enable_nat_t_port(datagrams, data_path.ike_sender());
     }
     let unknown_spis = data_path.take_unknown_spi_receiver();
 
@@ -237,7 +239,7 @@ pub async fn run(
     let member = GroupMember::new(
         settings,
         config.failure_mode,
-        config.plaintext_before_registration(),
+        config.flows_allowed_before_registration(),
         now,
     )
     .with_member_to_member_rules(inputs.operator.is_some())
@@ -248,7 +250,7 @@ pub async fn run(
     let tun = data_path.tun_index();
     let mut enforcement = PolicyEnforcer::new(firewall, plan, &interfaces, tun, health.clone());
     enforcement.set_ike_ports(ike.ports());
-    enforcement.set_key_servers(&key_servers);
+    enforcement.set_key_server_ports(&key_servers);
     let mut runner = Runner {
         config,
         member,
@@ -271,12 +273,12 @@ pub async fn run(
     };
     // Notify systemd now, without waiting for registration. At boot, networking starts only after
     // this unit, so waiting would deadlock.
-    runtime::systemd_notify::report_started(&runner.health);
+    runtime::systemd_notify::notify_ready(&runner.health);
     if let Some(predecessor) = predecessor {
         runner.take_over(predecessor).await;
     }
     runner
-        .serve(unknown_spis, queue, inputs.updates, shutdown)
+        .run_event_loop(unknown_spis, queue, inputs.updates, shutdown)
         .await?;
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => Ok(Some(Handover {
@@ -292,7 +294,7 @@ pub async fn run(
 }
 
 async fn warn_about_other_tunnels(own: &str) {
-    match other_tunnels(own).await {
+    match list_other_tunnels(own).await {
         Ok(devices) if devices.is_empty() => {}
         Ok(devices) => {
             runtime::log_event!(&messages::OTHER_TUNNELS, devices = devices.join(", "));
@@ -323,7 +325,7 @@ async fn serve_metrics(
 
 async fn start_data_path(
     config: &Config,
-    network: &Network,
+    network: &RoutingManager,
     inherited: Option<DatapathFds>,
 ) -> Result<Handle, RunError> {
     let link_mtu = match config.mtu_bytes {
@@ -338,8 +340,8 @@ async fn start_data_path(
         mark: config.network.mark,
         raw: true,
         multicast_interface: network.first_interface_index().await?,
-        queues: config.queues(),
-        forwards: network::is_forwarding(),
+        queues: config.queue_count(),
+        forwards: network::is_ip_forwarding_enabled(),
         ..datapath::Config::default()
     };
     let data_path = match inherited {

@@ -13,12 +13,12 @@ use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, ReplicaChanges};
 use gm_core::ip::Family;
 
-use super::plaintext_flows::{self, RuleInputs};
+use super::plaintext_flows::{self, FlowRuleParams};
 use crate::firewall::{
     FirewallError, MEMBER_TRAFFIC_MARK, ND_AND_MLD_TYPES, TableFamily, apply_nft_script,
-    family_keywords, has_table, remove_table, selector_match,
+    family_keywords, format_selector_match, has_table, remove_table,
 };
-use crate::netfilter::set_elements::{Batch, SetElementClient};
+use crate::netfilter::set_elements::{ElementBatch, SetElementClient};
 
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
 const MAX_LEARNED_ADDRESSES: usize = 16_384;
@@ -33,11 +33,11 @@ pub(super) fn table_name(member: &str) -> String {
 }
 
 /// The nftables table that holds the addresses of the group members.
-pub(super) struct RosterTable {
+pub(super) struct MemberAddressTable {
     pub(super) name: String,
     /// Parameters of the table's nftables rules. `None` if the table is absent or was installed by
     /// a previous process.
-    pub(super) rules: Option<RuleInputs>,
+    pub(super) rules: Option<FlowRuleParams>,
     /// Current step of each member that is still migrating to encryption, by address. Members at
     /// the final step (`Bidirectional`) are omitted.
     pub(super) steps: BTreeMap<IpAddr, MigrationStep>,
@@ -45,7 +45,7 @@ pub(super) struct RosterTable {
     pub(super) is_current: bool,
 }
 
-impl RosterTable {
+impl MemberAddressTable {
     pub(super) fn new(member: &str) -> Self {
         Self {
             name: table_name(member),
@@ -75,9 +75,9 @@ impl RosterTable {
                 remove_table(TableFamily::Inet, &self.name)?;
             }
         } else {
-            let mut batch = Batch::default();
+            let mut batch = ElementBatch::default();
             for &address in &changes.members {
-                let is_member = active.iter().any(|it| it.contains(address));
+                let is_member = active.iter().any(|it| it.contains_member(address));
                 batch.add_or_remove_address("members", address, is_member);
                 if !is_member {
                     batch.add_or_remove_address("learned", address, false);
@@ -114,7 +114,7 @@ impl RosterTable {
                 "flush table inet {table}\ntable inet {table} {{\n{chains}}}"
             );
         }
-        let mut batch = Batch::default();
+        let mut batch = ElementBatch::default();
         for address in active.iter().flat_map(|it| it.members()) {
             batch.add_or_remove_address("members", address, true);
         }
@@ -127,7 +127,7 @@ impl RosterTable {
 }
 
 fn update_migration_step_sets(
-    batch: &mut Batch,
+    batch: &mut ElementBatch,
     old: &BTreeMap<IpAddr, MigrationStep>,
     new: &BTreeMap<IpAddr, MigrationStep>,
 ) {
@@ -152,8 +152,8 @@ fn update_migration_step_sets(
 /// Renders the nftables rules that set the fwmark on member-to-member packets, for one direction.
 /// Appends helper chains to `chains`.
 ///
-/// `own_field` is the keyword for this pod's address (`saddr` or `daddr`), and `peer_field` is the
-/// other one. No mark is set if either address is in `plaintext_set`.
+/// `own_field` is the keyword for this pod's address (`saddr` or `daddr`), and
+/// `peer_address_keyword` is the other one. No mark is set if either address is in `plaintext_set`.
 fn render_marking_rules(
     chains: &mut String,
     own_field: &str,
@@ -184,12 +184,12 @@ fn render_marking_rules(
 }
 
 fn render_chains(
-    RuleInputs {
+    FlowRuleParams {
         plan,
         device,
         own_mark,
         ..
-    }: &RuleInputs,
+    }: &FlowRuleParams,
 ) -> String {
     let (mut members, mut hellos, mut learn) = (String::new(), String::new(), String::new());
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
@@ -216,7 +216,7 @@ fn render_chains(
         .protected_selectors()
         .filter(|it| !it.is_between_members())
     {
-        let _ = writeln!(by_networks, "{} accept", selector_match(selector));
+        let _ = writeln!(by_networks, "{} accept", format_selector_match(selector));
     }
     let mut marking = String::new();
     let outbound = render_marking_rules(&mut marking, "saddr", "daddr", SENDS_PLAINTEXT_SET);

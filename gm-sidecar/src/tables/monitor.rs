@@ -1,12 +1,12 @@
-//! Monitors the pod's plaintext flows and migration problems, and builds a [`Report`] for the
-//! operator.
+//! Monitors the pod's plaintext flows and migration problems, and builds a [`TrafficReport`] for
+//! the operator.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{MigrationProblem, Report};
+use crds::feed::{MigrationProblem, TrafficReport};
 use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{ProbeTracker, report_unencrypted_flows};
 use runtime::clock;
@@ -14,7 +14,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::plaintext_flows::FlowReader;
 use super::probes::ProbeSocket;
-use super::{State, Tables};
+use super::{NftablesTables, TablesState};
 use crate::agent_api::{self, Request};
 use crate::await_or_pending;
 use crate::netfilter::tcp_conntrack::TcpTuple;
@@ -28,31 +28,31 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 /// Maximum interval between reports to the operator.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct Monitor {
+pub(super) struct FlowMonitor {
     probes: ProbeTracker,
     /// Open Service connections whose NAT entries could not be moved from the node into the pod.
     /// Their endpoints are unknown.
-    not_adopted: Vec<TcpTuple>,
+    unmoved_connections: Vec<TcpTuple>,
     observes_since: Option<Instant>,
     /// The latest report for the operator, and its creation time.
-    report: Option<(Report, Instant)>,
+    report: Option<(TrafficReport, Instant)>,
 }
 
-impl Tables {
+impl NftablesTables {
     /// Returns the latest report for the operator, unless the caller has already seen it. `last`
     /// tracks the creation time of the last report returned.
-    pub(crate) fn poll_new_report(&self, last: &mut Option<Instant>) -> Option<Report> {
-        let state = self.state();
+    pub(crate) fn poll_new_report(&self, last: &mut Option<Instant>) -> Option<TrafficReport> {
+        let state = self.lock_state();
         let (report, created_at) = state.monitor.report.as_ref()?;
         (last.replace(*created_at) != Some(*created_at)).then(|| report.clone())
     }
 
     /// Waits for a report newer than `last`.
     pub(crate) async fn wait_for_report(&self, last: Option<Instant>) {
-        self.wait(|state| {
+        self.wait_until(|state| {
             state
                 .monitor
                 .report
@@ -64,8 +64,8 @@ impl Tables {
 
     /// Returns whether this pod is at the `InboundOnly` migration step in every group, and
     /// therefore sends plaintext.
-    pub(crate) fn sends_unencrypted(&self) -> bool {
-        let state = self.state();
+    pub(crate) fn is_inbound_only_in_all_groups(&self) -> bool {
+        let state = self.lock_state();
         let own = state.settings.as_ref().and_then(|it| it.addresses.first());
         let mut steps = state
             .replicas
@@ -75,20 +75,25 @@ impl Tables {
     }
 
     /// Sends probes, responds to other members' probes and generates reports. Never returns.
-    pub(crate) async fn monitor(self) {
-        self.wait(|state| !state.roster_groups.is_empty()).await;
+    pub(crate) async fn run_flow_monitor(self) {
+        self.wait_until(|state| !state.member_to_member_groups.is_empty())
+            .await;
         let mut ticker = tokio::time::interval(TICK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut socket, mut ticks) = (None::<ProbeSocket>, 0_u32);
         loop {
-            let is_member = |address| self.state().effective_migration_step(address).is_some();
+            let is_member = |address| {
+                self.lock_state()
+                    .effective_migration_step(address)
+                    .is_some()
+            };
             tokio::select! {
-                response = await_or_pending(socket.as_mut().map(|it| it.next_response(is_member))) => match response {
-                    Ok(peer) => self.state().monitor.probes.handle_response(peer),
+                response = await_or_pending(socket.as_mut().map(|it| it.next_probe_response(is_member))) => match response {
+                    Ok(peer) => self.lock_state().monitor.probes.handle_probe_response(peer),
                     Err(_) => socket = None,
                 },
                 _ = ticker.tick() => {
-                    if !self.state().should_exchange_probes() {
+                    if !self.lock_state().should_exchange_probes() {
                         socket = None;
                     } else if socket.is_none() {
                         // If the bind fails, retry on the next tick. The previous member process
@@ -96,7 +101,7 @@ impl Tables {
                         let bound = ProbeSocket::bind().await;
                         socket = bound.inspect_err(|error| tracing::debug!(%error, "cannot open the socket for probes")).ok();
                     }
-                    self.state().handle_tick(socket.as_ref(), ticks.is_multiple_of(FLOW_POLL_INTERVAL_TICKS));
+                    self.lock_state().handle_tick(socket.as_ref(), ticks.is_multiple_of(FLOW_POLL_INTERVAL_TICKS));
                     self.changed.notify_waiters();
                     ticks = ticks.wrapping_add(1);
                 }
@@ -105,11 +110,11 @@ impl Tables {
     }
 }
 
-impl State {
+impl TablesState {
     /// Returns whether to exchange probes with other members. This pod must be able to encrypt, and
     /// at least one member must still be migrating.
     fn should_exchange_probes(&self) -> bool {
-        self.can_send
+        self.can_send_control_datagrams
             && self
                 .kernel
                 .as_ref()
@@ -135,16 +140,16 @@ impl State {
     /// advanced determines the step. Returns `None` if the peer is not a member.
     fn effective_migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let mut active = self
-            .roster_groups
+            .member_to_member_groups
             .iter()
             .filter_map(|id| self.replicas.get(id));
-        active.any(|it| it.contains(address)).then(|| {
+        active.any(|it| it.contains_member(address)).then(|| {
             self.migration_step_of(&address)
                 .min(self.own_migration_step())
         })
     }
 
-    fn reader(&mut self) -> io::Result<FlowReader<'_>> {
+    fn flow_reader(&mut self) -> io::Result<FlowReader<'_>> {
         let kernel = self
             .kernel
             .as_mut()
@@ -162,16 +167,16 @@ impl State {
         let is_migrating = self.settings.as_ref().is_some_and(|it| it.is_migrating);
         if !is_migrating {
             self.monitor.probes = ProbeTracker::default();
-        } else if let Ok(peers) = self.peers() {
-            self.monitor.probes.start_round(&peers);
+        } else if let Ok(peers) = self.find_peers_to_probe() {
+            self.monitor.probes.start_probe_round(&peers);
             if let Some(socket) = socket {
                 peers
                     .iter()
                     .for_each(|peer| socket.send_request(*peer, self.mtu));
             }
         }
-        if is_due && self.should_exchange_probes() && !self.monitor.not_adopted.is_empty() {
-            self.take_over_node_nat();
+        if is_due && self.should_exchange_probes() && !self.monitor.unmoved_connections.is_empty() {
+            self.move_nat_entries_into_pod();
         }
         if is_due || is_migrating {
             self.update_report(is_migrating);
@@ -180,11 +185,11 @@ impl State {
 
     /// Returns the members to probe. A member qualifies if it has exchanged packets with this pod
     /// or shares an open connection.
-    fn peers(&mut self) -> io::Result<BTreeSet<IpAddr>> {
+    fn find_peers_to_probe(&mut self) -> io::Result<BTreeSet<IpAddr>> {
         if self.own_migration_step() == MigrationStep::Bidirectional {
             return Ok(BTreeSet::new());
         }
-        let mut peers = BTreeSet::from_iter(self.reader()?.peers()?);
+        let mut peers = BTreeSet::from_iter(self.flow_reader()?.read_peer_addresses()?);
         for connection in TcpSockets::list()?.open {
             let endpoints = self
                 .kernel
@@ -203,16 +208,16 @@ impl State {
 
     /// Asks the node agent to move the NAT entries of open connections into the pod. Call this
     /// after a Service or a member's migration step changes.
-    pub(super) fn take_over_node_nat(&mut self) {
-        match self.try_take_over_node_nat() {
-            Ok(not_adopted) => self.monitor.not_adopted = not_adopted,
+    pub(super) fn move_nat_entries_into_pod(&mut self) {
+        match self.try_move_nat_entries_into_pod() {
+            Ok(not_adopted) => self.monitor.unmoved_connections = not_adopted,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the pod's open connections; they may be reset")
             }
         }
     }
 
-    fn try_take_over_node_nat(&self) -> io::Result<Vec<TcpTuple>> {
+    fn try_move_nat_entries_into_pod(&self) -> io::Result<Vec<TcpTuple>> {
         let Some(kernel) = self.kernel.as_ref().filter(|it| it.is_tracking) else {
             return Ok(Vec::new());
         };
@@ -221,7 +226,7 @@ impl State {
         let is_with_member = |it: &TcpTuple| {
             self.replicas
                 .values()
-                .any(|group| group.contains(it.destination.ip()))
+                .any(|group| group.contains_member(it.destination.ip()))
         };
         let untranslated =
             open_connections::connections_without_nat(open.iter().copied().filter(is_to_service))?;
@@ -232,7 +237,10 @@ impl State {
             return Ok(untranslated);
         };
         let services = untranslated.iter().map(|it| it.destination).collect();
-        let adopted = agent_api::call(&Request::AdoptConnections { pod, services }, AGENT_TIMEOUT);
+        let adopted = agent_api::call_node_agent(
+            &Request::AdoptConnections { pod, services },
+            NODE_AGENT_TIMEOUT,
+        );
         Ok(adopted.unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
@@ -250,7 +258,7 @@ impl State {
             Ok(report) => report,
             Err(error) => return tracing::trace!(%error, "cannot read the pod's flows"),
         };
-        let is_same = |(old, created_at): &(Report, Instant)| {
+        let is_same = |(old, created_at): &(TrafficReport, Instant)| {
             old.has_same_flows(&report)
                 && old.problems == report.problems
                 && now < *created_at + REPORT_INTERVAL
@@ -260,18 +268,19 @@ impl State {
         }
     }
 
-    fn build_report(&mut self, now: Instant) -> io::Result<Report> {
-        let mut reader = self.reader()?;
-        let (flows, seconds_since_overflow) = (reader.flows()?, reader.last_overflow()?);
+    fn build_report(&mut self, now: Instant) -> io::Result<TrafficReport> {
+        let mut reader = self.flow_reader()?;
+        let (flows, seconds_since_overflow) =
+            (reader.read_flows()?, reader.seconds_since_last_overflow()?);
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
-        let mut report = Report {
+        let mut report = TrafficReport {
             observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),
             seconds_since_overflow,
             denies_outsiders: self.settings.as_ref().is_some_and(|it| it.denies_outsiders),
-            ..Report::default()
+            ..TrafficReport::default()
         };
         let step = self.own_migration_step();
-        self.monitor.probes.set_step(step);
+        self.monitor.probes.set_migration_step(step);
         self.monitor.probes.add_to_report(&mut report);
         report_unencrypted_flows(&mut report, flows, |peer| {
             self.effective_migration_step(peer)
@@ -280,7 +289,7 @@ impl State {
         for TcpTuple {
             source,
             destination,
-        } in &self.monitor.not_adopted
+        } in &self.monitor.unmoved_connections
         {
             let problem = MigrationProblem::NotAdopted {
                 port: source.port(),
@@ -298,7 +307,7 @@ impl State {
                 }
             }
         }
-        report.problems.truncate(Report::MAX_LIST_LEN);
+        report.problems.truncate(TrafficReport::MAX_LIST_LEN);
         Ok(report)
     }
 }

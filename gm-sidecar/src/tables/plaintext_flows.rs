@@ -15,21 +15,23 @@ use crds::v1alpha1::ExposureReason::{self, Exception, Migrating, NoRule, Outside
 use crds::v1alpha1::FlowDirection::{self, Inbound, Outbound};
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
-use gm_core::member::traffic_plan::{FlowAction, Origin, TrafficPlan};
+use gm_core::member::traffic_plan::{FlowAction, RuleOrigin, TrafficPlan};
 use gm_core::spd::Selector;
 
-use crate::firewall::{ND_AND_MLD_TYPES, family_keywords, selector_match, transport_match};
+use crate::firewall::{
+    ND_AND_MLD_TYPES, family_keywords, format_selector_match, format_transport_match,
+};
 use crate::netfilter::set_elements::SetElementClient;
 
 /// Maximum number of elements in each flow set.
-const SET_CAPACITY: usize = 512;
+const FLOW_SET_CAPACITY: usize = 512;
 
 /// Idle timeout of a recorded flow.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Parameters of the nftables rules that mark member traffic and record plaintext flows.
 #[derive(Clone, PartialEq)]
-pub(super) struct RuleInputs {
+pub(super) struct FlowRuleParams {
     pub(super) plan: TrafficPlan,
     pub(super) device: String,
     /// The mark of the member's own packets.
@@ -53,8 +55,9 @@ fn chain_name(direction: FlowDirection, reason: ExposureReason) -> String {
 
 pub(super) fn render_sets() -> String {
     let seconds = FLOW_TIMEOUT.as_secs();
-    let options =
-        format!("size {SET_CAPACITY}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
+    let options = format!(
+        "size {FLOW_SET_CAPACITY}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;"
+    );
     let mut text = format!("set overflow {{ type inet_proto; {options} }}\n");
     for (_, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
@@ -71,17 +74,20 @@ pub(super) fn render_sets() -> String {
     text
 }
 
-fn peer_field(direction: FlowDirection) -> &'static str {
+fn peer_address_keyword(direction: FlowDirection) -> &'static str {
     match direction {
         Inbound => "saddr",
         Outbound => "daddr",
     }
 }
 
-pub(super) fn render_chains(rules: &RuleInputs) -> String {
+pub(super) fn render_chains(rules: &FlowRuleParams) -> String {
     let mut text = "chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n".to_owned();
     for (direction, reason) in flow_categories() {
-        let (name, peer) = (chain_name(direction, reason), peer_field(direction));
+        let (name, peer) = (
+            chain_name(direction, reason),
+            peer_address_keyword(direction),
+        );
         let is_rejected = rules.denies_outsiders && (direction, reason) == (Inbound, Outsider);
         let verdict = if is_rejected { "goto refuse" } else { "accept" };
         let _ = writeln!(text, "chain {name} {{");
@@ -102,7 +108,7 @@ pub(super) fn render_chains(rules: &RuleInputs) -> String {
         // flows is full.
         let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
     }
-    let RuleInputs {
+    let FlowRuleParams {
         device,
         own_mark,
         control_ports,
@@ -149,11 +155,11 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
         (String::new(), String::new(), String::new());
     for entry in &plan.entries {
         let selector = match (entry.origin, direction) {
-            (Origin::Local, Inbound) => entry.selector.reversed(),
+            (RuleOrigin::Local, Inbound) => entry.selector.reversed(),
             _ => entry.selector.clone(),
         };
         let reason = match entry.treatment {
-            FlowAction::Plaintext if is_for_replies(&selector) => continue,
+            FlowAction::Plaintext if is_reply_selector(&selector) => continue,
             FlowAction::Plaintext => Exception,
             FlowAction::Protect { .. } => Migrating,
         };
@@ -165,17 +171,21 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
             let _ = writeln!(
                 members,
                 "meta nfproto {version} {} goto {chain}",
-                transport_match(&selector)
+                format_transport_match(&selector)
             );
         } else if reason == Exception {
-            let _ = writeln!(exceptions, "{} goto {chain}", selector_match(&selector));
+            let _ = writeln!(
+                exceptions,
+                "{} goto {chain}",
+                format_selector_match(&selector)
+            );
         }
     }
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             outsiders,
             "{ip} {} != @members_{version} goto {}",
-            peer_field(direction),
+            peer_address_keyword(direction),
             chain_name(direction, Outsider)
         );
     }
@@ -188,7 +198,7 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
 /// Returns whether a bypass selector is meant for a server's replies, meaning that it restricts
 /// only the source port. It must not exempt client packets, because a client can pick any source
 /// port.
-fn is_for_replies(selector: &Selector) -> bool {
+fn is_reply_selector(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }
 
@@ -199,7 +209,7 @@ pub(super) struct FlowReader<'a> {
 }
 
 impl FlowReader<'_> {
-    pub(super) fn flows(&mut self) -> io::Result<Vec<(Flow, u32)>> {
+    pub(super) fn read_flows(&mut self) -> io::Result<Vec<(Flow, u32)>> {
         let mut flows = Vec::new();
         for (direction, reason) in flow_categories() {
             let decode = |(key, idle): (Vec<u8>, u32)| {
@@ -217,7 +227,7 @@ impl FlowReader<'_> {
                 ))
             };
             flows.extend(
-                self.read_both_families(&chain_name(direction, reason))?
+                self.read_ipv4_and_ipv6_sets(&chain_name(direction, reason))?
                     .into_iter()
                     .filter_map(decode),
             );
@@ -227,15 +237,15 @@ impl FlowReader<'_> {
 
     /// Returns the addresses of members that exchanged packets with this pod. They are recorded
     /// only while the pod is migrating to encryption (before the `Bidirectional` step).
-    pub(super) fn peers(&mut self) -> io::Result<Vec<IpAddr>> {
+    pub(super) fn read_peer_addresses(&mut self) -> io::Result<Vec<IpAddr>> {
         Ok(self
-            .read_both_families("peers")?
+            .read_ipv4_and_ipv6_sets("peers")?
             .iter()
             .filter_map(|(key, _)| parse_address(key))
             .collect())
     }
 
-    pub(super) fn last_overflow(&mut self) -> io::Result<Option<u32>> {
+    pub(super) fn seconds_since_last_overflow(&mut self) -> io::Result<Option<u32>> {
         Ok(self
             .read_set("overflow".to_owned())?
             .into_iter()
@@ -243,7 +253,7 @@ impl FlowReader<'_> {
             .min())
     }
 
-    fn read_both_families(&mut self, name: &str) -> io::Result<Vec<(Vec<u8>, u32)>> {
+    fn read_ipv4_and_ipv6_sets(&mut self, name: &str) -> io::Result<Vec<(Vec<u8>, u32)>> {
         let mut elements = self.read_set(format!("{name}_ipv4"))?;
         elements.extend(self.read_set(format!("{name}_ipv6"))?);
         Ok(elements)
@@ -252,7 +262,10 @@ impl FlowReader<'_> {
     fn read_set(&mut self, name: String) -> io::Result<Vec<(Vec<u8>, u32)>> {
         let idle =
             |left| u32::try_from(FLOW_TIMEOUT.saturating_sub(left).as_secs()).unwrap_or(u32::MAX);
-        let elements = self.netlink.list(self.table, name)?.into_iter();
+        let elements = self
+            .netlink
+            .list_expiring_elements(self.table, name)?
+            .into_iter();
         Ok(elements.map(|(key, left)| (key, idle(left))).collect())
     }
 }

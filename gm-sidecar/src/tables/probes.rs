@@ -46,7 +46,7 @@ impl ProbeSocket {
 
     /// Waits for the next probe response and returns the sender's address. Meanwhile, responds to
     /// probe requests from other members.
-    pub(super) async fn next_response(
+    pub(super) async fn next_probe_response(
         &mut self,
         is_member: impl Fn(IpAddr) -> bool,
     ) -> io::Result<IpAddr> {
@@ -67,7 +67,7 @@ impl ProbeSocket {
 
 /// Announces this pod to the given members by sending each an empty datagram. Like other
 /// member-to-member traffic, the datagrams are encrypted.
-pub(super) fn send_hellos(addresses: &[IpAddr]) {
+pub(super) fn send_address_announcements(addresses: &[IpAddr]) {
     for same in addresses.chunk_by(|a, b| a.is_ipv4() == b.is_ipv4()) {
         let local: IpAddr = match same.first() {
             Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),

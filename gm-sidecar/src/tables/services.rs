@@ -21,15 +21,15 @@ use ipnet::IpNet;
 
 use super::stale_conntrack;
 use crate::firewall::{
-    FirewallError, TableFamily, apply_nft_script, delete_table_commands, family_keywords,
+    FirewallError, TableFamily, apply_nft_script, family_keywords, format_delete_table_script,
     has_table, remove_table,
 };
-use crate::netfilter::set_elements::{Batch, Field, SetElementClient, Value};
+use crate::netfilter::set_elements::{ElementBatch, ElementField, ElementValue, SetElementClient};
 
 /// Maximum number of attempts to pick a random Service endpoint by rejection sampling. Each attempt
 /// succeeds more than half the time. Stopping at this limit therefore skews load balancing by less
 /// than 0.1%.
-const MAX_PICK_ATTEMPTS: usize = 10;
+const MAX_ENDPOINT_SELECTION_ATTEMPTS: usize = 10;
 
 /// Minimum number of endpoints per Service that the load-balancing rules support (log2). With room
 /// for 16 endpoints, most Services can scale up without a rule change.
@@ -37,13 +37,13 @@ const MIN_ENDPOINT_CAPACITY_LOG2: u32 = 4;
 
 /// Kind of Service address: `(IP version, is_node_port)`. Each kind has its own nftables maps and
 /// chains.
-type TargetKind = (Family, bool);
+type ServiceFrontendKind = (Family, bool);
 
 /// Inputs from which the Service table's rules are generated.
 #[derive(Clone, Default, PartialEq)]
-struct RuleInputs {
+struct ServiceRuleParams {
     /// Number of endpoints per Service that the rules support (log2), by kind of Service address.
-    levels: BTreeMap<TargetKind, u32>,
+    capacity_log2: BTreeMap<ServiceFrontendKind, u32>,
     service_networks: BTreeSet<IpNet>,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct ServiceTable {
     translations: DnatTable,
     nodes: BTreeSet<IpAddr>,
     passthrough: BTreeSet<IpAddr>,
-    rules: RuleInputs,
+    rules: ServiceRuleParams,
     /// Whether the kernel's table matches this struct.
     is_current: bool,
 }
@@ -73,7 +73,7 @@ impl ServiceTable {
             translations: DnatTable::new(seed),
             nodes: BTreeSet::new(),
             passthrough: BTreeSet::new(),
-            rules: RuleInputs::default(),
+            rules: ServiceRuleParams::default(),
             is_current: false,
         }
     }
@@ -81,7 +81,7 @@ impl ServiceTable {
     /// Marks the table as outdated if another process has removed it.
     pub(super) fn invalidate_if_missing(&mut self) {
         self.is_current &=
-            self.rules == RuleInputs::default() || has_table(TableFamily::Inet, &self.name);
+            self.rules == ServiceRuleParams::default() || has_table(TableFamily::Inet, &self.name);
     }
 
     /// Writes Service changes to nftables. Returns whether any Service address or port was added.
@@ -93,15 +93,17 @@ impl ServiceTable {
         settings: &SubscriptionSettings,
         changes: &ReplicaChanges,
     ) -> Result<bool, FirewallError> {
-        let mut batch = Batch::default();
+        let mut batch = ElementBatch::default();
         let before = self.rules.clone();
         if changes.everything || changes.addresses {
-            self.update_addresses(sources, &mut batch);
+            self.update_address_sets(sources, &mut batch);
         }
         let mut changed = Vec::new();
         if changes.everything || !changes.ports.is_empty() {
             let has_changed = |key: &str| changes.everything || changes.ports.contains(key);
-            changed = self.translations.update(sources, settings, has_changed);
+            changed = self
+                .translations
+                .sync_service_ports(sources, settings, has_changed);
         }
         for DnatChange {
             target,
@@ -113,20 +115,20 @@ impl ServiceTable {
             if let Some(endpoints) = after {
                 let known = self
                     .rules
-                    .levels
-                    .entry(target_kind(*target))
+                    .capacity_log2
+                    .entry(frontend_kind(*target))
                     .or_insert(MIN_ENDPOINT_CAPACITY_LOG2);
                 *known = endpoint_capacity_log2(endpoints).max(*known);
             }
             replace_endpoints(&mut batch, *target, before.as_deref(), after.as_deref());
         }
         let keeps_rules = std::mem::take(&mut self.is_current) && self.rules == before;
-        let is_empty = self.rules == RuleInputs::default();
+        let is_empty = self.rules == ServiceRuleParams::default();
         if !keeps_rules || (!is_empty && writer.commit(&self.name, batch).is_err()) {
             self.install()?;
         }
         self.is_current = true;
-        stale_conntrack::delete_stale(&changed, &self.nodes);
+        stale_conntrack::delete_stale_entries(&changed, &self.nodes);
         Ok(changed.iter().any(|it| it.before.is_none()))
     }
 
@@ -136,7 +138,7 @@ impl ServiceTable {
         self.translations.tcp_endpoints(address, &self.nodes)
     }
 
-    fn update_addresses(&mut self, sources: &[&FeedState], batch: &mut Batch) {
+    fn update_address_sets(&mut self, sources: &[&FeedState], batch: &mut ElementBatch) {
         let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
         let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
         // Collect the Service IPs whose DNAT is left to the node. A Service qualifies only if none
@@ -162,10 +164,10 @@ impl ServiceTable {
 
     /// Replaces the whole table in one transaction.
     fn install(&self) -> Result<(), FirewallError> {
-        if self.rules == RuleInputs::default() {
+        if self.rules == ServiceRuleParams::default() {
             return remove_table(TableFamily::Inet, &self.name);
         }
-        let mut batch = Batch::default();
+        let mut batch = ElementBatch::default();
         for (set, addresses) in [("nodes", &self.nodes), ("passed", &self.passthrough)] {
             for address in addresses {
                 batch.add_or_remove_address(set, *address, true);
@@ -176,7 +178,7 @@ impl ServiceTable {
         }
         let (name, rules) = (&self.name, self.rules.render(self.mark));
         let (reset, elements) = (
-            delete_table_commands("inet", name),
+            format_delete_table_script("inet", name),
             batch.into_nft_commands(name),
         );
         apply_nft_script(&format!(
@@ -185,7 +187,7 @@ impl ServiceTable {
     }
 }
 
-impl RuleInputs {
+impl ServiceRuleParams {
     fn render(&self, mark: u32) -> String {
         let mut text = String::new();
         for (_, version) in [Family::V4, Family::V6].map(family_keywords) {
@@ -194,7 +196,7 @@ impl RuleInputs {
         }
         text.push_str("chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n");
         let mut lookups = String::new();
-        for (&(family, is_node_port), &levels) in &self.levels {
+        for (&(family, is_node_port), &levels) in &self.capacity_log2 {
             let ((ip, version), kind) = (
                 family_keywords(family),
                 map_and_chain_prefix((family, is_node_port)),
@@ -211,7 +213,11 @@ impl RuleInputs {
             );
             for level in 0..=levels {
                 let attempt = format!("jump {kind}_try_{level}; ");
-                let attempts = attempt.repeat(if level < 2 { 0 } else { MAX_PICK_ATTEMPTS });
+                let attempts = attempt.repeat(if level < 2 {
+                    0
+                } else {
+                    MAX_ENDPOINT_SELECTION_ATTEMPTS
+                });
                 let last = if level < 2 { level } else { level - 1 };
                 let _ = writeln!(
                     text,
@@ -252,12 +258,12 @@ impl RuleInputs {
     }
 }
 
-fn target_kind(target: ServiceFrontend) -> TargetKind {
+fn frontend_kind(target: ServiceFrontend) -> ServiceFrontendKind {
     (target.family, target.address.is_none())
 }
 
 /// Returns the prefix for nftables map and chain names, such as `service_ipv4`.
-fn map_and_chain_prefix((family, is_node_port): TargetKind) -> String {
+fn map_and_chain_prefix((family, is_node_port): ServiceFrontendKind) -> String {
     let scope = if is_node_port { "node" } else { "service" };
     format!("{scope}_{}", family_keywords(family).1)
 }
@@ -268,17 +274,23 @@ fn endpoint_capacity_log2(endpoints: &[SocketAddr]) -> u32 {
 
 /// Replaces the endpoints of a Service port. The nftables map changes are queued in `batch`.
 fn replace_endpoints(
-    batch: &mut Batch,
+    batch: &mut ElementBatch,
     target: ServiceFrontend,
     before: Option<&[SocketAddr]>,
     after: Option<&[SocketAddr]>,
 ) {
-    let kind = map_and_chain_prefix(target_kind(target));
+    let kind = map_and_chain_prefix(frontend_kind(target));
     let number = target.protocol.number();
     let key = |index: Option<u32>| {
-        let address = target.address.map(Field::Address).into_iter();
-        let rest = [Field::Protocol(number), Field::Port(target.port)];
-        address.chain(rest).chain(index.map(Field::Index)).collect()
+        let address = target.address.map(ElementField::Address).into_iter();
+        let rest = [
+            ElementField::Protocol(number),
+            ElementField::Port(target.port),
+        ];
+        address
+            .chain(rest)
+            .chain(index.map(ElementField::Index))
+            .collect()
     };
     let chain = |endpoints: &[SocketAddr]| match endpoints {
         [] => "refuse".to_owned(),
@@ -290,7 +302,11 @@ fn replace_endpoints(
             batch.delete(format!("{kind}_targets"), key(None));
         }
         if let Some(chain) = new_chain {
-            batch.add(format!("{kind}_targets"), key(None), Value::Goto(chain));
+            batch.add(
+                format!("{kind}_targets"),
+                key(None),
+                ElementValue::Goto(chain),
+            );
         }
     }
     let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
@@ -303,7 +319,10 @@ fn replace_endpoints(
             batch.delete(format!("{kind}_endpoints"), key(Some(number)));
         }
         if let Some(new) = new {
-            let value = Value::Fields(vec![Field::Address(new.ip()), Field::Port(new.port())]);
+            let value = ElementValue::Fields(vec![
+                ElementField::Address(new.ip()),
+                ElementField::Port(new.port()),
+            ]);
             batch.add(format!("{kind}_endpoints"), key(Some(number)), value);
         }
     }

@@ -17,7 +17,7 @@ use netlink_packet_netfilter::conntrack::Protocol;
 use crate::netfilter::conntrack::{self, ConntrackTuple};
 
 /// Deletes the conntrack entries that `changes` have made stale.
-pub(super) fn delete_stale(changes: &[DnatChange], nodes: &BTreeSet<IpAddr>) {
+pub(super) fn delete_stale_entries(changes: &[DnatChange], nodes: &BTreeSet<IpAddr>) {
     let relevant = changes
         .iter()
         .filter(|it| it.before.is_none() || it.keep_flows.is_some());

@@ -9,7 +9,7 @@ use crds::feed::{Flow, Frontend, PortMapping, SubscribedGroup, Update};
 use crds::policy::MEMBERS;
 use crds::services::ServiceProtocol::{self, Tcp, Udp};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
-use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
@@ -29,7 +29,7 @@ groups:
 
 /// Test fixture whose tables receive one group's feed. All addresses in 10.244.0.0/24 are local.
 struct TestPod {
-    tables: Tables,
+    tables: NftablesTables,
     health: Health,
     items: FeedState,
 }
@@ -43,7 +43,7 @@ impl TestPod {
         ] {
             ip(command);
         }
-        let (tables, health) = (Tables::default(), Health::new());
+        let (tables, health) = (NftablesTables::default(), Health::new());
         let groups = vec![SubscribedGroup {
             group_id: GROUP,
             name: "shop/wan".to_owned(),
@@ -67,7 +67,7 @@ impl TestPod {
     fn change(&mut self, change: impl FnOnce(&mut FeedState)) {
         let old = self.items.clone();
         change(&mut self.items);
-        let update = Response::Update(Update::between(&old, &self.items));
+        let update = Response::Update(Update::diff(&old, &self.items));
         assert!(
             self.tables
                 .handle_operator_update(GROUP, update)
@@ -103,8 +103,8 @@ impl TestPod {
 fn member_to_member_plan() -> TrafficPlan {
     let any = AddressRange::from_network(MEMBERS[0]);
     let mut plan = TrafficPlan::default();
-    plan.entries.push(PlanEntry {
-        origin: Origin::Group(GROUP),
+    plan.entries.push(KernelPolicyEntry {
+        origin: RuleOrigin::Group(GROUP),
         treatment: FlowAction::Protect {
             outbound: true,
             inbound: true,
@@ -177,7 +177,7 @@ fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
 
         apply_nft_script("flush ruleset").expect("flushed");
-        pod.tables.restore_if_needed();
+        pod.tables.reinstall_tables_if_needed();
         assert_eq!(
             distribution(&listener, "192.0.2.1"),
             [(endpoint(9), 400)].into()
@@ -259,9 +259,12 @@ fn roster_is_installed_only_while_a_rule_needs_it() {
         // A running pod that joins a group allows plaintext until it has a policy.
         pod.tables
             .finish_policy_update(&TrafficPlan::default(), 1400);
-        assert!(pod.tables.install_rosters(&plan, Vec::new()));
+        assert!(pod.tables.install_member_addresses(&plan, Vec::new()));
         assert_eq!(listed(), [true, false, true]);
-        assert!(!pod.tables.state().can_send, "hellos would be unencrypted");
+        assert!(
+            !pod.tables.lock_state().can_send_control_datagrams,
+            "hellos would be unencrypted"
+        );
         pod.health
             .check_readiness()
             .expect_err("the pod is not admitted yet");
@@ -283,9 +286,9 @@ fn roster_is_installed_only_while_a_rule_needs_it() {
             .expect("handled");
         assert_eq!(listed(), [false, true, true]);
 
-        plan.entries[0].origin = Origin::Group(GROUP + 1);
+        plan.entries[0].origin = RuleOrigin::Group(GROUP + 1);
         assert!(
-            !pod.tables.install_rosters(&plan, Vec::new()),
+            !pod.tables.install_member_addresses(&plan, Vec::new()),
             "this group has no feed"
         );
         pod.tables
@@ -308,14 +311,14 @@ fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
         ip("address add 10.1.0.9/24 dev eth0");
         assert!(
             pod.tables
-                .install_rosters(&member_to_member_plan(), Vec::new())
+                .install_member_addresses(&member_to_member_plan(), Vec::new())
         );
         let client = UdpSocket::bind("0.0.0.0:0").expect("a client");
         let send = |to: IpAddr, ports: std::ops::Range<u16>| {
             for port in ports {
                 client.send_to(b"", (to, port)).expect("sent");
             }
-            pod.tables.state().update_report(true);
+            pod.tables.lock_state().update_report(true);
             pod.tables.poll_new_report(&mut None).expect("a report")
         };
         let report = send(member, 7..8);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use crds::pod as pod_layout;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-use runtime::https::{self, DEFAULT_IDLE_TIMEOUT, Endpoint};
+use runtime::https::{self, DEFAULT_IDLE_TIMEOUT, EndpointLimits};
 use runtime::shutdown::Shutdown;
 use rustls::ServerConfig;
 use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -42,7 +42,7 @@ pub(crate) async fn start(directory: &Path, router: Router) -> String {
     ] {
         std::fs::write(directory.join(file), text).expect("written");
     }
-    let endpoint = Endpoint {
+    let endpoint = EndpointLimits {
         name: "stand-in",
         max_connections: 8,
         idle_timeout: DEFAULT_IDLE_TIMEOUT,

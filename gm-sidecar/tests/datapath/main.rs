@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use capture::{Capture, assert_only_esp};
 use gm_core::DropReason;
-use gm_core::data_plane::AntiReplay;
-use gm_core::drop_sources::Offence;
+use gm_core::data_plane::AntiReplaySettings;
+use gm_core::drop_sources::InboundDropReason;
 use gm_core::esp::Encapsulation;
 use gm_core::esp::SenderId;
 use pair::{PairOptions, start_pair};
@@ -119,7 +119,7 @@ fn delivers_datagrams_larger_than_path_mtu() {
 #[ignore = "needs root"]
 fn rejects_replayed_packet() {
     let pair = start_pair(PairOptions {
-        anti_replay: AntiReplay::COUNTER_BASED,
+        anti_replay: AntiReplaySettings::COUNTER_BASED,
         ..PairOptions::default()
     });
     let capture = Capture::start(&pair.left);
@@ -139,19 +139,22 @@ fn rejects_replayed_packet() {
     let offenders: Vec<_> = pair
         .right
         .handle
-        .replay_offenders()
+        .replayed_packet_senders()
         .iter()
         .map(|offender| {
             (
                 offender.group_id,
                 offender.source,
                 offender.sender_id,
-                offender.offence,
+                offender.reason,
             )
         })
         .collect();
     let sender = Some(SenderId(1));
-    assert_eq!(offenders, [(77, pair.left.v4, sender, Offence::Replayed)]);
+    assert_eq!(
+        offenders,
+        [(77, pair.left.v4, sender, InboundDropReason::Replayed)]
+    );
 }
 
 // GET VPN row 135
@@ -160,7 +163,7 @@ fn rejects_replayed_packet() {
 fn drops_and_counts_replay_outside_time_window() {
     let pair = start_pair(PairOptions {
         // Disable the per-sender window, which would also detect the replay.
-        anti_replay: AntiReplay {
+        anti_replay: AntiReplaySettings {
             time_window: Some(pair::TIMEOUT),
             sender_window: false,
         },

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
 use gm_core::data_plane::{
-    AntiReplay, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
+    AntiReplaySettings, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
 };
 use gm_core::esp::Encapsulation;
 use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
@@ -31,7 +31,7 @@ pub(crate) const MARK: u32 = 0x4356;
 #[derive(Clone, Copy)]
 pub(crate) struct PairOptions {
     pub(crate) encapsulation: Encapsulation,
-    pub(crate) anti_replay: AntiReplay,
+    pub(crate) anti_replay: AntiReplaySettings,
     pub(crate) link_mtu: u16,
     pub(crate) queues: QueueCount,
 }
@@ -41,7 +41,7 @@ impl Default for PairOptions {
         Self {
             encapsulation: Encapsulation::Udp,
             // Use a generous time window, because a busy machine may delay packets.
-            anti_replay: AntiReplay::with_time_window(TIMEOUT),
+            anti_replay: AntiReplaySettings::with_time_window(TIMEOUT),
             link_mtu: 1500,
             queues: QueueCount::ONE,
         }

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use gm_core::data_plane::AntiReplay;
+use gm_core::data_plane::AntiReplaySettings;
 use gm_core::esp::Encapsulation;
 use gm_core::sad::QueueCount;
 use test_support::wait_until;
@@ -18,7 +18,7 @@ fn four_queues(encapsulation: Encapsulation) -> Pair {
         encapsulation,
         // Disable anti-replay, so that a packet received by two queues would show up as a
         // duplicate.
-        anti_replay: AntiReplay::NONE,
+        anti_replay: AntiReplaySettings::NONE,
         queues: QueueCount::new(4).expect("a power of two"),
         ..PairOptions::default()
     })

@@ -83,7 +83,7 @@ fn joins_source_specific_group_and_ignores_other_senders() {
                 let servers = [SocketAddr::new(address(key_server), 848)];
                 let mut sockets = IkeSockets::bind(848, 0x47, &servers).expect("sockets");
                 let interface = nix::net::if_::if_nametoindex("eth0").expect("an interface");
-                sockets.set_rekey_groups(&[rekey_group], &[interface]);
+                sockets.set_rekey_multicast_groups(&[rekey_group], &[interface]);
                 wait_until("the source-specific join", has_joined);
                 for source in [other, key_server] {
                     namespace.send_from_neighbour(address(source), address(group));

@@ -43,7 +43,7 @@ fn signature_format(policy: &GdoiPolicy) -> SignatureFormat {
     }
 }
 
-fn esp_transform(encryption: EspEncryption) -> EspTransform {
+fn to_gdoi_esp_transform(encryption: EspEncryption) -> EspTransform {
     use AesKeyLength::{Aes128, Aes256};
     use HashAlgorithm::{Sha1, Sha256};
     match encryption {
@@ -67,14 +67,14 @@ pub fn load_rekey_signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> 
 ///
 /// The two SPIs must differ. GDOI routers also receive multicast G-IKEv2 rekeys, and must not
 /// mistake them for GDOI rekeys.
-pub fn kek_spi(spi: RekeySaSpi) -> RekeySpi {
+pub fn derive_kek_spi(spi: RekeySaSpi) -> RekeySpi {
     RekeySpi(spi.0.map(|byte| !byte))
 }
 
 /// Returns the GDOI KEK that is paired with a Rekey SA, if any.
-pub fn kek(sa: &RekeySa) -> Option<Kek> {
-    let bytes = keying_material::gdoi_keks(&sa.keying_material).next()?;
-    Kek::new(kek_spi(sa.spi), &Secret::from_slice(bytes))
+pub fn extract_kek(sa: &RekeySa) -> Option<Kek> {
+    let bytes = keying_material::extract_gdoi_keks(&sa.keying_material).next()?;
+    Kek::new(derive_kek_spi(sa.spi), &Secret::from_slice(bytes))
 }
 
 impl GdoiPayloads {
@@ -97,7 +97,7 @@ impl GdoiPayloads {
                 GIKEV2_PORT,
             ),
             destination: Endpoint::from_single_address(address, port),
-            spi: kek_spi(sa.spi),
+            spi: derive_kek_spi(sa.spi),
             key_length: AesKeyLength::Aes256,
             lifetime_seconds: ceil_lifetime_seconds(sa.ends.millis_since(time)),
             signature_hash: signer.signature_format().hash,
@@ -106,8 +106,10 @@ impl GdoiPayloads {
             ignored_attributes: Vec::new(),
         });
         self.keys.kek = Some(KekKeys {
-            spi: kek_spi(sa.spi),
-            iv_and_key: Secret::from_slice(keying_material::gdoi_keks(&sa.keying_material).next()?),
+            spi: derive_kek_spi(sa.spi),
+            iv_and_key: Secret::from_slice(
+                keying_material::extract_gdoi_keks(&sa.keying_material).next()?,
+            ),
             signature_key: Some(signing_key.public_key.clone()),
         });
         Some(())
@@ -128,7 +130,7 @@ impl GdoiPayloads {
                 .filter(|port| *port == selector.ports.end)
                 .unwrap_or(0),
         };
-        let transform = esp_transform(policy.encryption);
+        let transform = to_gdoi_esp_transform(policy.encryption);
         self.policy.teks.push(TekPolicy {
             spi: entry.key.spi.into(),
             protocol: source.protocol,
@@ -155,7 +157,7 @@ impl GdoiPayloads {
     }
 
     /// Sets the delays after which senders switch to new keys and old keys are removed.
-    pub fn set_delays(&mut self, activation_ms: u32, deactivation_ms: u32) {
+    pub fn set_key_rollover_delays(&mut self, activation_ms: u32, deactivation_ms: u32) {
         self.policy.group_wide = Some(GroupAssociatedPolicy {
             activation_delay_seconds: Some(ceil_seconds_u16(activation_ms)),
             deactivation_delay_seconds: Some(ceil_seconds_u16(deactivation_ms)),
@@ -174,6 +176,6 @@ pub fn build_registration_payloads(group: &Group, time: LogTime) -> Option<GdoiP
     for entry in group_policy::current_and_staged_keys(&group.associations, time) {
         payloads.add_tek(&entry, policy.direction, time);
     }
-    payloads.set_delays(policy.activation_delay_ms, policy.deactivation_delay_ms);
+    payloads.set_key_rollover_delays(policy.activation_delay_ms, policy.deactivation_delay_ms);
     Some(payloads)
 }

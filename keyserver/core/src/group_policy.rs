@@ -59,7 +59,7 @@ pub fn build_data_sa_policy(entry: &TrafficKeyEntry<'_>, time: LogTime) -> SaPol
     let policy = &entry.association.policy;
     let (source, destination) = wire_policy::build_traffic_selectors(policy, entry.family);
     let transforms = wire_policy::build_data_sa_transforms(policy.encryption).to_vec();
-    let mut data = DataSaPolicy::esp(entry.key.spi.into(), source, destination, transforms);
+    let mut data = DataSaPolicy::new_esp(entry.key.spi.into(), source, destination, transforms);
     data.lifetime_seconds = Some(ceil_lifetime_seconds(
         entry.key.expires_at().millis_since(time),
     ));
@@ -80,8 +80,8 @@ pub fn build_data_sa_policy(entry: &TrafficKeyEntry<'_>, time: LogTime) -> SaPol
 /// Returns the cipher and key wrap transforms that all Rekey SAs use.
 pub(crate) fn rekey_transforms() -> [Transform; 2] {
     [
-        Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-        Transform::key_wrap(KEY_WRAP_ALGORITHM),
+        Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+        Transform::new_key_wrap(KEY_WRAP_ALGORITHM),
     ]
 }
 
@@ -107,7 +107,7 @@ pub fn build_rekey_sa_policy(
     signature: Option<&[u8]>,
 ) -> SaPolicy {
     let mut transforms = rekey_transforms().to_vec();
-    transforms.extend(signature.map(Transform::digital_signature));
+    transforms.extend(signature.map(Transform::new_signature_authentication));
     let (address, port) = rekey_destination(group);
     let source = if address.is_ipv4() {
         AddressRange::ANY_V4
@@ -123,8 +123,8 @@ pub fn build_rekey_sa_policy(
         },
         destination: TrafficSelector {
             protocol: IPPROTO_UDP,
-            ports: PortRange::single(port),
-            addresses: AddressRange::single(address),
+            ports: PortRange::from_port(port),
+            addresses: AddressRange::from_address(address),
         },
         transforms,
         lifetime_seconds: Some(ceil_lifetime_seconds(sa.ends.millis_since(time))),

@@ -17,11 +17,11 @@ const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
 /// Private-use IKE ID type that serves only as a flag. It records that the member registered over
 /// GDOI.
-const ID_TYPE_GDOI: u8 = 202;
+const ID_TYPE_GDOI_FLAG: u8 = 202;
 
 /// Private-use IKE ID type that serves only as a flag. It records that a G-IKEv2 member's
 /// credentials would also work for GDOI.
-const ID_TYPE_GDOI_CAPABLE: u8 = 203;
+const ID_TYPE_GDOI_CAPABLE_FLAG: u8 = 203;
 
 /// An authenticated IKE identity, compared by ID type and exact bytes. An FQDN is stored in lower
 /// case.
@@ -84,26 +84,26 @@ impl MemberIdentity {
     ///
     /// Examples are `FQDN:m-1`, `KeyID:m-1`, `Address:192.0.2.1` and `DistinguishedName:0x30…`. A
     /// distinguished name is the DER certificate subject in hex.
-    pub fn parse_exact(name: &str) -> Option<Self> {
+    pub fn from_lossless_string(name: &str) -> Option<Self> {
         let (kind, value) = name.split_once(':')?;
         let bytes = value
             .strip_prefix("0x")
             .and_then(|digits| hex::decode(digits).ok());
         let identification = match (kind, bytes) {
-            ("FQDN", _) if !value.is_empty() => Identification::fqdn(value),
+            ("FQDN", _) if !value.is_empty() => Identification::from_fqdn(value),
             ("KeyID", Some(bytes)) => Identification::new(IdType::KEY_ID, &bytes),
             ("KeyID", None) if !value.is_empty() => {
                 Identification::new(IdType::KEY_ID, value.as_bytes())
             }
             ("Address", _) => Identification::from_ip_address(value.parse().ok()?),
-            ("DistinguishedName", Some(bytes)) => Identification::distinguished_name(&bytes),
+            ("DistinguishedName", Some(bytes)) => Identification::from_distinguished_name(&bytes),
             _ => return None,
         };
         Some(Self::new(&identification, None))
     }
 
     /// Formats the identity so that [`Self::from_lossless_string`] can restore it exactly.
-    pub fn to_exact_string(&self) -> String {
+    pub fn to_lossless_string(&self) -> String {
         match self.kind() {
             Some(kind @ IdentityKind::DistinguishedName) => {
                 format!("{kind}:{}", format_hex(&self.bytes))
@@ -135,7 +135,7 @@ impl MemberIdentity {
     /// identity.
     pub(crate) fn new_gdoi_flag() -> Self {
         Self {
-            id_type: ID_TYPE_GDOI,
+            id_type: ID_TYPE_GDOI_FLAG,
             bytes: Vec::new(),
             text: String::new(),
         }
@@ -145,7 +145,7 @@ impl MemberIdentity {
     /// an identity. Such a member might know the GDOI KEK from an earlier registration.
     pub(crate) fn new_gdoi_capable_flag() -> Self {
         Self {
-            id_type: ID_TYPE_GDOI_CAPABLE,
+            id_type: ID_TYPE_GDOI_CAPABLE_FLAG,
             ..Self::new_gdoi_flag()
         }
     }
@@ -166,7 +166,7 @@ impl MemberIdentity {
     /// Returns whether this is the pseudo-identity that flags a GDOI member
     /// ([`Self::new_gdoi_flag`]).
     pub(crate) fn is_gdoi_flag(&self) -> bool {
-        self.id_type == ID_TYPE_GDOI
+        self.id_type == ID_TYPE_GDOI_FLAG
     }
 
     /// Returns every identity that the holder of `certificate` may claim (RFC 4945 §3.1). An empty
@@ -174,7 +174,7 @@ impl MemberIdentity {
     pub fn identities_in_certificate(certificate: &PeerCertificate) -> impl Iterator<Item = Self> {
         let subject = Some(certificate.subject()).filter(|subject| !subject.is_empty());
         let subject = subject.map(|subject| {
-            let name = Identification::distinguished_name(certificate.subject_der());
+            let name = Identification::from_distinguished_name(certificate.subject_der());
             Self::new(&name, Some(subject))
         });
         let alt_names = certificate.subject_alt_names().iter();
@@ -196,14 +196,14 @@ impl MemberIdentity {
     }
 
     /// Returns the identity as text, without the kind prefix.
-    pub fn value(&self) -> &str {
+    pub fn text_without_kind(&self) -> &str {
         &self.text
     }
 
     /// Returns whether `name` refers to this identity, with or without the kind prefix (`FQDN:m-1`
     /// or `m-1`).
     pub fn matches_name(&self, name: &str) -> bool {
-        name == self.text || name == self.to_string() || name == self.to_exact_string()
+        name == self.text || name == self.to_string() || name == self.to_lossless_string()
     }
 
     /// Returns the fields that determine equality and ordering.
@@ -275,25 +275,25 @@ mod tests {
     #[test]
     fn exact_string_round_trips() {
         let identities = [
-            Identification::fqdn("M-1.member"),
+            Identification::from_fqdn("M-1.member"),
             Identification::new(IdType::KEY_ID, b"m-1"),
             Identification::new(IdType::KEY_ID, &[0, 27, 255]),
             Identification::from_ip_address([192, 0, 2, 1].into()),
             Identification::from_ip_address("2001:db8::1".parse().expect("an address")),
-            Identification::distinguished_name(&[0x30, 3, 1, 2, 3]),
+            Identification::from_distinguished_name(&[0x30, 3, 1, 2, 3]),
         ];
         for identification in identities {
             let identity = MemberIdentity::new(&identification, Some("CN=m-1"));
-            let exact = identity.to_exact_string();
+            let exact = identity.to_lossless_string();
             assert_eq!(
-                MemberIdentity::parse_exact(&exact),
+                MemberIdentity::from_lossless_string(&exact),
                 Some(identity),
                 "{exact}"
             );
         }
         let text = Identification::new(IdType::KEY_ID, b"0x+f");
         assert_eq!(
-            MemberIdentity::parse_exact("KeyID:0x+f"),
+            MemberIdentity::from_lossless_string("KeyID:0x+f"),
             Some(MemberIdentity::new(&text, None)),
             "invalid hex should be parsed as text"
         );
@@ -304,7 +304,7 @@ mod tests {
             "Address:m-1",
             "Name:m",
         ] {
-            assert_eq!(MemberIdentity::parse_exact(name), None, "{name}");
+            assert_eq!(MemberIdentity::from_lossless_string(name), None, "{name}");
         }
     }
 

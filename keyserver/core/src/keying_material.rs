@@ -23,7 +23,7 @@ const GDOI_KEK_LEN: usize = 16 + 32;
 
 /// Generates the keying material for a new Rekey SA. If GDOI is enabled, appends the previous SA's
 /// GDOI KEK.
-pub fn generate(
+pub fn generate_for_rekey_sa(
     policy: &GroupPolicy,
     previous: Option<&RekeySa>,
     entropy: &mut dyn Entropy,
@@ -32,24 +32,24 @@ pub fn generate(
         return SecretBytes::random(REKEY_KEYING_MATERIAL_LEN, entropy);
     }
     let generated = SecretBytes::random(REKEY_KEYING_MATERIAL_LEN + GDOI_KEK_LEN, entropy);
-    let previous = previous.and_then(|sa| gdoi_keks(&sa.keying_material).next());
+    let previous = previous.and_then(|sa| extract_gdoi_keks(&sa.keying_material).next());
     SecretBytes::new([generated.as_bytes(), previous.unwrap_or_default()].concat())
 }
 
-pub fn gikev2_keys(material: &SecretBytes) -> Secret {
+pub fn extract_gikev2_keys(material: &SecretBytes) -> Secret {
     let bytes = material.as_bytes();
     Secret::from_slice(bytes.get(..REKEY_KEYING_MATERIAL_LEN).unwrap_or(bytes))
 }
 
 /// Returns the current GDOI KEK and then the previous KEK, each as IV ‖ key.
-pub fn gdoi_keks(material: &SecretBytes) -> impl Iterator<Item = &[u8]> {
+pub fn extract_gdoi_keks(material: &SecretBytes) -> impl Iterator<Item = &[u8]> {
     let bytes = material.as_bytes().get(REKEY_KEYING_MATERIAL_LEN..);
     bytes.unwrap_or_default().chunks_exact(GDOI_KEK_LEN)
 }
 
 /// Returns the keys that encrypt the messages of a Rekey SA. Fails with [`PlanError::RekeySa`] if
 /// the keying material has the wrong length.
-pub fn rekey_sa_keys(material: &SecretBytes) -> Result<RekeySaKeys, PlanError> {
-    RekeySaKeys::new(AeadAlgorithm::AesGcm256, &gikev2_keys(material))
+pub fn extract_rekey_sa_keys(material: &SecretBytes) -> Result<RekeySaKeys, PlanError> {
+    RekeySaKeys::new(AeadAlgorithm::AesGcm256, &extract_gikev2_keys(material))
         .map_err(|_| PlanError::RekeySa)
 }

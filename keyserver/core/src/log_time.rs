@@ -50,7 +50,7 @@ impl LogTime {
 
 /// Maximum interval between Raft commands from the primary (Raft leader). When idle, the primary
 /// proposes a [`Tick`](crate::state::command::Action::Tick) to advance the replicated time.
-pub const TICK_INTERVAL: Duration = Duration::from_secs(3);
+pub const TICK_COMMAND_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Maximum plausible age of the latest command from the Raft leader. The leader proposes a command
 /// at least once per [`TICK_COMMAND_INTERVAL`].
@@ -96,14 +96,14 @@ impl LogClock {
     }
 
     /// Returns the estimated replicated time at `now`.
-    pub fn read(&self, now: Instant) -> LogTime {
+    pub fn time_at(&self, now: Instant) -> LogTime {
         extrapolate(self.anchor, self.anchored_at, now)
     }
 
     /// Converts a replicated timestamp to a local `Instant`. Returns `now` for a timestamp in the
     /// past.
     pub fn local_instant_for(&self, now: Instant, at: LogTime) -> Instant {
-        now + Duration::from_millis(at.millis_since(self.read(now)))
+        now + Duration::from_millis(at.millis_since(self.time_at(now)))
     }
 
     /// Updates the clock from the timestamp of a newly applied Raft command.
@@ -131,7 +131,7 @@ impl LogClock {
         } else if first_from_primary {
             applied.plus_millis(age_ms.filter(|age| *age <= MAX_COMMAND_AGE_MS).unwrap_or(0))
         } else {
-            self.read(now).max(applied)
+            self.time_at(now).max(applied)
         };
         self.anchored_at = now;
         self.synced_to_primary |= from_primary;
@@ -171,9 +171,9 @@ impl LogClock {
     ///
     /// The result comes from Raft command timestamps. A wrong local wall clock therefore cannot
     /// advance the whole cluster's time.
-    pub fn read_as_secondary(&self, now: Instant) -> LogTime {
+    pub fn time_on_secondary_at(&self, now: Instant) -> LogTime {
         if self.synced_to_primary {
-            self.read(now)
+            self.time_at(now)
         } else {
             let (time, since) = self.lower_bound;
             extrapolate(time, since, now)
@@ -197,7 +197,7 @@ mod tests {
         let mut clock = LogClock::new(start, 5_000, LogTime::ZERO, 0);
         clock.handle_primary_change();
         assert_eq!(
-            clock.read(start + Duration::from_millis(70)),
+            clock.time_at(start + Duration::from_millis(70)),
             LogTime(5_070)
         );
         clock.update_from_command(
@@ -207,7 +207,7 @@ mod tests {
             None,
         );
         assert_eq!(
-            clock.read(start + Duration::from_millis(70)),
+            clock.time_at(start + Duration::from_millis(70)),
             LogTime(9_000)
         );
         assert_eq!(
@@ -221,21 +221,21 @@ mod tests {
         let start = Instant::now();
         let mut clock = LogClock::new(start, 3_700_000, LogTime(100_000), 100_000);
         clock.handle_primary_change();
-        assert_eq!(clock.read(start), LogTime(3_700_000));
-        assert_eq!(clock.read_as_secondary(start), LogTime(100_000));
+        assert_eq!(clock.time_at(start), LogTime(3_700_000));
+        assert_eq!(clock.time_on_secondary_at(start), LogTime(100_000));
         clock.update_from_command(start, LogTime(101_000), true, None);
         let later = start + Duration::from_secs(7);
-        assert_eq!(clock.read(later), LogTime(108_000));
-        assert_eq!(clock.read_as_secondary(later), LogTime(108_000));
+        assert_eq!(clock.time_at(later), LogTime(108_000));
+        assert_eq!(clock.time_on_secondary_at(later), LogTime(108_000));
         // The new primary's time is behind this key server's extrapolated time.
         clock.handle_primary_change();
         assert_eq!(
-            clock.read_as_secondary(later),
+            clock.time_on_secondary_at(later),
             LogTime(108_000),
             "no command from the new primary has been applied yet"
         );
         clock.update_from_command(later, LogTime(107_500), true, None);
-        assert_eq!(clock.read(later), LogTime(107_500));
+        assert_eq!(clock.time_at(later), LogTime(107_500));
     }
 
     #[test]
@@ -245,7 +245,7 @@ mod tests {
             let mut clock = LogClock::new(start, 0, LogTime(1_000), 0);
             clock.handle_primary_change();
             clock.update_from_command(start, LogTime(50_000), true, age);
-            clock.read(start)
+            clock.time_at(start)
         };
         assert_eq!(estimate_for_age(Some(4_000)), LogTime(54_000));
         assert_eq!(estimate_for_age(Some(3_600_000)), LogTime(50_000));
@@ -262,7 +262,7 @@ mod tests {
         for (old, age) in [(91_000, 3_669_000), (100_000, 60_000)] {
             clock.update_from_command(start, LogTime(old), false, Some(age));
         }
-        assert_eq!(clock.read(start), LogTime(160_000));
+        assert_eq!(clock.time_at(start), LogTime(160_000));
         clock.handle_primary_change();
         // After a one-minute partition from the primary, the key server receives all missed
         // commands at once.
@@ -270,15 +270,15 @@ mod tests {
         for late in [161_000, 200_000, 215_000] {
             clock.update_from_command(start + minute, LogTime(late), true, None);
         }
-        assert_eq!(clock.read(start + minute), LogTime(220_000));
+        assert_eq!(clock.time_at(start + minute), LogTime(220_000));
     }
 
     #[test]
     fn downtime_is_measured_by_wall_clock() {
         let start = Instant::now();
         let clock = LogClock::new(start, 90_000, LogTime(50_000), 60_000);
-        assert_eq!(clock.read(start), LogTime(80_000));
+        assert_eq!(clock.time_at(start), LogTime(80_000));
         let stepped_back = LogClock::new(start, 10_000, LogTime(50_000), 60_000);
-        assert_eq!(stepped_back.read(start), LogTime(50_000));
+        assert_eq!(stepped_back.time_at(start), LogTime(50_000));
     }
 }

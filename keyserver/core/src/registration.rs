@@ -33,13 +33,13 @@ use crate::wire_policy;
 ///
 /// The error is meant for the audit log. [`to_wire_rejection`] converts it into the response to the
 /// member.
-pub fn authorise(
+pub fn authorise_gikev2(
     group: &Group,
     identity: &MemberIdentity,
     request: &RegistrationRequest,
 ) -> Result<(), RejectionCause> {
     let certificate = request.certificate.as_ref();
-    check_access(group, identity, certificate, request.remote.ip())?;
+    check_identity_and_address(group, identity, certificate, request.remote.ip())?;
     if group.policy.registration.is_gdoi_only() {
         return Err(RejectionCause::Protocol);
     }
@@ -73,7 +73,7 @@ pub fn authorise_gdoi(
     if group.policy.registration.gdoi.is_none() {
         return Err(RejectionCause::Protocol);
     }
-    check_access(group, identity, certificate, address)
+    check_identity_and_address(group, identity, certificate, address)
 }
 
 /// Returns whether the member's credentials would also allow a GDOI registration with this group.
@@ -91,7 +91,7 @@ pub fn is_gdoi_capable(
 
 /// Checks that the group's policy allows the member's identity and source `address`, and that the
 /// member has not been evicted.
-fn check_access(
+fn check_identity_and_address(
     group: &Group,
     identity: &MemberIdentity,
     certificate: Option<&PeerCertificate>,
@@ -109,7 +109,7 @@ fn check_access(
             .identities
             .iter()
             .filter(|pattern| certificate.is_none() || !is_psk_wildcard(pattern))
-            .any(|pattern| pattern.matches(kind, identity.value()))
+            .any(|pattern| pattern.matches(kind, identity.text_without_kind()))
     };
     // Match `FqdnByPreSharedKey` patterns only if the member used a pre-shared key. The same key
     // server may accept certificates for other groups.
@@ -207,22 +207,22 @@ pub fn build_registration_response(
     let rekey_sa = group.rekey_sa.as_ref()?;
     let signing_key = group.signing_key.as_ref()?;
     let algorithm = signing::algorithm_identifier(signing_key.algorithm);
-    let keys = keying_material::gikev2_keys(&rekey_sa.keying_material);
+    let keys = keying_material::extract_gikev2_keys(&rekey_sa.keying_material);
     let tree = group.tree.tree();
     let path = tree.build_registration_keys(member.leaf, &keys).ok()?;
-    let mut grant = build_response_without_rekey_sa(group, member.sender_ids.clone(), time);
+    let mut response = build_response_without_rekey_sa(group, member.sender_ids.clone(), time);
     let policy =
         group_policy::build_rekey_sa_policy(rekey_sa, &group.policy, time, Some(&algorithm));
-    grant.gsa.policies.insert(0, policy);
-    grant.keys.rekey = Some(RekeySaSpiAndKey {
+    response.gsa.policies.insert(0, policy);
+    response.keys.rekey = Some(RekeySaSpiAndKey {
         spi: rekey_sa.spi.into(),
         key: RekeySaKeyMaterial::Wrapped(path.sa_key),
     });
-    grant.keys.plain_wrap_keys = vec![(path.leaf_key_id, path.leaf_key)];
-    grant.keys.wrap_keys = path.wrap_keys;
-    grant.keys.auth_key = Some(signing_key.public_key.clone());
-    grant.registration_id = registration_id;
-    Some(grant)
+    response.keys.plain_wrap_keys = vec![(path.leaf_key_id, path.leaf_key)];
+    response.keys.wrap_keys = path.wrap_keys;
+    response.keys.auth_key = Some(signing_key.public_key.clone());
+    response.registration_id = registration_id;
+    Some(response)
 }
 
 /// Builds a registration response with the policy and traffic keys at `time`, but without a Rekey
@@ -315,7 +315,10 @@ fn supports_rekey_algorithms(proposal: &Proposal, signature: SignatureAlgorithm)
     let [cipher, key_wrap] = group_policy::rekey_transforms();
     has_transform(proposal, &key_wrap)
         && allows_transform(proposal, &cipher)
-        && allows_transform(proposal, &Transform::digital_signature(&signature))
+        && allows_transform(
+            proposal,
+            &Transform::new_signature_authentication(&signature),
+        )
 }
 
 /// Returns whether the proposal lists the `required` transform.

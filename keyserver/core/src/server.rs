@@ -33,7 +33,7 @@ use std::time::Instant;
 use gikev2::responder::Responder;
 use gikev2::{Entropy, Transmit};
 
-pub use self::admin::{AdminError, AdminRequest, AdminResponse, AdminTicket};
+pub use self::admin::{AdminError, AdminRequest, AdminRequestId, AdminResponse};
 pub use self::lost_evictions::Eviction;
 pub use self::raft_proposals::Proposal;
 
@@ -49,7 +49,7 @@ use self::time::{PendingPseudotimeResyncs, UnixClock};
 use self::timers::GroupTimers;
 use self::without_quorum::DegradedMode;
 use crate::audit::AuditEvent;
-use crate::log_time::{LogClock, TICK_INTERVAL};
+use crate::log_time::{LogClock, TICK_COMMAND_INTERVAL};
 use crate::state::State;
 
 /// Configuration of one key server.
@@ -161,7 +161,7 @@ impl KeyServer {
             transmits: VecDeque::new(),
             audit: VecDeque::new(),
         };
-        server.update_admission();
+        server.update_admission_settings();
         server
     }
 
@@ -175,7 +175,7 @@ impl KeyServer {
     }
 
     /// Replaces the IKE credentials. Subsequent registrations use the new credentials.
-    pub fn handle_credentials(&mut self, credentials: gikev2::responder::Credentials) {
+    pub fn handle_new_credentials(&mut self, credentials: gikev2::responder::Credentials) {
         self.responder.set_credentials(credentials);
     }
 
@@ -195,7 +195,7 @@ impl KeyServer {
             self.run_pending_work(now, entropy);
             return;
         }
-        if self.handle_time_query(now, local, remote, datagram) {
+        if self.handle_pseudotime_query(now, local, remote, datagram) {
             return;
         }
         if self.handle_gdoi_datagram(now, local, remote, datagram, entropy) {
@@ -228,7 +228,7 @@ impl KeyServer {
 
     /// Returns the next audit event. Some events also require the caller to act, such as by
     /// generating a signing key.
-    pub fn poll_audit(&mut self) -> Option<AuditEvent> {
+    pub fn poll_audit_event(&mut self) -> Option<AuditEvent> {
         self.audit.pop_front()
     }
 
@@ -236,9 +236,9 @@ impl KeyServer {
     /// timer that expires then.
     pub fn poll_timeout(&self, now: Instant) -> Option<(Instant, &'static str)> {
         let is_primary = self.role == Role::Primary;
-        let needs_tick = is_primary && !self.proposals.has_tick();
-        let tick = needs_tick.then(|| (self.last_own_command_at + TICK_INTERVAL, "tick"));
-        let certificates = self.next_certificate_check(now);
+        let needs_tick = is_primary && !self.proposals.has_pending_heartbeat_command();
+        let tick = needs_tick.then(|| (self.last_own_command_at + TICK_COMMAND_INTERVAL, "tick"));
+        let certificates = self.next_certificate_check_time(now);
         [
             self.responder.poll_timeout(),
             (self.gdoi.as_ref()).and_then(|gdoi| gdoi.responder.poll_timeout()),
@@ -277,7 +277,7 @@ impl KeyServer {
             return;
         }
         self.remove_expired_members(now, entropy);
-        self.start_changes(now, &groups, entropy);
+        self.start_due_rekeys(now, &groups, entropy);
         self.deliver_rekeys(now, entropy);
         self.propose_tick_if_idle(now, entropy);
     }

@@ -26,14 +26,14 @@ pub(crate) fn encode_with_extension<T: Serialize, A: Serialize>(
 
 /// Decodes a value written by [`encode`]. Fails on a different version or trailing bytes.
 pub(crate) fn decode<T: DeserializeOwned>(format: u8, bytes: &[u8]) -> Result<T, CodecError> {
-    let (value, rest) = decode_prefix(format, bytes)?;
-    ensure_consumed(rest)?;
+    let (value, rest) = decode_with_remainder(format, bytes)?;
+    ensure_no_trailing_bytes(rest)?;
     Ok(value)
 }
 
 /// Checks the format version and decodes the first value. Also returns the remaining bytes. Pass
 /// those to [`decode_extension`] or [`ensure_no_trailing_bytes`].
-pub(crate) fn decode_prefix<T: DeserializeOwned>(
+pub(crate) fn decode_with_remainder<T: DeserializeOwned>(
     format: u8,
     bytes: &[u8],
 ) -> Result<(T, &[u8]), CodecError> {
@@ -53,12 +53,12 @@ pub(crate) fn decode_extension<A: DeserializeOwned>(rest: &[u8]) -> Result<Optio
         return Ok(None);
     }
     let (extension, rest) = postcard::take_from_bytes(rest).map_err(CodecError::Decode)?;
-    ensure_consumed(rest)?;
+    ensure_no_trailing_bytes(rest)?;
     Ok(Some(extension))
 }
 
 /// Fails if bytes remain after a decoded value.
-pub(crate) fn ensure_consumed(rest: &[u8]) -> Result<(), CodecError> {
+pub(crate) fn ensure_no_trailing_bytes(rest: &[u8]) -> Result<(), CodecError> {
     match rest.len() {
         0 => Ok(()),
         length => Err(CodecError::Trailing(length)),

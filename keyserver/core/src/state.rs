@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use crds::policy::{GdoiPolicy, GroupPolicy};
 use serde::{Deserialize, Serialize};
 
-use self::group::{ApplyContext, Group};
+use self::group::{CommandContext, Group};
 use self::idempotency::RecentOutcomes;
 use self::spi::SpiAllocator;
 use crate::error::CodecError;
@@ -34,7 +34,7 @@ const FORMAT_VERSION: u8 = 6;
 
 /// Maximum amount by which one Raft command can advance the cluster-wide clock: 30 days, in
 /// milliseconds. After a longer outage, the clock lags real time. It never leads real time.
-const MAX_TIME_STEP_MS: u64 = 30 * 86_400_000;
+const MAX_CLOCK_ADVANCE_MS: u64 = 30 * 86_400_000;
 
 /// The replicated state of a key server cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -122,11 +122,12 @@ impl State {
     /// Decodes a snapshot. Fails with [`CodecError`] if the format version differs or the data is
     /// corrupt.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let (mut state, rest) = crate::snapshot::decode_prefix::<Self>(FORMAT_VERSION, bytes)?;
+        let (mut state, rest) =
+            crate::snapshot::decode_with_remainder::<Self>(FORMAT_VERSION, bytes)?;
         let gdoi: BTreeMap<u32, GdoiPolicy> =
             crate::snapshot::decode_extension(rest)?.unwrap_or_default();
         if gdoi.is_empty() {
-            crate::snapshot::ensure_consumed(rest)?;
+            crate::snapshot::ensure_no_trailing_bytes(rest)?;
         }
         for (group_id, policy) in gdoi {
             if let Some(group) = state.groups.get_mut(&group_id) {
@@ -147,7 +148,7 @@ impl State {
             let limit = if self.time == LogTime::ZERO {
                 u64::MAX
             } else {
-                MAX_TIME_STEP_MS
+                MAX_CLOCK_ADVANCE_MS
             };
             self.time = self
                 .time
@@ -156,7 +157,7 @@ impl State {
         }
         let outcome = self.apply_action(&command.action, command.time);
         self.remove_expired_keys(command.action.group_id());
-        self.recent.prune(self.time);
+        self.recent.remove_expired_outcomes(self.time);
         if !matches!(command.action, Action::Tick) {
             self.recent.insert(self.time, command.key, outcome.clone());
         }
@@ -182,7 +183,7 @@ impl State {
     }
 
     fn apply_action(&mut self, action: &Action, proposed_at: LogTime) -> Outcome {
-        let context = ApplyContext {
+        let context = CommandContext {
             time: self.time,
             proposed_at,
             unix_ms: self.unix_ms,
@@ -238,7 +239,7 @@ impl State {
         }
     }
 
-    fn check_and_apply_rekey(&mut self, rekey: &Rekey, context: &ApplyContext) -> Outcome {
+    fn check_and_apply_rekey(&mut self, rekey: &Rekey, context: &CommandContext) -> Outcome {
         let Some(group) = self.groups.get(&rekey.group_id) else {
             return Outcome::Refused(CommandError::GroupNotFound);
         };

@@ -19,23 +19,23 @@ use crate::state::traffic_key::{GroupSaTable, permit_rules};
 /// "unspecified" type because several senders share the SA (RFC 9838 §2.6).
 pub fn build_data_sa_transforms(encryption: EspEncryption) -> [Transform; 2] {
     let cipher = match encryption {
-        EspEncryption::Aes256Gcm => Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-        EspEncryption::Aes128Gcm => Transform::encryption(EncryptionId::AES_GCM_16, Some(128)),
+        EspEncryption::Aes256Gcm => Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+        EspEncryption::Aes128Gcm => Transform::new_encryption(EncryptionId::AES_GCM_16, Some(128)),
         EspEncryption::ChaCha20Poly1305 => {
-            Transform::encryption(EncryptionId::CHACHA20_POLY1305, None)
+            Transform::new_encryption(EncryptionId::CHACHA20_POLY1305, None)
         }
         // Map the CBC ciphers only to make the match exhaustive. These transforms are never sent,
         // because CBC groups are GDOI-only. G-IKEv2 members would reject them.
         EspEncryption::Aes256CbcSha256 | EspEncryption::Aes256CbcSha1 => {
-            Transform::encryption(EncryptionId::AES_CBC, Some(256))
+            Transform::new_encryption(EncryptionId::AES_CBC, Some(256))
         }
         EspEncryption::Aes128CbcSha256 | EspEncryption::Aes128CbcSha1 => {
-            Transform::encryption(EncryptionId::AES_CBC, Some(128))
+            Transform::new_encryption(EncryptionId::AES_CBC, Some(128))
         }
     };
     [
         cipher,
-        Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+        Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ]
 }
 
@@ -56,7 +56,7 @@ pub fn build_traffic_selectors(
         );
     }
     let covering_selector = |networks: &mut dyn Iterator<Item = &IpNet>| {
-        TrafficSelector::from_addresses(covering_range(networks, family))
+        TrafficSelector::from_addresses(compute_enclosing_address_range(networks, family))
     };
     (
         covering_selector(&mut permits.iter().map(|rule| &rule.source)),
@@ -86,7 +86,7 @@ pub fn build_access_list(policy: &GroupPolicy, associations: &GroupSaTable) -> A
     let mut entries = Vec::new();
     for association in ordered {
         let number = associations
-            .find_compatible(association)
+            .find_compatible_sa(association)
             .map(|known| known.number);
         for rule in &association.rules {
             let action = match (rule.action, number) {
@@ -105,10 +105,10 @@ fn build_access_list_entries(
     rule: &Rule,
     action: AccessAction,
 ) -> impl Iterator<Item = AccessEntry> + '_ {
-    port_ranges(&rule.source_ports)
+    build_port_ranges(&rule.source_ports)
         .into_iter()
         .flat_map(move |source_ports| {
-            port_ranges(&rule.destination_ports)
+            build_port_ranges(&rule.destination_ports)
                 .into_iter()
                 .map(move |destination_ports| AccessEntry {
                     action,
@@ -121,7 +121,7 @@ fn build_access_list_entries(
         })
 }
 
-fn port_ranges(ports: &[(u16, u16)]) -> Vec<PortRange> {
+fn build_port_ranges(ports: &[(u16, u16)]) -> Vec<PortRange> {
     if ports.is_empty() {
         return vec![PortRange::ANY];
     }
@@ -146,7 +146,10 @@ fn build_selector_for_network(
     }
 }
 
-fn covering_range(networks: &mut dyn Iterator<Item = &IpNet>, family: u8) -> AddressRange {
+fn compute_enclosing_address_range(
+    networks: &mut dyn Iterator<Item = &IpNet>,
+    family: u8,
+) -> AddressRange {
     let any = if family == 4 {
         AddressRange::ANY_V4
     } else {

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use runtime::https::{DEFAULT_IDLE_TIMEOUT, Endpoint};
+use runtime::https::{DEFAULT_IDLE_TIMEOUT, EndpointLimits};
 use tokio::net::TcpListener;
 
 /// Connection limits of the admin API. Low limits suffice, because requests are short and waits for
 /// Raft commits time out.
-pub const CONNECTION_LIMITS: Endpoint = Endpoint {
+pub const CONNECTION_LIMITS: EndpointLimits = EndpointLimits {
     name: "admin",
     max_connections: 64,
     idle_timeout: DEFAULT_IDLE_TIMEOUT,
@@ -26,7 +26,7 @@ pub struct AdminBindError {
 }
 
 /// Listens on `address`.
-pub async fn bind(address: SocketAddr) -> Result<TcpListener, AdminBindError> {
+pub async fn bind_listener(address: SocketAddr) -> Result<TcpListener, AdminBindError> {
     TcpListener::bind(address)
         .await
         .map_err(|error| AdminBindError {

@@ -18,7 +18,7 @@ pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> ApiResult<(
     links
         .transfer_leadership()
         .await
-        .ok_or_else(leadership_transfer_error)?;
+        .ok_or_else(build_leadership_transfer_error)?;
     Ok(Json(()))
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn remove_peer(
         // cannot remove itself.
         RemovalError::IsLeader(_) => {
             let next = links.transfer_leadership().await;
-            let next = next.ok_or_else(leadership_transfer_error)?;
+            let next = next.ok_or_else(build_leadership_transfer_error)?;
             let message = format!(
                 "{name} was the leader and transferred leadership to {}; send the removal request there",
                 next.name
@@ -68,7 +68,7 @@ pub(super) async fn remove_peer(
     Err(build_api_error(code, error.to_string()))
 }
 
-fn leadership_transfer_error() -> ApiError {
+fn build_leadership_transfer_error() -> ApiError {
     let message = "no other key server could take over; this one stays primary";
     build_api_error(ErrorCode::NoQuorum, message)
 }

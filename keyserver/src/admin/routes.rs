@@ -40,7 +40,7 @@ pub fn build_router(runner: RunnerHandle, access: AccessRules) -> Router {
         .route(&path::rekey(name), post(trigger_rekey))
         .route(&path::evict(name), post(evict_member))
         .route(&path::evict_together(name), post(evict_member_batch))
-        .route(&path::evicted(name), get(list_evicted))
+        .route(&path::evicted(name), get(list_evicted_identities))
         .route(&path::admit(name), post(readmit_member))
         .route(&path::departed(name), post(remove_departed_members))
         .route(
@@ -81,7 +81,7 @@ async fn query_group<T: Send + 'static>(
     Ok(Json(found.await??))
 }
 
-async fn submit_change(runner: &RunnerHandle, request: AdminRequest) -> ApiResult<()> {
+async fn submit_admin_request(runner: &RunnerHandle, request: AdminRequest) -> ApiResult<()> {
     runner.submit(request).await?;
     Ok(Json(()))
 }
@@ -147,7 +147,7 @@ async fn delete_group(
     State(runner): State<RunnerHandle>,
     Path(group): Path<String>,
 ) -> ApiResult<()> {
-    submit_change(&runner, AdminRequest::DeleteGroup { group }).await
+    submit_admin_request(&runner, AdminRequest::DeleteGroup { group }).await
 }
 
 async fn list_members(
@@ -157,7 +157,7 @@ async fn list_members(
     query_group(&runner, name, KeyServer::members).await
 }
 
-async fn list_evicted(
+async fn list_evicted_identities(
     State(runner): State<RunnerHandle>,
     Path(name): Path<String>,
 ) -> ApiResult<Vec<EvictedIdentity>> {
@@ -229,7 +229,7 @@ async fn readmit_member(
     let request = AdminRequest::Admit { group, member };
     Ok(with_audit_object(
         object,
-        submit_change(&runner, request).await,
+        submit_admin_request(&runner, request).await,
     ))
 }
 
@@ -248,7 +248,7 @@ async fn remove_departed_members(
     };
     Ok(with_audit_object(
         object,
-        submit_change(&runner, request).await,
+        submit_admin_request(&runner, request).await,
     ))
 }
 

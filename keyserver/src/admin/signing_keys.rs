@@ -26,13 +26,13 @@ pub(super) async fn export_signing_key(
     let passphrase = Zeroizing::new(extract_body(request)?.passphrase);
     let key = runner.call(move |runner, _| {
         let key = runner.core.signing_key(&group);
-        let key = key.ok_or_else(|| missing_signing_key_error(&group))?;
+        let key = key.ok_or_else(|| build_missing_signing_key_error(&group))?;
         let private_key = Zeroizing::new(key.private_key.as_bytes().to_vec());
         Ok::<_, ApiError>((private_key, key.label.clone(), fingerprint(&key.public_key)))
     });
     let (private_key, label, fingerprint) = key.await??;
     let encrypted = run_blocking(move || signing_key::export(&private_key, &passphrase));
-    let encrypted_pem = encrypted.await?.map_err(invalid_signing_key_error)?;
+    let encrypted_pem = encrypted.await?.map_err(build_invalid_signing_key_error)?;
     Ok(Json(SigningKeyExport {
         label,
         encrypted_pem,
@@ -52,8 +52,8 @@ pub(super) async fn import_signing_key(
     let passphrase = Zeroizing::new(request.passphrase);
     let decrypted = run_blocking(move || signing_key::import(&request.encrypted_pem, &passphrase));
     let result = match decrypted.await? {
-        Ok(key) => install_key(&runner, group, label, overwrite, key).await,
-        Err(error) => Err(invalid_signing_key_error(error)),
+        Ok(key) => install_signing_key(&runner, group, label, overwrite, key).await,
+        Err(error) => Err(build_invalid_signing_key_error(error)),
     };
     Ok(with_audit_object(object, result))
 }
@@ -79,7 +79,7 @@ async fn generate_and_install_key(
     let name = group.clone();
     let current = runner.call(move |runner, links| {
         links.check_primary()?;
-        let (core, missing) = (&runner.core, || missing_signing_key_error(&name));
+        let (core, missing) = (&runner.core, || build_missing_signing_key_error(&name));
         let algorithm = core.policy(&name).ok_or_else(missing)?.rekey.signature;
         let current = core.signing_key(&name).ok_or_else(missing)?;
         Ok::<_, ApiError>((algorithm, current.label.clone()))
@@ -87,11 +87,11 @@ async fn generate_and_install_key(
     let (algorithm, current) = current.await??;
     let key = run_blocking(move || signing_key::generate(algorithm)).await?;
     let key = key.map_err(|error| build_api_error(ErrorCode::Unknown, error.to_string()))?;
-    let label = label.unwrap_or_else(|| next_label(&current));
-    install_key(runner, group, label, false, key).await
+    let label = label.unwrap_or_else(|| next_signing_key_label(&current));
+    install_signing_key(runner, group, label, false, key).await
 }
 
-async fn install_key(
+async fn install_signing_key(
     runner: &RunnerHandle,
     group: String,
     label: String,
@@ -120,18 +120,18 @@ async fn run_blocking<T: Send + 'static>(
     done.map_err(|error| build_api_error(ErrorCode::Internal, error.to_string()))
 }
 
-fn invalid_signing_key_error(error: SigningKeyError) -> ApiError {
+fn build_invalid_signing_key_error(error: SigningKeyError) -> ApiError {
     build_api_error(ErrorCode::InvalidSigningKey, error.to_string())
 }
 
-fn missing_signing_key_error(group: &str) -> ApiError {
+fn build_missing_signing_key_error(group: &str) -> ApiError {
     let message = format!("group `{group}` does not exist or has no signing key yet");
     build_api_error(ErrorCode::GroupNotFound, message)
 }
 
 /// Returns the label for the next signing key by incrementing the numeric suffix: `wan`, `wan-2`,
 /// `wan-3`.
-fn next_label(current: &str) -> String {
+fn next_signing_key_label(current: &str) -> String {
     let numbered = current.rsplit_once('-').and_then(|(name, number)| {
         let number: u32 = number.parse().ok()?;
         Some((name, number))
@@ -144,13 +144,13 @@ fn next_label(current: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::next_label;
+    use super::next_signing_key_label;
 
     #[test]
     fn next_label_appends_or_increments_suffix() {
-        assert_eq!(next_label("wan"), "wan-2");
-        assert_eq!(next_label("wan-2"), "wan-3");
-        assert_eq!(next_label("site-1"), "site-1-2");
-        assert_eq!(next_label("a-b"), "a-b-2");
+        assert_eq!(next_signing_key_label("wan"), "wan-2");
+        assert_eq!(next_signing_key_label("wan-2"), "wan-3");
+        assert_eq!(next_signing_key_label("site-1"), "site-1-2");
+        assert_eq!(next_signing_key_label("a-b"), "a-b-2");
     }
 }

@@ -9,7 +9,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use crds::admin::error::{ErrorBody, ErrorCode};
 use gikev2::crypto::certificate;
-use runtime::https::Caller;
+use runtime::https::HttpClientInfo;
 use runtime::log_event;
 
 use super::response::build_api_error;
@@ -43,7 +43,7 @@ pub(super) async fn authorize_and_audit(
     if matches!(*request.method(), Method::GET | Method::HEAD) {
         return next.run(request).await;
     }
-    let caller = request.extensions().get::<Caller>().cloned();
+    let caller = request.extensions().get::<HttpClientInfo>().cloned();
     let subject = caller
         .as_ref()
         .and_then(|caller| certificate::parse_subject(caller.certificate.as_ref()?).ok());
@@ -51,11 +51,11 @@ pub(super) async fn authorize_and_audit(
     // Use a separate task so that the request is logged even if the client disconnects before the
     // response.
     let task = tokio::spawn(async move {
-        let response = match denial_reason(&access, subject.as_deref()) {
+        let response = match write_access_denial_reason(&access, subject.as_deref()) {
             Some(reason) => build_api_error(ErrorCode::Forbidden, reason).into_response(),
             None => next.run(request).await,
         };
-        log_request(
+        write_audit_log_entry(
             caller.as_ref(),
             subject.as_deref(),
             &request_line,
@@ -70,7 +70,7 @@ pub(super) async fn authorize_and_audit(
 
 /// Explains why a client has no write access. Returns `None` for an administrator. Access is denied
 /// if the client's certificate subject cannot be parsed.
-fn denial_reason(access: &AccessRules, subject: Option<&str>) -> Option<String> {
+fn write_access_denial_reason(access: &AccessRules, subject: Option<&str>) -> Option<String> {
     let Some(subject) = subject else {
         return Some("the subject of the client's certificate cannot be read".to_owned());
     };
@@ -81,8 +81,8 @@ fn denial_reason(access: &AccessRules, subject: Option<&str>) -> Option<String> 
     })
 }
 
-fn log_request(
-    caller: Option<&Caller>,
+fn write_audit_log_entry(
+    caller: Option<&HttpClientInfo>,
     subject: Option<&str>,
     request_line: &str,
     response: &Response,
@@ -90,7 +90,7 @@ fn log_request(
     let extensions = response.extensions();
     let object = extensions
         .get::<AuditObject>()
-        .map(|object| truncate(&object.0));
+        .map(|object| truncate_log_field(&object.0));
     let object = object.filter(|object| !object.is_empty());
     let error = extensions.get::<ErrorBody>();
     let result = match error {
@@ -104,11 +104,11 @@ fn log_request(
         &messages::ADMIN_REQUEST,
         subject,
         peer = caller.map(|caller| caller.address.to_string()),
-        request = truncate(request_line),
+        request = truncate_log_field(request_line),
         group = parse_group_name(request_line),
         object,
         result,
-        why = error.map(|error| truncate(&error.message)),
+        why = error.map(|error| truncate_log_field(&error.message)),
     );
 }
 
@@ -121,7 +121,7 @@ fn parse_group_name(request_line: &str) -> Option<&str> {
         .filter(|name| name.len() <= MAX_FIELD_CHARS)
 }
 
-fn truncate(text: &str) -> String {
+fn truncate_log_field(text: &str) -> String {
     let mut characters = text.chars();
     let mut start: String = characters.by_ref().take(MAX_FIELD_CHARS).collect();
     if characters.next().is_some() {

@@ -8,7 +8,7 @@ use crds::key_server_config::{
     default_priority,
 };
 
-use super::Environment;
+use super::EnvironmentSettings;
 use crate::raft::InitialMember;
 
 /// Minimum configurable lifetime of a connection between key servers, in seconds.
@@ -17,7 +17,10 @@ const MIN_CONNECTION_LIFETIME_SECS: u64 = 60;
 /// A validation error: the field path and the message.
 pub(super) type FieldError = (String, String);
 
-fn reject_field<T>(field: impl Into<String>, message: impl Into<String>) -> Result<T, FieldError> {
+fn fail_with_field_error<T>(
+    field: impl Into<String>,
+    message: impl Into<String>,
+) -> Result<T, FieldError> {
     Err((field.into(), message.into()))
 }
 
@@ -35,36 +38,36 @@ pub(super) struct ResolvedSettings {
 /// variables.
 pub(super) fn resolve_settings(
     file: &KeyServerConfig,
-    environment: &Environment,
+    environment: &EnvironmentSettings,
 ) -> Result<ResolvedSettings, FieldError> {
     let (field, name) = match (&file.name, &environment.name) {
         (Some(name), _) => ("name", name.clone()),
         (None, Some(name)) => ("name (from GETVPN_NAME)", name.clone()),
         (None, None) => {
             let message = "is absent and GETVPN_NAME is not set; set one of them";
-            return reject_field("name", message);
+            return fail_with_field_error("name", message);
         }
     };
-    check_name(field, &name)?;
+    check_key_server_name(field, &name)?;
     let addresses = match (&file.ike.addresses, &environment.addresses) {
         (Some(addresses), _) => addresses.clone(),
         (None, Some(text)) => parse_env_addresses(text)?,
         (None, None) => {
             let message = "is absent and GETVPN_ADDRESSES is not set; set one of them";
-            return reject_field("ike.addresses", message);
+            return fail_with_field_error("ike.addresses", message);
         }
     };
     if addresses.is_empty() {
         let message = "is empty; name at least one address of this host";
-        return reject_field("ike.addresses", message);
+        return fail_with_field_error("ike.addresses", message);
     }
     if file.ike.port == 0 || file.ike.port == file.ike.nat_traversal_port {
         let message = "must be non-zero and differ from natTraversalPort; the standard port is 848";
-        return reject_field("ike.port", message);
+        return fail_with_field_error("ike.port", message);
     }
     if file.ike.nat_traversal_port == 0 {
         let message = "must not be 0; the standard port is 4500";
-        return reject_field("ike.natTraversalPort", message);
+        return fail_with_field_error("ike.natTraversalPort", message);
     }
     let kinds = [
         IdentityKind::Fqdn,
@@ -73,14 +76,14 @@ pub(super) fn resolve_settings(
     ];
     if !kinds.contains(&file.identity.kind) || file.identity.value.is_empty() {
         let message = "must be an FQDN, a KeyID or a DistinguishedName with a value";
-        return reject_field("identity", message);
+        return fail_with_field_error("identity", message);
     }
     if file.authentication.pre_shared_keys_file.is_none()
         && file.authentication.certificate.is_none()
     {
         let message =
             "sets neither preSharedKeysFile nor certificate; members need one of them to register";
-        return reject_field("authentication", message);
+        return fail_with_field_error("authentication", message);
     }
     for (field, patterns) in [
         ("admin.readers", &file.admin.readers),
@@ -90,7 +93,7 @@ pub(super) fn resolve_settings(
             let message = format!(
                 "`{pattern}` is not a certificate subject; use a pattern such as `{READERS}`"
             );
-            return reject_field(field, message);
+            return fail_with_field_error(field, message);
         }
     }
     let initial_members = resolve_initial_members(&file.cooperative)?;
@@ -104,7 +107,7 @@ pub(super) fn resolve_settings(
             let message = format!(
                 "does not name this key server itself (`{name}`), and cooperative.domain is not set; add it, or set the domain"
             );
-            return reject_field("cooperative.initialMembers", message);
+            return fail_with_field_error("cooperative.initialMembers", message);
         }
     };
     let priority = file
@@ -131,7 +134,7 @@ fn parse_env_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
                 let message = format!(
                     "`{part}` is not an IP address; separate multiple addresses with commas"
                 );
-                reject_field("ike.addresses (from GETVPN_ADDRESSES)", message)
+                fail_with_field_error("ike.addresses (from GETVPN_ADDRESSES)", message)
             })
         })
         .collect()
@@ -147,17 +150,17 @@ fn resolve_initial_members(
         let message = format!(
             "`{domain}` is not a valid domain name; use a name such as `g-ks.namespace.svc`"
         );
-        return reject_field(field, message);
+        return fail_with_field_error(field, message);
     }
     let members = &cooperative.initial_members;
     if members.is_empty() || members.len() > 8 {
         let message = "must name 1 to 8 key servers";
-        return reject_field("cooperative.initialMembers", message);
+        return fail_with_field_error("cooperative.initialMembers", message);
     }
     let mut resolved: Vec<InitialMember> = Vec::with_capacity(members.len());
     for (index, member) in members.iter().enumerate() {
         let field = format!("cooperative.initialMembers[{index}]");
-        check_name(&format!("{field}.name"), &member.name)?;
+        check_key_server_name(&format!("{field}.name"), &member.name)?;
         check_priority(&format!("{field}.priority"), member.priority)?;
         let address = match (&member.address, &cooperative.domain) {
             (Some(address), _) => address.clone(),
@@ -166,7 +169,7 @@ fn resolve_initial_members(
             }
             (None, None) => {
                 let message = "is absent and cooperative.domain is not set; set one of them";
-                return reject_field(format!("{field}.address"), message);
+                return fail_with_field_error(format!("{field}.address"), message);
             }
         };
         let port = address
@@ -174,15 +177,15 @@ fn resolve_initial_members(
             .and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_none_or(|port| port == 0) {
             let message = format!("`{address}` is not host:port");
-            return reject_field(format!("{field}.address"), message);
+            return fail_with_field_error(format!("{field}.address"), message);
         }
         if resolved.iter().any(|other| other.name == member.name) {
             let message = format!("`{}` is used twice", member.name);
-            return reject_field(format!("{field}.name"), message);
+            return fail_with_field_error(format!("{field}.name"), message);
         }
         if resolved.iter().any(|other| other.address == address) {
             let message = format!("`{address}` is used twice");
-            return reject_field(format!("{field}.address"), message);
+            return fail_with_field_error(format!("{field}.address"), message);
         }
         resolved.push(InitialMember {
             name: member.name.clone(),
@@ -197,14 +200,14 @@ fn format_fqdn_with_port(name: &str, domain: &str, port: u16) -> String {
     format!("{name}.{domain}:{port}")
 }
 
-fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
+fn check_key_server_name(field: &str, name: &str) -> Result<(), FieldError> {
     let has_valid_chars = name
         .bytes()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
     if name.is_empty() || name.len() > 63 || !has_valid_chars {
         let message =
             format!("`{name}` is not a valid name; use 1 to 63 lower-case letters, digits and `-`");
-        return reject_field(field, message);
+        return fail_with_field_error(field, message);
     }
     Ok(())
 }
@@ -213,7 +216,7 @@ fn check_priority(field: &str, priority: u8) -> Result<(), FieldError> {
     if (1..=100).contains(&priority) {
         return Ok(());
     }
-    reject_field(field, format!("{priority} is not between 1 and 100"))
+    fail_with_field_error(field, format!("{priority} is not between 1 and 100"))
 }
 
 fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
@@ -228,14 +231,14 @@ fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
         let message = format!(
             "heartbeat {heartbeat} ms, election {minimum} to {maximum} ms: the heartbeat must be at least 10 ms, the minimum election timeout at least twice the heartbeat, and the maximum greater than the minimum and at most 60000 ms"
         );
-        return reject_field("timing", message);
+        return fail_with_field_error("timing", message);
     }
     let lifetime = timing.connection_lifetime_seconds;
     if !(MIN_CONNECTION_LIFETIME_SECS..=MAX_CONNECTION_LIFETIME_SECONDS).contains(&lifetime) {
         let message = format!(
             "{lifetime} is not between {MIN_CONNECTION_LIFETIME_SECS} and {MAX_CONNECTION_LIFETIME_SECONDS}"
         );
-        return reject_field("timing.connectionLifetimeSeconds", message);
+        return fail_with_field_error("timing.connectionLifetimeSeconds", message);
     }
     Ok(())
 }

@@ -26,10 +26,10 @@ metrics: { listen: "127.0.0.1:9445" }
 "#;
 
 fn parse_config(text: &str) -> Result<Config, String> {
-    parse_with_env(text, &Environment::default())
+    parse_with_env(text, &EnvironmentSettings::default())
 }
 
-fn parse_with_env(text: &str, environment: &Environment) -> Result<Config, String> {
+fn parse_with_env(text: &str, environment: &EnvironmentSettings) -> Result<Config, String> {
     Config::parse(text, Path::new("/etc/getvpn/ks-0.yaml"), environment)
         .map_err(|error| error.to_string())
 }
@@ -53,8 +53,8 @@ admin:
   tls: { certificateFile: tls.crt, keyFile: tls.key, clientTrustFile: ca.crt }
 "#;
 
-fn environment(name: &str, addresses: &str) -> Environment {
-    Environment {
+fn environment(name: &str, addresses: &str) -> EnvironmentSettings {
+    EnvironmentSettings {
         name: Some(name.to_owned()),
         addresses: Some(addresses.to_owned()),
     }
@@ -89,16 +89,19 @@ fn replicas_share_one_file_and_differ_by_environment() {
         "g-ks-2.g-ks.ns.svc:9443"
     );
     assert!(!third.configured_key_servers().contains("g-ks-2"));
-    assert_eq!(third.configured_key_servers().bootstrap_node(), "g-ks-0");
+    assert_eq!(
+        third.configured_key_servers().bootstrap_node_name(),
+        "g-ks-0"
+    );
 }
 
 #[test]
 fn errors_name_field_and_environment_variable() {
-    let unnamed = Environment {
+    let unnamed = EnvironmentSettings {
         name: None,
         ..environment("", "10.1.0.7")
     };
-    let unaddressed = Environment {
+    let unaddressed = EnvironmentSettings {
         addresses: None,
         ..environment("g-ks-0", "")
     };
@@ -156,7 +159,7 @@ fn paths_are_relative_to_the_file() {
         (config.ike.port, config.ike.nat_traversal_port),
         (848, 4500)
     );
-    assert_eq!(config.timing, Timing::default());
+    assert_eq!(config.timing, RaftTiming::default());
     assert_eq!(config.admin.address, "172.20.0.2:9444");
 }
 

@@ -70,7 +70,7 @@ pub struct ReasonLabel {
 
 /// Metric label that says whether Raft voters are reachable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct StateLabel {
+pub struct ReachabilityLabel {
     /// `reachable` or `unreachable`.
     pub state: &'static str,
 }

@@ -6,8 +6,8 @@ use runtime::{clock, key_file, tls};
 
 use super::ProcessError;
 use super::credentials::Credentials;
-use crate::certificates::host_name;
-use crate::config::{Config, Environment};
+use crate::certificates::extract_host_name;
+use crate::config::{Config, EnvironmentSettings};
 use crate::ike;
 use crate::storage::SealingKey;
 use crate::volume::DiskSpace;
@@ -15,7 +15,7 @@ use crate::volume::DiskSpace;
 /// Validates the configuration and credentials without side effects, and returns a human-readable
 /// summary. Fails on the first problem that would keep the key server from working.
 pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
-    let config = Config::load(path, &Environment::from_env())?;
+    let config = Config::load(path, &EnvironmentSettings::from_env())?;
     SealingKey::from_file(&config.sealing_key_file)?;
     let credentials = Credentials::load(&config)?;
     let unix_time = clock::since_epoch().as_secs();
@@ -25,7 +25,7 @@ pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
     warnings.extend(
         secrets
             .iter()
-            .filter_map(|it| key_file::world_readable_warning(it)),
+            .filter_map(|it| key_file::build_world_readable_warning(it)),
     );
     let mut summary = format!(
         "{}: configuration and credentials of key server {} are usable; key servers: {}",
@@ -48,7 +48,7 @@ pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
 /// server's certificate.
 fn check_tls_files(config: &Config) -> Result<Option<String>, ProcessError> {
     let verify = |field, files, address: &str| {
-        tls::check_own_certificate(files, host_name(address))
+        tls::check_own_certificate(files, extract_host_name(address))
             .map_err(|source| ProcessError::Tls { field, source })
     };
     // Check the admin API's server certificate, but discard any warning. This check trusts the CAs

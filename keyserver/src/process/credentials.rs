@@ -63,7 +63,7 @@ pub(super) struct CertificateMetrics {
 }
 
 /// A set of credential files that is watched for changes.
-struct CredentialSource {
+struct CredentialWatcher {
     /// Purpose of the credentials: `cooperative` (Raft), `admin` or `ike`. Reported as `use` in
     /// metrics and logs.
     purpose: &'static str,
@@ -73,7 +73,7 @@ struct CredentialSource {
     last_error: Option<String>,
 }
 
-impl CredentialSource {
+impl CredentialWatcher {
     fn new(purpose: &'static str, certificate: Option<PathBuf>, files: Vec<PathBuf>) -> Self {
         Self {
             purpose,
@@ -85,7 +85,7 @@ impl CredentialSource {
 
     /// Reloads the credentials if their files changed. Also retries a failed reload, because the
     /// certificate and key files can be updated at different times.
-    fn reload<T>(
+    fn reload_if_changed<T>(
         &mut self,
         certificate_metrics: &CertificateMetrics,
         load: impl FnOnce() -> Result<T, ProcessError>,
@@ -104,7 +104,7 @@ impl CredentialSource {
                 Some(reloaded)
             }
             Err(error) => {
-                let message = runtime::error_chain(&error);
+                let message = runtime::format_error_chain(&error);
                 if self.last_error.as_ref() != Some(&message) {
                     tracing::warn!(
                         r#use = self.purpose,
@@ -121,7 +121,7 @@ impl CredentialSource {
     fn update_metrics(&self, certificate_metrics: &CertificateMetrics) {
         let renew_before = *certificate_metrics.renew_before.borrow();
         let path = self.certificate.as_ref();
-        let times = path.and_then(|path| certificates::read_dates(path, renew_before));
+        let times = path.and_then(|path| certificates::read_certificate_dates(path, renew_before));
         let Some(times) = times else { return };
         let metrics = &certificate_metrics.metrics;
         for (family, date) in [
@@ -137,17 +137,17 @@ impl CredentialSource {
 }
 
 /// Watchers for all credential files. Create the watchers before calling [`Credentials::load`].
-pub(super) struct CredentialSources {
-    cooperative: CredentialSource,
-    admin: CredentialSource,
-    ike: CredentialSource,
+pub(super) struct CredentialWatchers {
+    cooperative: CredentialWatcher,
+    admin: CredentialWatcher,
+    ike: CredentialWatcher,
 }
 
-impl CredentialSources {
+impl CredentialWatchers {
     pub(super) fn new(config: &Config) -> Self {
         let tls = |purpose, files: &TlsFiles| {
             let paths = [&files.certificate, &files.key, &files.trust].map(PathBuf::clone);
-            CredentialSource::new(purpose, Some(files.certificate.clone()), paths.into())
+            CredentialWatcher::new(purpose, Some(files.certificate.clone()), paths.into())
         };
         let authentication = &config.authentication;
         let mut ike = Vec::from_iter(authentication.pre_shared_keys_file.clone());
@@ -159,7 +159,7 @@ impl CredentialSources {
         Self {
             cooperative: tls("cooperative", &config.cooperative.tls),
             admin: tls("admin", &config.admin.tls),
-            ike: CredentialSource::new("ike", chain, ike),
+            ike: CredentialWatcher::new("ike", chain, ike),
         }
     }
 
@@ -181,9 +181,9 @@ pub(super) struct CredentialSenders {
 
 /// Reloads credentials whenever their files change. If a file is invalid, the previous credentials
 /// stay active.
-pub(super) async fn watch_files(
+pub(super) async fn watch_credential_files(
     config: Config,
-    mut sources: CredentialSources,
+    mut sources: CredentialWatchers,
     senders: CredentialSenders,
     mut certificate_metrics: CertificateMetrics,
 ) {
@@ -199,20 +199,20 @@ pub(super) async fn watch_files(
         }
         if let Some((server, client)) = sources
             .cooperative
-            .reload(&certificate_metrics, || load_peer_tls(&config))
+            .reload_if_changed(&certificate_metrics, || load_peer_tls(&config))
         {
             senders.peer_server.send_replace(Arc::new(server));
             senders.peer_client.send_replace(Arc::new(client));
         }
         if let Some(server) = sources
             .admin
-            .reload(&certificate_metrics, || load_admin_tls(&config))
+            .reload_if_changed(&certificate_metrics, || load_admin_tls(&config))
         {
             senders.admin.send_replace(Arc::new(server));
         }
         let ike = sources
             .ike
-            .reload(&certificate_metrics, || Ok(ike::load_credentials(&config)?));
+            .reload_if_changed(&certificate_metrics, || Ok(ike::load_credentials(&config)?));
         if let Some(credentials) = ike
             && senders.ike.send(credentials).await.is_err()
         {

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use crate::raft::Role;
 
 /// Updates readiness on every role change until Raft stops.
-pub(super) async fn update_on_role_change(
+pub(super) async fn update_readiness_on_role_change(
     health: Health,
     mut role: watch::Receiver<Role>,
     mut wait_reason: watch::Receiver<Option<String>>,

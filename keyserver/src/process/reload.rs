@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use runtime::file_watcher::{FileWatcher, POLL_INTERVAL};
 use tokio::sync::watch;
 
-use crate::config::{Config, Environment};
+use crate::config::{Config, EnvironmentSettings};
 use crate::raft::ConfiguredKeyServers;
 use crate::shared::send_if_changed;
 
@@ -16,7 +16,7 @@ use crate::shared::send_if_changed;
 /// require a restart.
 pub(super) async fn watch_config(
     path: PathBuf,
-    environment: Environment,
+    environment: EnvironmentSettings,
     mut watched: FileWatcher,
     running: Config,
     configured_servers: watch::Sender<ConfiguredKeyServers>,

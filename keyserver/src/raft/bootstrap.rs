@@ -14,7 +14,7 @@ use super::configured_servers::InitialMember;
 use super::membership::{MembershipManager, PEER_PROBE_TIMEOUT};
 use super::membership_changes::desired_voter_count;
 use super::state_machine::Application;
-use super::transport::{CallError, HelloResponse};
+use super::transport::{CallError, IdentityResponse};
 use crate::raft_types::{KeyServerNode, NodeId, RaftClusterId};
 
 /// The action that a key server with an empty Raft log takes.
@@ -42,17 +42,17 @@ impl<A: Application> MembershipManager<A> {
         if let Some(incarnation) = self
             .handle
             .join_requests
-            .existing_cluster(runtime::clock::now())
+            .recently_seen_cluster_id(runtime::clock::now())
         {
-            self.set_wait_reason(Some(format!(
+            self.set_no_leader_reason(Some(format!(
                 "this data directory is empty, but a key server of Raft cluster {incarnation} contacted this one: waiting for the primary to add this key server"
             )));
             return;
         }
         let own_name = &self.configured_servers.local_node.name;
-        let bootstrap_node = self.configured_servers.bootstrap_node();
+        let bootstrap_node = self.configured_servers.bootstrap_node_name();
         match decide_bootstrap(own_name, bootstrap_node, others.iter().zip(responses)) {
-            BootstrapDecision::Wait(message) => self.set_wait_reason(Some(message)),
+            BootstrapDecision::Wait(message) => self.set_no_leader_reason(Some(message)),
             BootstrapDecision::Initialize(mut members) => {
                 members.push((
                     self.handle.store.node_id(),
@@ -94,7 +94,7 @@ impl<A: Application> MembershipManager<A> {
 fn decide_bootstrap<'a>(
     own_name: &str,
     bootstrap_node: &str,
-    others: impl Iterator<Item = (&'a InitialMember, Result<HelloResponse, CallError>)>,
+    others: impl Iterator<Item = (&'a InitialMember, Result<IdentityResponse, CallError>)>,
 ) -> BootstrapDecision {
     let mut present = Vec::new();
     let mut absent = Vec::new();
@@ -144,8 +144,8 @@ mod tests {
         }
     }
 
-    fn empty_peer(node_id: NodeId, name: &str) -> Result<HelloResponse, CallError> {
-        Ok(HelloResponse {
+    fn empty_peer(node_id: NodeId, name: &str) -> Result<IdentityResponse, CallError> {
+        Ok(IdentityResponse {
             node_id,
             node: KeyServerNode {
                 name: name.to_owned(),
@@ -157,13 +157,13 @@ mod tests {
         })
     }
 
-    fn unreachable_peer() -> Result<HelloResponse, CallError> {
+    fn unreachable_peer() -> Result<IdentityResponse, CallError> {
         Err(CallError::Unreachable("no such name".to_owned()))
     }
 
     fn decision(
         own_name: &str,
-        responses: [Result<HelloResponse, CallError>; 2],
+        responses: [Result<IdentityResponse, CallError>; 2],
     ) -> BootstrapDecision {
         let all = ["ks-0", "ks-1", "ks-2"].map(member);
         let others = all.iter().filter(|member| member.name != own_name);
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn waits_to_join_when_any_peer_belongs_to_a_cluster() {
         for (initialised, incarnation) in [(true, None), (false, Some(RaftClusterId([1; 16])))] {
-            let belongs = empty_peer(2, "ks-2").map(|hello| HelloResponse {
+            let belongs = empty_peer(2, "ks-2").map(|hello| IdentityResponse {
                 initialised,
                 incarnation,
                 ..hello
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn does_not_bootstrap_when_configs_disagree_on_first_node() {
-        let other = empty_peer(1, "ks-1").map(|hello| HelloResponse {
+        let other = empty_peer(1, "ks-1").map(|hello| IdentityResponse {
             founder: "ks-1".to_owned(),
             ..hello
         });

@@ -27,7 +27,7 @@ pub struct ConfiguredKeyServers {
 impl ConfiguredKeyServers {
     /// Returns the name of the key server that bootstraps the cluster, or an empty string if no key
     /// server is configured.
-    pub fn bootstrap_node(&self) -> &str {
+    pub fn bootstrap_node_name(&self) -> &str {
         self.initial_members
             .first()
             .map_or("", |member| member.name.as_str())

@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 use super::cold_start::delay_elections_after_startup;
 use super::configured_servers::ConfiguredKeyServers;
 use super::election::VoteTracker;
-use super::handles::{RaftHandle, Timing};
+use super::handles::{RaftHandle, RaftTiming};
 use super::leader_priority::enforce_leader_priority;
-use super::listener::serve;
+use super::listener::serve_raft_connections;
 use super::membership::MembershipManager;
 use super::role::Role;
 use super::role_watcher::watch_role;
@@ -50,7 +50,7 @@ pub struct ConsensusSettings {
     pub server_tls: watch::Receiver<Arc<ServerConfig>>,
     /// Current TLS configuration for outgoing connections.
     pub client_tls: watch::Receiver<Arc<ClientConfig>>,
-    pub timing: Timing,
+    pub timing: RaftTiming,
     /// Counter of connections and messages rejected because the sender is not a key server of this
     /// cluster.
     pub peers_rejected: Counter,
@@ -128,7 +128,7 @@ impl<A: Application> Consensus<A> {
             role,
             leader_contact,
             configured_servers: settings.configured_servers,
-            foreign_peers: Arc::default(),
+            rejected_peers: Arc::default(),
             wait_reason: watch::Sender::new(None),
             diverged: watch::Sender::new(false),
             application,
@@ -149,7 +149,12 @@ impl<A: Application> Consensus<A> {
             tasks.spawn(delay_elections_after_startup(handle.clone()));
         }
         tasks.spawn(enforce_leader_priority(handle.clone()));
-        tasks.spawn(serve(listener, settings.server_tls, service, lifetime));
+        tasks.spawn(serve_raft_connections(
+            listener,
+            settings.server_tls,
+            service,
+            lifetime,
+        ));
         tasks
             .spawn(MembershipManager::new(handle.clone(), settings.signing_keys, removal_rx).run());
         tasks.spawn(limit_log_size(handle.clone()));
@@ -179,7 +184,7 @@ async fn limit_log_size<A: Application>(RaftHandle { raft, store, .. }: RaftHand
     }
 }
 
-fn build_openraft_config(timing: &Timing) -> Result<Config, ConsensusError> {
+fn build_openraft_config(timing: &RaftTiming) -> Result<Config, ConsensusError> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let election_maximum = milliseconds(timing.election_maximum);
     Config {
@@ -216,7 +221,7 @@ mod tests {
 
     #[test]
     fn safety_options_are_enabled() {
-        let config = build_openraft_config(&Timing::default()).expect("the defaults are valid");
+        let config = build_openraft_config(&RaftTiming::default()).expect("the defaults are valid");
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
         assert!(config.quorum_loss_probe_interval >= Some(2 * config.election_timeout_max));
@@ -224,9 +229,9 @@ mod tests {
 
     #[test]
     fn rejects_inconsistent_timing() {
-        let timing = Timing {
+        let timing = RaftTiming {
             election_minimum: Duration::from_millis(100),
-            ..Timing::default()
+            ..RaftTiming::default()
         };
         assert!(matches!(
             build_openraft_config(&timing),

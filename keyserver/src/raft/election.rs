@@ -26,7 +26,12 @@ pub(super) struct Election {
 impl VoteTracker {
     /// Records a voter's response to this node's vote request. `response` is `None` if the voter
     /// did not respond.
-    pub(super) fn record(&self, term: u64, voter: NodeId, response: Option<&VoteResponse<Types>>) {
+    pub(super) fn record_vote_response(
+        &self,
+        term: u64,
+        voter: NodeId,
+        response: Option<&VoteResponse<Types>>,
+    ) {
         let witness = response.is_some_and(|it| it.vote_granted && it.last_log_id.is_some());
         self.0.send_modify(|election| {
             if term > election.term {
@@ -41,7 +46,7 @@ impl VoteTracker {
 
     /// Records that the given leader is transferring its leadership. `term` is that leader's Raft
     /// term.
-    pub(super) fn record_transfer(&self, leader: NodeId, term: u64) {
+    pub(super) fn record_leadership_transfer(&self, leader: NodeId, term: u64) {
         self.0
             .send_modify(|election| election.transfer = Some((leader, term)));
     }

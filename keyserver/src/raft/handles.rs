@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 use super::configured_servers::ConfiguredKeyServers;
 use super::election::VoteTracker;
 use super::join_requests::JoinRequests;
-use super::rejected_peers::ForeignPeers;
+use super::rejected_peers::RejectedKeyServers;
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::state_machine::Application;
@@ -21,11 +21,11 @@ use tokio::sync::oneshot;
 
 /// Timeout for removing a key server from the Raft cluster. After the timeout, the removal is
 /// reported as unfinished.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+const PEER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Raft intervals and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
+pub struct RaftTiming {
     /// Interval between leader heartbeats.
     pub heartbeat: Duration,
     /// Minimum election timeout.
@@ -40,7 +40,7 @@ pub struct Timing {
     pub connection_lifetime: Duration,
 }
 
-impl Default for Timing {
+impl Default for RaftTiming {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(150),
@@ -64,7 +64,7 @@ pub struct RaftHandle<A: Application> {
     pub configured_servers: watch::Receiver<ConfiguredKeyServers>,
     /// Recently rejected key servers. Each belongs to another Raft cluster or is missing from the
     /// configuration.
-    pub foreign_peers: Arc<ForeignPeers>,
+    pub rejected_peers: Arc<RejectedKeyServers>,
     /// Human-readable reason why this key server is still waiting for a primary (Raft leader), if
     /// known.
     pub wait_reason: watch::Sender<Option<String>>,
@@ -75,7 +75,7 @@ pub struct RaftHandle<A: Application> {
     pub(super) witnesses: VoteTracker,
     pub(super) join_requests: Arc<JoinRequests>,
     pub(super) removals: mpsc::Sender<RemovalRequest>,
-    pub(super) timing: Timing,
+    pub(super) timing: RaftTiming,
 }
 
 impl<A: Application> RaftHandle<A> {
@@ -100,7 +100,7 @@ impl<A: Application> RaftHandle<A> {
         };
         let sent = self.removals.send(removal).await;
         sent.map_err(|_| RemovalError::NotPrimary)?;
-        match tokio::time::timeout(REMOVAL_TIMEOUT, response).await {
+        match tokio::time::timeout(PEER_REMOVAL_TIMEOUT, response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(RemovalError::NotPrimary),
             Err(_) => Err(RemovalError::Unfinished(

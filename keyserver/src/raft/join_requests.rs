@@ -12,12 +12,12 @@ use runtime::lock;
 use crate::raft_types::{KeyServerNode, RaftClusterId};
 
 /// How long a join request is kept. A joining key server repeats its request about twice a second.
-const REQUEST_TTL: Duration = Duration::from_secs(10);
+const JOIN_REQUEST_TTL: Duration = Duration::from_secs(10);
 /// Time without messages after which this key server forgets an existing Raft cluster. A running
 /// leader sends messages continuously.
 const EXISTING_CLUSTER_TTL: Duration = Duration::from_secs(300);
 /// Maximum number of join requests kept. A cluster has at most eight key servers.
-const MAX_REQUESTS: usize = 16;
+const MAX_JOIN_REQUESTS: usize = 16;
 
 /// Recent requests to join the cluster. The transport has already authenticated the senders.
 #[derive(Debug, Default)]
@@ -36,10 +36,12 @@ struct Inner {
 
 impl JoinRequests {
     /// Records a join request received from `node` at `now`.
-    pub(crate) fn record(&self, now: Instant, node: KeyServerNode) {
+    pub(crate) fn record_join_request(&self, now: Instant, node: KeyServerNode) {
         let mut inner = lock(&self.inner);
         inner.requests.retain(|_, (at, _)| is_within_ttl(now, *at));
-        if inner.requests.len() < MAX_REQUESTS || inner.requests.contains_key(&node.raft_address) {
+        if inner.requests.len() < MAX_JOIN_REQUESTS
+            || inner.requests.contains_key(&node.raft_address)
+        {
             inner.requests.insert(node.raft_address, (now, node.name));
         }
     }
@@ -65,14 +67,14 @@ impl JoinRequests {
     ///
     /// Older contacts are ignored. A new cluster can therefore be bootstrapped after the old
     /// cluster's volumes are deleted.
-    pub(crate) fn existing_cluster(&self, now: Instant) -> Option<RaftClusterId> {
+    pub(crate) fn recently_seen_cluster_id(&self, now: Instant) -> Option<RaftClusterId> {
         let (at, incarnation) = lock(&self.inner).existing_cluster?;
         (now.saturating_duration_since(at) < EXISTING_CLUSTER_TTL).then_some(incarnation)
     }
 }
 
 fn is_within_ttl(now: Instant, at: Instant) -> bool {
-    now.saturating_duration_since(at) < REQUEST_TTL
+    now.saturating_duration_since(at) < JOIN_REQUEST_TTL
 }
 
 #[cfg(test)]
@@ -91,13 +93,16 @@ mod tests {
     fn requests_expire_and_are_bounded() {
         let join_requests = JoinRequests::default();
         let start = runtime::clock::now();
-        for number in 0..MAX_REQUESTS + 5 {
-            join_requests.record(start, node(number));
+        for number in 0..MAX_JOIN_REQUESTS + 5 {
+            join_requests.record_join_request(start, node(number));
         }
-        assert_eq!(join_requests.recent_requesters(start).len(), MAX_REQUESTS);
-        join_requests.record(start + REQUEST_TTL, node(0));
         assert_eq!(
-            join_requests.recent_requesters(start + REQUEST_TTL),
+            join_requests.recent_requesters(start).len(),
+            MAX_JOIN_REQUESTS
+        );
+        join_requests.record_join_request(start + JOIN_REQUEST_TTL, node(0));
+        assert_eq!(
+            join_requests.recent_requesters(start + JOIN_REQUEST_TTL),
             [("ks-0.ks:9443".to_owned(), "ks-0".to_owned())]
         );
     }
@@ -106,14 +111,14 @@ mod tests {
     fn existing_cluster_record_expires() {
         let join_requests = JoinRequests::default();
         let start = runtime::clock::now();
-        assert_eq!(join_requests.existing_cluster(start), None);
+        assert_eq!(join_requests.recently_seen_cluster_id(start), None);
         let incarnation = RaftClusterId([7; 16]);
         join_requests.record_existing_cluster(start, incarnation);
         let last = start + EXISTING_CLUSTER_TTL;
         assert_eq!(
-            join_requests.existing_cluster(last - REQUEST_TTL),
+            join_requests.recently_seen_cluster_id(last - JOIN_REQUEST_TTL),
             Some(incarnation)
         );
-        assert_eq!(join_requests.existing_cluster(last), None);
+        assert_eq!(join_requests.recently_seen_cluster_id(last), None);
     }
 }

@@ -11,13 +11,13 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::handles::RaftHandle;
 use super::state_machine::Application;
-use crate::raft_types::{KeyServerNode, Metrics, replication_lag, responded_within};
+use crate::raft_types::{KeyServerNode, Metrics, has_recent_heartbeat_ack, replication_lag};
 
 /// Maximum replication lag for a node to take over leadership, in log entries.
-const MAX_CANDIDATE_LAG: u64 = 10;
+const MAX_CANDIDATE_REPLICATION_LAG: u64 = 10;
 /// Time that the first Raft leader waits for a higher-priority key server, as a multiple of the
 /// maximum election timeout. Key servers that start together may come up seconds apart.
-const STARTUP_GRACE_PERIOD_FACTOR: u32 = 5;
+const STARTUP_GRACE_PERIOD_IN_ELECTION_TIMEOUTS: u32 = 5;
 
 /// Lists the candidates for a leadership transfer, based on the Raft metrics. A node counts as
 /// lagging if it has not responded within `timeout`. Returns an empty list if this node is not the
@@ -32,8 +32,8 @@ pub(super) fn list_leader_candidates(metrics: &Metrics, timeout: Duration) -> Ve
         priority: node.priority,
         address: tie_break_address(node),
         voter: membership.voter_ids().any(|voter| voter == id),
-        caught_up: replication_lag(metrics, id) <= MAX_CANDIDATE_LAG
-            && responded_within(metrics, id, timeout),
+        caught_up: replication_lag(metrics, id) <= MAX_CANDIDATE_REPLICATION_LAG
+            && has_recent_heartbeat_ack(metrics, id, timeout),
     });
     servers.collect()
 }
@@ -80,7 +80,7 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
         // That indicates a deliberate leadership transfer.
         Some(contact) if elected_at.duration_since(contact.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
-        None => timing.election_maximum * STARTUP_GRACE_PERIOD_FACTOR,
+        None => timing.election_maximum * STARTUP_GRACE_PERIOD_IN_ELECTION_TIMEOUTS,
     };
     let mut metrics = raft.metrics();
     loop {

@@ -66,7 +66,7 @@ impl Drop for ConnectionPermit {
 
 /// Accepts and serves authenticated peer connections until the task is dropped. Each connection is
 /// closed after `lifetime` or when the peer's certificate expires, whichever comes first.
-pub(super) async fn serve<A: Application>(
+pub(super) async fn serve_raft_connections<A: Application>(
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,
     service: Arc<RaftService<A>>,
@@ -96,14 +96,14 @@ pub(super) async fn serve<A: Application>(
         };
         // Make room for the new handshake. This always succeeds, because any pending handshake can
         // be aborted.
-        handshake_limiter.admit(peer.ip());
+        handshake_limiter.admit_connection(peer.ip());
         let task = handshakes.spawn(accept_tls_connection(
             stream,
             peer,
             tls.clone(),
             service.clone(),
         ));
-        handshake_limiter.register(peer.ip(), Arc::default(), task);
+        handshake_limiter.register_connection(peer.ip(), Arc::default(), task);
     }
 }
 
@@ -116,7 +116,7 @@ fn spawn_connection<A: Application>(
     connections: &mut JoinSet<()>,
 ) {
     let peer = authenticated.peer;
-    if limiter.admit(peer.ip()) == AdmitOutcome::Rejected {
+    if limiter.admit_connection(peer.ip()) == AdmitOutcome::Rejected {
         tracing::warn!(%peer, "too many connections from key servers; closing this one");
         return;
     }
@@ -134,7 +134,7 @@ fn spawn_connection<A: Application>(
         lifetime,
         permit,
     ));
-    limiter.register(peer.ip(), usage, task);
+    limiter.register_connection(peer.ip(), usage, task);
 }
 
 /// Counts a failed peer authentication, and logs at most one failure per second.
@@ -186,7 +186,8 @@ async fn serve_connection<A: Application>(
         authenticated.peer,
         &mut authenticated.tls,
     );
-    let certificate_expiry = certificates::peer_expiry(stream.get_ref().1.peer_certificates());
+    let certificate_expiry =
+        certificates::peer_certificate_expiry(stream.get_ref().1.peer_certificates());
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (responses, mut outgoing) =
         mpsc::channel::<Zeroizing<Vec<u8>>>(MAX_REQUESTS_PER_CONNECTION);

@@ -19,7 +19,7 @@ use super::membership_changes::{self, ClusterView, MembershipStep, RemovalBlocke
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::state_machine::Application;
-use super::transport::{AdvertisedNodeInfo, CallError, HelloResponse, PeerRejection};
+use super::transport::{AdvertisedNodeInfo, CallError, IdentityResponse, PeerRejection};
 use crate::messages;
 use crate::raft_types::{
     KeyServerNode, Membership, NodeId, RemovedNode, SigningKeyFingerprints, iter_removed_nodes,
@@ -89,7 +89,7 @@ impl<A: Application> MembershipManager<A> {
         self.update_advertised_node_info(false);
         let role = self.handle.role.borrow().clone();
         if matches!(role, Role::Primary { .. }) {
-            self.set_wait_reason(None);
+            self.set_no_leader_reason(None);
             return self.reconcile_as_leader().await;
         }
         self.unreachable_since.clear();
@@ -97,7 +97,7 @@ impl<A: Application> MembershipManager<A> {
             drop(removal.reply.send(Err(RemovalError::NotPrimary)));
         }
         if matches!(role, Role::Replica { primary: Some(_) }) {
-            self.set_wait_reason(None);
+            self.set_no_leader_reason(None);
             self.handle
                 .peers
                 .retain_connections(&self.peer_addresses(false));
@@ -119,7 +119,7 @@ impl<A: Application> MembershipManager<A> {
             });
     }
 
-    pub(super) fn set_wait_reason(&self, what: Option<String>) {
+    pub(super) fn set_no_leader_reason(&self, what: Option<String>) {
         self.handle.wait_reason.send_if_modified(|current| {
             let differs = *current != what;
             if differs {
@@ -163,7 +163,7 @@ impl<A: Application> MembershipManager<A> {
     async fn probe_peers(
         &self,
         addresses: &BTreeSet<String>,
-    ) -> Vec<Result<HelloResponse, CallError>> {
+    ) -> Vec<Result<IdentityResponse, CallError>> {
         let peers = &self.handle.peers;
         peers.retain_connections(addresses);
         join_all(
@@ -185,7 +185,7 @@ impl<A: Application> MembershipManager<A> {
                 Err(CallError::Rejected(
                     rejection @ (PeerRejection::Removed | PeerRejection::Incarnation(_)),
                 )) => {
-                    self.set_wait_reason(Some(format!("rejected by {address}: {rejection}")));
+                    self.set_no_leader_reason(Some(format!("rejected by {address}: {rejection}")));
                     return;
                 }
                 Err(error) => silent.push(format!("{address} ({error})")),
@@ -195,7 +195,7 @@ impl<A: Application> MembershipManager<A> {
         // Report the unresponsive peers as the reason for the missing Raft leader. If all peers
         // responded, report no reason. An election is then in progress, or this key server is
         // catching up.
-        self.set_wait_reason(
+        self.set_no_leader_reason(
             (!silent.is_empty()).then(|| format!("no answer from {}", silent.join(", "))),
         );
     }
@@ -207,32 +207,32 @@ impl<A: Application> MembershipManager<A> {
         let addresses = self.peer_addresses(true);
         let responses = self.probe_peers(&addresses).await;
         let own_incarnation = self.handle.store.identity().incarnation;
-        let mut responses: Vec<HelloResponse> = responses
+        let mut responses: Vec<IdentityResponse> = responses
             .into_iter()
             .flatten()
             .filter(|hello| hello.incarnation.is_none() || hello.incarnation == own_incarnation)
-            .filter(|hello| self.is_allowed_member(&membership, hello))
+            .filter(|hello| self.is_allowed_raft_peer(&membership, hello))
             .collect();
-        responses.push(HelloResponse {
+        responses.push(IdentityResponse {
             node_id: self.handle.store.node_id(),
             node: self.configured_servers.local_node.clone(),
             incarnation: own_incarnation,
             initialised: true,
-            founder: self.configured_servers.bootstrap_node().to_owned(),
+            founder: self.configured_servers.bootstrap_node_name().to_owned(),
         });
         let view = self.build_cluster_view(&membership, responses);
         if !self.pending_removals.is_empty() {
-            return self.advance_removal(&view).await;
+            return self.continue_peer_removal(&view).await;
         }
         if let Some(step) = membership_changes::next_membership_change(&view) {
-            self.apply_step(step, &view).await;
+            self.apply_membership_change(step, &view).await;
         }
         false
     }
 
     /// Returns whether a peer may be part of the Raft cluster. An existing node may stay until an
     /// administrator removes it. A new node may join only if the configuration allows it.
-    fn is_allowed_member(&self, membership: &Membership, hello: &HelloResponse) -> bool {
+    fn is_allowed_raft_peer(&self, membership: &Membership, hello: &IdentityResponse) -> bool {
         let known = |(id, node): (&NodeId, &KeyServerNode)| {
             *id == hello.node_id || node.name == hello.node.name
         };
@@ -245,7 +245,7 @@ impl<A: Application> MembershipManager<A> {
 
     /// Works on the oldest request to remove a key server, making at most one Raft membership
     /// change. Returns whether more work remains.
-    async fn advance_removal(&mut self, view: &ClusterView) -> bool {
+    async fn continue_peer_removal(&mut self, view: &ClusterView) -> bool {
         let Some(mut removal) = self.pending_removals.pop_front() else {
             return false;
         };
@@ -261,7 +261,7 @@ impl<A: Application> MembershipManager<A> {
             )),
             Ok(Some(step)) => {
                 removal.started = true;
-                let committed = self.apply_step(step, view).await;
+                let committed = self.apply_membership_change(step, view).await;
                 self.pending_removals.push_front(removal);
                 return committed;
             }
@@ -282,7 +282,7 @@ impl<A: Application> MembershipManager<A> {
     fn build_cluster_view(
         &mut self,
         membership: &Membership,
-        responses: Vec<HelloResponse>,
+        responses: Vec<IdentityResponse>,
     ) -> ClusterView {
         let now = runtime::clock::now();
         let responding: BTreeSet<NodeId> = responses.iter().map(|hello| hello.node_id).collect();
@@ -319,7 +319,7 @@ impl<A: Application> MembershipManager<A> {
     }
 
     /// Applies one membership change and returns whether it was committed.
-    async fn apply_step(&self, step: MembershipStep, view: &ClusterView) -> bool {
+    async fn apply_membership_change(&self, step: MembershipStep, view: &ClusterView) -> bool {
         log_event!(&messages::MEMBERSHIP_CHANGED, ?step);
         let raft = &self.handle.raft;
         // Retain demoted voters as learners.

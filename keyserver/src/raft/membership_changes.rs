@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::transport::HelloResponse;
+use super::transport::IdentityResponse;
 use crate::raft_types::{KeyServerNode, NodeId, RemovedNode};
 
 /// Maximum number of key servers in a cluster.
@@ -28,7 +28,7 @@ pub struct ClusterView {
     pub joint: bool,
     /// The identity and cluster state of each peer that responded to the latest probe. Includes the
     /// leader itself.
-    pub responses: Vec<HelloResponse>,
+    pub responses: Vec<IdentityResponse>,
     /// Nodes that have replicated all or nearly all of the leader's Raft log.
     pub caught_up: BTreeSet<NodeId>,
     /// How long each unreachable node has failed to respond.
@@ -133,9 +133,9 @@ pub fn next_membership_change(view: &ClusterView) -> Option<MembershipStep> {
         return Some(MembershipStep::FinishJoint);
     }
     plan_removed_nodes_update(view)
-        .or_else(|| plan_join(view, &responding))
+        .or_else(|| plan_node_join(view, &responding))
         .or_else(|| plan_node_update(view))
-        .or_else(|| plan_promotion(view, &responding))
+        .or_else(|| plan_learner_promotion(view, &responding))
         .or_else(|| plan_voter_replacement(view, &responding))
 }
 
@@ -195,7 +195,7 @@ fn choose_voters_excluding(
         let priority = view.nodes.get(id).map_or(0, |node| node.priority);
         (!responding.contains(id), std::cmp::Reverse(priority), *id)
     });
-    let learners = ready_learners(view, responding);
+    let learners = list_promotable_learners(view, responding);
     candidates.extend(learners.into_iter().filter(is_retained));
     let possible = candidates.len() + 1;
     let desired = desired_voter_count(view.node_names().len().saturating_sub(1));
@@ -222,7 +222,7 @@ fn truncate_removed_nodes(mut retired: Vec<RemovedNode>) -> Vec<RemovedNode> {
     retired.split_off(surplus)
 }
 
-fn plan_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<MembershipStep> {
+fn plan_node_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<MembershipStep> {
     let named = |name: &str| -> Vec<NodeId> {
         let same = view.nodes.iter().filter(|(_, node)| node.name == name);
         same.map(|(id, _)| *id).collect()
@@ -281,9 +281,12 @@ fn plan_node_update(view: &ClusterView) -> Option<MembershipStep> {
     })
 }
 
-fn plan_promotion(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<MembershipStep> {
+fn plan_learner_promotion(
+    view: &ClusterView,
+    responding: &BTreeSet<NodeId>,
+) -> Option<MembershipStep> {
     let names = view.node_names();
-    let ready = ready_learners(view, responding);
+    let ready = list_promotable_learners(view, responding);
     let possible = desired_voter_count(names.len()).min(view.voters.len() + ready.len());
     let size = [5, 3].into_iter().find(|size| *size <= possible)?;
     if size <= view.voters.len() {
@@ -303,7 +306,7 @@ fn plan_voter_replacement(
             .get(id)
             .is_some_and(|silent| *silent >= view.voter_replacement)
     })?;
-    let substitute = *ready_learners(view, responding).first()?;
+    let substitute = *list_promotable_learners(view, responding).first()?;
     let mut voters = view.voters.clone();
     voters.remove(lost);
     voters.insert(substitute);
@@ -311,7 +314,7 @@ fn plan_voter_replacement(
 }
 
 /// Returns the learners that are reachable and caught up, highest priority first.
-fn ready_learners(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Vec<NodeId> {
+fn list_promotable_learners(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let mut ready: Vec<(&NodeId, &KeyServerNode)> = view
         .nodes
         .iter()

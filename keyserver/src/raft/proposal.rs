@@ -12,7 +12,7 @@ use super::transport::{
 };
 use crate::raft_types::CommandBytes;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An error proposing a command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +43,7 @@ impl<A: Application> RaftHandle<A> {
             if let Some(result) = self.try_propose(command.clone(), remaining).await {
                 return result;
             }
-            tokio::time::sleep(RETRY_INTERVAL.min(remaining)).await;
+            tokio::time::sleep(PROPOSAL_RETRY_INTERVAL.min(remaining)).await;
         }
     }
 

@@ -15,12 +15,12 @@ use zeroize::Zeroizing;
 
 use super::transport::LeaderContact;
 use super::transport::frame::{
-    ANY_NODE, AdvertisedNodeInfo, Body, Frame, HelloResponse, PeerRejection, PeerRequest,
+    ANY_NODE, AdvertisedNodeInfo, Body, Frame, IdentityResponse, PeerRejection, PeerRequest,
     PeerResponse, SnapshotChunk,
 };
 use crate::messages;
 use crate::raft::RaftHandle;
-use crate::raft::rejected_peers::ForeignPeer;
+use crate::raft::rejected_peers::RejectedKeyServer;
 use crate::raft::state_machine::Application;
 use crate::raft_types::{
     NodeId, RaftClusterId, Snapshot, SnapshotBytes, Types, iter_removed_nodes,
@@ -66,20 +66,20 @@ impl<A: Application> RaftService<A> {
 
     /// Records that a key server was rejected. Returns `true` if it was not rejected recently or if
     /// its cluster ID has changed.
-    fn record_foreign_peer(
+    fn record_rejected_peer(
         &self,
         foreign: &AdvertisedNodeInfo,
         incarnation: Option<RaftClusterId>,
     ) -> bool {
-        let foreign_peer = ForeignPeer {
+        let foreign_peer = RejectedKeyServer {
             name: foreign.node.name.clone(),
             address: foreign.node.raft_address.clone(),
             incarnation,
             signing_keys: foreign.signing_keys.clone(),
         };
         self.handle
-            .foreign_peers
-            .record(runtime::clock::now(), foreign_peer)
+            .rejected_peers
+            .record_rejection(runtime::clock::now(), foreign_peer)
     }
 
     /// Records a join request if the configuration allows the sender to join.
@@ -95,10 +95,10 @@ impl<A: Application> RaftService<A> {
         if address_allowed {
             self.handle
                 .join_requests
-                .record(runtime::clock::now(), joining.node);
+                .record_join_request(runtime::clock::now(), joining.node);
         } else if !peer_allowed {
             self.peers_rejected.inc();
-            if self.record_foreign_peer(&joining, None) {
+            if self.record_rejected_peer(&joining, None) {
                 log_event!(&messages::PEER_NOT_CONFIGURED, peer = name, address);
             }
         }
@@ -135,14 +135,14 @@ impl<A: Application> RaftService<A> {
         {
             self.peers_rejected.inc();
             if let PeerRequest::Hello(Some(foreign)) = *request
-                && self.record_foreign_peer(&foreign, Some(theirs))
+                && self.record_rejected_peer(&foreign, Some(theirs))
             {
                 let (peer, address) = (foreign.node.name, foreign.node.raft_address);
                 log_event!(&messages::PEER_FOREIGN, %own, %theirs, peer, address);
             }
             return Err(PeerRejection::Incarnation(own));
         }
-        if self.is_removed(frame.sender) {
+        if self.is_removed_node(frame.sender) {
             self.peers_rejected.inc();
             return Err(PeerRejection::Removed);
         }
@@ -156,12 +156,12 @@ impl<A: Application> RaftService<A> {
                 self.handle
                     .peers
                     .peer_addresses()
-                    .record(&peer.node.raft_address, source);
+                    .record_source_address(&peer.node.raft_address, source);
             }
             if let Some(joining) = introduction.filter(|it| it.newcomer) {
                 self.handle_join_request(*joining);
             }
-            return Ok(PeerResponse::Hello(self.build_hello_response().await?));
+            return Ok(PeerResponse::Hello(self.build_identity_response().await?));
         }
         if frame.target != ANY_NODE && frame.target != identity.node_id {
             return Err(PeerRejection::OtherNode(identity.node_id));
@@ -171,28 +171,28 @@ impl<A: Application> RaftService<A> {
         // transport has already authenticated the sender.
         let adopted = self.handle.store.set_cluster_id(incarnation).await;
         adopted.map_err(|error| PeerRejection::Store(error.to_string()))?;
-        self.dispatch(frame.sender, *request).await
+        self.dispatch_request(frame.sender, *request).await
     }
 
-    async fn dispatch(
+    async fn dispatch_request(
         &self,
         sender: NodeId,
         request: PeerRequest,
     ) -> Result<PeerResponse, PeerRejection> {
         let raft = &self.handle.raft;
         Ok(match request {
-            PeerRequest::Hello(_) => PeerResponse::Hello(self.build_hello_response().await?),
+            PeerRequest::Hello(_) => PeerResponse::Hello(self.build_identity_response().await?),
             PeerRequest::Append(request) => {
                 if self.conflicts_with_committed_log(&request) {
                     self.handle.diverged.send_replace(true);
-                    return Err(raft_stopped_error(
+                    return Err(build_raft_stopped_error(
                         "the Raft log has diverged and will be discarded",
                     ));
                 }
                 let reply = raft
                     .append_entries(request)
                     .await
-                    .map_err(raft_stopped_error)?;
+                    .map_err(build_raft_stopped_error)?;
                 if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
                     let at = runtime::clock::now();
                     self.leader_contact
@@ -202,18 +202,22 @@ impl<A: Application> RaftService<A> {
             }
             PeerRequest::Vote(vote) => {
                 let is_witness = self.handle.application.is_current();
-                let mut response = raft.vote(vote).await.map_err(raft_stopped_error)?;
+                let mut response = raft.vote(vote).await.map_err(build_raft_stopped_error)?;
                 response.last_log_id = response.last_log_id.filter(|_| is_witness);
                 PeerResponse::Vote(response)
             }
-            PeerRequest::PreVote(vote) => {
-                PeerResponse::PreVote(raft.pre_vote(vote).await.map_err(raft_stopped_error)?)
-            }
+            PeerRequest::PreVote(vote) => PeerResponse::PreVote(
+                raft.pre_vote(vote)
+                    .await
+                    .map_err(build_raft_stopped_error)?,
+            ),
             PeerRequest::TransferLeader(request) => {
                 let term = request.from_leader().leader_id.term;
-                self.handle.witnesses.record_transfer(sender, term);
+                self.handle
+                    .witnesses
+                    .record_leadership_transfer(sender, term);
                 let reply = raft.handle_transfer_leader(request).await;
-                PeerResponse::TransferLeader(reply.map_err(raft_stopped_error)?)
+                PeerResponse::TransferLeader(reply.map_err(build_raft_stopped_error)?)
             }
             PeerRequest::Snapshot(chunk) => self.receive_snapshot_chunk(sender, chunk).await?,
             PeerRequest::Propose(command) => {
@@ -238,7 +242,7 @@ impl<A: Application> RaftService<A> {
     }
 
     /// Returns whether the local membership records `sender` as removed by an administrator.
-    fn is_removed(&self, sender: NodeId) -> bool {
+    fn is_removed_node(&self, sender: NodeId) -> bool {
         let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -246,16 +250,16 @@ impl<A: Application> RaftService<A> {
             && iter_removed_nodes(membership).any(|retired| retired.node_id == sender)
     }
 
-    async fn build_hello_response(&self) -> Result<HelloResponse, PeerRejection> {
+    async fn build_identity_response(&self) -> Result<IdentityResponse, PeerRejection> {
         let identity = self.handle.store.identity();
         let (node, founder) = {
             let configured_servers = self.handle.configured_servers.borrow();
             (
                 configured_servers.local_node.clone(),
-                configured_servers.bootstrap_node().to_owned(),
+                configured_servers.bootstrap_node_name().to_owned(),
             )
         };
-        Ok(HelloResponse {
+        Ok(IdentityResponse {
             node_id: identity.node_id,
             node,
             founder,
@@ -265,7 +269,7 @@ impl<A: Application> RaftService<A> {
                 .raft
                 .is_initialized()
                 .await
-                .map_err(raft_stopped_error)?,
+                .map_err(build_raft_stopped_error)?,
         })
     }
 
@@ -305,11 +309,11 @@ impl<A: Application> RaftService<A> {
             .install_full_snapshot(chunk.vote, snapshot)
             .await;
         Ok(PeerResponse::Snapshot(Some(
-            installed.map_err(raft_stopped_error)?,
+            installed.map_err(build_raft_stopped_error)?,
         )))
     }
 }
 
-fn raft_stopped_error(error: impl std::fmt::Display) -> PeerRejection {
+fn build_raft_stopped_error(error: impl std::fmt::Display) -> PeerRejection {
     PeerRejection::Stopped(error.to_string())
 }

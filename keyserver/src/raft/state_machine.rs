@@ -21,7 +21,7 @@ pub type Raft<A> = openraft::Raft<Types, StateMachine<A>>;
 
 /// An error applying a committed entry or a snapshot. The error stops the Raft node.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum ApplicationError {
+pub enum StateMachineError {
     /// The task that owns the application state has exited.
     #[error("the state machine task has exited")]
     Stopped,
@@ -44,7 +44,7 @@ pub trait Application: Clone + Send + Sync + 'static {
         &mut self,
         index: u64,
         command: &CommandBytes,
-    ) -> impl Future<Output = Result<OutcomeBytes, ApplicationError>> + Send;
+    ) -> impl Future<Output = Result<OutcomeBytes, StateMachineError>> + Send;
 
     /// Returns whether the local state is known to be up to date. This requires a synchronisation
     /// with a working primary (Raft leader) since startup.
@@ -55,14 +55,15 @@ pub trait Application: Clone + Send + Sync + 'static {
     fn accepts_commands(&self, term: u64) -> bool;
 
     /// Serializes the replicated state as of the last applied command.
-    fn snapshot(&mut self) -> impl Future<Output = Result<SnapshotBytes, ApplicationError>> + Send;
+    fn snapshot(&mut self)
+    -> impl Future<Output = Result<SnapshotBytes, StateMachineError>> + Send;
 
     /// Replaces the replicated state with a snapshot taken at log index `index`.
     fn restore(
         &mut self,
         index: u64,
         snapshot: SnapshotBytes,
-    ) -> impl Future<Output = Result<(), ApplicationError>> + Send;
+    ) -> impl Future<Output = Result<(), StateMachineError>> + Send;
 }
 
 /// Adapter that implements openraft's state machine trait for an [`Application`].
@@ -154,7 +155,7 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
 /// The state captured at one log index, ready to be stored as a snapshot.
 pub struct SnapshotBuilder {
     meta: SnapshotMeta,
-    contents: Result<SnapshotBytes, ApplicationError>,
+    contents: Result<SnapshotBytes, StateMachineError>,
     store: Store,
 }
 

@@ -14,7 +14,7 @@ mod stats;
 
 pub use connection::CallError;
 pub use frame::{
-    AdvertisedNodeInfo, AppliedCommand, HelloResponse, PeerRejection, ProposalFailure,
+    AdvertisedNodeInfo, AppliedCommand, IdentityResponse, PeerRejection, ProposalFailure,
 };
 pub(crate) use frame::{PeerRequest, PeerResponse};
 pub use network::{Client, Network};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crds::admin::error::{ErrorBody, ErrorCode};
-use keyserver_core::server::{AdminError, AdminRequest, AdminResponse, AdminTicket};
+use keyserver_core::server::{AdminError, AdminRequest, AdminRequestId, AdminResponse};
 use runtime::entropy;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,10 +20,11 @@ pub struct RunnerHandle {
     sender: mpsc::Sender<AdminCall>,
 }
 
-type ChangeResult = Result<AdminResponse, ErrorBody>;
+type AdminRequestResult = Result<AdminResponse, ErrorBody>;
 
 /// Response channels for the admin requests that are waiting for a Raft commit.
-pub(super) type PendingChanges = BTreeMap<AdminTicket, oneshot::Sender<ChangeResult>>;
+pub(super) type PendingAdminRequests =
+    BTreeMap<AdminRequestId, oneshot::Sender<AdminRequestResult>>;
 
 impl RunnerHandle {
     /// Creates the channel for admin requests. Returns the sending handle for the admin API and the
@@ -44,18 +45,21 @@ impl RunnerHandle {
         let operation: AdminCall =
             Box::new(move |runner, handle| drop(reply.send(operation(runner, handle))));
         let sent = self.sender.send(operation).await;
-        sent.map_err(|_| shutting_down_error())?;
-        response.await.map_err(|_| shutting_down_error())
+        sent.map_err(|_| build_shutting_down_error())?;
+        response.await.map_err(|_| build_shutting_down_error())
     }
 
     /// Submits an admin request and waits until it is committed or rejected.
-    pub(crate) async fn submit(&self, request: AdminRequest) -> ChangeResult {
+    pub(crate) async fn submit(&self, request: AdminRequest) -> AdminRequestResult {
         let committed = self.call(|runner, handle| runner.start_admin_request(handle, request));
-        committed.await?.await.map_err(|_| shutting_down_error())?
+        committed
+            .await?
+            .await
+            .map_err(|_| build_shutting_down_error())?
     }
 }
 
-fn shutting_down_error() -> ErrorBody {
+fn build_shutting_down_error() -> ErrorBody {
     ErrorBody {
         code: ErrorCode::Internal,
         message: "this key server is stopping; retry on another key server".to_owned(),
@@ -89,10 +93,13 @@ impl Runner {
         &mut self,
         handle: &RaftHandle,
         request: AdminRequest,
-    ) -> oneshot::Receiver<ChangeResult> {
+    ) -> oneshot::Receiver<AdminRequestResult> {
         let (reply, outcome) = oneshot::channel();
         let now = runtime::clock::now();
-        match self.core.handle_admin(now, request, &mut entropy::fill) {
+        match self
+            .core
+            .handle_admin_request(now, request, &mut entropy::fill)
+        {
             Ok(ticket) => drop(self.pending_changes.insert(ticket, reply)),
             Err(error) => drop(reply.send(Err(error.to_body(handle.primary_admin_address())))),
         }
@@ -101,7 +108,7 @@ impl Runner {
 
     /// Sends the results of completed admin changes to the waiting clients.
     pub(super) fn send_admin_responses(&mut self, handle: &RaftHandle) {
-        while let Some((ticket, result)) = self.core.poll_admin() {
+        while let Some((ticket, result)) = self.core.poll_admin_response() {
             if let Some(reply) = self.pending_changes.remove(&ticket) {
                 let response =
                     result.map_err(|error| error.to_body(handle.primary_admin_address()));

@@ -7,7 +7,7 @@ use runtime::entropy;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Runner;
-use crate::raft::state_machine::{Application, ApplicationError};
+use crate::raft::state_machine::{Application, StateMachineError};
 use crate::raft_types::{CommandBytes, OutcomeBytes, SnapshotBytes};
 
 /// A state machine operation that Raft sends to the event loop. Operations run in the order they
@@ -17,9 +17,9 @@ pub type StateMachineCall = Box<dyn FnOnce(&mut KeyServer) + Send>;
 /// The status of the replicated state machine. The event loop publishes it so that Raft can read it
 /// without blocking.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ApplicationStatus {
+pub(super) struct StateMachineStatus {
     /// Whether the local state is known to be up to date. See [`KeyServer::is_state_up_to_date`].
-    pub(super) current: bool,
+    pub(super) up_to_date: bool,
     /// The Raft term in which this key server, as leader, accepts forwarded commands. `None` if it
     /// does not accept them. See [`KeyServer::accepts_forwarded_commands`].
     pub(super) accepting_term: Option<u64>,
@@ -30,7 +30,7 @@ pub(super) struct ApplicationStatus {
 #[derive(Clone)]
 pub struct RunnerApplication {
     sender: mpsc::Sender<StateMachineCall>,
-    status: watch::Receiver<ApplicationStatus>,
+    status: watch::Receiver<StateMachineStatus>,
 }
 
 impl RunnerApplication {
@@ -42,15 +42,15 @@ impl RunnerApplication {
         (Self { sender, status }, receiver)
     }
 
-    async fn run<T: Send + 'static>(
+    async fn run_on_event_loop<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut KeyServer) -> T + Send + 'static,
-    ) -> Result<T, ApplicationError> {
+    ) -> Result<T, StateMachineError> {
         let (reply, response) = oneshot::channel();
         let call: StateMachineCall = Box::new(move |core| drop(reply.send(work(core))));
         let sent = self.sender.send(call).await;
-        sent.map_err(|_| ApplicationError::Stopped)?;
-        response.await.map_err(|_| ApplicationError::Stopped)
+        sent.map_err(|_| StateMachineError::Stopped)?;
+        response.await.map_err(|_| StateMachineError::Stopped)
     }
 }
 
@@ -59,12 +59,12 @@ impl Application for RunnerApplication {
         &mut self,
         index: u64,
         command: &CommandBytes,
-    ) -> Result<OutcomeBytes, ApplicationError> {
+    ) -> Result<OutcomeBytes, StateMachineError> {
         let command = Command::decode(command.as_slice()).map_err(|error| {
             let cause = error.to_string();
-            ApplicationError::Command { index, cause }
+            StateMachineError::Command { index, cause }
         })?;
-        let applied = self.run(move |core| {
+        let applied = self.run_on_event_loop(move |core| {
             core.apply_committed_command(runtime::clock::now(), index, &command, &mut entropy::fill)
         });
         let outcome = applied.await?.encode().unwrap_or_default();
@@ -72,30 +72,31 @@ impl Application for RunnerApplication {
     }
 
     fn is_current(&self) -> bool {
-        self.status.borrow().current
+        self.status.borrow().up_to_date
     }
 
     fn accepts_commands(&self, term: u64) -> bool {
         self.status.borrow().accepting_term == Some(term)
     }
 
-    async fn snapshot(&mut self) -> Result<SnapshotBytes, ApplicationError> {
-        let snapshot = self.run(|core| core.snapshot().map(SnapshotBytes::new));
-        snapshot.await?.map_err(snapshot_error)
+    async fn snapshot(&mut self) -> Result<SnapshotBytes, StateMachineError> {
+        let snapshot =
+            self.run_on_event_loop(|core| core.encode_snapshot().map(SnapshotBytes::new));
+        snapshot.await?.map_err(build_snapshot_error)
     }
 
     async fn restore(
         &mut self,
         index: u64,
         snapshot: SnapshotBytes,
-    ) -> Result<(), ApplicationError> {
-        let restored = self.run(move |core| {
+    ) -> Result<(), StateMachineError> {
+        let restored = self.run_on_event_loop(move |core| {
             core.restore_snapshot(runtime::clock::now(), index, snapshot.as_slice())
         });
-        restored.await?.map_err(snapshot_error)
+        restored.await?.map_err(build_snapshot_error)
     }
 }
 
-fn snapshot_error(error: CodecError) -> ApplicationError {
-    ApplicationError::Snapshot(error.to_string())
+fn build_snapshot_error(error: CodecError) -> StateMachineError {
+    StateMachineError::Snapshot(error.to_string())
 }

@@ -15,7 +15,7 @@ use runtime::traces::{self, Span};
 use super::latency::StartTimes;
 use crate::messages;
 use crate::metrics::{
-    Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel, saturating_i64,
+    Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel, saturating_cast_to_i64,
 };
 
 /// A request to generate a signing key for a group.
@@ -86,7 +86,11 @@ impl AuditLog {
 
     /// Logs an audit event and updates metrics and traces. If a group needs a signing key, returns
     /// a request to generate one.
-    pub(super) fn record(&mut self, now: Instant, event: AuditEvent) -> Option<SigningKeyRequest> {
+    pub(super) fn record_event(
+        &mut self,
+        now: Instant,
+        event: AuditEvent,
+    ) -> Option<SigningKeyRequest> {
         let message = messages::message_for_audit_event(&event);
         match event {
             AuditEvent::Registered {
@@ -262,7 +266,7 @@ impl AuditLog {
             }
             AuditEvent::PlanFailed { group, error } => {
                 self.metrics.count_rekey(RekeyResult::Failed);
-                traces::record("rekey", now, |span| {
+                traces::record_span("rekey", now, |span| {
                     span.set_attribute("getvpn.group", group.clone());
                     span.set_attribute("getvpn.result", RekeyResult::Failed.label());
                     span.set_error(error.to_string());
@@ -296,7 +300,7 @@ impl AuditLog {
         reason: &dyn std::error::Error,
     ) {
         self.count_rejection(label);
-        let cause = runtime::error_chain(reason);
+        let cause = runtime::format_error_chain(reason);
         if message.severity == Severity::Debug {
             log_event!(message, %remote, identity, cause);
         } else if let Some(left_out) = self.rejection_log_limiter.try_acquire(now) {
@@ -344,11 +348,11 @@ impl AuditLog {
         // Start the trace span at the Raft proposal if the registration has no recorded start time.
         // There is none when a member reuses its IKE SA for another group.
         let started = started.or(proposed).unwrap_or(now);
-        traces::record("registration", started, |span| {
+        traces::record_span("registration", started, |span| {
             span.set_attribute("getvpn.remote", remote.to_string());
             span.set_attribute("getvpn.result", result.label());
             if let Some(proposed) = proposed {
-                span.record_child("commit", proposed, now);
+                span.record_child_span("commit", proposed, now);
             }
             describe(span);
         });
@@ -368,19 +372,19 @@ impl AuditLog {
         let Some((committed, rekey)) = self.rekeys.finish(&key) else {
             return;
         };
-        traces::record("rekey", rekey.proposed_at.unwrap_or(committed), |span| {
+        traces::record_span("rekey", rekey.proposed_at.unwrap_or(committed), |span| {
             let (group, message_id) = key;
             span.set_attribute("getvpn.group", group);
             span.set_attribute("getvpn.message_id", i64::from(message_id));
             span.set_attribute("getvpn.reason", rekey.reason.as_str());
             span.set_attribute("getvpn.result", result.label());
-            span.set_attribute("getvpn.datagrams", saturating_i64(rekey.datagrams));
+            span.set_attribute("getvpn.datagrams", saturating_cast_to_i64(rekey.datagrams));
             span.set_attribute("getvpn.addressed", i64::from(addressed));
             span.set_attribute("getvpn.silent", i64::from(silent));
             if let Some(proposed) = rekey.proposed_at {
-                span.record_child("commit", proposed, committed);
+                span.record_child_span("commit", proposed, committed);
             }
-            span.record_child("delivery", committed, now);
+            span.record_child_span("delivery", committed, now);
         });
     }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Maximum number of tracked start times.
-const MAX_ENTRIES: usize = 4096;
+const MAX_TRACKED_OPERATIONS: usize = 4096;
 /// Age at which the start time of an unfinished operation may be discarded.
-const MAX_AGE: Duration = Duration::from_secs(60);
+const MAX_OPERATION_AGE: Duration = Duration::from_secs(60);
 /// Minimum interval between cleanups of a full `StartTimes` map.
 ///
 /// An attacker can fill the map by spoofing source addresses. Without this limit, every datagram
 /// would then trigger a scan for expired entries.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bounded map of start times for operations that may never finish.
 pub(super) struct StartTimes<K, V = ()> {
@@ -32,16 +32,19 @@ impl<K: Ord, V> StartTimes<K, V> {
     /// Records an operation's start time and an associated value. Does nothing if the key already
     /// has an unexpired entry.
     pub(super) fn start(&mut self, now: Instant, key: K, value: V) {
-        if self.elapsed(now, &key).is_some_and(|age| age >= MAX_AGE) {
+        if self
+            .elapsed(now, &key)
+            .is_some_and(|age| age >= MAX_OPERATION_AGE)
+        {
             self.entries.remove(&key);
         }
-        let due = |swept| now.duration_since(swept) >= SWEEP_INTERVAL;
-        if self.entries.len() >= MAX_ENTRIES && self.last_sweep.is_none_or(due) {
+        let due = |swept| now.duration_since(swept) >= MIN_CLEANUP_INTERVAL;
+        if self.entries.len() >= MAX_TRACKED_OPERATIONS && self.last_sweep.is_none_or(due) {
             self.last_sweep = Some(now);
             self.entries
-                .retain(|_, (at, _)| now.duration_since(*at) < MAX_AGE);
+                .retain(|_, (at, _)| now.duration_since(*at) < MAX_OPERATION_AGE);
         }
-        if self.entries.len() < MAX_ENTRIES {
+        if self.entries.len() < MAX_TRACKED_OPERATIONS {
             self.entries.entry(key).or_insert((now, value));
         }
     }
@@ -65,20 +68,20 @@ mod tests {
     fn entries_expire_and_are_bounded() {
         let start = runtime::clock::now();
         let mut start_times = StartTimes::default();
-        for key in 0..MAX_ENTRIES {
+        for key in 0..MAX_TRACKED_OPERATIONS {
             start_times.start(start, key, ());
         }
-        start_times.start(start, MAX_ENTRIES, ());
-        assert_eq!(start_times.elapsed(start, &MAX_ENTRIES), None);
-        let later = start + MAX_AGE;
-        start_times.start(later - SWEEP_INTERVAL / 2, MAX_ENTRIES, ());
-        start_times.start(later, MAX_ENTRIES, ());
+        start_times.start(start, MAX_TRACKED_OPERATIONS, ());
+        assert_eq!(start_times.elapsed(start, &MAX_TRACKED_OPERATIONS), None);
+        let later = start + MAX_OPERATION_AGE;
+        start_times.start(later - MIN_CLEANUP_INTERVAL / 2, MAX_TRACKED_OPERATIONS, ());
+        start_times.start(later, MAX_TRACKED_OPERATIONS, ());
         assert_eq!(
             start_times.entries.len(),
-            MAX_ENTRIES,
+            MAX_TRACKED_OPERATIONS,
             "no second sweep within the interval"
         );
-        start_times.start(later + SWEEP_INTERVAL, MAX_ENTRIES, ());
+        start_times.start(later + MIN_CLEANUP_INTERVAL, MAX_TRACKED_OPERATIONS, ());
         assert_eq!(start_times.entries.len(), 1);
     }
 
@@ -87,12 +90,12 @@ mod tests {
         let start = runtime::clock::now();
         let mut start_times = StartTimes::default();
         start_times.start(start, 7, ());
-        let later = start + MAX_AGE / 2;
+        let later = start + MAX_OPERATION_AGE / 2;
         start_times.start(later, 7, ());
-        assert_eq!(start_times.elapsed(later, &7), Some(MAX_AGE / 2));
-        start_times.start(start + MAX_AGE, 7, ());
+        assert_eq!(start_times.elapsed(later, &7), Some(MAX_OPERATION_AGE / 2));
+        start_times.start(start + MAX_OPERATION_AGE, 7, ());
         assert_eq!(
-            start_times.elapsed(start + MAX_AGE, &7),
+            start_times.elapsed(start + MAX_OPERATION_AGE, &7),
             Some(Duration::ZERO)
         );
     }

@@ -6,7 +6,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::RunnerApplication;
 use crate::raft::state_machine::Raft;
-use crate::raft_types::{Metrics, responded_within};
+use crate::raft_types::{Metrics, has_recent_heartbeat_ack};
 
 /// Time without a heartbeat response after which a peer counts as unreachable. The Raft leader does
 /// not wait for replication to such a peer.
@@ -40,7 +40,7 @@ fn is_replicated(metrics: &Metrics, index: u64) -> bool {
     };
     let mut others = replication.iter().filter(|(id, _)| **id != metrics.id);
     others.all(|(id, matched)| {
-        let in_contact = responded_within(metrics, *id, PEER_CONTACT_TIMEOUT);
+        let in_contact = has_recent_heartbeat_ack(metrics, *id, PEER_CONTACT_TIMEOUT);
         !in_contact || matched.is_some_and(|matched| matched.index() >= index)
     })
 }

@@ -9,10 +9,10 @@ use openraft::async_runtime::WatchReceiver;
 use super::{RaftHandle, Runner, RunnerApplication};
 use crate::raft::state_machine::Raft;
 use crate::raft::transport::TrafficStats;
-use crate::raft::{ForeignPeer, Role};
+use crate::raft::{RejectedKeyServer, Role};
 use crate::raft_types::{
-    KeyServerNode, Metrics, NodeId, SigningKeyFingerprints, StoredMembership, replication_lag,
-    responded_within,
+    KeyServerNode, Metrics, NodeId, SigningKeyFingerprints, StoredMembership,
+    has_recent_heartbeat_ack, replication_lag,
 };
 
 /// Timeout for a peer's heartbeat responses. After this timeout, the status reports the peer as
@@ -30,7 +30,7 @@ pub(super) fn read_term_and_unapplied_count(raft: &Raft<RunnerApplication>) -> (
 
 /// Counts the Raft voters as `(reachable, unreachable)`. Returns `None` if this key server is not
 /// the primary (Raft leader).
-pub(super) fn voter_counts(handle: &RaftHandle) -> Option<(usize, usize)> {
+pub(super) fn count_voters_by_reachability(handle: &RaftHandle) -> Option<(usize, usize)> {
     if !matches!(*handle.role.borrow(), Role::Primary { .. }) {
         return None;
     }
@@ -44,11 +44,11 @@ pub(super) fn voter_counts(handle: &RaftHandle) -> Option<(usize, usize)> {
 }
 
 fn is_reachable(metrics: &Metrics, id: NodeId) -> bool {
-    id == metrics.id || responded_within(metrics, id, REACHABILITY_TIMEOUT)
+    id == metrics.id || has_recent_heartbeat_ack(metrics, id, REACHABILITY_TIMEOUT)
 }
 
 /// Returns the name and traffic statistics of each peer.
-pub(super) fn peer_traffic(handle: &RaftHandle) -> Vec<(String, TrafficStats)> {
+pub(super) fn collect_peer_traffic_stats(handle: &RaftHandle) -> Vec<(String, TrafficStats)> {
     let metrics = handle.raft.metrics();
     let metrics = metrics.borrow_watched();
     let (nodes, traffic) = (
@@ -148,7 +148,7 @@ fn list_rejected_peers(
 ) -> Vec<RefusedPeer> {
     let own = core.signing_key_fingerprints();
     let rejected = handle
-        .foreign_peers
+        .rejected_peers
         .recently_rejected_peers(now)
         .into_iter();
     let rejected = rejected.map(|foreign_peer| RefusedPeer {
@@ -171,7 +171,7 @@ fn list_rejected_peers(
 /// Explains why a key server was rejected. It is either missing from the configuration or part of
 /// another Raft cluster. In the latter case, the text also lists each group whose signing key
 /// differs between the clusters.
-fn describe_rejection(foreign_peer: &ForeignPeer, own: &SigningKeyFingerprints) -> String {
+fn describe_rejection(foreign_peer: &RejectedKeyServer, own: &SigningKeyFingerprints) -> String {
     let Some(incarnation) = foreign_peer.incarnation else {
         return "the configuration names no such key server".to_owned();
     };
@@ -204,7 +204,7 @@ mod tests {
             keys.map(|(group, key)| (group.to_owned(), key.to_owned()))
                 .into()
         };
-        let foreign_peer = ForeignPeer {
+        let foreign_peer = RejectedKeyServer {
             name: "ks-2".to_owned(),
             address: "ks-2.ks:9443".to_owned(),
             incarnation: Some(RaftClusterId([7; 16])),
@@ -217,7 +217,7 @@ mod tests {
             "{reason}"
         );
         assert!(!describe_rejection(&foreign_peer, &keys("sha256:bb")).contains("signs"));
-        let unconfigured = ForeignPeer {
+        let unconfigured = RejectedKeyServer {
             incarnation: None,
             ..foreign_peer
         };

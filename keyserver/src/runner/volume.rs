@@ -6,7 +6,7 @@ use crds::admin::status::VolumeStatus;
 use runtime::log_event;
 
 use crate::messages;
-use crate::metrics::{Metrics, saturating_i64};
+use crate::metrics::{Metrics, saturating_cast_to_i64};
 use crate::volume::DiskSpace;
 
 /// Free space monitor for the volume that holds the data directory.
@@ -29,9 +29,9 @@ impl VolumeMonitor {
         let Ok(room) = DiskSpace::for_directory(&self.directory) else {
             return;
         };
-        metrics.volume_free.set(saturating_i64(room.free));
-        metrics.volume_size.set(saturating_i64(room.size));
-        let already_warned = std::mem::replace(&mut self.warned, room.is_low());
+        metrics.volume_free.set(saturating_cast_to_i64(room.free));
+        metrics.volume_size.set(saturating_cast_to_i64(room.size));
+        let already_warned = std::mem::replace(&mut self.warned, room.is_nearly_full());
         if self.warned && !already_warned {
             log_event!(&messages::VOLUME_NEARLY_FULL, %room);
         }
@@ -42,7 +42,7 @@ impl VolumeMonitor {
         Some(VolumeStatus {
             free_octets: space.free,
             size_octets: space.size,
-            nearly_full: space.is_low(),
+            nearly_full: space.is_nearly_full(),
         })
     }
 }

@@ -7,14 +7,15 @@ use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use zeroize::Zeroizing;
 
 use super::db_error::{
-    DbError, corrupt_error, disk_error, file_setup_error, run_db_operation, unrecognized_file_error,
+    DbError, build_corruption_error, build_disk_error, build_file_setup_error,
+    build_unrecognized_file_error, run_db_operation,
 };
 use super::error::StorageError;
 use super::format::{
     self, HEADER_TABLE, LOG_TABLE, NodeIdentity, SNAPSHOT_DATA_RECORD, SNAPSHOT_META_RECORD,
     SNAPSHOT_TABLE, STATE_TABLE,
 };
-use super::init::{create, open_database, read_header, write_header};
+use super::init::{create_store_file, open_database, read_header, write_header};
 use super::lock::DirectoryLock;
 use super::sealing::SealingKey;
 use crate::raft_layout;
@@ -23,7 +24,7 @@ use crate::raft_types::{Entry, LogId, SnapshotBytes, SnapshotMeta, Vote};
 const STORE_FILE_NAME: &str = "keyserver.redb";
 
 /// A single modification of the store.
-pub(super) enum Change {
+pub(super) enum StoreChange {
     /// Adds or replaces the entry at `index`.
     Entry {
         index: u64,
@@ -76,16 +77,17 @@ impl StoreFile {
         directory: &Path,
         sealing_key: SealingKey,
     ) -> Result<(Self, RecoveredState), StorageError> {
-        std::fs::create_dir_all(directory)
-            .map_err(|error| file_setup_error(directory, "create the data directory", &error))?;
+        std::fs::create_dir_all(directory).map_err(|error| {
+            build_file_setup_error(directory, "create the data directory", &error)
+        })?;
         let lock = DirectoryLock::try_acquire(directory)?;
         let path = directory.join(STORE_FILE_NAME);
         let exists = path.try_exists();
-        if !exists.map_err(|error| disk_error(&path, "looking for the store", &error))? {
-            create(directory, &path, &sealing_key)?;
+        if !exists.map_err(|error| build_disk_error(&path, "looking for the store", &error))? {
+            create_store_file(directory, &path, &sealing_key)?;
         }
         if std::fs::metadata(&path).is_ok_and(|data| data.len() == 0) {
-            return Err(unrecognized_file_error(&path, "the file is empty"));
+            return Err(build_unrecognized_file_error(&path, "the file is empty"));
         }
         let database = open_database(&path)?;
         Self::from_database(database, path, sealing_key, lock)
@@ -107,7 +109,8 @@ impl StoreFile {
             identity: header.identity,
             _lock: lock,
         };
-        let recovered = run_db_operation(&file.path, "checking the store", || file.verify())?;
+        let recovered =
+            run_db_operation(&file.path, "checking the store", || file.verify_records())?;
         Ok((file, recovered))
     }
 
@@ -120,7 +123,7 @@ impl StoreFile {
     }
 
     /// Writes `changes` atomically and durably.
-    pub(super) fn commit(&self, changes: &[Change]) -> Result<(), StorageError> {
+    pub(super) fn commit(&self, changes: &[StoreChange]) -> Result<(), StorageError> {
         run_db_operation(&self.path, "writing", || self.write(changes))
     }
 
@@ -149,10 +152,11 @@ impl StoreFile {
             };
             let data = table
                 .get(SNAPSHOT_DATA_RECORD)?
-                .ok_or_else(|| self.corrupt_error("the snapshot has no contents"))?;
+                .ok_or_else(|| self.build_corruption_error("the snapshot has no contents"))?;
             let meta =
                 self.decrypt_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta.value())?;
-            let meta = raft_layout::decode(&meta).map_err(|error| self.corrupt_error(error))?;
+            let meta =
+                raft_layout::decode(&meta).map_err(|error| self.build_corruption_error(error))?;
             let mut data =
                 self.decrypt_record("snapshot", SNAPSHOT_DATA_RECORD.as_bytes(), data.value())?;
             let data = SnapshotBytes::new(std::mem::take(&mut *data));
@@ -160,7 +164,7 @@ impl StoreFile {
         })
     }
 
-    fn write(&self, changes: &[Change]) -> Result<(), DbError> {
+    fn write(&self, changes: &[StoreChange]) -> Result<(), DbError> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
         // Enable redb's quick repair to get two-phase commit, so that a crash cannot leave a commit
@@ -172,17 +176,19 @@ impl StoreFile {
             let mut state = transaction.open_table(STATE_TABLE)?;
             for change in changes {
                 match change {
-                    Change::Entry { index, record } => {
+                    StoreChange::Entry { index, record } => {
                         let sealed = self.encrypt_record("log", &index.to_be_bytes(), record);
                         log.insert(index, sealed.as_slice())?;
                     }
-                    Change::State { name, record } => {
+                    StoreChange::State { name, record } => {
                         let sealed = self.encrypt_record("state", name.as_bytes(), record);
                         state.insert(name, sealed.as_slice())?;
                     }
-                    Change::TruncateFrom { index } => log.retain_in(*index.., |_, _| false)?,
-                    Change::PurgeThrough { index } => log.retain_in(..=*index, |_, _| false)?,
-                    Change::Snapshot { meta, data } => {
+                    StoreChange::TruncateFrom { index } => log.retain_in(*index.., |_, _| false)?,
+                    StoreChange::PurgeThrough { index } => {
+                        log.retain_in(..=*index, |_, _| false)?
+                    }
+                    StoreChange::Snapshot { meta, data } => {
                         let mut snapshot = transaction.open_table(SNAPSHOT_TABLE)?;
                         let sealed =
                             self.encrypt_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta);
@@ -194,15 +200,15 @@ impl StoreFile {
                         );
                         snapshot.insert(SNAPSHOT_DATA_RECORD, sealed.as_slice())?;
                     }
-                    Change::DiscardLog => {
+                    StoreChange::DiscardLog => {
                         log.retain(|_, _| false)?;
-                        state.remove(format::COMMITTED_RECORD)?;
-                        state.remove(format::PURGED_RECORD)?;
+                        state.remove(format::COMMITTED_LOG_ID_RECORD)?;
+                        state.remove(format::PURGED_LOG_ID_RECORD)?;
                         transaction
                             .open_table(SNAPSHOT_TABLE)?
                             .retain(|_, _| false)?;
                     }
-                    Change::Identity(identity) => {
+                    StoreChange::Identity(identity) => {
                         let mut header = transaction.open_table(HEADER_TABLE)?;
                         write_header(&mut header, identity, &self.sealing_key)?;
                     }
@@ -214,7 +220,7 @@ impl StoreFile {
     }
 
     /// Decrypts and authenticates every record, and checks that the log has no gaps.
-    fn verify(&self) -> Result<RecoveredState, DbError> {
+    fn verify_records(&self) -> Result<RecoveredState, DbError> {
         let transaction = self.database.begin_read()?;
         let state = transaction.open_table(STATE_TABLE)?;
         let record = |name: &'static str| -> Result<_, DbError> {
@@ -231,20 +237,20 @@ impl StoreFile {
             let position = record(name)?.map(|encoded| raft_layout::decode(&encoded));
             Ok(position
                 .transpose()
-                .map_err(|error| self.corrupt_error(error))?)
+                .map_err(|error| self.build_corruption_error(error))?)
         };
         let vote = record(format::VOTE_RECORD)?.map(|encoded| raft_layout::decode(&encoded));
         let evictions = record(format::EVICTIONS_RECORD)?.map(|bytes| postcard::from_bytes(&bytes));
         let evictions = evictions
             .transpose()
-            .map_err(|error| self.corrupt_error(error))?;
+            .map_err(|error| self.build_corruption_error(error))?;
         let mut recovered = RecoveredState {
             evictions: evictions.unwrap_or_default(),
             vote: vote
                 .transpose()
-                .map_err(|error| self.corrupt_error(error))?,
-            committed: position(format::COMMITTED_RECORD)?,
-            purged: position(format::PURGED_RECORD)?,
+                .map_err(|error| self.build_corruption_error(error))?,
+            committed: position(format::COMMITTED_LOG_ID_RECORD)?,
+            purged: position(format::PURGED_LOG_ID_RECORD)?,
             last: None,
         };
         recovered.last = recovered.purged;
@@ -258,7 +264,7 @@ impl StoreFile {
                 .map_or(index, |last| last.index().saturating_add(1));
             if index != expected {
                 let message = format!("log entry {expected} is missing before entry {index}");
-                return Err(self.corrupt_error(message).into());
+                return Err(self.build_corruption_error(message).into());
             }
             recovered.last = Some(entry.log_id);
         }
@@ -270,11 +276,12 @@ impl StoreFile {
     fn decode_entry(&self, index: u64, sealed: &[u8]) -> Result<Entry, StorageError> {
         let record = self.decrypt_record("log", &index.to_be_bytes(), sealed)?;
         let entry: Entry =
-            raft_layout::decode(&record).map_err(|error| self.corrupt_error(error))?;
+            raft_layout::decode(&record).map_err(|error| self.build_corruption_error(error))?;
         if entry.log_id.index() == index {
             Ok(entry)
         } else {
-            Err(self.corrupt_error(format!("log entry {index} contains a different index")))
+            Err(self
+                .build_corruption_error(format!("log entry {index} contains a different index")))
         }
     }
 
@@ -298,13 +305,13 @@ impl StoreFile {
             )
             .map_err(|_| {
                 let key = std::str::from_utf8(key).map_or_else(|_| hex::encode(key), str::to_owned);
-                self.corrupt_error(format!(
+                self.build_corruption_error(format!(
                     "record {key} of table {table} failed authentication"
                 ))
             })
     }
 
-    fn corrupt_error(&self, message: impl ToString) -> StorageError {
-        corrupt_error(&self.path, &message.to_string())
+    fn build_corruption_error(&self, message: impl ToString) -> StorageError {
+        build_corruption_error(&self.path, &message.to_string())
     }
 }

@@ -38,11 +38,14 @@ pub(super) fn run_db_operation<T>(
         Ok(Ok(value)) => Ok(value),
         Ok(Err(DbError::Redb(error))) => Err(convert_redb_error(path, action, error)),
         Ok(Err(DbError::Storage(error))) => Err(error),
-        Err(panic) => Err(corrupt_error(path, &panic_message(&*panic))),
+        Err(panic) => Err(build_corruption_error(
+            path,
+            &extract_panic_message(&*panic),
+        )),
     }
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> String {
+fn extract_panic_message(panic: &(dyn Any + Send)) -> String {
     panic
         .downcast_ref::<String>()
         .cloned()
@@ -50,21 +53,21 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "unreadable structure".to_owned())
 }
 
-pub(super) fn unrecognized_file_error(path: &Path, what: &str) -> StorageError {
+pub(super) fn build_unrecognized_file_error(path: &Path, what: &str) -> StorageError {
     StorageError::Foreign {
         path: path.to_owned(),
         what: what.to_owned(),
     }
 }
 
-pub(super) fn corrupt_error(path: &Path, what: &str) -> StorageError {
+pub(super) fn build_corruption_error(path: &Path, what: &str) -> StorageError {
     StorageError::Corrupt {
         path: path.to_owned(),
         what: what.to_owned(),
     }
 }
 
-pub(super) fn file_setup_error(
+pub(super) fn build_file_setup_error(
     path: &Path,
     action: &'static str,
     error: &io::Error,
@@ -76,7 +79,11 @@ pub(super) fn file_setup_error(
     }
 }
 
-pub(super) fn disk_error(path: &Path, action: &'static str, error: &io::Error) -> StorageError {
+pub(super) fn build_disk_error(
+    path: &Path,
+    action: &'static str,
+    error: &io::Error,
+) -> StorageError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::DiskFull {
             path: path.to_owned(),
@@ -92,10 +99,10 @@ pub(super) fn disk_error(path: &Path, action: &'static str, error: &io::Error) -
 
 fn convert_redb_error(path: &Path, action: &'static str, error: redb::Error) -> StorageError {
     match error {
-        redb::Error::Io(error) => disk_error(path, action, &error),
-        redb::Error::Corrupted(what) => corrupt_error(path, &what),
+        redb::Error::Io(error) => build_disk_error(path, action, &error),
+        redb::Error::Corrupted(what) => build_corruption_error(path, &what),
         redb::Error::TableDoesNotExist(table) => {
-            corrupt_error(path, &format!("table {table} is missing"))
+            build_corruption_error(path, &format!("table {table} is missing"))
         }
         other => StorageError::Disk {
             path: path.to_owned(),

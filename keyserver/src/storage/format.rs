@@ -24,8 +24,8 @@ pub(super) const SNAPSHOT_TABLE: TableDefinition<'_, &str, &[u8]> =
 pub(super) const PLAIN_HEADER_RECORD: &str = "plain";
 pub(super) const SEALED_HEADER_RECORD: &str = "sealed";
 pub(super) const VOTE_RECORD: &str = "vote";
-pub(super) const COMMITTED_RECORD: &str = "committed";
-pub(super) const PURGED_RECORD: &str = "purged";
+pub(super) const COMMITTED_LOG_ID_RECORD: &str = "committed";
+pub(super) const PURGED_LOG_ID_RECORD: &str = "purged";
 /// Name of the database record that preserves the list of evicted members when the Raft log is
 /// discarded. Older releases ignore this record.
 pub(super) const EVICTIONS_RECORD: &str = "evictions";

@@ -6,7 +6,8 @@ use std::path::Path;
 use redb::{Database, ReadableDatabase, TableError};
 
 use super::db_error::{
-    DbError, corrupt_error, disk_error, file_setup_error, run_db_operation, unrecognized_file_error,
+    DbError, build_corruption_error, build_disk_error, build_file_setup_error,
+    build_unrecognized_file_error, run_db_operation,
 };
 use super::error::StorageError;
 use super::format::{
@@ -15,11 +16,11 @@ use super::format::{
 };
 use super::sealing::SealingKey;
 
-const CACHE_BYTES: usize = 16 << 20;
+const DATABASE_CACHE_BYTES: usize = 16 << 20;
 
 /// Creates a store under a temporary name and renames it, so that a crash never leaves a partially
 /// initialized store file.
-pub(super) fn create(
+pub(super) fn create_store_file(
     directory: &Path,
     path: &Path,
     sealing_key: &SealingKey,
@@ -28,7 +29,7 @@ pub(super) fn create(
     if let Err(error) = std::fs::remove_file(&temporary)
         && error.kind() != io::ErrorKind::NotFound
     {
-        return Err(file_setup_error(
+        return Err(build_file_setup_error(
             &temporary,
             "remove an unfinished store",
             &error,
@@ -54,18 +55,19 @@ pub(super) fn create(
         database.close()?;
         Ok(())
     })?;
-    std::fs::rename(&temporary, path)
-        .map_err(|error| file_setup_error(&temporary, "move the new store into place", &error))?;
+    std::fs::rename(&temporary, path).map_err(|error| {
+        build_file_setup_error(&temporary, "move the new store into place", &error)
+    })?;
     std::fs::File::open(directory)
         .and_then(|directory| directory.sync_all())
-        .map_err(|error| disk_error(directory, "syncing the data directory", &error))
+        .map_err(|error| build_disk_error(directory, "syncing the data directory", &error))
 }
 
 /// Returns the redb builder with the settings used for every store.
 pub(super) fn create_redb_builder() -> redb::Builder {
     let mut builder = redb::Builder::new();
     builder
-        .set_cache_size(CACHE_BYTES)
+        .set_cache_size(DATABASE_CACHE_BYTES)
         .set_check_integrity_on_open(true);
     builder
 }
@@ -78,7 +80,7 @@ pub(super) fn open_database(path: &Path) -> Result<Database, StorageError> {
                 redb::DatabaseError::Storage(redb::StorageError::Io(error))
                     if error.kind() == io::ErrorKind::InvalidData =>
                 {
-                    unrecognized_file_error(path, &error.to_string()).into()
+                    build_unrecognized_file_error(path, &error.to_string()).into()
                 }
                 redb::DatabaseError::DatabaseAlreadyOpen => {
                     DbError::Storage(StorageError::Locked {
@@ -98,7 +100,7 @@ pub(super) fn read_header(
 ) -> Result<Header, StorageError> {
     run_db_operation(path, "reading the header", || {
         let missing_header =
-            || unrecognized_file_error(path, "a redb file without a key server's header");
+            || build_unrecognized_file_error(path, "a redb file without a key server's header");
         let transaction = database.begin_read()?;
         let table = match transaction.open_table(HEADER_TABLE) {
             Err(TableError::TableDoesNotExist(_) | TableError::TableTypeMismatch { .. }) => {
@@ -109,18 +111,18 @@ pub(super) fn read_header(
         let plain = table.get(PLAIN_HEADER_RECORD)?.ok_or_else(missing_header)?;
         let header = Header::parse(plain.value()).map_err(|error| match error {
             HeaderError::BadMagic => {
-                unrecognized_file_error(path, "the header has the wrong magic number")
+                build_unrecognized_file_error(path, "the header has the wrong magic number")
             }
             HeaderError::Newer(found) => StorageError::NewerFormat {
                 path: path.to_owned(),
                 found,
                 known: FORMAT_VERSION,
             },
-            HeaderError::Older(found) => unrecognized_file_error(
+            HeaderError::Older(found) => build_unrecognized_file_error(
                 path,
                 &format!("a store in format {found}, which only an unreleased version wrote"),
             ),
-            HeaderError::Damaged => corrupt_error(path, "the header fails its checksum"),
+            HeaderError::Damaged => build_corruption_error(path, "the header fails its checksum"),
         })?;
         if header.sealing_key != sealing_key.id() {
             return Err(DbError::Storage(StorageError::WrongSealingKey {
@@ -131,7 +133,7 @@ pub(super) fn read_header(
         }
         let sealed = table
             .get(SEALED_HEADER_RECORD)?
-            .ok_or_else(|| corrupt_error(path, "the sealed header is missing"))?;
+            .ok_or_else(|| build_corruption_error(path, "the sealed header is missing"))?;
         let context = format::build_associated_data(
             header.identity.node_id,
             "header",
@@ -139,7 +141,9 @@ pub(super) fn read_header(
         );
         match sealing_key.open(&context, sealed.value()) {
             Ok(copy) if copy.as_slice() == plain.value() => Ok(header),
-            _ => Err(corrupt_error(path, "the header differs from its sealed copy").into()),
+            _ => {
+                Err(build_corruption_error(path, "the header differs from its sealed copy").into())
+            }
         }
     })
 }

@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::path::Path;
 
-use super::db_error::file_setup_error;
+use super::db_error::build_file_setup_error;
 use super::error::StorageError;
 
 const LOCK_FILE_NAME: &str = "keyserver.lock";
@@ -26,7 +26,7 @@ impl DirectoryLock {
             .read(true)
             .write(true)
             .open(&path)
-            .map_err(|error| file_setup_error(&path, "open the lock file", &error))?;
+            .map_err(|error| build_file_setup_error(&path, "open the lock file", &error))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
@@ -40,7 +40,7 @@ impl DirectoryLock {
                 return Err(StorageError::Locked { path, holder });
             }
             Err(TryLockError::Error(error)) => {
-                return Err(file_setup_error(&path, "lock the file", &error));
+                return Err(build_file_setup_error(&path, "lock the file", &error));
             }
         }
         // Write this process's PID to the lock file, so that other processes can name the lock

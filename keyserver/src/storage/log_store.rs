@@ -51,7 +51,7 @@ impl RaftLogStorage<Types> for Store {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let (last_purged_log_id, last_log_id) = self.log_bounds();
+        let (last_purged_log_id, last_log_id) = self.purged_and_last_log_ids();
         Ok(LogState {
             last_purged_log_id,
             last_log_id,
@@ -67,7 +67,7 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        Self::save_committed(self, committed);
+        Self::save_committed_log_id(self, committed);
         Ok(())
     }
 
@@ -90,6 +90,6 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        Ok(Self::purge(self, log_id).await?)
+        Ok(Self::purge_log_through(self, log_id).await?)
     }
 }

@@ -15,12 +15,12 @@ use runtime::lock;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use super::database::{Change, RecoveredState, StoreFile};
-use super::db_error::{corrupt_error, file_setup_error};
+use super::database::{RecoveredState, StoreChange, StoreFile};
+use super::db_error::{build_corruption_error, build_file_setup_error};
 use super::error::StorageError;
-use super::format::{EVICTIONS_RECORD, NodeIdentity, PURGED_RECORD, VOTE_RECORD};
+use super::format::{EVICTIONS_RECORD, NodeIdentity, PURGED_LOG_ID_RECORD, VOTE_RECORD};
 use super::sealing::SealingKey;
-use super::writer::{self, Completion, Operation};
+use super::writer::{self, WriteCompletion, WriterRequest};
 use crate::raft_layout;
 use crate::raft_types::{
     Entry, LogId, NodeId, RaftClusterId, SnapshotBytes, SnapshotMeta, Types, Vote,
@@ -36,7 +36,7 @@ struct StoreInner {
     file: Arc<StoreFile>,
     cache: Arc<Mutex<CachedState>>,
     /// Queue of the writer thread. `None` only while the store is being dropped.
-    queue: Option<Sender<Operation>>,
+    queue: Option<Sender<WriterRequest>>,
     thread: Option<JoinHandle<()>>,
     failure: watch::Receiver<Option<StorageError>>,
     evictions: Vec<Eviction>,
@@ -86,8 +86,9 @@ impl Store {
             snapshot: None,
             bytes_since_snapshot: 0,
         };
-        let writer_handle = writer::spawn(file.clone())
-            .map_err(|error| file_setup_error(file.path(), "start the writer thread", &error))?;
+        let writer_handle = writer::spawn(file.clone()).map_err(|error| {
+            build_file_setup_error(file.path(), "start the writer thread", &error)
+        })?;
         Ok(Self {
             shared: Arc::new(StoreInner {
                 file,
@@ -136,7 +137,7 @@ impl Store {
             incarnation: Some(incarnation),
             ..identity
         };
-        self.write(vec![Change::Identity(identity)]).await?;
+        self.write(vec![StoreChange::Identity(identity)]).await?;
         self.lock_cache().identity = identity;
         Ok(())
     }
@@ -164,7 +165,7 @@ impl Store {
             cache.snapshot = meta.last_log_id;
             let meta = raft_layout::encode(meta);
             // Enqueue while holding the lock so that the writer receives snapshots in order.
-            self.enqueue(vec![Change::Snapshot { meta, data }])
+            self.enqueue_changes(vec![StoreChange::Snapshot { meta, data }])
         };
         self.wait_until_durable(written).await?;
         self.lock_cache().bytes_since_snapshot = 0;
@@ -189,7 +190,10 @@ impl Store {
         // Flush the writer thread with an empty write. The thread buffers the ID of the last
         // committed entry. That ID must not be written by the transaction that discards the log.
         self.write(Vec::new()).await?;
-        let changes = vec![Change::DiscardLog, self.encode_evictions_record(evictions)?];
+        let changes = vec![
+            StoreChange::DiscardLog,
+            self.encode_evictions_record(evictions)?,
+        ];
         self.write(changes).await
     }
 
@@ -204,11 +208,11 @@ impl Store {
         self.write(vec![self.encode_evictions_record(&[])?]).await
     }
 
-    fn encode_evictions_record(&self, evictions: &[Eviction]) -> Result<Change, StorageError> {
+    fn encode_evictions_record(&self, evictions: &[Eviction]) -> Result<StoreChange, StorageError> {
         let record = postcard::to_stdvec(evictions);
-        let record =
-            record.map_err(|error| corrupt_error(self.shared.file.path(), &error.to_string()))?;
-        Ok(Change::State {
+        let record = record
+            .map_err(|error| build_corruption_error(self.shared.file.path(), &error.to_string()))?;
+        Ok(StoreChange::State {
             name: EVICTIONS_RECORD,
             record: Zeroizing::new(record),
         })
@@ -224,14 +228,14 @@ impl Store {
     }
 
     /// Returns the IDs of the last purged entry and the last log entry.
-    pub(super) fn log_bounds(&self) -> (Option<LogId>, Option<LogId>) {
+    pub(super) fn purged_and_last_log_ids(&self) -> (Option<LogId>, Option<LogId>) {
         let cache = self.lock_cache();
         (cache.purged, cache.last)
     }
 
     pub(super) async fn save_vote(&self, vote: &Vote) -> Result<(), StorageError> {
         let record = raft_layout::encode(vote);
-        self.write(vec![Change::State {
+        self.write(vec![StoreChange::State {
             name: VOTE_RECORD,
             record,
         }])
@@ -240,10 +244,10 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn save_committed(&self, committed: Option<LogId>) {
+    pub(super) fn save_committed_log_id(&self, committed: Option<LogId>) {
         self.lock_cache().committed = committed;
         if let Some(committed) = committed {
-            self.send_to_writer(Operation::Committed(raft_layout::encode(&committed)));
+            self.send_to_writer(WriterRequest::Committed(raft_layout::encode(&committed)));
         }
     }
 
@@ -259,7 +263,7 @@ impl Store {
             let index = entry.log_id.index();
             let record = raft_layout::encode(&entry);
             cache.bytes_since_snapshot = cache.bytes_since_snapshot.saturating_add(record.len());
-            changes.push(Change::Entry { index, record });
+            changes.push(StoreChange::Entry { index, record });
             cache.last = Some(entry.log_id);
             cache.pending.insert(index, (append, entry));
         }
@@ -277,9 +281,9 @@ impl Store {
                 }
             }
         });
-        self.send_to_writer(Operation::Write {
+        self.send_to_writer(WriterRequest::Write {
             changes,
-            done: Completion::Appended(callback, release),
+            done: WriteCompletion::Appended(callback, release),
         });
     }
 
@@ -303,18 +307,18 @@ impl Store {
             cache.pending.split_off(&index);
             cache.last = previous;
         }
-        self.write(vec![Change::TruncateFrom { index }]).await
+        self.write(vec![StoreChange::TruncateFrom { index }]).await
     }
 
-    pub(super) async fn purge(&self, through: LogId) -> Result<(), StorageError> {
+    pub(super) async fn purge_log_through(&self, through: LogId) -> Result<(), StorageError> {
         let record = raft_layout::encode(&through);
         let index = through.index();
         self.write(vec![
-            Change::State {
-                name: PURGED_RECORD,
+            StoreChange::State {
+                name: PURGED_LOG_ID_RECORD,
                 record,
             },
-            Change::PurgeThrough { index },
+            StoreChange::PurgeThrough { index },
         ])
         .await?;
         let mut cache = self.lock_cache();
@@ -357,22 +361,25 @@ impl Store {
         for (entry, expected) in entries.iter().zip(start..) {
             if entry.log_id.index() != expected {
                 let message = format!("log entry {expected} is missing");
-                return Err(corrupt_error(self.shared.file.path(), &message));
+                return Err(build_corruption_error(self.shared.file.path(), &message));
             }
         }
         Ok(entries)
     }
 
-    async fn write(&self, changes: Vec<Change>) -> Result<(), StorageError> {
-        self.wait_until_durable(self.enqueue(changes)).await
+    async fn write(&self, changes: Vec<StoreChange>) -> Result<(), StorageError> {
+        self.wait_until_durable(self.enqueue_changes(changes)).await
     }
 
     /// Queues `changes` for the writer thread, which applies them in order.
-    fn enqueue(&self, changes: Vec<Change>) -> oneshot::Receiver<Result<(), StorageError>> {
+    fn enqueue_changes(
+        &self,
+        changes: Vec<StoreChange>,
+    ) -> oneshot::Receiver<Result<(), StorageError>> {
         let (sender, receiver) = oneshot::channel();
-        self.send_to_writer(Operation::Write {
+        self.send_to_writer(WriterRequest::Write {
             changes,
-            done: Completion::Reply(sender),
+            done: WriteCompletion::Reply(sender),
         });
         receiver
     }
@@ -392,7 +399,7 @@ impl Store {
         }
     }
 
-    fn send_to_writer(&self, operation: Operation) {
+    fn send_to_writer(&self, operation: WriterRequest) {
         // Ignore a send error, which means that the writer thread has panicked. The caller notices
         // the failure when its response channel closes.
         if let Some(queue) = &self.shared.queue {

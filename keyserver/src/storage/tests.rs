@@ -165,7 +165,7 @@ impl Contents {
             identity: store.identity(),
             vote: store.vote(),
             committed: store.committed_log_id(),
-            bounds: store.log_bounds(),
+            bounds: store.purged_and_last_log_ids(),
             entries: store.read_entries(0, u64::MAX).expect("readable entries"),
             snapshot: store.read_snapshot().expect("a readable snapshot"),
         }
@@ -220,7 +220,7 @@ async fn store_is_durable_and_atomic_after_power_loss_at_any_point() {
     adopted.expect("an incarnation");
     checkpoint(&store);
     // The committed log ID is persisted with the next write.
-    store.save_committed(Some(log_id(3, 9)));
+    store.save_committed_log_id(Some(log_id(3, 9)));
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(3, 9)),
         ..SnapshotMeta::default()
@@ -229,7 +229,7 @@ async fn store_is_durable_and_atomic_after_power_loss_at_any_point() {
     let saved = store.save_snapshot(&meta, snapshot).await;
     saved.expect("a snapshot");
     checkpoint(&store);
-    store.purge(log_id(3, 4)).await.expect("purged");
+    store.purge_log_through(log_id(3, 4)).await.expect("purged");
     checkpoint(&store);
     store.truncate_from(10).await.expect("truncated");
     checkpoint(&store);

@@ -14,15 +14,15 @@ use openraft::storage::IOFlushed;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use super::database::{Change, StoreFile};
+use super::database::{StoreChange, StoreFile};
 use super::error::StorageError;
-use super::format::COMMITTED_RECORD;
+use super::format::COMMITTED_LOG_ID_RECORD;
 use crate::raft_types::Types;
 
 const MAX_WRITES_PER_BATCH: usize = 64;
 
 /// How to notify the caller when a write has been synced to disk.
-pub(super) enum Completion {
+pub(super) enum WriteCompletion {
     /// Callbacks to run after Raft log entries are flushed to disk. The first notifies openraft.
     /// The second removes the entries from the [store](super::store)'s cache.
     Appended(IOFlushed<Types>, Box<dyn FnOnce() + Send>),
@@ -31,11 +31,11 @@ pub(super) enum Completion {
 }
 
 /// A request to the storage writer thread.
-pub(super) enum Operation {
+pub(super) enum WriterRequest {
     /// Writes `changes` durably, then signals `done`.
     Write {
-        changes: Vec<Change>,
-        done: Completion,
+        changes: Vec<StoreChange>,
+        done: WriteCompletion,
     },
     /// The ID of the last committed Raft log entry. It is buffered until the next write or until
     /// shutdown.
@@ -44,7 +44,7 @@ pub(super) enum Operation {
 
 /// Handle to the writer thread, which exits when `queue` is dropped.
 pub(super) struct WriterHandle {
-    pub(super) queue: Sender<Operation>,
+    pub(super) queue: Sender<WriterRequest>,
     /// Receiver for the first write error.
     pub(super) failure: watch::Receiver<Option<StorageError>>,
     pub(super) thread: std::thread::JoinHandle<()>,
@@ -76,7 +76,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, operations: &Receiver<Operation>) {
+    fn run(mut self, operations: &Receiver<WriterRequest>) {
         loop {
             let mut disconnected = false;
             let mut changes = Vec::new();
@@ -102,26 +102,26 @@ impl Writer {
 
     fn add_to_batch(
         &mut self,
-        operation: Operation,
-        changes: &mut Vec<Change>,
-        completions: &mut Vec<Completion>,
+        operation: WriterRequest,
+        changes: &mut Vec<StoreChange>,
+        completions: &mut Vec<WriteCompletion>,
     ) {
         match operation {
-            Operation::Write {
+            WriterRequest::Write {
                 changes: more,
                 done,
             } => {
                 changes.extend(more);
                 completions.push(done);
             }
-            Operation::Committed(record) => self.committed = Some(record),
+            WriterRequest::Committed(record) => self.committed = Some(record),
         }
     }
 
-    fn commit(&mut self, mut changes: Vec<Change>, completions: Vec<Completion>) {
+    fn commit(&mut self, mut changes: Vec<StoreChange>, completions: Vec<WriteCompletion>) {
         if let Some(record) = self.committed.take() {
-            changes.push(Change::State {
-                name: COMMITTED_RECORD,
+            changes.push(StoreChange::State {
+                name: COMMITTED_LOG_ID_RECORD,
                 record,
             });
         }
@@ -136,14 +136,14 @@ impl Writer {
         };
         for done in completions {
             match done {
-                Completion::Appended(callback, release) => {
+                WriteCompletion::Appended(callback, release) => {
                     if result.is_ok() {
                         release();
                     }
                     callback.io_completed(result.clone().map_err(Into::into));
                 }
                 // Ignore a failed send, which means that the caller is no longer waiting.
-                Completion::Reply(sender) => drop(sender.send(result.clone())),
+                WriteCompletion::Reply(sender) => drop(sender.send(result.clone())),
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::support::cluster::{
 };
 use crate::support::open;
 use futures::future::select_all;
-use keyserver::raft::Timing;
+use keyserver::raft::RaftTiming;
 use keyserver::raft::transport::PeerPool;
 use openraft::async_runtime::WatchReceiver;
 use prometheus_client::metrics::counter::Counter;
@@ -21,8 +21,8 @@ use tokio_rustls::TlsConnector;
 
 /// Returns Raft timing with election timeouts long enough that a busy host does not trigger an
 /// election.
-fn relaxed_timing(heartbeat: Duration, connection_lifetime: Duration) -> Timing {
-    Timing {
+fn relaxed_timing(heartbeat: Duration, connection_lifetime: Duration) -> RaftTiming {
+    RaftTiming {
         heartbeat,
         election_minimum: Duration::from_secs(8),
         election_maximum: Duration::from_secs(10),

@@ -78,7 +78,7 @@ async fn unconfigured_key_servers_are_rejected_until_configured() {
     cluster.restart(1).await;
     cluster.restart(2).await;
     wait_until("both key servers are reported as rejected", || {
-        let foreign_peers = cluster.node(0).consensus.handle.foreign_peers.clone();
+        let foreign_peers = cluster.node(0).consensus.handle.rejected_peers.clone();
         let rejected = foreign_peers.recently_rejected_peers(runtime::clock::now());
         let unconfigured = rejected.iter().filter(|it| it.incarnation.is_none());
         (unconfigured.count() == 2).then_some(())

@@ -199,7 +199,7 @@ async fn router_registers_by_certificate_and_is_listed_as_gdoi_member() {
 
     let own = ca.credentials("r-1.example", CENTURY);
     let mut config = Config::with_certificate(own, pki::NOW, Identification::from_group_id(7));
-    config.key_server_identities = vec![Identification::fqdn(NAME)];
+    config.key_server_identities = vec![Identification::from_fqdn(NAME)];
     Router::new()
         .await
         .register(config, servers.ike_address(0))

@@ -12,7 +12,7 @@ use crate::support::commands::{commands, propose_commands};
 use crate::support::{assert_faster_than, open};
 use futures::future::join_all;
 use keyserver::raft::transport::{CallError, PeerPool, PeerRejection};
-use keyserver::raft::{ProposeError, Role, Timing};
+use keyserver::raft::{ProposeError, RaftTiming, Role};
 use keyserver::raft_types::{CommandBytes, RaftClusterId};
 use prometheus_client::metrics::counter::Counter;
 
@@ -31,7 +31,7 @@ async fn single_key_server_bootstraps_and_restarts_with_its_state() {
 async fn a_new_primary_takes_over_within_eight_seconds_and_loses_nothing() {
     // Measure the failover with the default Raft timing.
     assert_faster_than(Duration::from_secs(8), async || {
-        let mut cluster = Cluster::start_with_timing(3, Timing::default()).await;
+        let mut cluster = Cluster::start_with_timing(3, RaftTiming::default()).await;
         let first = cluster.wait_for_primary().await;
         let started = runtime::clock::now();
         cluster.kill(first).await;
@@ -174,7 +174,7 @@ async fn no_primary_and_no_commits_without_majority() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_replaces_unreachable_voter() {
-    let timing = Timing {
+    let timing = RaftTiming {
         voter_replacement: Duration::from_secs(6),
         ..RELAXED_TIMING
     };

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use keyserver::raft::{Role, Timing};
+use keyserver::raft::{RaftTiming, Role};
 
 use crate::support::cluster::{Cluster, RELAXED_TIMING, wait_until};
 
 /// Raft timing that is fast enough for repeated failovers but still stable on a busy host.
-const FAST_TIMING: Timing = Timing {
+const FAST_TIMING: RaftTiming = RaftTiming {
     heartbeat: Duration::from_millis(150),
     election_minimum: Duration::from_millis(1000),
     election_maximum: Duration::from_millis(1500),

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use keyserver::raft::state_machine::{Application, ApplicationError};
+use keyserver::raft::state_machine::{Application, StateMachineError};
 use keyserver::raft_types::{
     CommandBytes, CommittedLeaderId, Entry, LogId, OutcomeBytes, SnapshotBytes, SnapshotMeta, Vote,
 };
@@ -73,7 +73,7 @@ impl Application for Journal {
         &mut self,
         _index: u64,
         command: &CommandBytes,
-    ) -> Result<OutcomeBytes, ApplicationError> {
+    ) -> Result<OutcomeBytes, StateMachineError> {
         let mut commands = self.commands.lock().expect("no test panics here");
         commands.push(command.as_slice().to_vec());
         let mut outcome = b"applied ".to_vec();
@@ -81,7 +81,7 @@ impl Application for Journal {
         Ok(OutcomeBytes::new(outcome))
     }
 
-    async fn snapshot(&mut self) -> Result<SnapshotBytes, ApplicationError> {
+    async fn snapshot(&mut self) -> Result<SnapshotBytes, StateMachineError> {
         let commands = self.commands();
         Ok(SnapshotBytes::new(
             postcard::to_stdvec(&commands).expect("serialises"),
@@ -92,9 +92,9 @@ impl Application for Journal {
         &mut self,
         _index: u64,
         snapshot: SnapshotBytes,
-    ) -> Result<(), ApplicationError> {
+    ) -> Result<(), StateMachineError> {
         let commands = postcard::from_bytes(snapshot.as_slice())
-            .map_err(|error| ApplicationError::Snapshot(error.to_string()))?;
+            .map_err(|error| StateMachineError::Snapshot(error.to_string()))?;
         *self.commands.lock().expect("no test panics here") = commands;
         Ok(())
     }

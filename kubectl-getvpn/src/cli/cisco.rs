@@ -9,7 +9,7 @@ pub struct CommandEquivalent {
     pub note: &'static str,
 }
 
-const fn map_command(
+const fn map_cisco_command(
     cisco: &'static str,
     getvpn: &'static str,
     note: &'static str,
@@ -23,114 +23,114 @@ const fn map_command(
 
 /// Cisco GET VPN commands and their getvpn equivalents, grouped by topic.
 pub const COMMAND_EQUIVALENTS: &[CommandEquivalent] = &[
-    map_command(
+    map_cisco_command(
         "show crypto gdoi",
         "kubectl getvpn status wan",
         "Overview of the group; `groups`, `members` and `sa` show details.",
     ),
-    map_command("show crypto gdoi ks", "kubectl getvpn groups wan", ""),
-    map_command(
+    map_cisco_command("show crypto gdoi ks", "kubectl getvpn groups wan", ""),
+    map_cisco_command(
         "show crypto gdoi ks policy",
         "kubectl getvpn sa wan",
         "Keys are never shown.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi ks acl",
         "kubectl getvpn encrypt-status web-0",
         "Shows the policy that the member enforces, local entries first.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi ks members",
         "kubectl getvpn members wan -o wide",
         "Includes each member's unacknowledged rekeys.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi ks coop",
         "kubectl getvpn keyservers wan -o wide",
         "Roles come from Raft, so the term and commit index replace the COOP timers. `SENT` and `RECEIVED` count messages between key servers; `-o yaml` shows messages and bytes per peer.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi ks coop version",
         "kubectl getvpn keyservers wan -o wide",
         "",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi ks identifier",
         "kubectl getvpn groups wan -o wide",
         "Sender-IDs used and remaining in this epoch.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi gm",
         "kubectl getvpn encrypt-status web-0",
         "",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi gm rekey detail",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi gm identifier detail",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "The member's Sender-ID is in `senderID`.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi rekey sa",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "The key encryption key is never shown. Its remaining lifetime is in `rekeySaRemainingSeconds`.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi ipsec sa",
         "kubectl getvpn encrypt-status web-0 -o wide",
         "",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gkm gm replay",
         "kubectl getvpn encrypt-status web-0 -o yaml",
         "Dropped packets by reason: `replayed`, `outside_time_window`. Their most recent senders: `lastOffenders`.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto gdoi feature",
         "kubectl getvpn members wan -o wide",
         "Shows member versions. A group condition reports features that a member lacks.",
     ),
-    map_command(
+    map_cisco_command(
         "crypto gdoi ks rekey",
         "kubectl getvpn rekey wan --dry-run",
         "Omit `--dry-run` to send the rekey.",
     ),
-    map_command(
+    map_cisco_command(
         "crypto gdoi ks rekey replace-now",
         "kubectl getvpn rekey wan --replace",
         "",
     ),
-    map_command(
+    map_cisco_command(
         "clear crypto gdoi",
         "kubectl getvpn reregister web-0 --fresh",
         "Applies to one member. Without `--fresh`, the member keeps its keys until it has new ones.",
     ),
-    map_command(
+    map_cisco_command(
         "clear crypto gdoi ks members",
         "kubectl getvpn reregister --group wan",
         "Re-registers all pods of the group, a few at a time. On each gateway and VM: `gm-sidecar reregister --config /etc/getvpn/gm.yaml`. Members keep their keys until they have new ones; `rekey --replace` invalidates all old keys, and `evict` removes a member.",
     ),
-    map_command(
+    map_cisco_command(
         "crypto key generate rsa",
         "kubectl getvpn rsa rotate wan",
         "The first key is generated automatically.",
     ),
-    map_command(
+    map_cisco_command(
         "show crypto key mypubkey rsa",
         "kubectl getvpn rsa show wan",
         "",
     ),
-    map_command("crypto key export rsa", "kubectl getvpn rsa export wan", ""),
-    map_command(
+    map_cisco_command("crypto key export rsa", "kubectl getvpn rsa export wan", ""),
+    map_cisco_command(
         "crypto key import rsa",
         "kubectl getvpn rsa import wan --file wan.pem --label wan-2",
         "Reusing the current key's label (initially the group name) requires `--overwrite`.",
     ),
-    map_command(
+    map_cisco_command(
         "debug crypto gdoi",
         "kubectl getvpn logs wan",
         "[Events and messages](messages.md) explains the `code` of each line. Set the log level with `keyServers.logLevel` on the group, `sidecar.logLevel` on a GroupMember, or the `GETVPN_LOG` variable on gateways and VMs. `kubectl getvpn sysdump` writes a support bundle.",

@@ -247,7 +247,7 @@ pub enum ClusterCommand {
 
 impl ClusterCommand {
     /// Returns whether the command prints a list and therefore supports `-o name`.
-    pub const fn is_list(&self) -> bool {
+    pub const fn is_list_command(&self) -> bool {
         matches!(
             self,
             Self::Groups { .. } | Self::Keyservers(_) | Self::Members { .. } | Self::Sa(_)

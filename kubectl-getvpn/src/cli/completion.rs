@@ -59,7 +59,7 @@ pub enum ObjectKind {
 
 /// Completion candidates for the last word of a command line.
 #[derive(Debug)]
-pub struct Candidates {
+pub struct CompletionCandidates {
     /// Completions that are known without querying the cluster, one per output line.
     lines: Vec<String>,
     /// The incomplete word that the user is typing.
@@ -73,7 +73,7 @@ pub struct Candidates {
     pub options: Vec<(String, String)>,
 }
 
-impl Candidates {
+impl CompletionCandidates {
     /// Formats the completions for kubectl. `names` holds additional completions that were fetched
     /// from the cluster.
     pub fn render(mut self, names: Vec<String>) -> String {
@@ -90,7 +90,7 @@ impl Candidates {
 }
 
 /// Returns the kind of cluster object that `argument` names, if any.
-fn object_kind_for(command: &Command, argument: &Arg) -> Option<ObjectKind> {
+fn object_kind_for_argument(command: &Command, argument: &Arg) -> Option<ObjectKind> {
     match (argument.get_id().as_str(), command.get_name()) {
         ("group", _) => Some(ObjectKind::Groups),
         ("pod", _) => Some(ObjectKind::Pods),
@@ -102,7 +102,7 @@ fn object_kind_for(command: &Command, argument: &Arg) -> Option<ObjectKind> {
 }
 
 /// Returns the completion candidates for the last of `words`.
-pub fn find_candidates(mut root: Command, words: &[String]) -> Candidates {
+pub fn find_candidates(mut root: Command, words: &[String]) -> CompletionCandidates {
     // Build the clap command so that every subcommand inherits the global options.
     root.build();
     let (last, before) = words.split_last().unzip();
@@ -156,13 +156,13 @@ pub fn find_candidates(mut root: Command, words: &[String]) -> Candidates {
         let values = values.iter().filter(|it| !it.is_hide_set());
         lines.extend(values.map(|it| format_candidate(it.get_name(), it.get_help())));
     }
-    Candidates {
+    CompletionCandidates {
         lines,
         prefix: prefix.to_owned(),
         complete_files: argument.is_some_and(|it| it.get_value_hint() == ValueHint::AnyPath),
         // Do not offer cluster objects for `lab` commands, which run without a cluster.
         object_kind: argument
-            .and_then(|it| object_kind_for(command, it))
+            .and_then(|it| object_kind_for_argument(command, it))
             .filter(|_| !in_lab),
         options,
     }

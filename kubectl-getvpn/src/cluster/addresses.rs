@@ -10,7 +10,7 @@ use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::is_finished;
 use operator_core::node_context::node_source_addresses;
 use operator_core::services::{
-    ALL_NETWORKS, PodLocation, ServiceCandidate, find_services_for_dnat,
+    ALL_NETWORKS, DnatCandidateService, PodLocation, find_services_for_dnat,
 };
 use serde_json::{Value, json};
 
@@ -35,7 +35,7 @@ pub async fn find_pod_by_ip(
     let selector =
         ListParams::default().fields(&format!("status.podIP={address},spec.hostNetwork=false"));
     let pods = connection
-        .list_visible::<Pod>(&selector, &format!("find the pod at {address}"))
+        .list_in_accessible_namespaces::<Pod>(&selector, &format!("find the pod at {address}"))
         .await?;
     Ok(pods.into_iter().find(|pod| !is_finished(pod)))
 }
@@ -56,7 +56,7 @@ async fn find_address_owner(connection: &Connection, address: IpAddr) -> Option<
 
 /// Replaces each backtick-quoted pod IP in `message` with the pod's name. An address is left
 /// unchanged if the lookup fails or is forbidden.
-pub async fn resolve_pod_names(connection: &Connection, message: &str) -> String {
+pub async fn replace_ips_with_pod_names(connection: &Connection, message: &str) -> String {
     let mut parts = Vec::new();
     for part in message.split('`') {
         let pod = match part.parse() {
@@ -70,7 +70,7 @@ pub async fn resolve_pod_names(connection: &Connection, message: &str) -> String
 
 /// Looks up which pods or nodes sent the packets that members dropped. Adds the result as
 /// `sourceName` to each `lastOffenders` entry in the status JSON.
-pub async fn resolve_offender_names(
+pub async fn resolve_dropped_packet_sources(
     connection: &Connection,
     states: impl IntoIterator<Item = &mut Value>,
 ) {
@@ -102,7 +102,9 @@ pub async fn resolve_offender_names(
 }
 
 /// Returns the Services that have a cluster IP, with their endpoints.
-pub async fn list_services(connection: &Connection) -> Result<Vec<ServiceCandidate>, ClusterError> {
+pub async fn list_services(
+    connection: &Connection,
+) -> Result<Vec<DnatCandidateService>, ClusterError> {
     let namespaced = connection.with_current_namespace();
     let services: Vec<Service> = namespaced.list(None, "list Services").await?;
     let slices: Vec<EndpointSlice> = namespaced.list(None, "list EndpointSlices").await?;

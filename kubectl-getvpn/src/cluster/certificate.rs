@@ -33,7 +33,7 @@ const PEM_CERTIFICATE_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 /// operator's approval message.
 ///
 /// Fails with [`ClusterError::Certificate`] if the operator denies the request or does not respond.
-pub async fn request_or_renew(
+pub async fn request_or_renew_certificate(
     connection: &Connection,
     member: &str,
     directory: &Path,
@@ -70,7 +70,7 @@ fn load_or_generate_key(path: &Path) -> Result<KeyPair, ClusterError> {
         Err(error) => return Err(failed("read")(error)),
     }
     let key = KeyPair::generate().map_err(unusable)?;
-    let mut file = private_file::create(path).map_err(failed("create"))?;
+    let mut file = private_file::create_file(path).map_err(failed("create"))?;
     file.write_all(Zeroizing::new(key.serialize_pem()).as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(failed("write"))?;
@@ -115,7 +115,7 @@ async fn submit_csr(
     let mut events = std::pin::pin!(events.map_err(failed())?);
     while let Some(event) = events.try_next().await.map_err(failed())? {
         if let WatchEvent::Added(request) | WatchEvent::Modified(request) = event
-            && request.status.as_ref().is_some_and(is_finished)
+            && request.status.as_ref().is_some_and(is_csr_finished)
         {
             return Ok(request.status);
         }
@@ -123,7 +123,7 @@ async fn submit_csr(
     Ok(None)
 }
 
-fn is_finished(status: &CertificateSigningRequestStatus) -> bool {
+fn is_csr_finished(status: &CertificateSigningRequestStatus) -> bool {
     status.certificate.is_some() || rejection_reason(status).is_some()
 }
 
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn finished_csr_yields_chain_and_ca_or_rejection_reason() {
         assert!(
-            !is_finished(&status("Approved", None)),
+            !is_csr_finished(&status("Approved", None)),
             "approved but not yet issued"
         );
         let (leaf, ca) = (
@@ -230,7 +230,7 @@ mod tests {
         );
         let bundle = format!("{leaf}{ca}");
         let issued = status("Approved", Some(&bundle));
-        assert!(is_finished(&issued));
+        assert!(is_csr_finished(&issued));
         let (certificates, message) = extract_issued_certificates(issued).expect("issued");
         assert_eq!(message, "in words");
         assert_eq!(
@@ -239,7 +239,7 @@ mod tests {
         );
         assert_eq!(split_chain_and_ca(&leaf), None);
         for kind in ["Denied", "Failed"] {
-            assert!(is_finished(&status(kind, None)));
+            assert!(is_csr_finished(&status(kind, None)));
             assert_eq!(
                 extract_issued_certificates(status(kind, None)),
                 Err("Why: in words".to_owned())

@@ -54,7 +54,7 @@ impl Connection {
         let mut config = match load_kubeconfig(args)? {
             Some(kubeconfig) => Config::from_custom_kubeconfig(kubeconfig, &options)
                 .await
-                .map_err(|error| no_cluster_error(&error))?,
+                .map_err(|error| wrap_kubeconfig_error(&error))?,
             // Without a kubeconfig, fall back to the in-cluster service account.
             None => Config::incluster()
                 .map_err(|_| ClusterError::NoCluster("no kubeconfig file found".to_owned()))?,
@@ -69,7 +69,8 @@ impl Connection {
             .unwrap_or_else(|| config.default_namespace.clone());
         let server = config.cluster_url.to_string();
         let timeout = args.request_timeout.map(TimeoutLayer).unwrap_or_default();
-        let builder = ClientBuilder::try_from(config).map_err(|error| no_cluster_error(&error))?;
+        let builder =
+            ClientBuilder::try_from(config).map_err(|error| wrap_kubeconfig_error(&error))?;
         let client = builder.with_layer(&timeout).build();
         Ok(Self {
             client,
@@ -111,7 +112,7 @@ impl Connection {
 
     /// Lists objects in all namespaces. If RBAC forbids a cluster-wide list, lists only the current
     /// namespace.
-    pub async fn list_visible<K: NamespacedResource>(
+    pub async fn list_in_accessible_namespaces<K: NamespacedResource>(
         &self,
         parameters: &ListParams,
         operation: &str,
@@ -153,8 +154,8 @@ impl Connection {
     }
 }
 
-fn no_cluster_error(error: &dyn std::error::Error) -> ClusterError {
-    ClusterError::NoCluster(runtime::error_chain(error))
+fn wrap_kubeconfig_error(error: &dyn std::error::Error) -> ClusterError {
+    ClusterError::NoCluster(runtime::format_error_chain(error))
 }
 
 /// Loads the kubeconfig selected by `args`, or returns `None` if there is none. As in kubectl,
@@ -162,7 +163,9 @@ fn no_cluster_error(error: &dyn std::error::Error) -> ClusterError {
 fn load_kubeconfig(args: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterError> {
     if let Some(path) = &args.kubeconfig {
         let read = Kubeconfig::read_from(path);
-        return read.map(Some).map_err(|error| no_cluster_error(&error));
+        return read
+            .map(Some)
+            .map_err(|error| wrap_kubeconfig_error(&error));
     }
     let paths = std::env::var_os("KUBECONFIG").unwrap_or_default();
     let read = if paths.is_empty() {
@@ -177,7 +180,7 @@ fn load_kubeconfig(args: &ClusterArguments) -> Result<Option<Kubeconfig>, Cluste
             Ok(None)
         }
         Err(KubeconfigError::FindPath) => Ok(None),
-        read => read.map_err(|error| no_cluster_error(&error)),
+        read => read.map_err(|error| wrap_kubeconfig_error(&error)),
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) const UDP: u8 = 17;
 
 /// A member included in a connectivity test.
 #[derive(Clone, Debug)]
-pub struct Participant {
+pub struct MemberUnderTest {
     pub pod: String,
     pub namespace: String,
     pub location: PodLocation,
@@ -39,7 +39,7 @@ pub struct Participant {
 /// The result of probing one member from another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Probe {
+pub struct ProbeReport {
     pub from: String,
     pub to: String,
     /// Protocol and ports of the probe; `None` if the group protects no traffic between the two
@@ -125,20 +125,25 @@ pub fn compute_counter_delta(pod: &str, before: &Value, after: &Value) -> Counte
 }
 
 /// Returns whether every probe that was sent got an encrypted response and no plaintext was seen.
-pub fn all_passed(probes: &[Probe]) -> bool {
+pub fn all_probes_passed(probes: &[ProbeReport]) -> bool {
     let answered = probes.iter().all(|probe| probe.answered != Some(false));
     answered && count_plaintext_packets(probes) == 0
 }
 
 /// Returns the total number of unencrypted probe and response packets.
-pub fn count_plaintext_packets(probes: &[Probe]) -> u64 {
+pub fn count_plaintext_packets(probes: &[ProbeReport]) -> u64 {
     probes.iter().filter_map(|probe| probe.unencrypted).sum()
 }
 
 /// Sends a probe from a member and waits for the response. `flow` gives the probe's addresses,
 /// protocol and ports. The target is another member or a Service's TCP port.
-pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<Flow>) -> Probe {
-    let mut probe = Probe {
+pub async fn send_probe(
+    connection: &Connection,
+    from: &str,
+    to: &str,
+    flow: Option<Flow>,
+) -> ProbeReport {
+    let mut probe = ProbeReport {
         from: from.to_owned(),
         to: to.to_owned(),
         by: None,
@@ -243,8 +248,8 @@ mod tests {
         })
     }
 
-    fn probe(answered: Option<bool>, plaintext: Option<u64>) -> Probe {
-        Probe {
+    fn probe(answered: Option<bool>, plaintext: Option<u64>) -> ProbeReport {
+        ProbeReport {
             from: "a".to_owned(),
             to: "b".to_owned(),
             by: None,
@@ -279,8 +284,11 @@ mod tests {
 
     #[test]
     fn missing_response_fails_and_unprotected_pairs_are_ignored() {
-        assert!(all_passed(&[probe(Some(true), Some(0)), probe(None, None)]));
-        assert!(!all_passed(&[
+        assert!(all_probes_passed(&[
+            probe(Some(true), Some(0)),
+            probe(None, None)
+        ]));
+        assert!(!all_probes_passed(&[
             probe(Some(true), Some(0)),
             probe(Some(false), Some(0))
         ]));
@@ -289,7 +297,7 @@ mod tests {
     #[test]
     fn plaintext_packet_fails_despite_responses() {
         let probes = [probe(Some(true), Some(0)), probe(Some(true), Some(2))];
-        assert!(!all_passed(&probes));
+        assert!(!all_probes_passed(&probes));
         assert_eq!(count_plaintext_packets(&probes), 2);
     }
 

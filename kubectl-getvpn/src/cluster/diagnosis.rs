@@ -22,10 +22,10 @@ use serde_json::Value;
 pub use finding::{Finding, Severity};
 pub use operator::OperatorObjects;
 pub use resource::Resource;
-pub use snapshot::Snapshot;
+pub use snapshot::NamespaceSnapshot;
 
 /// Returns all findings about a namespace, the most urgent first.
-pub fn diagnose(snapshot: &Snapshot) -> Vec<Finding> {
+pub fn diagnose(snapshot: &NamespaceSnapshot) -> Vec<Finding> {
     let mut findings = Vec::from_iter(snapshot.operator_finding.clone());
     for resource in &snapshot.resources {
         conditions::check(resource, &mut findings);
@@ -52,10 +52,10 @@ pub fn diagnose(snapshot: &Snapshot) -> Vec<Finding> {
 pub fn diagnose_group(row: &Value, key_servers: Vec<Value>) -> Vec<Finding> {
     let (group, mut findings) = (Resource::parse(row.clone()), Vec::new());
     conditions::check_group_members(group.name(), row, &mut findings);
-    findings.extend(diagnose(&Snapshot {
+    findings.extend(diagnose(&NamespaceSnapshot {
         resources: vec![group],
         key_servers,
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     }));
     sort_by_urgency(findings)
 }

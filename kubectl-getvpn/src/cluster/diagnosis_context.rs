@@ -12,7 +12,7 @@ use operator_core::group_member::selector::CONDITION_NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
 
 use super::connection::{Connection, NamespacedResource};
-use super::diagnosis::{OperatorObjects, Resource, Snapshot};
+use super::diagnosis::{NamespaceSnapshot, OperatorObjects, Resource};
 use super::error::{ClusterError, is_forbidden};
 use super::support_bundle::OPERATOR_SELECTOR;
 
@@ -24,9 +24,9 @@ const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 ///
 /// Returns a message for the user if RBAC hides both the operator's pods and its Leases. Fails on
 /// any other error while listing pods or Leases.
-pub async fn extend_snapshots(
+pub async fn collect_pod_and_operator_state(
     connection: &Connection,
-    snapshots: &mut BTreeMap<String, Snapshot>,
+    snapshots: &mut BTreeMap<String, NamespaceSnapshot>,
 ) -> Result<Option<String>, ClusterError> {
     let without_role = ListParams::default()
         .labels(&format!("!{}", labels::ROLE_LABEL))
@@ -46,7 +46,7 @@ pub async fn extend_snapshots(
     }
     for (namespace, snapshot) in snapshots.iter_mut() {
         let namespaced = connection.with_namespace(namespace);
-        if snapshot.resources.iter().any(has_no_pods) {
+        if snapshot.resources.iter().any(selects_no_pods) {
             snapshot.template_labels = list_pod_template_labels(&namespaced).await;
         }
         snapshot.create_failures = find_pod_creation_failures(&namespaced, snapshot).await;
@@ -70,9 +70,9 @@ pub async fn extend_snapshots(
 
 /// Records which namespaces have the label `getvpn.dev/injection=protect`. Does nothing if the user
 /// lacks permission to list namespaces.
-pub async fn mark_labelled_namespaces(
+pub async fn record_namespace_protect_labels(
     connection: &Connection,
-    snapshots: &mut BTreeMap<String, Snapshot>,
+    snapshots: &mut BTreeMap<String, NamespaceSnapshot>,
 ) {
     let labelled = ListParams::default().labels(&format!(
         "{}={}",
@@ -91,7 +91,7 @@ pub async fn mark_labelled_namespaces(
 }
 
 /// Returns whether a GroupMember's selector matches no existing pod.
-fn has_no_pods(object: &Resource) -> bool {
+fn selects_no_pods(object: &Resource) -> bool {
     object
         .conditions()
         .into_iter()
@@ -137,7 +137,7 @@ async fn list_pod_template_labels(connection: &Connection) -> Vec<BTreeMap<Strin
 /// latest `FailedCreate` event message.
 async fn find_pod_creation_failures(
     connection: &Connection,
-    snapshot: &Snapshot,
+    snapshot: &NamespaceSnapshot,
 ) -> Vec<(String, String)> {
     let groups = snapshot
         .resources
@@ -262,9 +262,9 @@ mod tests {
     #[tokio::test]
     async fn unreadable_operator_yields_note_instead_of_problem() {
         for forbidden in [true, false] {
-            let mut snapshots = BTreeMap::from([("shop".to_owned(), Snapshot::default())]);
+            let mut snapshots = BTreeMap::from([("shop".to_owned(), NamespaceSnapshot::default())]);
             let api = mock_connection(forbidden).await;
-            let note = extend_snapshots(&api, &mut snapshots)
+            let note = collect_pod_and_operator_state(&api, &mut snapshots)
                 .await
                 .expect("API requests succeed");
             let snapshot = &snapshots["shop"];

@@ -65,8 +65,8 @@ pub enum ClusterError {
 pub(crate) fn describe_api_error(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => crds::api_status::error_message(status),
-        kube::Error::Service(error) => runtime::error_chain(error.as_ref()),
-        other => runtime::error_chain(other),
+        kube::Error::Service(error) => runtime::format_error_chain(error.as_ref()),
+        other => runtime::format_error_chain(other),
     }
 }
 
@@ -127,7 +127,7 @@ impl ClusterError {
     pub(crate) fn from_admin_error(group: &str, error: &ClientError) -> Self {
         Self::KeyServers {
             group: group.to_owned(),
-            message: runtime::error_chain(error),
+            message: runtime::format_error_chain(error),
         }
     }
 }

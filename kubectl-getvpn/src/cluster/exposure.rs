@@ -10,10 +10,10 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use operator_core::fingerprint;
-use operator_core::group_member::pods::{addresses, is_finished, owning_workload};
+use operator_core::group_member::pods::{is_finished, owning_workload, pod_ip_addresses};
 use operator_core::labels::Labels;
 use operator_core::node_context::node_source_addresses;
-use operator_core::services::cluster_addresses;
+use operator_core::services::cluster_ips_of_service;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ const WORKLOAD_LABEL_KEYS: [&str; 8] = [
 
 /// The remote end of a flow.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Peer {
+struct FlowPeer {
     name: String,
     /// The namespace and labels that select the peer's workload. `None` unless the peer is a pod
     /// with workload labels.
@@ -42,12 +42,12 @@ struct Peer {
 
 /// An index from IP address to the pod, Service or node that owns it.
 #[derive(Default)]
-pub struct PeerIndex(BTreeMap<IpAddr, Peer>);
+pub struct PeerIndex(BTreeMap<IpAddr, FlowPeer>);
 
 /// Aggregated flows between two workloads on one port.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ExposureRow {
+pub struct UnencryptedFlowRow {
     pub workload: String,
     pub peer: String,
     pub addresses: BTreeSet<IpAddr>,
@@ -64,7 +64,7 @@ impl PeerIndex {
     pub fn new(pods: &[Pod], services: &[Service], nodes: &[Node]) -> Self {
         let mut peers = BTreeMap::new();
         let mut add = |addresses: Vec<IpAddr>, name, selector| {
-            let peer = Peer { name, selector };
+            let peer = FlowPeer { name, selector };
             peers.extend(addresses.into_iter().map(|it| (it, peer.clone())));
         };
         for node in nodes {
@@ -76,7 +76,7 @@ impl PeerIndex {
         }
         for service in services {
             add(
-                cluster_addresses(service),
+                cluster_ips_of_service(service),
                 format!("Service {}", namespaced_name(service)),
                 None,
             );
@@ -99,7 +99,7 @@ impl PeerIndex {
                 |(_, name)| format!("{namespace}/{name}"),
             );
             add(
-                addresses(pod),
+                pod_ip_addresses(pod),
                 name,
                 (!labels.is_empty()).then_some((namespace, labels)),
             );
@@ -108,13 +108,13 @@ impl PeerIndex {
     }
 
     /// Aggregates flows into rows, merging peers that belong to the same workload.
-    pub fn aggregate(&self, flows: &[ExposedFlow]) -> Vec<ExposureRow> {
+    pub fn aggregate_flows(&self, flows: &[ExposedFlow]) -> Vec<UnencryptedFlowRow> {
         let mut rows = BTreeMap::new();
         for (flow, address) in flows
             .iter()
             .filter_map(|it| Some((it, it.peer.parse().ok()?)))
         {
-            let peer = self.0.get(&address).cloned().unwrap_or_else(|| Peer {
+            let peer = self.0.get(&address).cloned().unwrap_or_else(|| FlowPeer {
                 name: flow.peer.clone(),
                 selector: None,
             });
@@ -133,7 +133,7 @@ impl PeerIndex {
                 protocol_number,
                 port,
             );
-            let row = rows.entry(key).or_insert_with(|| ExposureRow {
+            let row = rows.entry(key).or_insert_with(|| UnencryptedFlowRow {
                 workload: flow.workload.clone(),
                 peer: peer.name,
                 addresses: BTreeSet::new(),
@@ -151,10 +151,10 @@ impl PeerIndex {
     }
 }
 
-impl ExposureRow {
+impl UnencryptedFlowRow {
     /// Returns whether these flows would be blocked by `outsiders: Deny`, the setting that rejects
     /// traffic from non-members.
-    pub fn is_blocked_if_strict(&self) -> bool {
+    pub fn is_inbound_from_non_member(&self) -> bool {
         self.direction == FlowDirection::Inbound
             && matches!(
                 self.reason,
@@ -175,7 +175,7 @@ impl ExposureRow {
 
 /// Builds the `bypassPods` and `bypass` entries that would allow the given inbound flows without
 /// encryption.
-pub fn build_bypass_entries(rows: &[ExposureRow]) -> BTreeMap<&'static str, Vec<Value>> {
+pub fn build_bypass_entries(rows: &[UnencryptedFlowRow]) -> BTreeMap<&'static str, Vec<Value>> {
     let mut entries = BTreeMap::<String, (&str, Value, BTreeSet<i32>)>::new();
     for row in rows {
         let (list, peer_entries) = match &row.selector {
@@ -257,7 +257,8 @@ mod tests {
             reason: ExposureReason::Outsider,
             last_seen_time: Time(Default::default()),
         });
-        let rows = PeerIndex::new(&["10.1.0.1", "10.1.0.2"].map(pod), &[], &[]).aggregate(&flows);
+        let rows =
+            PeerIndex::new(&["10.1.0.1", "10.1.0.2"].map(pod), &[], &[]).aggregate_flows(&flows);
         let peers: Vec<_> = rows
             .iter()
             .map(|it| (it.peer.as_str(), it.addresses.len()))

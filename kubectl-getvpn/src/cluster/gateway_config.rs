@@ -8,8 +8,8 @@ use crds::member_config::{AuthenticationConfig, MemberConfig};
 use crds::pod;
 use crds::v1alpha1::{AuthenticationMode, Flow, GetVpnGroup, GroupMember, MulticastDelivery};
 use k8s_openapi::api::core::v1::Service;
-use operator_core::flow::ValueError;
-use operator_core::member::{MemberEnvironment, preset_flows, service_port};
+use operator_core::flow::FlowParseError;
+use operator_core::member::{MemberEnvironment, expand_all_presets, registration_service_port};
 use operator_core::member_configuration::{self, LocalGroupSettings};
 
 /// Directory for the configuration and credentials of a gateway or VM.
@@ -60,7 +60,7 @@ pub fn build_config(
     group: &GetVpnGroup,
     host: &str,
     key_servers: &[SocketAddr],
-) -> Result<MemberConfig, ValueError> {
+) -> Result<MemberConfig, FlowParseError> {
     let name = member.metadata.name.as_deref().unwrap_or_default();
     let namespace = member.metadata.namespace.as_deref().unwrap_or("default");
     let spec = &member.spec;
@@ -75,7 +75,7 @@ pub fn build_config(
         }),
     };
     let registration_addresses = key_servers.iter().map(|server| {
-        let port = service_port(server.port(), spec.nat_traversal);
+        let port = registration_service_port(server.port(), spec.nat_traversal);
         SocketAddr::new(server.ip(), port)
     });
     let local = LocalGroupSettings {
@@ -88,7 +88,7 @@ pub fn build_config(
         peer_addresses: None,
         rekey_sources: None,
     };
-    let identity = member_configuration::identity(group, name, namespace);
+    let identity = member_configuration::member_ike_identity(group, name, namespace);
     let group = member_configuration::build_group_config(group, spec, local)?;
     Ok(MemberConfig {
         interfaces: spec.interfaces.clone(),
@@ -104,14 +104,14 @@ fn registration_bypass_flows(member: &GroupMember, key_servers: &[SocketAddr]) -
         key_servers: key_servers.to_vec(),
         ..MemberEnvironment::default()
     };
-    preset_flows(member, &environment)
+    expand_all_presets(member, &environment)
 }
 
 /// Returns instructions for completing the generated configuration file by hand.
 ///
 /// The file omits settings that list pod addresses, because a gateway or VM cannot keep such lists
 /// up to date.
-pub fn omitted_settings(group: &GetVpnGroup) -> Vec<&'static str> {
+pub fn describe_omitted_settings(group: &GetVpnGroup) -> Vec<&'static str> {
     let head_end_replication =
         group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
     let source_specific = group.spec.rekey.is_source_specific();
@@ -175,7 +175,7 @@ mod tests {
             }
             let object = json!({"apiVersion": "getvpn.dev/v1alpha1", "kind": "GetVpnGroup", "metadata": {"name": "edge"}, "spec": spec});
             let group: GetVpnGroup = serde_json::from_value(object).expect("a group");
-            let notes = omitted_settings(&group).join("; ");
+            let notes = describe_omitted_settings(&group).join("; ");
             ["multicastReceivers", "rekeySources"].map(|field| notes.contains(field))
         };
         let rekey = |sources: &str| json!({"transport": "Multicast", "multicast": {"address": "239.192.0.1", "sources": sources}});

@@ -47,7 +47,7 @@ impl KeyServerClients {
     ) -> Result<Self, ClusterError> {
         let group_name = group.name_any();
         require_managed_key_servers(group)?;
-        let host = host_group_name(group);
+        let host = key_server_owner_name(group);
         let tls = load_tls_config(connection, &host).await?;
         let pods = connection.namespaced_api::<Pod>();
         let listed = list_pods(&pods, &host).await?;
@@ -133,19 +133,19 @@ pub fn require_managed_key_servers(group: &GetVpnGroup) -> Result<(), ClusterErr
 
 /// Returns the name of the group whose key servers serve `group`. A group has its own key servers
 /// unless `keyServersFrom` names another group.
-pub fn host_group_name(group: &GetVpnGroup) -> String {
+pub fn key_server_owner_name(group: &GetVpnGroup) -> String {
     let from = group.spec.key_servers_from.as_ref();
     from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }
 
 /// Lists the key server pods of the group named `owner`. Includes pods that are not running.
-pub async fn list_pods(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterError> {
-    let selector = labels::for_key_server_pods(host).into_iter().collect();
+pub async fn list_pods(pods: &Api<Pod>, owner: &str) -> Result<Vec<Pod>, ClusterError> {
+    let selector = labels::for_key_server_pods(owner).into_iter().collect();
     let listed = pods
         .list(&ListParams::default().labels_from(&selector))
         .await
         .map_err(ClusterError::wrap_api_error(format!(
-            "list the key servers of {host}"
+            "list the key servers of {owner}"
         )))?;
     Ok(listed.items)
 }
@@ -172,7 +172,7 @@ async fn load_tls_config(
     let secrets = connection.namespaced_api::<Secret>();
     let (admin, reader) = (
         names::admin_secret_name(group),
-        names::reader_secret_name(group),
+        names::read_only_client_secret_name(group),
     );
     let mut secret_name = format!("{}/{admin}", connection.namespace);
     let mut operation = format!("read the administrator's certificate in Secret {secret_name}");

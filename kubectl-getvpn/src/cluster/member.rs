@@ -15,7 +15,7 @@ use super::connection::Connection;
 use super::error::ClusterError;
 
 /// Container name in node agent pods.
-pub const AGENT_CONTAINER: &str = "agent";
+pub const NODE_AGENT_CONTAINER_NAME: &str = "agent";
 /// Maximum number of bytes read from a command's stdout or stderr.
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 
@@ -41,7 +41,7 @@ pub fn has_running_member(object: &Pod) -> bool {
 
 /// Returns `NAME` for an object in the current namespace, and `NAMESPACE/NAME` otherwise. [`exec`]
 /// accepts both forms.
-pub fn relative_name(connection: &Connection, object: &impl ResourceExt) -> String {
+pub fn namespace_relative_name(connection: &Connection, object: &impl ResourceExt) -> String {
     match object.namespace().filter(|it| *it != connection.namespace) {
         Some(namespace) => format!("{namespace}/{}", object.name_any()),
         None => object.name_any(),
@@ -70,11 +70,15 @@ pub async fn reregister(
 }
 
 /// Fetches a member's status report by running `gm-sidecar status --output json`.
-pub async fn fetch_state(connection: &Connection, name: &str) -> Result<Value, ClusterError> {
+pub async fn fetch_status_report(
+    connection: &Connection,
+    name: &str,
+) -> Result<Value, ClusterError> {
     let socket = control_socket_path();
     let command = [PROGRAM, "status", "--socket", &socket, "--output", "json"];
     let text = exec(connection, name, &command).await?;
-    serde_json::from_str(&text).map_err(|error| member_error(connection, name, error.to_string()))
+    serde_json::from_str(&text)
+        .map_err(|error| build_member_error(connection, name, error.to_string()))
 }
 
 /// Runs a `gm-sidecar` command for a member pod and returns the command's stdout. `command[0]` is
@@ -103,7 +107,7 @@ pub async fn exec(
     exec_in_container(
         &connection.with_namespace(&namespace),
         &agent,
-        AGENT_CONTAINER,
+        NODE_AGENT_CONTAINER_NAME,
         &args,
     )
     .await
@@ -129,7 +133,7 @@ pub async fn find_node_agent(
     let not_terminating = |agent: &&Pod| agent.metadata.deletion_timestamp.is_none();
     let agent = agents.iter().find(not_terminating).ok_or_else(|| {
         let message = format!("there is no agent on node {node} to run this pod's member");
-        member_error(connection, &object.name_any(), message)
+        build_member_error(connection, &object.name_any(), message)
     })?;
     Ok((agent.namespace().unwrap_or_default(), agent.name_any()))
 }
@@ -154,7 +158,8 @@ async fn exec_in_container(
     let (stdout, stderr) = (process.stdout(), process.stderr());
     let status = process.take_status();
     let (output, error_output) = tokio::join!(read_all(stdout), read_all(stderr));
-    let unreadable = |error: std::io::Error| member_error(connection, name, error.to_string());
+    let unreadable =
+        |error: std::io::Error| build_member_error(connection, name, error.to_string());
     let (output, error_output) = (
         output.map_err(unreadable)?,
         error_output.map_err(unreadable)?,
@@ -165,7 +170,7 @@ async fn exec_in_container(
     };
     match status.and_then(|status| status.status) {
         Some(outcome) if outcome == "Success" => Ok(output),
-        _ => Err(member_error(
+        _ => Err(build_member_error(
             connection,
             name,
             error_output.trim().to_owned(),
@@ -184,7 +189,7 @@ async fn read_all(stream: Option<impl tokio::io::AsyncRead + Unpin>) -> std::io:
     Ok(text)
 }
 
-fn member_error(connection: &Connection, name: &str, message: String) -> ClusterError {
+fn build_member_error(connection: &Connection, name: &str, message: String) -> ClusterError {
     let message = if message.is_empty() {
         "command failed without an error message".to_owned()
     } else {

@@ -17,7 +17,7 @@ use super::member;
 
 /// Jaro similarity above which a name is suggested as a typo correction. clap uses the same
 /// threshold for subcommands.
-const SIMILARITY_THRESHOLD: f64 = 0.7;
+const TYPO_SIMILARITY_THRESHOLD: f64 = 0.7;
 
 /// Returns whether `word` is the singular, plural or short name of kind `K`, with or without the
 /// API group.
@@ -63,14 +63,14 @@ pub fn closest_match<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -
     known
         .into_iter()
         .map(|it| (strsim::jaro(name, it), it))
-        .filter(|(similarity, _)| *similarity > SIMILARITY_THRESHOLD)
+        .filter(|(similarity, _)| *similarity > TYPO_SIMILARITY_THRESHOLD)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, it)| it)
 }
 
 /// Appends a "did you mean" hint to a key server error if a member name looks misspelled. `known`
 /// lists the valid names.
-pub fn add_suggestion<'a>(
+pub fn add_typo_suggestion<'a>(
     error: ClusterError,
     name: &str,
     known: impl Iterator<Item = &'a str> + Clone,
@@ -88,7 +88,7 @@ pub fn add_suggestion<'a>(
 
 /// Builds a not-found error that suggests another namespace or a similar name. Uses `fallback_hint`
 /// if there is no suggestion.
-pub async fn not_found_error<K: NamespacedResource>(
+pub async fn build_not_found_error<K: NamespacedResource>(
     connection: &Connection,
     name: &str,
     parameters: &ListParams,
@@ -143,7 +143,10 @@ pub async fn get_object<K: NamespacedResource>(
     match found.map_err(ClusterError::wrap_api_error(format!("read {noun} {name}")))? {
         Some(object) => Ok(object),
         None => {
-            Err(not_found_error::<K>(connection, name, &ListParams::default(), fallback_hint).await)
+            Err(
+                build_not_found_error::<K>(connection, name, &ListParams::default(), fallback_hint)
+                    .await,
+            )
         }
     }
 }
@@ -161,7 +164,7 @@ pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, 
         Ok(None) => {
             let getvpn_pods = ListParams::default().labels(labels::ROLE_LABEL);
             let fallback_hint = "`kubectl get pods -A` lists all pods";
-            Err(not_found_error::<Pod>(connection, name, &getvpn_pods, fallback_hint).await)
+            Err(build_not_found_error::<Pod>(connection, name, &getvpn_pods, fallback_hint).await)
         }
         // Assume that the pod exists if RBAC forbids reading it. The user might still have `exec`
         // permission.
@@ -270,7 +273,7 @@ mod tests {
                 message: "no".to_owned(),
             };
             let known = ["FQDN:edge-1.example.com", "FQDN:web-0.example.com"];
-            add_suggestion(rejection, name, known.into_iter()).to_string()
+            add_typo_suggestion(rejection, name, known.into_iter()).to_string()
         };
         let expected =
             "request to the key servers of wan failed: no; did you mean `FQDN:edge-1.example.com`?";

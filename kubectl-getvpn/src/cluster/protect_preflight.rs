@@ -7,8 +7,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::namespace_protection::{
-    DEFAULT_GROUP_NAME, GroupName, NamespaceProtection, check_storage, default_placement,
-    has_dns_label_chars,
+    DEFAULT_GROUP_NAME, GroupName, NamespaceProtection, check_default_storage_class,
+    default_placement, has_dns_label_chars,
 };
 
 use super::connection::Connection;
@@ -47,7 +47,7 @@ pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namesp
 
 /// Resolves the settings of the `protect` command: the group to join, and whether to use sidecars
 /// or node agents. Fails with a usage error that lists every missing prerequisite.
-pub async fn build_plan(
+pub async fn resolve_protect_settings(
     connection: &Connection,
     namespaces: &[String],
     group: Option<GroupName>,
@@ -99,7 +99,7 @@ pub async fn build_plan(
     if plan.existing.is_none() {
         let classes = Api::<StorageClass>::all(connection.client.clone());
         let classes = classes.list(&ListParams::default()).await;
-        problems.extend(check_storage(
+        problems.extend(check_default_storage_class(
             &classes
                 .map_err(ClusterError::wrap_api_error("list StorageClasses"))?
                 .items,

@@ -3,13 +3,13 @@
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
-use operator_core::explain::{Flow, PolicyMatch, explain};
+use operator_core::explain::{Flow, PolicyMatch, find_matching_rule};
 use operator_core::group_member::policy_coverage::bypass_flow_to_deny_rules;
 use operator_core::migration::networks;
 use operator_core::{namespace, policy};
 
 use super::connection::Connection;
-use super::connectivity::{Participant, TCP, UDP};
+use super::connectivity::{MemberUnderTest, TCP, UDP};
 use super::error::ClusterError;
 
 const ICMP: u8 = 1;
@@ -32,13 +32,13 @@ pub async fn load_policy(
         .iter()
         .filter(|it| it.metadata.name.as_deref() == Some(group));
     named.try_for_each(super::key_servers::require_managed_key_servers)?;
-    let validation = namespace::validate(&groups, &associations, &[] as &[GroupMember]);
+    let validation = namespace::validate_resources(&groups, &associations, &[] as &[GroupMember]);
     let Some(validated) = validation.group(group) else {
         return Err(ClusterError::Usage(format!(
             "GetVpnGroup `{group}` was not accepted; run `kubectl getvpn diagnose` for the reason"
         )));
     };
-    let mut policy = policy::build_for_cluster(validated)
+    let mut policy = policy::build_with_group_isolation(validated)
         .map_err(|error| ClusterError::Usage(format!("GetVpnGroup `{group}`: {error}")))?;
     if let Some(migration) = networks::migration_status(validated.group) {
         networks::apply_step_to_policy(&mut policy, migration.step);
@@ -50,8 +50,8 @@ pub async fn load_policy(
 /// then ICMP.
 pub fn find_encrypted_flow(
     policy: &GroupPolicy,
-    from: &Participant,
-    to: &Participant,
+    from: &MemberUnderTest,
+    to: &MemberUnderTest,
 ) -> Option<Flow> {
     let policy = effective_policy(policy, from, to)?;
     let try_flow = |protocol, ports| {
@@ -85,7 +85,12 @@ pub fn find_encrypted_flow(
 
 /// Returns whether a TCP connection between two members is encrypted in both directions. The source
 /// port is [`PROBE_PORT`].
-pub fn encrypts_tcp(policy: &GroupPolicy, from: &Participant, to: &Participant, port: u16) -> bool {
+pub fn is_tcp_connection_encrypted(
+    policy: &GroupPolicy,
+    from: &MemberUnderTest,
+    to: &MemberUnderTest,
+    port: u16,
+) -> bool {
     let flow = Flow {
         source: from.address,
         destination: to.address,
@@ -96,7 +101,7 @@ pub fn encrypts_tcp(policy: &GroupPolicy, from: &Participant, to: &Participant, 
 }
 
 fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
-    let is_permitted = |flow: &Flow| matches!(explain(policy, flow), PolicyMatch::Rule { rule, .. } if rule.action == Action::Permit);
+    let is_permitted = |flow: &Flow| matches!(find_matching_rule(policy, flow), PolicyMatch::Rule { rule, .. } if rule.action == Action::Permit);
     is_permitted(&flow) && is_permitted(&flow.reversed())
 }
 
@@ -106,10 +111,10 @@ fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
 /// Returns `None` if one of the members never encrypts outbound traffic.
 fn effective_policy(
     policy: &GroupPolicy,
-    from: &Participant,
-    to: &Participant,
+    from: &MemberUnderTest,
+    to: &MemberUnderTest,
 ) -> Option<GroupPolicy> {
-    let encrypts = |member: &Participant| match member.direction {
+    let encrypts = |member: &MemberUnderTest| match member.direction {
         MemberDirection::Inherit => policy.direction == Direction::Both,
         MemberDirection::Bidirectional | MemberDirection::InboundOptional => true,
         MemberDirection::InboundOnly => false,
@@ -128,7 +133,7 @@ fn effective_policy(
         let rules = std::mem::take(&mut first.rules);
         first.rules = exceptions.chain(rules).collect();
     }
-    let applies = |rule: &Rule, from: &Participant, to: &Participant| {
+    let applies = |rule: &Rule, from: &MemberUnderTest, to: &MemberUnderTest| {
         rule.matches_pods(from.address, to.address)
     };
     for association in &mut merged.security_associations {
@@ -193,8 +198,8 @@ mod tests {
         ]
     }
 
-    fn member(address: &str) -> Participant {
-        Participant {
+    fn member(address: &str) -> MemberUnderTest {
+        MemberUnderTest {
             namespace: String::new(),
             location: Default::default(),
             pod: address.to_owned(),
@@ -283,7 +288,7 @@ mod tests {
         let exception = |text: Value| serde_json::from_value::<Exception>(text).expect("a flow");
         let (one, mut other) = (member("10.1.0.1"), member("10.2.0.1"));
         other.bypass = vec![exception(json!({"name": "tcp", "protocol": "TCP"}))];
-        let protocol = |from: &Participant, to: &Participant| {
+        let protocol = |from: &MemberUnderTest, to: &MemberUnderTest| {
             find_encrypted_flow(&policy, from, to).map(|flow| flow.protocol)
         };
         assert_eq!(protocol(&one, &other), Some(UDP));

@@ -37,12 +37,12 @@ pub const GROUP_COLUMNS: &[Column] = &[
     Column::new("PRIMARY", "/status/keyServers/primary"),
     Column::new("MEMBERS", "/status/members/summary"),
     Column::new("NEXT-REKEY", "/status/keys/nextRekeyTime"),
-    Column::wide("EPOCH", "/status/keys/epoch"),
-    Column::wide("TRANSPORT", "/spec/rekey/transport"),
-    Column::wide("POLICY", "/status/policy/revision"),
-    Column::wide("SENDER-IDS-USED", "/status/senderIDs/used"),
-    Column::wide("SENDER-IDS-LEFT", "/senderIDsLeft"),
-    Column::wide("SIGNING-KEY", "/status/signingKey/fingerprint"),
+    Column::new_wide_only("EPOCH", "/status/keys/epoch"),
+    Column::new_wide_only("TRANSPORT", "/spec/rekey/transport"),
+    Column::new_wide_only("POLICY", "/status/policy/revision"),
+    Column::new_wide_only("SENDER-IDS-USED", "/status/senderIDs/used"),
+    Column::new_wide_only("SENDER-IDS-LEFT", "/senderIDsLeft"),
+    Column::new_wide_only("SIGNING-KEY", "/status/signingKey/fingerprint"),
 ];
 
 pub const MEMBER_COLUMNS: &[Column] = &[
@@ -53,15 +53,15 @@ pub const MEMBER_COLUMNS: &[Column] = &[
     Column::new("REGISTERED", "/registeredFor"),
     Column::new("ACTIVITY", "/activity"),
     Column::new("MISSED", "/missedRekeys"),
-    Column::wide("SENDER-IDS", "/senderIds"),
-    Column::wide("VERSION", "/version"),
-    Column::wide("REGISTRATION-ID", "/registrationId"),
+    Column::new_wide_only("SENDER-IDS", "/senderIds"),
+    Column::new_wide_only("VERSION", "/version"),
+    Column::new_wide_only("REGISTRATION-ID", "/registrationId"),
 ];
 
 pub const EVICTED_MEMBER_COLUMNS: &[Column] = &[
     Column::new("GROUP", "/group"),
     Column::new("IDENTITY", "/identity"),
-    Column::wide("EXACT", "/exact"),
+    Column::new_wide_only("EXACT", "/exact"),
 ];
 
 pub const TRAFFIC_KEY_COLUMNS: &[Column] = &[
@@ -140,7 +140,7 @@ pub async fn fetch_group_rows(
 
 /// Makes a group's JSON suitable for `kubectl apply`. Removes the fields that this plugin or the
 /// API server added.
-pub fn strip_for_apply(group: &mut Value) {
+pub fn remove_generated_fields(group: &mut Value) {
     const COMPUTED_FIELDS: [&str; 4] = [
         "ready",
         "senderIDsLeft",
@@ -204,7 +204,7 @@ async fn fetch_group_member_conditions(
             let conditions = object.status.as_ref().map(|status| &status.conditions);
             reports.push(json!({
                 "kind": "GroupMember",
-                "metadata": {"name": member::relative_name(connection, object)},
+                "metadata": {"name": member::namespace_relative_name(connection, object)},
                 "status": {"conditions": conditions},
             }));
         }
@@ -222,7 +222,7 @@ pub async fn fetch_member_rows(
 ) -> Result<Vec<Value>, ClusterError> {
     let now_unix_ms = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
     let query = async |client: &Client, group: &str| client.members(group).await;
-    query_rows(connection, name, query, |row, member| {
+    fetch_rows_from_key_servers(connection, name, query, |row, member| {
         let registered = now_unix_ms.saturating_sub(member.registered_unix_ms);
         row["registeredFor"] = format_duration(registered).into();
     })
@@ -235,7 +235,7 @@ pub async fn fetch_evicted_member_rows(
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
     let query = async |client: &Client, group: &str| client.evicted(group).await;
-    query_rows(connection, name, query, |_, _| {}).await
+    fetch_rows_from_key_servers(connection, name, query, |_, _| {}).await
 }
 
 /// Returns one row per traffic key, without key material.
@@ -244,7 +244,7 @@ pub async fn fetch_traffic_key_rows(
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
     let query = async |client: &Client, group: &str| Ok(client.group(group).await?.traffic_keys);
-    query_rows(connection, name, query, |row, key| {
+    fetch_rows_from_key_servers(connection, name, query, |row, key| {
         row["activatesIn"] = format_duration(key.activates_in_ms).into();
         row["lifetimeLeft"] = format_duration(key.lifetime_left_ms).into();
     })
@@ -253,7 +253,7 @@ pub async fn fetch_traffic_key_rows(
 
 /// Queries each group's key servers and returns the results as table rows. Each row includes the
 /// group's name. The `extend_row` callback can add more fields.
-async fn query_rows<T: Serialize>(
+async fn fetch_rows_from_key_servers<T: Serialize>(
     connection: &Connection,
     name: Option<&str>,
     query: impl AsyncFn(&Client, &str) -> Result<Vec<T>, ClientError>,

@@ -65,7 +65,7 @@ pub fn key_states_by_server(
         let state = match response {
             Ok(status) => {
                 let mut groups = status.groups.iter();
-                key_state(groups.find(|it| it.name == group), fingerprint)
+                signing_key_state(groups.find(|it| it.name == group), fingerprint)
             }
             Err(error) => SigningKeyState::Unreachable(error.to_string()),
         };
@@ -74,7 +74,7 @@ pub fn key_states_by_server(
     results
 }
 
-fn key_state(group: Option<&GroupStatus>, fingerprint: &str) -> SigningKeyState {
+fn signing_key_state(group: Option<&GroupStatus>, fingerprint: &str) -> SigningKeyState {
     let is_new_key =
         |key: Option<&SigningKeyStatus>| key.is_some_and(|key| key.fingerprint == fingerprint);
     match group {

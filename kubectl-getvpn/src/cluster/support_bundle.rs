@@ -33,14 +33,14 @@ const SENSITIVE_CONTAINER_FIELDS: [&str; 6] = [
 ];
 
 /// Writer for the support bundle's `.tar.gz` archive.
-pub struct SystemDump<W: Write> {
+pub struct SupportBundleWriter<W: Write> {
     archive: tar::Builder<GzEncoder<W>>,
     directory: String,
     now: u64,
     files: usize,
 }
 
-impl<W: Write> SystemDump<W> {
+impl<W: Write> SupportBundleWriter<W> {
     /// Starts an archive whose entries are placed under `directory`, with modification time `now`
     /// in Unix seconds.
     pub fn new(out: W, directory: &str, now: u64) -> Self {
@@ -92,7 +92,7 @@ impl<W: Write> SystemDump<W> {
 
 /// Returns the name of the pod's getvpn container. The support bundle includes this container's
 /// log.
-pub fn getvpn_container(pod: &Value) -> &'static str {
+pub fn getvpn_container_name(pod: &Value) -> &'static str {
     match pod["metadata"]["labels"][labels::ROLE_LABEL].as_str() {
         Some(labels::ROLE_MEMBER) => crds::pod::CONTAINER,
         Some(labels::ROLE_KEY_SERVER) => key_server::CONTAINER,
@@ -225,14 +225,14 @@ mod tests {
         }
         let deployment = include_str!("../../../charts/getvpn/templates/operator/deployment.yaml");
         let pod = json!({"metadata": {"labels": {"app.kubernetes.io/component": "operator"}}});
-        let container = format!("- name: {}\n", getvpn_container(&pod));
+        let container = format!("- name: {}\n", getvpn_container_name(&pod));
         assert!(deployment.contains(&container), "{container}");
     }
 
     #[test]
     fn archive_uses_one_directory_and_records_read_errors() {
         let mut out = Vec::new();
-        let mut dump = SystemDump::new(&mut out, "dump", 1_700_000_000);
+        let mut dump = SupportBundleWriter::new(&mut out, "dump", 1_700_000_000);
         dump.add_text("a.log", "line\n").expect("written");
         dump.add_objects("groups", &[json!({"kind": "GetVpnGroup"})])
             .expect("written");

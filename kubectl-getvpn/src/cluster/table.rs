@@ -63,7 +63,7 @@ impl Column {
     }
 
     /// Creates a column that is shown only with `-o wide`.
-    pub const fn wide(heading: &'static str, pointer: &'static str) -> Self {
+    pub const fn new_wide_only(heading: &'static str, pointer: &'static str) -> Self {
         Self {
             heading,
             pointer,
@@ -154,7 +154,7 @@ pub fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Formats a JSON value for display: strings without quotes, and null as `-`.
-pub fn display_value(value: &Value) -> String {
+pub fn format_json_value(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -187,7 +187,7 @@ mod tests {
 
     const COLUMNS: &[Column] = &[
         Column::new("NAME", "/name"),
-        Column::wide("NUMBERS", "/numbers"),
+        Column::new_wide_only("NUMBERS", "/numbers"),
     ];
 
     #[test]

@@ -34,12 +34,12 @@ use crate::cli::{
 };
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServerClients, host_group_name};
+use crate::cluster::key_servers::{KeyServerClients, key_server_owner_name};
 use crate::cluster::table::render_structured;
 use crate::cluster::{certificate, gateway_config, object_reference, resources};
 
 /// The cluster connection and output format of a running command.
-pub(super) struct Session {
+pub(super) struct ClusterSession {
     pub(super) connection: Connection,
     pub(super) output: OutputFormat,
 }
@@ -54,7 +54,7 @@ pub(crate) fn run(
     arguments: &ClusterArguments,
     command: ClusterCommand,
 ) -> Result<ExitCode, CommandError> {
-    if arguments.output == OutputFormat::Name && !command.is_list() {
+    if arguments.output == OutputFormat::Name && !command.is_list_command() {
         let message = "`-o name` is for lists: groups, keyservers, members and sa";
         return Err(CommandError::usage_error(message));
     }
@@ -70,13 +70,13 @@ pub(crate) fn explain(
 
 fn with_session(
     arguments: &ClusterArguments,
-    command: impl AsyncFnOnce(&Session) -> Result<ExitCode, CommandError>,
+    command: impl AsyncFnOnce(&ClusterSession) -> Result<ExitCode, CommandError>,
 ) -> Result<ExitCode, CommandError> {
     let executor = build_runtime().map_err(|error| {
         CommandError::usage_error(format!("cannot start the async runtime: {error}"))
     })?;
     executor.block_on(async {
-        let session = Session {
+        let session = ClusterSession {
             connection: Connection::open(arguments).await?,
             output: arguments.output,
         };
@@ -90,7 +90,7 @@ fn with_session(
     })
 }
 
-impl Session {
+impl ClusterSession {
     async fn run(&self, command: ClusterCommand) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         match command {
@@ -131,8 +131,8 @@ impl Session {
                 };
                 self.rekey(&group, &request, dry_run).await
             }
-            ClusterCommand::Evict { group, member } => self.evict(&group, member).await,
-            ClusterCommand::Admit { group, member } => self.admit(&group, member).await,
+            ClusterCommand::Evict { group, member } => self.evict_member(&group, member).await,
+            ClusterCommand::Admit { group, member } => self.readmit_member(&group, member).await,
             ClusterCommand::Reregister {
                 pod,
                 group,
@@ -167,7 +167,9 @@ impl Session {
                 self.print_member_config(&name).await
             }
             ClusterCommand::Member(MemberCommand::Certificate { name, directory }) => {
-                let message = certificate::request_or_renew(connection, &name, &directory).await?;
+                let message =
+                    certificate::request_or_renew_certificate(connection, &name, &directory)
+                        .await?;
                 try_println!("{message}");
                 Ok(ExitCode::SUCCESS)
             }
@@ -235,7 +237,7 @@ impl Session {
     }
 
     /// Fetches a group and connects to its key servers.
-    pub(super) async fn connect_key_servers(
+    pub(super) async fn connect_to_key_servers(
         &self,
         group: &str,
     ) -> Result<KeyServerClients, ClusterError> {
@@ -249,7 +251,7 @@ impl Session {
         request: &RekeyRequest,
         dry_run: bool,
     ) -> Result<ExitCode, CommandError> {
-        let servers = self.connect_key_servers(group).await?;
+        let servers = self.connect_to_key_servers(group).await?;
         if dry_run {
             let status = servers
                 .request(async |client| client.group(group).await)
@@ -277,9 +279,9 @@ impl Session {
         wait_for_rekey_acks(&servers, group, accepted).await
     }
 
-    async fn evict(&self, group: &str, member: String) -> Result<ExitCode, CommandError> {
+    async fn evict_member(&self, group: &str, member: String) -> Result<ExitCode, CommandError> {
         let request = EvictRequest { member };
-        let servers = self.connect_key_servers(group).await?;
+        let servers = self.connect_to_key_servers(group).await?;
         let evicted = servers.request(async |client| client.evict(group, &request).await);
         let accepted = match evicted.await {
             Ok(accepted) => accepted,
@@ -287,7 +289,9 @@ impl Session {
                 let listed = servers.request(async |client| client.members(group).await);
                 let listed = listed.await.unwrap_or_default();
                 let known = listed.iter().map(|it| it.identity.as_str());
-                return Err(object_reference::add_suggestion(error, &request.member, known).into());
+                return Err(
+                    object_reference::add_typo_suggestion(error, &request.member, known).into(),
+                );
             }
         };
         try_println!(
@@ -298,9 +302,9 @@ impl Session {
         wait_for_rekey_acks(&servers, group, accepted).await
     }
 
-    async fn admit(&self, group: &str, member: String) -> Result<ExitCode, CommandError> {
+    async fn readmit_member(&self, group: &str, member: String) -> Result<ExitCode, CommandError> {
         let request = AdmitRequest { member };
-        let servers = self.connect_key_servers(group).await?;
+        let servers = self.connect_to_key_servers(group).await?;
         let admitted = servers
             .request(async |client| client.admit(group, &request).await)
             .await;
@@ -308,7 +312,9 @@ impl Session {
             let listed = servers.request(async |client| client.evicted(group).await);
             let listed = listed.await.unwrap_or_default();
             let known = listed.iter().map(|it| it.identity.as_str());
-            return Err(object_reference::add_suggestion(error, &request.member, known).into());
+            return Err(
+                object_reference::add_typo_suggestion(error, &request.member, known).into(),
+            );
         }
         try_println!("{} may register with {group} again", request.member);
         Ok(ExitCode::SUCCESS)
@@ -316,10 +322,10 @@ impl Session {
 
     /// Returns the key server addresses that gateways and VMs use for registration. `owner` is the
     /// name of the group that owns the key servers.
-    async fn registration_addresses(&self, host: &str) -> Result<Vec<SocketAddr>, ClusterError> {
-        let name = names::registration_service_name(host);
+    async fn registration_addresses(&self, owner: &str) -> Result<Vec<SocketAddr>, ClusterError> {
+        let name = names::registration_service_name(owner);
         let service = self.connection.namespaced_api::<Service>().get(&name).await;
-        let operation = format!("read the registration Service of {host}");
+        let operation = format!("read the registration Service of {owner}");
         let service = service.map_err(ClusterError::wrap_api_error(operation))?;
         if gateway_config::external_ips(&service).is_empty() {
             runtime::print_error!(
@@ -345,15 +351,15 @@ impl Session {
             )));
         }
         let group = &resources::get_group(connection, &member.spec.group_ref.name).await?;
-        let host = host_group_name(group);
+        let host = key_server_owner_name(group);
         let addresses = match &group.spec.external_key_servers {
             Some(external) => external_key_servers(external, &member.spec),
             None => self.registration_addresses(&host).await?,
         };
-        for warning in operator_core::group_member::warnings::member_warnings(&member) {
+        for warning in operator_core::group_member::warnings::collect_member_warnings(&member) {
             runtime::print_error!("note: {warning}");
         }
-        for note in gateway_config::omitted_settings(group) {
+        for note in gateway_config::describe_omitted_settings(group) {
             runtime::print_error!("note: {note}");
         }
         let file = gateway_config::build_config(&member, group, &host, &addresses)
@@ -372,7 +378,7 @@ async fn wait_for_rekey_acks(
     let started = servers
         .request(async |client| RekeyProgress::start_tracking(client, group, &accepted).await);
     let mut delivery = started.await?;
-    while delivery.is_pending() {
+    while delivery.is_waiting_for_acks() {
         tokio::time::sleep(POLL_INTERVAL).await;
         // Collect the rekey acknowledgement counts. Skip key servers that do not respond.
         for (_, status) in servers.fetch_statuses().await {

@@ -8,10 +8,10 @@ use std::process::ExitCode;
 
 use runtime::{entropy, text};
 use testbed::error::LabError;
-use testbed::manifests::read_limited;
+use testbed::manifests::read_with_size_limit;
 use zeroize::Zeroizing;
 
-use crate::import::cisco_ios::{self, Import, MigrationAddresses, Router, Source};
+use crate::import::cisco_ios::{self, ImportOutput, IosConfigFile, MigrationAddresses, Router};
 use crate::private_file;
 
 /// Name of the file with the routers' pre-shared keys, in the key servers' format.
@@ -26,13 +26,15 @@ pub(super) fn run(
 ) -> Result<ExitCode, LabError> {
     let (mut names, mut texts) = (Vec::new(), Vec::new());
     for file in files {
-        let read = File::open(file).and_then(read_limited);
-        let bytes = read.map_err(LabError::file_context("read", file))?;
+        let read = File::open(file).and_then(read_with_size_limit);
+        let bytes = read.map_err(LabError::wrap_file_error("read", file))?;
         names.push(file.display().to_string());
-        texts.push(text::decode_ascii(&bytes));
+        texts.push(text::decode_lenient(&bytes));
     }
     let named = names.iter().zip(&texts);
-    let sources: Vec<Source<'_>> = named.map(|(name, text)| Source { name, text }).collect();
+    let sources: Vec<IosConfigFile<'_>> = named
+        .map(|(name, text)| IosConfigFile { name, text })
+        .collect();
     let import = match directory {
         Some(directory) => import_with_routers_as_members(&sources, addresses, directory)?,
         None => {
@@ -51,17 +53,17 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_notes(import: &Import) {
+fn print_notes(import: &ImportOutput) {
     for note in &import.notes {
         runtime::print_error!("{note}");
     }
 }
 
 fn import_with_routers_as_members(
-    sources: &[Source<'_>],
+    sources: &[IosConfigFile<'_>],
     addresses: &MigrationAddresses,
     directory: &Path,
-) -> Result<Import, LabError> {
+) -> Result<ImportOutput, LabError> {
     addresses.validate().map_err(LabError::Usage)?;
     let converted = cisco_ios::convert_for_routers(sources, addresses);
     let (import, routers) = converted.map_err(|blockers| {
@@ -75,7 +77,7 @@ fn import_with_routers_as_members(
             "{} already exists and may contain keys that are in use; specify a new directory",
             directory.display()
         )),
-        _ => LabError::file_context("create", directory)(error),
+        _ => LabError::wrap_file_error("create", directory)(error),
     })?;
     write_router_files(&import, &routers, directory)?;
     print_notes(&import);
@@ -90,19 +92,19 @@ fn import_with_routers_as_members(
 
 /// Generates a pre-shared key for each router with a known address, and writes all output files.
 fn write_router_files(
-    import: &Import,
+    import: &ImportOutput,
     routers: &[Router],
     directory: &Path,
 ) -> Result<(), LabError> {
     let file = |name: &str, parts: &[Zeroizing<String>]| {
         let path = directory.join(name);
-        let written = private_file::create(&path).and_then(|mut file| {
+        let written = private_file::create_file(&path).and_then(|mut file| {
             let mut parts = parts.iter();
             parts.try_for_each(|part| file.write_all(part.as_bytes()))
         });
-        written.map_err(LabError::file_context("write", &path))
+        written.map_err(LabError::wrap_file_error("write", &path))
     };
-    for policy in import.policies() {
+    for policy in import.build_group_policies() {
         let name = format!("{}.policy.json", policy.name);
         let text = format!("{:#}\n", serde_json::json!(policy));
         file(&name, &[text.into()])?;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use crds::admin::request::{RekeyAccepted, RekeyRequest};
 
-use capture::capture;
-use membership::{admit, evict};
+use capture::capture_packets;
+use membership::{evict_member, readmit_member};
 
 use super::exit_code_for_checks;
 use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
@@ -48,7 +48,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             // Become root now, while the process is still single-threaded. Ignore a failure here,
             // because `bring_up` reports it after validating the input files.
             let _ = preflight::become_root();
-            let mut progress = Progress::on_stderr();
+            let mut progress = Progress::with_stderr_output();
             interrupt::install_signal_handlers()?;
             let options = UpOptions {
                 files: file,
@@ -76,15 +76,15 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             members,
         } => {
             apply(
-                &mut open_lab(&selector)?,
+                &mut load_selected_lab(&selector)?,
                 &file,
                 members,
-                &mut Progress::on_stderr(),
+                &mut Progress::with_stderr_output(),
             )?;
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Status { which: selector } => {
-            output::print_status(&open_lab(&selector)?, output)?;
+            output::print_status(&load_selected_lab(&selector)?, output)?;
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Ping {
@@ -93,12 +93,12 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             all: _,
             ipv6,
             wait,
-        } => ping(&open_lab(&selector)?, &nodes, ipv6, wait),
+        } => ping(&load_selected_lab(&selector)?, &nodes, ipv6, wait),
         LabCommand::Exec {
             which: selector,
             node,
             program,
-        } => exec(&open_lab(&selector)?, &node, &program),
+        } => exec(&load_selected_lab(&selector)?, &node, &program),
         LabCommand::Capture {
             which: selector,
             write,
@@ -106,16 +106,21 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             count,
         } => {
             let limits = (Duration::from_secs(seconds), count.unwrap_or(u64::MAX));
-            capture(&open_lab(&selector)?, write.as_deref(), limits, output)
+            capture_packets(
+                &load_selected_lab(&selector)?,
+                write.as_deref(),
+                limits,
+                output,
+            )
         }
         LabCommand::Kill {
             which: selector,
             node,
             gracefully,
         } => {
-            let lab = open_lab(&selector)?;
+            let lab = load_selected_lab(&selector)?;
             let node = if node == "primary" {
-                primary_name(&lab)?
+                fetch_primary_key_server_name(&lab)?
             } else {
                 node
             };
@@ -127,16 +132,16 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             which: selector,
             node,
             from,
-        } => partition(&open_lab(&selector)?, &node, from.as_deref()),
+        } => create_network_partition(&load_selected_lab(&selector)?, &node, from.as_deref()),
         LabCommand::Heal {
             which: selector,
             node,
             all: _,
         } => {
-            let mut lab = open_lab(&selector)?;
+            let mut lab = load_selected_lab(&selector)?;
             match node {
-                Some(node) => node_control::heal(&mut lab, &node)?,
-                None => node_control::heal_all(&mut lab)?,
+                Some(node) => node_control::recover_node(&mut lab, &node)?,
+                None => node_control::recover_all_nodes(&mut lab)?,
             }
             let lost = node_control::find_groups_unknown_to_primary(&lab)?;
             if lost.is_empty() {
@@ -154,22 +159,22 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             which: selector,
             group,
             replace,
-        } => rekey(&open_lab(&selector)?, group, replace),
+        } => rekey_group(&load_selected_lab(&selector)?, group, replace),
         LabCommand::Evict {
             which: selector,
             member,
-        } => evict(&open_lab(&selector)?, &member),
+        } => evict_member(&load_selected_lab(&selector)?, &member),
         LabCommand::Admit {
             which: selector,
             member,
-        } => admit(&open_lab(&selector)?, &member),
+        } => readmit_member(&load_selected_lab(&selector)?, &member),
         LabCommand::Logs {
             which: selector,
             node,
             tail,
             follow,
         } => {
-            let lab = open_lab(&selector)?;
+            let lab = load_selected_lab(&selector)?;
             let node = lab.node(&node)?;
             if follow {
                 return Err(follow_log(&node.log, tail));
@@ -189,21 +194,21 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
 }
 
 /// Loads the test lab named by `--name`. Without that flag, loads the only running lab.
-fn open_lab(selector: &LabSelector) -> Result<Lab, LabError> {
+fn load_selected_lab(selector: &LabSelector) -> Result<Lab, LabError> {
     preflight::become_root()?;
     if let Some(name) = &selector.name {
-        return Lab::open(&name.parse()?);
+        return Lab::load(&name.parse()?);
     }
     let no_lab_hint = format!(
         "{}: start one with `kubectl getvpn lab up -f FILE`",
-        no_lab_message()
+        describe_missing_lab()
     );
     let name = select_only_lab(Lab::list_names(), "--name")?;
-    Lab::open(&name.ok_or(LabError::Usage(no_lab_hint))?)
+    Lab::load(&name.ok_or(LabError::Usage(no_lab_hint))?)
 }
 
-fn no_lab_message() -> &'static str {
-    if user_namespace::is_entered() {
+fn describe_missing_lab() -> &'static str {
+    if user_namespace::is_in_lab_user_namespace() {
         "no lab is up for this user (a lab that root started needs `sudo`)"
     } else {
         "no lab is up"
@@ -221,7 +226,7 @@ fn select_only_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabNa
     Err(LabError::Usage(message))
 }
 
-fn primary_name(lab: &Lab) -> Result<String, LabError> {
+fn fetch_primary_key_server_name(lab: &Lab) -> Result<String, LabError> {
     let group = lab.groups.first().map_or("", |it| &it.policy.name);
     node_control::fetch_primary_status(lab, group)?
         .map(|status| status.name)
@@ -232,13 +237,14 @@ fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabErro
     preflight::become_root()?;
     let names = match (&selector.name, all) {
         (Some(name), _) => vec![name.parse()?],
-        (None, true) => down::existing_labs(),
-        (None, false) => {
-            Vec::from_iter(select_only_lab(down::existing_labs(), "--name, or --all")?)
-        }
+        (None, true) => down::list_existing_labs(),
+        (None, false) => Vec::from_iter(select_only_lab(
+            down::list_existing_labs(),
+            "--name, or --all",
+        )?),
     };
     if names.is_empty() && !all {
-        try_println!("{}", no_lab_message());
+        try_println!("{}", describe_missing_lab());
     }
     for name in names {
         let existed = down::tear_down(&name)?;
@@ -252,7 +258,7 @@ fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, 
     let pairs: Vec<(&Node, &Node)> = match nodes {
         [from, to] => vec![(lab.node_or_host(from)?, lab.node_or_host(to)?)],
         // Ping all pairs if no nodes are given. clap ensures that `--all` is set in this case.
-        _ => ping::all_pairs(lab),
+        _ => ping::list_full_mesh_pairs(lab),
     };
     let unanswered = ping::find_unreachable_pairs(&pairs, ipv6, wait)?;
     try_println!(
@@ -268,7 +274,7 @@ fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, 
 
 fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError> {
     let namespace = if node == "core" {
-        lab.lab_name().core_namespace()
+        lab.lab_name().core_router_netns_name()
     } else {
         lab.node_or_host(node)?.namespace.clone()
     };
@@ -280,12 +286,16 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
     let status = namespace::command(&namespace, name)
         .args(arguments)
         .status()
-        .map_err(LabError::file_context("run", Path::new("ip")))?;
+        .map_err(LabError::wrap_file_error("run", Path::new("ip")))?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
-fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabError> {
+fn create_network_partition(
+    lab: &Lab,
+    node: &str,
+    from: Option<&str>,
+) -> Result<ExitCode, LabError> {
     let on_core = |name: &str| {
         let node = lab.node_or_host(name)?;
         match node.behind.first() {
@@ -300,7 +310,7 @@ fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabE
         Some(other) => PartitionScope::Pair(node, on_core(other)?),
         None => PartitionScope::Node(node),
     };
-    network::partition(lab.lab_name(), cut)?;
+    network::add_partition(lab.lab_name(), cut)?;
     try_println!(
         "{node} is disconnected from {}; reconnect it with `lab heal {node}`",
         from.unwrap_or("all other nodes")
@@ -308,7 +318,7 @@ fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabE
     Ok(ExitCode::SUCCESS)
 }
 
-fn rekey(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCode, LabError> {
+fn rekey_group(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCode, LabError> {
     let group = match (group, lab.groups.as_slice()) {
         (Some(group), _) => group,
         (None, [only]) => only.policy.name.clone(),
@@ -343,7 +353,7 @@ fn wait_for_rekey_acks(
         LabAdminClient::new(lab.lab_name())?.call_group_primary(lab, group, async |client| {
             RekeyProgress::start_tracking(client, group, &accepted).await
         })?;
-    while delivery.is_pending() {
+    while delivery.is_waiting_for_acks() {
         std::thread::sleep(POLL_INTERVAL);
         if let Some(primary) = node_control::fetch_primary_status(lab, group)? {
             delivery.update_from_status(&primary);
@@ -358,5 +368,5 @@ fn follow_log(log: &Path, lines: usize) -> LabError {
         .args(["-n", &lines.to_string(), "-F"])
         .arg(log)
         .exec();
-    LabError::file_context("run", Path::new("tail"))(error)
+    LabError::wrap_file_error("run", Path::new("tail"))(error)
 }

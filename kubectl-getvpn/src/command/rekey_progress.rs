@@ -71,7 +71,7 @@ impl RekeyProgress {
     }
 
     /// Returns whether acknowledgements are outstanding and the timeout has not expired.
-    pub(super) fn is_pending(&self) -> bool {
+    pub(super) fn is_waiting_for_acks(&self) -> bool {
         self.confirmed < self.expected_acks() && runtime::clock::now() < self.deadline
     }
 

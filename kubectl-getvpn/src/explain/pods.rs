@@ -2,13 +2,13 @@
 
 use crds::policy::{Action, Direction, GroupPolicy};
 use crds::v1alpha1::{GroupMember, MigrationStep};
-use operator_core::conditions::find;
+use operator_core::conditions::find_condition;
 use operator_core::explain::rules_in_order;
 use operator_core::group_sharing::GroupKey;
 use operator_core::migration::pods::denies_non_members;
 use operator_core::services::ALL_NETWORKS;
 
-use super::{PacketQuery, RuleMatch, describe_verdict};
+use super::{PacketQuery, RuleMatch, describe_packet_verdict};
 
 /// The sender or receiver of a packet: a pod or any other host.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ impl PacketEndpoint {
     ///
     /// A `between: Members` rule applies only if `peer` is in the same group. If so, the rule is
     /// widened to match any address. Otherwise the rule is removed.
-    fn groups_for_peer(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
+    fn resolve_policies_for_peer(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
         let mut groups = self.groups.clone();
         for (member, policy) in &mut groups {
             let is_shared = peer.is_in_group(GroupKey::from_member(member));
@@ -55,7 +55,7 @@ impl PacketEndpoint {
     /// unencrypted.
     fn collect_warnings(&self, peer: &Self, query: &PacketQuery) -> Vec<String> {
         let mut warnings = Vec::new();
-        for (member, policy) in &self.groups_for_peer(peer) {
+        for (member, policy) in &self.resolve_policies_for_peer(peer) {
             let group = GroupKey::from_member(member);
             let mut rules = rules_in_order(policy).into_iter().map(|(_, rule)| rule);
             let first = rules.find(|rule| query.match_rule(rule) == RuleMatch::Yes);
@@ -82,7 +82,7 @@ impl PacketEndpoint {
             let ready = member
                 .status
                 .as_ref()
-                .and_then(|it| find(&it.conditions, "Ready"));
+                .and_then(|it| find_condition(&it.conditions, "Ready"));
             if let Some(ready) = ready.filter(|it| serde_json::json!(it.status) == "False") {
                 warnings.push(format!(
                     "The GroupMember of {} is not ready: {}",
@@ -95,12 +95,12 @@ impl PacketEndpoint {
 }
 
 /// Describes what happens to a packet from `sender` to `receiver`.
-pub(crate) fn explain_between(
+pub(crate) fn explain_packet_between(
     sender: &PacketEndpoint,
     receiver: &PacketEndpoint,
     query: &PacketQuery,
 ) -> String {
-    let groups = sender.groups_for_peer(receiver);
+    let groups = sender.resolve_policies_for_peer(receiver);
     let (members, policies): (Vec<_>, Vec<_>) = groups
         .iter()
         .map(|(member, policy)| (member, policy))
@@ -111,7 +111,7 @@ pub(crate) fn explain_between(
             sender.name
         )
     } else {
-        describe_verdict(&policies, &members, query)
+        describe_packet_verdict(&policies, &members, query)
     }];
     sentences.extend(sender.collect_warnings(receiver, query));
     sentences.extend(receiver.collect_warnings(sender, query));

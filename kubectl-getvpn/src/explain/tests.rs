@@ -180,23 +180,23 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
     let [web, db, other] = [("web", "a"), ("db", "a"), ("other", "b")]
         .map(|(name, namespace)| end(name, namespace, "Permit, between: Members"));
     assert_eq!(
-        explain_between(&web, &db, &query),
+        explain_packet_between(&web, &db, &query),
         "rule `all` of `wan` encrypts it"
     );
     for receiver in [&other, &outsider] {
         assert_eq!(
-            explain_between(&web, receiver, &query),
+            explain_packet_between(&web, receiver, &query),
             "no rule matches, so the packet is sent unencrypted"
         );
     }
     assert_eq!(
-        explain_between(&outsider, &web, &query),
+        explain_packet_between(&outsider, &web, &query),
         "ingress is not a member pod, so it goes unencrypted"
     );
 
     let (web, other) = (end("web", "a", ""), end("other", "b", ""));
     for (sender, receiver) in [(&web, &other), (&web, &outsider), (&outsider, &web)] {
-        let text = explain_between(sender, receiver, &query);
+        let text = explain_packet_between(sender, receiver, &query);
         assert!(
             text.contains("Group a/wan of web requires encryption"),
             "{text}"

@@ -30,15 +30,15 @@ mod statement;
 mod text;
 
 pub use convert::routers::{MigrationAddresses, Router, RouterScript};
-pub use note::{Note, Severity};
+pub use note::{ImportNote, Severity};
 
 use crds::policy::GroupPolicy;
 use operator_core::{namespace, policy};
 
-use super::yaml::{Node, to_printable_ascii};
+use super::yaml::{YamlNode, to_printable_ascii};
 
 #[derive(Clone, Copy, Debug)]
-pub struct Source<'a> {
+pub struct IosConfigFile<'a> {
     /// The name used for this configuration in notes, usually the file name.
     pub name: &'a str,
     pub text: &'a str,
@@ -46,15 +46,15 @@ pub struct Source<'a> {
 
 /// The result of converting IOS configurations.
 #[derive(Clone, Debug, Default)]
-pub struct Import {
+pub struct ImportOutput {
     /// The generated resources, in this order: GetVpnGroups, SecurityAssociations, GroupMembers.
-    pub(crate) objects: Vec<Node>,
+    pub(crate) objects: Vec<YamlNode>,
     /// Messages for the user about dropped settings, changed settings and settings to review.
     /// Sorted by input file and line.
-    pub notes: Vec<Note>,
+    pub notes: Vec<ImportNote>,
 }
 
-impl Import {
+impl ImportOutput {
     /// Renders the resources as YAML documents, preceded by the notes as comments. Returns an empty
     /// string if there are no resources.
     pub fn to_yaml(&self) -> String {
@@ -78,11 +78,12 @@ impl Import {
     }
 
     /// Builds the policy of each valid group, in the format that key servers use.
-    pub fn policies(&self) -> Vec<GroupPolicy> {
+    pub fn build_group_policies(&self) -> Vec<GroupPolicy> {
         let Ok(all) = crds::load("result", &self.to_yaml()) else {
             return Vec::new();
         };
-        let validation = namespace::validate(&all.groups, &all.security_associations, &all.members);
+        let validation =
+            namespace::validate_resources(&all.groups, &all.security_associations, &all.members);
         let groups = validation.groups.iter();
         groups
             .filter_map(|result| policy::build(result.outcome.as_ref().ok()?).ok())
@@ -98,11 +99,11 @@ impl Import {
 /// Converts IOS configurations to resources. Groups with the same identity are merged across
 /// configurations. A key server's configuration provides the policy, and each member's
 /// configuration becomes a GroupMember.
-pub fn convert(sources: &[Source<'_>]) -> Import {
-    let mut notes = note::Notes::default();
+pub fn convert(sources: &[IosConfigFile<'_>]) -> ImportOutput {
+    let mut notes = note::ImportNotes::default();
     let devices = device_parser::parse_devices(sources, false, &mut notes);
-    let objects = convert::build_objects(&devices, &mut notes);
-    let mut import = Import {
+    let objects = convert::build_custom_resources(&devices, &mut notes);
+    let mut import = ImportOutput {
         objects,
         notes: notes.finish(),
     };
@@ -117,22 +118,23 @@ pub fn convert(sources: &[Source<'_>]) -> Import {
 /// Fails if the generated resources would be rejected, or if currently encrypted traffic would
 /// become plaintext. The error lists all reasons.
 pub fn convert_for_routers(
-    sources: &[Source<'_>],
+    sources: &[IosConfigFile<'_>],
     addresses: &MigrationAddresses,
-) -> Result<(Import, Vec<Router>), Vec<Note>> {
-    let mut notes = note::Notes::default();
+) -> Result<(ImportOutput, Vec<Router>), Vec<ImportNote>> {
+    let mut notes = note::ImportNotes::default();
     let devices = device_parser::parse_devices(sources, true, &mut notes);
     let (objects, routers) = convert::routers::build_migration(&devices, addresses, &mut notes);
     if !notes.blockers.is_empty() {
         return Err(notes.blockers);
     }
-    let mut import = Import {
+    let mut import = ImportOutput {
         objects,
         notes: notes.finish(),
     };
-    let (rejections, warnings): (Vec<Note>, Vec<Note>) = convert::validate_output(&import)
-        .into_iter()
-        .partition(|note| note.severity == Severity::Lost);
+    let (rejections, warnings): (Vec<ImportNote>, Vec<ImportNote>) =
+        convert::validate_output(&import)
+            .into_iter()
+            .partition(|note| note.severity == Severity::Lost);
     if !rejections.is_empty() {
         return Err(rejections);
     }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Node {
+pub(crate) enum YamlNode {
     Number(i64),
     Text(String),
     List(Vec<Self>),
@@ -13,15 +13,15 @@ pub(crate) enum Node {
     Commented(String, Box<Self>),
 }
 
-impl Node {
+impl YamlNode {
     /// Creates an empty mapping.
-    pub(crate) const fn mapping() -> Self {
+    pub(crate) const fn new_mapping() -> Self {
         Self::Mapping(Vec::new())
     }
 
     /// Creates a mapping with only a `name` field, as used in references and metadata.
     pub(crate) fn mapping_with_name(name: impl Into<Self>) -> Self {
-        Self::mapping().with_field("name", name)
+        Self::new_mapping().with_field("name", name)
     }
 
     /// Creates a list of strings.
@@ -55,7 +55,7 @@ impl Node {
     }
 
     /// Returns `None` for an empty list or mapping, and the node otherwise.
-    pub(crate) fn non_empty(self) -> Option<Self> {
+    pub(crate) fn none_if_empty(self) -> Option<Self> {
         match &self {
             Self::List(list) if list.is_empty() => None,
             Self::Mapping(fields) if fields.is_empty() => None,
@@ -88,19 +88,19 @@ impl Node {
     }
 }
 
-impl From<i64> for Node {
+impl From<i64> for YamlNode {
     fn from(number: i64) -> Self {
         Self::Number(number)
     }
 }
 
-impl From<&str> for Node {
+impl From<&str> for YamlNode {
     fn from(text: &str) -> Self {
         Self::Text(text.to_owned())
     }
 }
 
-impl From<String> for Node {
+impl From<String> for YamlNode {
     fn from(text: String) -> Self {
         Self::Text(text)
     }
@@ -137,17 +137,17 @@ pub(crate) fn to_printable_ascii(text: &str) -> String {
 
 /// Writes a YAML mapping. If `inline` is set, the first field is not indented, so that it can
 /// follow the dash of a list item.
-fn write_fields(out: &mut String, fields: &[(&str, Node)], indent: usize, inline: bool) {
+fn write_fields(out: &mut String, fields: &[(&str, YamlNode)], indent: usize, inline: bool) {
     for (index, (name, node)) in fields.iter().enumerate() {
         if index > 0 || !inline {
             let _ = write!(out, "{:indent$}", "");
         }
         match node {
-            Node::Mapping(children) if !children.is_empty() => {
+            YamlNode::Mapping(children) if !children.is_empty() => {
                 let _ = writeln!(out, "{name}:");
                 write_fields(out, children, indent + 2, false);
             }
-            Node::List(list) if !list.is_empty() => {
+            YamlNode::List(list) if !list.is_empty() => {
                 let _ = writeln!(out, "{name}:");
                 write_list(out, list, indent + 2);
             }
@@ -158,9 +158,9 @@ fn write_fields(out: &mut String, fields: &[(&str, Node)], indent: usize, inline
     }
 }
 
-fn write_list(out: &mut String, list: &[Node], indent: usize) {
+fn write_list(out: &mut String, list: &[YamlNode], indent: usize) {
     for mut node in list {
-        if let Node::Commented(comment, item) = node {
+        if let YamlNode::Commented(comment, item) = node {
             for line in comment.lines() {
                 let _ = writeln!(out, "{:indent$}# {}", "", to_printable_ascii(line));
             }
@@ -168,7 +168,7 @@ fn write_list(out: &mut String, list: &[Node], indent: usize) {
         }
         let _ = write!(out, "{:indent$}- ", "");
         match node {
-            Node::Mapping(fields) if !fields.is_empty() => {
+            YamlNode::Mapping(fields) if !fields.is_empty() => {
                 write_fields(out, fields, indent + 2, true);
             }
             scalar => {
@@ -184,25 +184,25 @@ mod tests {
 
     #[test]
     fn document_round_trips() {
-        let node = Node::mapping()
+        let node = YamlNode::new_mapping()
             .with_field("kind", "GetVpnGroup")
             .with_field("number", 7)
             .with_field(
                 "spec",
-                Node::mapping()
+                YamlNode::new_mapping()
                     .with_field("odd", "no")
                     .with_field("colon", "a: b # c")
                     .with_field("prefix", "10.0.0.0/8")
                     .with_field(
                         "rules",
-                        Node::List(vec![
-                            Node::mapping()
+                        YamlNode::List(vec![
+                            YamlNode::new_mapping()
                                 .with_field("name", "a")
-                                .with_field("ports", Node::string_list(["22".to_owned()]))
+                                .with_field("ports", YamlNode::string_list(["22".to_owned()]))
                                 .with_comment("from line 3\nand line 4"),
                         ]),
                     )
-                    .with_field("none", Node::List(Vec::new())),
+                    .with_field("none", YamlNode::List(Vec::new())),
             );
         let text = node.to_document();
         let parsed: serde_json::Value = serde_saphyr::from_str(&text).expect("YAML");

@@ -38,7 +38,7 @@ impl TestLab {
     fn assert_nothing_is_left(&self) {
         assert_eq!(namespace::list(&self.0), Vec::<String>::new());
         assert!(!self.0.directory().exists());
-        assert!(!down::existing_labs().contains(&self.0));
+        assert!(!down::list_existing_labs().contains(&self.0));
     }
 }
 
@@ -86,9 +86,9 @@ fn run_lab_down(lab: &TestLab) -> (bool, String) {
 
 fn nodes() -> [(&'static str, NodeAddresses); 3] {
     [
-        ("ks-0", NodeAddresses::key_server(0)),
-        ("m-1", NodeAddresses::member(1)),
-        ("m-2", NodeAddresses::member(2)),
+        ("ks-0", NodeAddresses::for_key_server(0)),
+        ("m-1", NodeAddresses::for_member(1)),
+        ("m-2", NodeAddresses::for_member(2)),
     ]
 }
 
@@ -101,12 +101,12 @@ fn build_network(lab: &TestLab) {
             addresses: *addresses,
         })
         .collect();
-    network::build(&lab.0, &attachments).expect("network");
+    network::create_lab_network(&lab.0, &attachments).expect("network");
 }
 
 /// Binds a UDP socket inside a node's network namespace.
 fn socket(lab: &TestLab, node: &str, address: SocketAddr) -> UdpSocket {
-    let socket = namespace::run_in(&lab.0.namespace(node), || {
+    let socket = namespace::run_in(&lab.0.node_netns_name(node), || {
         Ok(UdpSocket::bind(address).expect("bind"))
     })
     .expect("namespace");
@@ -154,17 +154,17 @@ fn nodes_reach_each_other_unless_partitioned() {
         wait_until_reachable(&first, &second);
         wait_until_reachable(&second, &server);
 
-        network::partition(&lab.0, PartitionScope::Pair("m-1", "m-2")).expect("cut");
-        network::partition(&lab.0, PartitionScope::Pair("m-1", "m-2"))
+        network::add_partition(&lab.0, PartitionScope::Pair("m-1", "m-2")).expect("cut");
+        network::add_partition(&lab.0, PartitionScope::Pair("m-1", "m-2"))
             .expect("partitioning is idempotent");
         assert!(!datagram_arrives(&first, &second) && !datagram_arrives(&second, &first));
         wait_until_reachable(&first, &server);
-        network::heal(&lab.0, PartitionScope::Pair("m-2", "m-1")).expect("join");
+        network::remove_partition(&lab.0, PartitionScope::Pair("m-2", "m-1")).expect("join");
         wait_until_reachable(&first, &second);
 
-        network::partition(&lab.0, PartitionScope::Node("m-1")).expect("cut");
+        network::add_partition(&lab.0, PartitionScope::Node("m-1")).expect("cut");
         assert!(!datagram_arrives(&first, &server) && !datagram_arrives(&second, &first));
-        network::heal_all(&lab.0).expect("join");
+        network::remove_all_partitions(&lab.0).expect("join");
         wait_until_reachable(&first, &server);
         wait_until_reachable(&second, &first);
     }
@@ -181,7 +181,7 @@ fn multicast_reaches_every_other_node_once() {
     let directory = tempfile::tempdir().expect("directory");
     let ready = directory.path().join("ready");
     let mut router = Command::new("ip")
-        .args(["netns", "exec", &lab.0.core_namespace(), PLUGIN])
+        .args(["netns", "exec", &lab.0.core_router_netns_name(), PLUGIN])
         .args(["lab", "multicast-router", "--ready"])
         .arg(&ready)
         .args(["ks-0", "m-1", "m-2"])
@@ -191,7 +191,7 @@ fn multicast_reaches_every_other_node_once() {
     let group = Ipv4Addr::new(239, 192, 1, 1);
     let listen = |node: &str| {
         let socket = socket(&lab, node, SocketAddr::new(group.into(), 7001));
-        let joined = namespace::run_in(&lab.0.namespace(node), || {
+        let joined = namespace::run_in(&lab.0.node_netns_name(node), || {
             Ok(socket.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED))
         });
         joined.expect("namespace").expect("join");
@@ -240,7 +240,10 @@ fn lab_down_cleans_up_after_crashed_lab_up() {
         let all = namespace::list(&lab.0);
         let (core, nodes): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|name| name.ends_with("core"));
-        (namespace::pids(&core).len(), namespace::pids(&nodes))
+        (
+            namespace::list_pids(&core).len(),
+            namespace::list_pids(&nodes),
+        )
     };
     // Wait until the multicast router and three key servers are running.
     wait_until("the key servers", || idle().0 >= 1 && idle().1.len() == 3);
@@ -280,7 +283,7 @@ fn interrupted_lab_up_cleans_up() {
     for signal in [Signal::SIGINT, Signal::SIGHUP] {
         let mut up = spawn_lab_up(&lab, binaries.path());
         wait_until("processes", || {
-            !namespace::pids(&namespace::list(&lab.0)).is_empty()
+            !namespace::list_pids(&namespace::list(&lab.0)).is_empty()
         });
         let pid = Pid::from_raw(up.id().try_into().expect("a process id"));
         kill(pid, signal).expect("signalled");
@@ -314,7 +317,7 @@ fn lab_down_works_without_state_file() {
     let mut up = spawn_lab_up(&lab, binaries.path());
     wait_until("the state file", || lab.0.state_file().exists());
     wait_until("processes", || {
-        !namespace::pids(&namespace::list(&lab.0)).is_empty()
+        !namespace::list_pids(&namespace::list(&lab.0)).is_empty()
     });
     up.kill().expect("kill");
     up.wait().expect("wait");

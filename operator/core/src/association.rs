@@ -11,11 +11,11 @@ use crate::conditions::{
 };
 use crate::events::{self, PendingEvent};
 use crate::group::name_or_empty;
-use crate::policy::revision;
+use crate::policy::compute_revision_hash;
 use crate::rejection::Rejection;
 
 /// Condition type: the SecurityAssociation is part of its group's policy.
-pub const ACCEPTED: &str = "Accepted";
+pub const CONDITION_ACCEPTED: &str = "Accepted";
 
 /// The result of validating a SecurityAssociation.
 #[derive(Clone, Debug)]
@@ -58,10 +58,15 @@ pub fn build_status(
                 "Ready",
                 message.clone(),
             ));
-            updates.push(ConditionUpdate::new(ACCEPTED, true, "Accepted", message));
+            updates.push(ConditionUpdate::new(
+                CONDITION_ACCEPTED,
+                true,
+                "Accepted",
+                message,
+            ));
             accepted_by = Some(AcceptedBy {
                 group: policy.name.clone(),
-                policy_revision: revision(policy),
+                policy_revision: compute_revision_hash(policy),
             });
             permits = policy
                 .security_associations
@@ -72,10 +77,10 @@ pub fn build_status(
                 .count();
         }
         AssociationOutcome::Rejected(rejection) => {
-            push_rejection(&mut updates, rejection, rejection.message.clone());
+            add_rejection_conditions(&mut updates, rejection, rejection.message.clone());
         }
         AssociationOutcome::MembersTooOld(message) => {
-            for condition in [CONDITION_READY, ACCEPTED] {
+            for condition in [CONDITION_READY, CONDITION_ACCEPTED] {
                 updates.push(ConditionUpdate::new(
                     condition,
                     false,
@@ -87,7 +92,7 @@ pub fn build_status(
         AssociationOutcome::GroupRejected(rejection) => {
             let group = &association.spec.group_ref.name;
             let message = format!("group `{group}` is not served: {}", rejection.message);
-            push_rejection(&mut updates, rejection, message);
+            add_rejection_conditions(&mut updates, rejection, message);
         }
     }
     let permits = i32::try_from(permits).unwrap_or(i32::MAX);
@@ -112,12 +117,16 @@ pub fn build_rejection_event(
     after: &SecurityAssociationStatus,
 ) -> Option<PendingEvent> {
     let before = before.map_or(&[][..], |before| before.conditions.as_slice());
-    let rejected = find_transition(before, &after.conditions, ACCEPTED, "False")?;
+    let rejected = find_transition(before, &after.conditions, CONDITION_ACCEPTED, "False")?;
     let reason = events::EventReason::ResourceRefused;
     Some(PendingEvent::from_condition(reason, "Validate", rejected))
 }
 
-fn push_rejection(updates: &mut Vec<ConditionUpdate>, rejection: &Rejection, message: String) {
+fn add_rejection_conditions(
+    updates: &mut Vec<ConditionUpdate>,
+    rejection: &Rejection,
+    message: String,
+) {
     let reason = rejection.reason.as_str();
     let message = format!("{}: {message}", rejection.field);
     updates.push(ConditionUpdate::new(
@@ -127,7 +136,7 @@ fn push_rejection(updates: &mut Vec<ConditionUpdate>, rejection: &Rejection, mes
         message.clone(),
     ));
     updates.push(ConditionUpdate::new(
-        ACCEPTED,
+        CONDITION_ACCEPTED,
         false,
         reason,
         message.clone(),
@@ -154,7 +163,7 @@ mod tests {
         let status_with = |accepted: bool, reason| SecurityAssociationStatus {
             conditions: build_conditions(
                 &[ConditionUpdate::new(
-                    ACCEPTED,
+                    CONDITION_ACCEPTED,
                     accepted,
                     reason,
                     "spec.order: why",

@@ -37,7 +37,7 @@ pub fn build_pod_queries<'a>(
     let selector = flow
         .pod_selector
         .as_ref()
-        .map(|selector| labels::selector(selector).to_string())
+        .map(|selector| labels::to_kube_selector(selector).to_string())
         .unwrap_or_default();
     let query = |namespace: &str| PodQuery {
         namespace: namespace.to_owned(),
@@ -47,7 +47,7 @@ pub fn build_pod_queries<'a>(
         None => vec![query(own_namespace)],
         Some(namespace_selector) => namespaces
             .into_iter()
-            .filter(|(_, labels)| labels::selector(namespace_selector).matches(labels))
+            .filter(|(_, labels)| labels::to_kube_selector(namespace_selector).matches(labels))
             .map(|(name, _)| query(name))
             .collect(),
     }

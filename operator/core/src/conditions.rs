@@ -115,7 +115,7 @@ fn truncate_message(message: &str) -> String {
         .collect()
 }
 
-pub fn find<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition> {
+pub fn find_condition<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition> {
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
@@ -127,8 +127,8 @@ pub fn find_transition<'a>(
     kind: &str,
     status: &str,
 ) -> Option<&'a Condition> {
-    let current = find(after, kind).filter(|current| current.status == status)?;
-    let unchanged = find(before, kind).is_some_and(|previous| {
+    let current = find_condition(after, kind).filter(|current| current.status == status)?;
+    let unchanged = find_condition(before, kind).is_some_and(|previous| {
         (&previous.status, &previous.reason) == (&current.status, &current.reason)
     });
     (!unchanged).then_some(current)
@@ -136,7 +136,7 @@ pub fn find_transition<'a>(
 
 /// Returns whether the condition of type `kind` exists and is `True`.
 pub fn is_condition_true(conditions: &[Condition], kind: &str) -> bool {
-    find(conditions, kind).is_some_and(|condition| condition.status == "True")
+    find_condition(conditions, kind).is_some_and(|condition| condition.status == "True")
 }
 
 /// Truncates `time` to whole seconds, the precision that the API server stores.

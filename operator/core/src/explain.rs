@@ -88,7 +88,7 @@ pub fn rules_in_order(policy: &GroupPolicy) -> Vec<(&str, &Rule)> {
 
 /// Looks up `flow` in `policy`. Ignores a member's local bypass list, which takes precedence over
 /// the group policy.
-pub fn explain<'a>(policy: &'a GroupPolicy, flow: &Flow) -> PolicyMatch<'a> {
+pub fn find_matching_rule<'a>(policy: &'a GroupPolicy, flow: &Flow) -> PolicyMatch<'a> {
     let rules = rules_in_order(policy);
     let first_match = |flow: &Flow| {
         rules

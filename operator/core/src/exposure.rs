@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crds::feed::Report;
+use crds::feed::TrafficReport;
 use crds::v1alpha1::{ExposedFlow, ExposureStatus, MAX_EXPOSED_FLOWS};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -16,7 +16,7 @@ const TIMESTAMP_REFRESH_INTERVAL_SECONDS: i64 = 50;
 /// Builds the status that lists a GroupMember's unencrypted flows. `pods` yields each pod with its
 /// latest flow report and that report's age. Returns `None` if no pod has reported.
 pub fn build_status<'a>(
-    pods: impl IntoIterator<Item = (&'a Pod, Option<(&'a Report, Duration)>)>,
+    pods: impl IntoIterator<Item = (&'a Pod, Option<(&'a TrafficReport, Duration)>)>,
     previous: Option<&ExposureStatus>,
     now: &Time,
 ) -> Option<ExposureStatus> {

@@ -15,14 +15,15 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::group_member::pods::{
-    addresses, containers, group_members_for_pod, is_finished, is_finished_or_terminating,
+    all_containers, group_members_for_pod, is_finished, is_finished_or_terminating,
+    pod_ip_addresses,
 };
 use crate::group_sharing::GroupKey;
 use crate::pod_selection::SelectorIndex;
-use crate::services::{FeedService, parse_protocol, port_number};
+use crate::services::{StreamedService, parse_protocol, port_number};
 use crate::{fingerprint, labels};
 
-pub use topic::{PodState, Subscriber, Topic};
+pub use topic::{MembershipTopic, PodState, Subscriber};
 
 /// The pods, Services and nodes that the operator publishes to group members.
 #[derive(Debug, Default)]
@@ -38,7 +39,7 @@ pub struct ClusterState {
 #[derive(Debug, Default)]
 pub struct NamespaceState {
     pub pods: Vec<PublishedMemberPod>,
-    pub services: Vec<FeedService>,
+    pub services: Vec<StreamedService>,
     /// Version number of `pods`. The pod list is reprocessed only if this number has changed or is
     /// `None`.
     pub revision: Option<u64>,
@@ -80,7 +81,7 @@ impl PublishedMemberPod {
             name: pod.metadata.name.clone().unwrap_or_default(),
             is_terminating: is_finished_or_terminating(pod),
             node: spec.node_name.clone().unwrap_or_default(),
-            addresses: addresses(pod),
+            addresses: pod_ip_addresses(pod),
             groups: groups
                 .map(|it| {
                     (
@@ -89,16 +90,16 @@ impl PublishedMemberPod {
                     )
                 })
                 .collect(),
-            host_ports: host_ports(pod),
+            host_ports: build_host_port_mappings(pod),
         })
     }
 }
 
 /// Returns the pod's `hostPort` mappings. Ignores a mapping if its `hostIP` does not belong to the
 /// pod's node, because a pod spec can claim any address.
-fn host_ports(pod: &Pod) -> Vec<(String, PortMapping)> {
+fn build_host_port_mappings(pod: &Pod) -> Vec<(String, PortMapping)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
-    let declared = containers(pod).flat_map(|it| &it.ports).flatten();
+    let declared = all_containers(pod).flat_map(|it| &it.ports).flatten();
     let ports = declared.filter_map(|port| {
         let (host_port, container_port) = (
             port_number(port.host_port?)?,
@@ -112,7 +113,7 @@ fn host_ports(pod: &Pod) -> Vec<(String, PortMapping)> {
         let hosts = hosts.clone().filter_map(|it| it.ip.parse::<IpAddr>().ok());
         let hosts =
             hosts.filter(|host| host_ip.is_none_or(|it| it.is_unspecified() || it == *host));
-        let endpoints = addresses(pod)
+        let endpoints = pod_ip_addresses(pod)
             .into_iter()
             .map(|it| SocketAddr::new(it, container_port).into());
         let port = PortMapping {

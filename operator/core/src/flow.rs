@@ -7,7 +7,7 @@ use ipnet::IpNet;
 /// An error for an invalid CIDR or port range. The caller adds the field name to the message. In a
 /// cluster, the API server rejects such values first.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ValueError {
+pub enum FlowParseError {
     #[error("`{0}` must be a CIDR without host bits, for example '10.0.0.0/8'")]
     Prefix(String),
     #[error("`{0}` must be a port or a range of ports such as '16384-32767'")]
@@ -32,9 +32,9 @@ pub fn protocol_number(protocol: Protocol, number: Option<i32>) -> Option<u8> {
 ///
 /// # Errors
 /// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
-pub fn to_config_entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
+pub fn to_config_entry(flow: &Flow) -> Result<FlowEntry, FlowParseError> {
     let network = |network: &Option<Cidr>| network.as_ref().map(parse_prefix).transpose();
-    let ports = |ranges: &[PortRange]| -> Result<Vec<Ports>, ValueError> {
+    let ports = |ranges: &[PortRange]| -> Result<Vec<Ports>, FlowParseError> {
         let ranges = parse_port_ranges(ranges)?.into_iter();
         Ok(ranges.map(|(first, last)| Ports(first..=last)).collect())
     };
@@ -49,12 +49,12 @@ pub fn to_config_entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
 }
 
 /// Parses a CIDR prefix. Fails if host bits are set.
-pub fn parse_prefix(cidr: &Cidr) -> Result<IpNet, ValueError> {
+pub fn parse_prefix(cidr: &Cidr) -> Result<IpNet, FlowParseError> {
     cidr.0
         .parse::<IpNet>()
         .ok()
         .filter(|net| net.addr() == net.network())
-        .ok_or_else(|| ValueError::Prefix(cidr.0.clone()))
+        .ok_or_else(|| FlowParseError::Prefix(cidr.0.clone()))
 }
 
 /// Formats port ranges for display, such as `443` or `8000-8999`.
@@ -72,14 +72,14 @@ pub fn format_port_ranges(ranges: &[(u16, u16)]) -> Vec<String> {
 }
 
 /// Parses port ranges into inclusive `(first, last)` pairs.
-pub fn parse_port_ranges(ranges: &[PortRange]) -> Result<Vec<(u16, u16)>, ValueError> {
+pub fn parse_port_ranges(ranges: &[PortRange]) -> Result<Vec<(u16, u16)>, FlowParseError> {
     ranges
         .iter()
         .map(|range| {
             let (first, last) = range.0.split_once('-').unwrap_or((&range.0, &range.0));
             match (first.parse(), last.parse()) {
                 (Ok(first), Ok(last)) if first <= last => Ok((first, last)),
-                _ => Err(ValueError::Ports(range.0.clone())),
+                _ => Err(FlowParseError::Ports(range.0.clone())),
             }
         })
         .collect()
@@ -106,12 +106,12 @@ mod tests {
         let backward = [PortRange("9-1".to_owned())];
         assert_eq!(
             parse_port_ranges(&backward),
-            Err(ValueError::Ports("9-1".to_owned()))
+            Err(FlowParseError::Ports("9-1".to_owned()))
         );
         let host = Cidr("10.1.2.3/8".to_owned());
         assert_eq!(
             parse_prefix(&host),
-            Err(ValueError::Prefix("10.1.2.3/8".to_owned()))
+            Err(FlowParseError::Prefix("10.1.2.3/8".to_owned()))
         );
     }
 }

@@ -10,12 +10,12 @@ use crds::policy::{Action, MAX_ENTRIES, MAX_RULES, Rule};
 use crds::v1alpha1::{AuthorizationMode, GetVpnGroup, RekeyTransport, SecurityAssociation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::group_sharing::namespace;
+use crate::group_sharing::namespace_or_default;
 use crate::labels;
 use crate::rejection::Rejectable as _;
-pub use crate::rejection::{Reason, Rejection};
-use crate::rule_expansion::{covers, expand_rule};
-use crate::warnings::{AssociationRules, policy_warnings};
+pub use crate::rejection::{Rejection, RejectionReason};
+use crate::rule_expansion::{expand_rule, rule_covers};
+use crate::warnings::{SecurityAssociationRules, collect_policy_warnings};
 
 /// Maximum number of user-defined permit rules across all SecurityAssociations of a group.
 pub const MAX_PERMIT_RULES: usize = 100;
@@ -45,7 +45,7 @@ struct ExpandedAssociation<'a> {
 
 /// Counts of the accepted rules and SAs, for checking against the group's limits.
 #[derive(Clone, Copy, Default)]
-struct LimitUsage {
+struct RuleAndSaCounts {
     permits: usize,
     security_associations: usize,
     entries: usize,
@@ -59,7 +59,7 @@ struct LimitUsage {
 /// # Errors
 /// Fails only if the whole group is invalid. Otherwise [`ValidatedGroup::rejections`] lists the
 /// rejected SecurityAssociations.
-pub fn validate<'a>(
+pub fn validate_with_associations<'a>(
     group: &'a GetVpnGroup,
     associations: impl IntoIterator<Item = &'a SecurityAssociation>,
 ) -> Result<ValidatedGroup<'a>, Vec<Rejection>> {
@@ -69,7 +69,10 @@ pub fn validate<'a>(
     }
     if spec.key_servers_from.is_some() && spec.authorization.mode == AuthorizationMode::Disabled {
         let message = "may not be 'Disabled' when `keyServersFrom` is set; specify which members may join this group";
-        let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
+        let (field, reason) = (
+            "spec.authorization.mode",
+            RejectionReason::AuthorizationRequired,
+        );
         return Err(vec![group.reject(field, reason, message)]);
     }
     let mut candidates: Vec<&SecurityAssociation> = associations
@@ -86,7 +89,7 @@ pub fn validate<'a>(
         warnings: Vec::new(),
     };
     let mut accepted: BTreeMap<i32, ExpandedAssociation<'a>> = BTreeMap::new();
-    let mut usage = LimitUsage::default();
+    let mut usage = RuleAndSaCounts::default();
     for association in candidates {
         match validate_association(group, association, &accepted, usage) {
             Ok((expanded, new_usage)) => {
@@ -99,7 +102,8 @@ pub fn validate<'a>(
     reject_shadowed_associations(&mut validated, accepted);
     if validated.associations.is_empty() {
         let message = "no SecurityAssociation is accepted for this group; create one whose `groupRef` names it; until then members keep their current rules";
-        let mut errors = vec![group.reject("spec", Reason::NoSecurityAssociations, message)];
+        let mut errors =
+            vec![group.reject("spec", RejectionReason::NoSecurityAssociations, message)];
         errors.append(&mut validated.rejections);
         return Err(errors);
     }
@@ -116,7 +120,7 @@ fn reject_key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
         labels::GROUP_MEMBERS_ANNOTATION
     );
     let field = "spec.keyServers.podMetadata.annotations";
-    Some(group.reject(field, Reason::InvalidValue, message))
+    Some(group.reject(field, RejectionReason::InvalidValue, message))
 }
 
 /// Returns whether an object references `group`. `metadata` is the object's metadata, and `name` is
@@ -127,7 +131,7 @@ pub(crate) fn references_group(metadata: &ObjectMeta, name: &str, group: &GetVpn
 
 /// Returns whether two objects are in the same namespace.
 pub(crate) fn in_same_namespace(left: &ObjectMeta, right: &ObjectMeta) -> bool {
-    namespace(left) == namespace(right)
+    namespace_or_default(left) == namespace_or_default(right)
 }
 
 /// Returns a sort key that orders objects by creation time, then by name. Returns `None` for
@@ -147,8 +151,8 @@ fn validate_association<'a>(
     group: &GetVpnGroup,
     association: &'a SecurityAssociation,
     accepted: &BTreeMap<i32, ExpandedAssociation<'_>>,
-    mut usage: LimitUsage,
-) -> Result<(ExpandedAssociation<'a>, LimitUsage), Rejection> {
+    mut usage: RuleAndSaCounts,
+) -> Result<(ExpandedAssociation<'a>, RuleAndSaCounts), Rejection> {
     let spec = &association.spec;
     if let Some(other) = accepted.get(&spec.order) {
         let message = format!(
@@ -156,14 +160,14 @@ fn validate_association<'a>(
             spec.order,
             name_or_empty(&other.association.metadata)
         );
-        return Err(association.reject("spec.order", Reason::OrderConflict, message));
+        return Err(association.reject("spec.order", RejectionReason::OrderConflict, message));
     }
-    check_lifetime(group, association)?;
+    check_tek_lifetime(group, association)?;
     let mut rules = Vec::new();
     for (index, rule) in spec.rules.iter().enumerate() {
         let expanded = expand_rule(rule).map_err(|(field, error)| {
             let field = format!("spec.rules[{index}].{field}");
-            association.reject(&field, Reason::InvalidValue, error.to_string())
+            association.reject(&field, RejectionReason::InvalidValue, error.to_string())
         })?;
         if expanded.iter().any(|rule| rule.action == Action::Permit) {
             usage.permits += 1;
@@ -204,7 +208,7 @@ fn validate_association<'a>(
             let message = format!(
                 "with this object there would be {count} {quantity}, at most {limit} are allowed; {remedy}"
             );
-            return Err(association.reject("spec.rules", Reason::LimitExceeded, message));
+            return Err(association.reject("spec.rules", RejectionReason::LimitExceeded, message));
         }
     }
     Ok((ExpandedAssociation { association, rules }, usage))
@@ -212,7 +216,10 @@ fn validate_association<'a>(
 
 /// Checks that the TEK lifetime is longer than the rekey delays and does not exceed the KEK
 /// lifetime.
-fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Result<(), Rejection> {
+fn check_tek_lifetime(
+    group: &GetVpnGroup,
+    association: &SecurityAssociation,
+) -> Result<(), Rejection> {
     let (traffic, rekey) = (&group.spec.traffic, &group.spec.rekey);
     let lifetime = association
         .spec
@@ -231,7 +238,11 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
         )
     };
     let conflict = |message| {
-        Err(association.reject("spec.lifetimeSeconds", Reason::LifetimeConflict, message))
+        Err(association.reject(
+            "spec.lifetimeSeconds",
+            RejectionReason::LifetimeConflict,
+            message,
+        ))
     };
     if lifetime <= min_lifetime {
         return conflict(format!(
@@ -263,7 +274,7 @@ fn reject_shadowed_associations<'a>(
         let mut reachable = false;
         for rule in &rules {
             let earlier = || preceding_rules.iter().chain(&own_rules);
-            let shadowed_by = |part| earlier().find(|(_, earlier)| covers(earlier, part));
+            let shadowed_by = |part| earlier().find(|(_, earlier)| rule_covers(earlier, part));
             let shadowing_rules: Vec<_> = rule.iter().map(shadowed_by).collect();
             let is_shadowed = shadowing_rules.iter().all(Option::is_some);
             let denied = shadowing_rules
@@ -289,15 +300,15 @@ fn reject_shadowed_associations<'a>(
             validated.associations.push(association);
             preceding_rules.append(&mut own_rules);
             let rules = rules.concat();
-            kept.push(AssociationRules { name: owner, rules });
+            kept.push(SecurityAssociationRules { name: owner, rules });
         } else {
             let message = format!(
                 "no rule with `action` 'Permit' can match: {}",
                 warnings.join("; ")
             );
-            let rejection = association.reject("spec.rules", Reason::Shadowed, message);
+            let rejection = association.reject("spec.rules", RejectionReason::Shadowed, message);
             validated.rejections.push(rejection);
         }
     }
-    validated.warnings.extend(policy_warnings(&kept));
+    validated.warnings.extend(collect_policy_warnings(&kept));
 }

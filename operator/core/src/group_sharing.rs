@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::core::SelectorExt;
 
 use crate::labels::Labels;
-use crate::rejection::{Reason, Rejectable as _, Rejection};
+use crate::rejection::{Rejectable as _, Rejection, RejectionReason};
 
 /// The namespace and name of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +26,7 @@ pub struct GroupKey<'a> {
 impl<'a> GroupKey<'a> {
     pub fn from_group(group: &'a GetVpnGroup) -> Self {
         Self {
-            namespace: namespace(&group.metadata),
+            namespace: namespace_or_default(&group.metadata),
             name: group.metadata.name.as_deref().unwrap_or_default(),
         }
     }
@@ -36,7 +36,7 @@ impl<'a> GroupKey<'a> {
         let reference = &member.spec.group_ref;
         let named = reference.namespace.as_deref();
         Self {
-            namespace: named.unwrap_or(namespace(&member.metadata)),
+            namespace: named.unwrap_or(namespace_or_default(&member.metadata)),
             name: &reference.name,
         }
     }
@@ -44,7 +44,7 @@ impl<'a> GroupKey<'a> {
     /// Returns the namespace and name of the group that `association` references.
     pub fn from_association(association: &'a SecurityAssociation) -> Self {
         Self {
-            namespace: namespace(&association.metadata),
+            namespace: namespace_or_default(&association.metadata),
             name: &association.spec.group_ref.name,
         }
     }
@@ -70,13 +70,13 @@ impl fmt::Display for GroupKey<'_> {
 }
 
 /// Returns an object's namespace, or `default` for a manifest that omits it.
-pub(crate) fn namespace(metadata: &ObjectMeta) -> &str {
+pub(crate) fn namespace_or_default(metadata: &ObjectMeta) -> &str {
     metadata.namespace.as_deref().unwrap_or("default")
 }
 
 /// Returns whether `member` references a group in another namespace.
 pub fn is_cross_namespace(member: &GroupMember) -> bool {
-    GroupKey::from_member(member).namespace != namespace(&member.metadata)
+    GroupKey::from_member(member).namespace != namespace_or_default(&member.metadata)
 }
 
 /// Returns whether `member` references the named group in the GroupMember's own namespace.
@@ -86,14 +86,14 @@ pub fn references_local_group(member: &GroupMember, name: &str) -> bool {
 
 /// Returns whether the group is, or ever was, shared with other namespaces. Past sharing matters
 /// because member certificates stay valid after `allowedNamespaces` is removed.
-pub fn was_shared(group: &GetVpnGroup) -> bool {
+pub fn was_ever_shared_across_namespaces(group: &GetVpnGroup) -> bool {
     let status = group.status.as_ref();
     group.spec.allowed_namespaces.is_some() || status.is_some_and(|it| it.namespaces.is_some())
 }
 
 /// Returns whether the group uses certificates from the operator's built-in CA. Such a certificate
 /// always includes the member's namespace.
-pub(crate) fn has_internal_certificates(group: &GetVpnGroup) -> bool {
+pub(crate) fn uses_operator_issued_certificates(group: &GetVpnGroup) -> bool {
     let authentication = &group.spec.authentication;
     let source = authentication.certificate.as_ref();
     authentication.mode == AuthenticationMode::Certificate
@@ -102,13 +102,13 @@ pub(crate) fn has_internal_certificates(group: &GetVpnGroup) -> bool {
 
 fn effective_allowed_namespaces(group: &GetVpnGroup) -> Option<&AllowedNamespaces> {
     let allowed = group.spec.allowed_namespaces.as_ref();
-    allowed.filter(|it| it.from != NamespacesFrom::Same && has_internal_certificates(group))
+    allowed.filter(|it| it.from != NamespacesFrom::Same && uses_operator_issued_certificates(group))
 }
 
 /// Returns whether pods in `namespace` may join the group. `labels` holds the namespace's labels.
 pub fn allows_namespace(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
     allows_namespace_with_matcher(group, namespace, |selector| {
-        crate::labels::selector(selector).matches(labels)
+        crate::labels::to_kube_selector(selector).matches(labels)
     })
 }
 
@@ -140,7 +140,10 @@ pub fn authorized_namespaces<'a>(
 ) -> Option<BTreeSet<String>> {
     let allowed = effective_allowed_namespaces(group);
     let allows_all = allowed.is_some_and(|allowed| allowed.from == NamespacesFrom::All);
-    if allows_all || !was_shared(group) || !has_internal_certificates(group) {
+    if allows_all
+        || !was_ever_shared_across_namespaces(group)
+        || !uses_operator_issued_certificates(group)
+    {
         return None;
     }
     let named = allowed.into_iter().flat_map(|it| it.names.iter().flatten());
@@ -167,18 +170,25 @@ pub(crate) fn check_cross_namespace_ref<'a>(
     member: &GroupMember,
     group: Option<&'a GetVpnGroup>,
 ) -> Result<&'a GetVpnGroup, Rejection> {
-    let (key, own) = (GroupKey::from_member(member), namespace(&member.metadata));
+    let (key, own) = (
+        GroupKey::from_member(member),
+        namespace_or_default(&member.metadata),
+    );
     let Some(group) = group else {
         let message = format!(
             "GetVpnGroup `{key}` does not exist or does not allow namespace `{own}`; ask its owner to add the namespace to `spec.allowedNamespaces`"
         );
-        return Err(member.reject("spec.groupRef.namespace", Reason::NotAllowed, message));
+        return Err(member.reject(
+            "spec.groupRef.namespace",
+            RejectionReason::NotAllowed,
+            message,
+        ));
     };
     if requires_node_agent(group, own) && member.spec.placement != MemberPlacement::Node {
         let message = format!(
             "GetVpnGroup `{key}` allows other namespaces only through node agents; set 'Node'"
         );
-        return Err(member.reject("spec.placement", Reason::NotAllowed, message));
+        return Err(member.reject("spec.placement", RejectionReason::NotAllowed, message));
     }
     Ok(group)
 }

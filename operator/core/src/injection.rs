@@ -23,12 +23,12 @@ use crate::list_utils::join;
 use crate::pod_selection::{self, PodLabels, SelectorIndex, is_injectable};
 use crate::{fingerprint, labels, namespace_protection};
 
-pub use conflict::{Conflict, find_conflict};
+pub use conflict::{MembershipConflict, find_conflict};
 pub use memberships::{PodMemberships, resolve_memberships};
 pub use node_placement::{build_group_join_patch, build_group_leave_patch};
 pub use patch::AddOperation;
 pub use sidecar::{
-    InjectionTemplate, OperatorIdentity, SidecarDefect, TunDevice, find_sidecar_defect,
+    InjectionTemplate, OperatorIdentity, SidecarDefect, TunDeviceSource, find_sidecar_defect,
 };
 pub use status_condition::{InjectionInputs, build_injection_allowed_condition, can_inject_pods};
 
@@ -91,22 +91,25 @@ impl<'a> ResourceIndex<'a> {
 
     /// Returns the group that `member` references. Returns `None` if the group does not exist or
     /// does not permit the reference.
-    pub fn group_of(&self, member: &GroupMember) -> Option<&'a GetVpnGroup> {
+    pub fn find_referenced_group(&self, member: &GroupMember) -> Option<&'a GetVpnGroup> {
         self.resolve_group(member).ok()
     }
 
     /// Returns the group that `member` references. Fails if the group does not exist or does not
     /// permit the reference.
-    pub fn resolve_group(&self, member: &GroupMember) -> Result<&'a GetVpnGroup, Conflict> {
+    pub fn resolve_group(
+        &self,
+        member: &GroupMember,
+    ) -> Result<&'a GetVpnGroup, MembershipConflict> {
         let key = GroupKey::from_member(member);
         let groups: &BTreeMap<GroupKey<'_>, &'a GetVpnGroup> = &self.groups;
         let group = groups.get(&key).copied();
         if group_sharing::is_cross_namespace(member) {
             return group_sharing::check_cross_namespace_ref(member, group)
-                .map_err(Conflict::NotAllowed);
+                .map_err(MembershipConflict::NotAllowed);
         }
-        group.ok_or_else(|| Conflict::NoGroup {
-            member: pod_selection::name(member),
+        group.ok_or_else(|| MembershipConflict::NoGroup {
+            member: pod_selection::group_member_name(member),
             group: key.name.to_owned(),
         })
     }
@@ -119,13 +122,13 @@ impl<'a> ResourceIndex<'a> {
 
 /// The webhook's decision for a pod.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Decision {
+pub enum InjectionDecision {
     /// No GroupMember selects the pod, or the pod opted out.
     NotSelected,
     /// The pod has already been injected and needs no patch.
     AlreadyInjected,
     /// The pod is admitted with an injection patch.
-    Inject(Injection),
+    Inject(PodMutation),
     /// The pod is admitted with a warning and gets no sidecar.
     Skip {
         notice: InjectionFailure,
@@ -139,7 +142,7 @@ pub enum Decision {
 
 /// The patch and warnings for a pod that is injected.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Injection {
+pub struct PodMutation {
     /// JSON Patch operations, applied in order.
     pub patch: Vec<AddOperation>,
     /// Names of the GroupMembers that the pod belongs to.
@@ -217,16 +220,16 @@ pub fn decide_injection_in_protected_namespace(
     pod: &Value,
     catalog: &ResourceIndex<'_>,
     template: &InjectionTemplate,
-) -> Decision {
+) -> InjectionDecision {
     match decide_injection(pod, catalog, template) {
-        Decision::NotSelected
+        InjectionDecision::NotSelected
             if catalog
                 .members
                 .get(namespace_protection::DEFAULT_GROUP_MEMBER_NAME)
                 .is_none() =>
         {
             let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` shows the cause. The label does not work with `watchNamespaces`";
-            reject(InjectionFailureReason::NotProtected, message, &[])
+            reject_pod(InjectionFailureReason::NotProtected, message, &[])
         }
         decision => decision,
     }
@@ -238,13 +241,13 @@ pub fn decide_injection(
     pod: &Value,
     catalog: &ResourceIndex<'_>,
     template: &InjectionTemplate,
-) -> Decision {
+) -> InjectionDecision {
     let (Some(own_labels), Some(annotations)) = (
         string_map_at(pod, "/metadata/labels"),
         string_map_at(pod, "/metadata/annotations"),
     ) else {
         let message = "`metadata.labels` and `metadata.annotations` must be maps of strings";
-        return reject(InjectionFailureReason::Malformed, message, &[]);
+        return reject_pod(InjectionFailureReason::Malformed, message, &[]);
     };
     let is_list = |pointer: &str| match pod.pointer(pointer) {
         None | Some(Value::Null | Value::Array(_)) => true,
@@ -255,38 +258,38 @@ pub fn decide_injection(
         || !is_list("/spec/volumes")
     {
         let message = "`spec` must be an object, and `initContainers` and `volumes` must be lists";
-        return reject(InjectionFailureReason::Malformed, message, &[]);
+        return reject_pod(InjectionFailureReason::Malformed, message, &[]);
     }
     let pod_labels = PodLabels {
         labels: &own_labels,
         annotations: &annotations,
     };
     if !is_injectable(pod_labels) {
-        return Decision::NotSelected;
+        return InjectionDecision::NotSelected;
     }
     let members = match catalog.members.members_for_pod(pod_labels) {
-        Ok(members) if members.is_empty() => return Decision::NotSelected,
+        Ok(members) if members.is_empty() => return InjectionDecision::NotSelected,
         Ok(members) => members,
         Err(unknown) => {
-            let named = pod_labels.annotated_members().into_iter();
+            let named = pod_labels.member_names_from_annotation().into_iter();
             let known: Vec<_> = named.filter_map(|name| catalog.members.get(name)).collect();
-            return reject(InjectionFailureReason::UnknownGroupMember, unknown, &known);
+            return reject_pod(InjectionFailureReason::UnknownGroupMember, unknown, &known);
         }
     };
-    if let Some(outsider) = decide_unsupported_pod(pod, &annotations, &members) {
+    if let Some(outsider) = skip_or_reject_unsupported_pod(pod, &annotations, &members) {
         return outsider;
     }
     if let Some(conflict) = find_conflict(&members, catalog) {
         let reason = match conflict {
-            Conflict::NoGroup { .. } => InjectionFailureReason::GroupNotFound,
-            Conflict::NotAllowed(_) => InjectionFailureReason::NotAllowed,
+            MembershipConflict::NoGroup { .. } => InjectionFailureReason::GroupNotFound,
+            MembershipConflict::NotAllowed(_) => InjectionFailureReason::NotAllowed,
             _ => InjectionFailureReason::ConflictingMembers,
         };
-        return reject(reason, conflict, &members);
+        return reject_pod(reason, conflict, &members);
     }
     if node_placement::has_node_placement(&members) {
         if !template.node_agents {
-            return reject(
+            return reject_pod(
                 InjectionFailureReason::NoNodeAgent,
                 NO_NODE_AGENT_MESSAGE,
                 &members,
@@ -297,59 +300,60 @@ pub fn decide_injection(
             &members,
         );
     }
-    if template.tun == TunDevice::HostPath && bool_field_equals(pod, "/spec/hostUsers", false) {
+    if template.tun == TunDeviceSource::HostPath && bool_field_equals(pod, "/spec/hostUsers", false)
+    {
         let message = "the node's /dev/net/tun cannot be mounted into a pod with `hostUsers: false`; install the operator with `injection.tunDevice` set to `Runtime` or to the resource of a device plugin";
-        return reject(InjectionFailureReason::UserNamespace, message, &members);
+        return reject_pod(InjectionFailureReason::UserNamespace, message, &members);
     }
-    if let Some((container, volume)) = sidecar::find_reserved_mount(pod) {
+    if let Some((container, volume)) = sidecar::find_app_mount_of_sidecar_volume(pod) {
         let message = format!(
             "container `{}` mounts `{}`, which is reserved for the sidecar; give your volume another name",
             pod_selection::sanitize_name(container),
             pod_selection::sanitize_name(volume)
         );
-        return reject(InjectionFailureReason::NameTaken, message, &members);
+        return reject_pod(InjectionFailureReason::NameTaken, message, &members);
     }
-    if let Some(volume) = sidecar::find_extra_token_volume(pod) {
+    if let Some(volume) = sidecar::find_app_volume_with_enrolment_token(pod) {
         let message = format!(
             "volume `{}` requests a token for the audience `{}`, which is reserved for the sidecar; remove it",
             pod_selection::sanitize_name(volume),
             crds::pod::TOKEN_AUDIENCE
         );
-        return reject(InjectionFailureReason::NameTaken, message, &members);
+        return reject_pod(InjectionFailureReason::NameTaken, message, &members);
     }
     if annotations.contains_key(labels::INJECTED_ANNOTATION) && sidecar::has_sidecar_container(pod)
     {
         return match find_sidecar_defect(pod) {
-            None => Decision::AlreadyInjected,
-            Some(defect) => reject(InjectionFailureReason::SidecarAltered, defect, &members),
+            None => InjectionDecision::AlreadyInjected,
+            Some(defect) => reject_pod(InjectionFailureReason::SidecarAltered, defect, &members),
         };
     }
     match patch::build_patch(pod, &members, catalog, template) {
         Ok(patch) => decision_from_patch(patch, &members),
-        Err(taken) => reject(InjectionFailureReason::NameTaken, taken, &members),
+        Err(taken) => reject_pod(InjectionFailureReason::NameTaken, taken, &members),
     }
 }
 
 /// Returns `InjectionDecision::Inject` with `patch`, or `InjectionDecision::AlreadyInjected` if the
 /// patch is empty.
-fn decision_from_patch(patch: Vec<AddOperation>, members: &[&GroupMember]) -> Decision {
+fn decision_from_patch(patch: Vec<AddOperation>, members: &[&GroupMember]) -> InjectionDecision {
     if patch.is_empty() {
-        return Decision::AlreadyInjected;
+        return InjectionDecision::AlreadyInjected;
     }
-    Decision::Inject(Injection {
+    InjectionDecision::Inject(PodMutation {
         patch,
         members: member_names(members),
-        warnings: sidecar::admission_warnings(members),
+        warnings: sidecar::build_admission_warnings(members),
     })
 }
 
 /// Skips or rejects pods that cannot have a sidecar: static pods, host-network pods and Windows
 /// pods. Returns `None` for all other pods.
-fn decide_unsupported_pod(
+fn skip_or_reject_unsupported_pod(
     pod: &Value,
     annotations: &BTreeMap<String, String>,
     members: &[&GroupMember],
-) -> Option<Decision> {
+) -> Option<InjectionDecision> {
     const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
     if annotations.contains_key(MIRROR_ANNOTATION) {
         let message = format!(
@@ -360,7 +364,7 @@ fn decide_unsupported_pod(
             build_injection_failure(InjectionFailureReason::MirrorPod, message, members),
             Vec::new(),
         );
-        return Some(Decision::Skip { notice, patch });
+        return Some(InjectionDecision::Skip { notice, patch });
     }
     if bool_field_equals(pod, "/spec/hostNetwork", true) {
         let message = format!(
@@ -369,7 +373,7 @@ fn decide_unsupported_pod(
         );
         let patch = patch::build_uninjectable_label_patch(pod, members);
         let notice = build_injection_failure(InjectionFailureReason::HostNetwork, message, members);
-        return Some(Decision::Skip { notice, patch });
+        return Some(InjectionDecision::Skip { notice, patch });
     }
     let windows = |pointer: &str| pod.pointer(pointer).and_then(Value::as_str) == Some("windows");
     if windows("/spec/os/name") || windows("/spec/nodeSelector/kubernetes.io~1os") {
@@ -378,7 +382,11 @@ fn decide_unsupported_pod(
             labels::POD_INJECT_LABEL,
             labels::INJECT_DISABLED
         );
-        return Some(reject(InjectionFailureReason::Windows, message, members));
+        return Some(reject_pod(
+            InjectionFailureReason::Windows,
+            message,
+            members,
+        ));
     }
     None
 }
@@ -388,12 +396,12 @@ fn bool_field_equals(pod: &Value, pointer: &str, expected: bool) -> bool {
     pod.pointer(pointer).and_then(Value::as_bool) == Some(expected)
 }
 
-fn reject(
+fn reject_pod(
     reason: InjectionFailureReason,
     message: impl ToString,
     members: &[&GroupMember],
-) -> Decision {
-    Decision::Reject(build_injection_failure(reason, message, members))
+) -> InjectionDecision {
+    InjectionDecision::Reject(build_injection_failure(reason, message, members))
 }
 
 fn build_injection_failure(
@@ -411,7 +419,7 @@ fn build_injection_failure(
 fn member_names(members: &[&GroupMember]) -> Vec<String> {
     members
         .iter()
-        .map(|member| pod_selection::name(member))
+        .map(|member| pod_selection::group_member_name(member))
         .collect()
 }
 
@@ -429,7 +437,7 @@ fn string_map_at(pod: &Value, pointer: &str) -> Option<BTreeMap<String, String>>
 }
 
 /// Returns the version of the operator that injected the pod's sidecar.
-pub fn injected_version(pod: &ObjectMeta) -> Option<String> {
+pub fn injecting_operator_version(pod: &ObjectMeta) -> Option<String> {
     let record: Value =
         serde_json::from_str(labels::annotation(pod, labels::INJECTED_ANNOTATION)?).ok()?;
     Some(record.get("version")?.as_str()?.to_owned())

@@ -22,7 +22,7 @@ pub const GROUP_LABEL: &str = "getvpn.dev/group";
 
 /// Prefix of a pod's membership labels. For each GroupMember, the webhook adds the label
 /// `member.getvpn.dev/<name>` with an empty value.
-pub const MEMBERSHIP_PREFIX: &str = "member.getvpn.dev/";
+pub const MEMBERSHIP_LABEL_PREFIX: &str = "member.getvpn.dev/";
 
 /// The [`ROLE_LABEL`] value for a selected pod that cannot have a sidecar. The webhook sets it so
 /// that the operator can count such pods.
@@ -96,11 +96,11 @@ pub const STATUS_FIELD_MANAGER: &str = "getvpn-operator/status";
 /// A map from label keys to values.
 pub type Labels = BTreeMap<String, String>;
 
-pub(crate) static EMPTY: Labels = Labels::new();
+pub(crate) static EMPTY_LABELS: Labels = Labels::new();
 
 /// Returns an object's labels, or an empty map if it has none.
 pub fn get_all(object: &ObjectMeta) -> &Labels {
-    object.labels.as_ref().unwrap_or(&EMPTY)
+    object.labels.as_ref().unwrap_or(&EMPTY_LABELS)
 }
 
 /// Returns the value of an object's label.
@@ -119,20 +119,20 @@ pub fn role(pod: &ObjectMeta) -> Option<&str> {
 }
 
 /// Returns whether a namespace's labels enable the injection webhook.
-pub fn has_injection(namespace: &Labels) -> bool {
+pub fn is_injection_enabled(namespace: &Labels) -> bool {
     namespace
         .get(NAMESPACE_INJECTION_LABEL)
         .is_some_and(|it| it == INJECTION_ENABLED || it == INJECTION_PROTECT)
 }
 
 /// Returns the key of the pod label that records membership in the named GroupMember.
-pub fn membership_key(member: &str) -> String {
-    format!("{MEMBERSHIP_PREFIX}{member}")
+pub fn membership_label_key(member: &str) -> String {
+    format!("{MEMBERSHIP_LABEL_PREFIX}{member}")
 }
 
 /// Returns the GroupMember name in a membership label key, or `None` for any other label.
-pub fn parse_membership_key(label: &str) -> Option<&str> {
-    label.strip_prefix(MEMBERSHIP_PREFIX)
+pub fn parse_membership_label_key(label: &str) -> Option<&str> {
+    label.strip_prefix(MEMBERSHIP_LABEL_PREFIX)
 }
 
 /// Returns the labels that every object of `group` carries.
@@ -172,7 +172,7 @@ pub(crate) fn from_pairs(pairs: &[(&str, &str)]) -> Labels {
 
 /// Converts the CRD's `LabelSelector` to a kube-rs `Selector`, which supports matching and
 /// formatting.
-pub(crate) fn selector(spec: &LabelSelector) -> Selector {
+pub(crate) fn to_kube_selector(spec: &LabelSelector) -> Selector {
     let mut selector = Selector::from_iter(spec.match_labels.clone());
     selector.extend(spec.match_expressions.iter().map(|expression| {
         let key = expression.key.clone();

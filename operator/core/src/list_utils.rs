@@ -19,12 +19,12 @@ pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &st
 /// Joins up to ten items with commas and appends a count of the rest. Returns `None` if `items` is
 /// empty.
 pub(crate) fn join_truncated(items: impl IntoIterator<Item = String>) -> Option<String> {
-    const MAX_LISTED: usize = 10;
+    const MAX_LISTED_ITEMS: usize = 10;
     let items: Vec<String> = items.into_iter().collect();
-    let shown = join(items.iter().take(MAX_LISTED), ", ");
+    let shown = join(items.iter().take(MAX_LISTED_ITEMS), ", ");
     match items.len() {
         0 => None,
-        1..=MAX_LISTED => Some(shown),
-        total => Some(format!("{shown} and {} more", total - MAX_LISTED)),
+        1..=MAX_LISTED_ITEMS => Some(shown),
+        total => Some(format!("{shown} and {} more", total - MAX_LISTED_ITEMS)),
     }
 }

@@ -40,7 +40,10 @@ pub struct MemberEnvironment {
 
 /// Returns the flows that a fail-closed member allows unencrypted before it registers. Includes the
 /// flows from `failClosed.presets`. Returns nothing for `FailOpen`, which blocks no traffic.
-pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
+pub fn flows_allowed_before_registration(
+    member: &GroupMember,
+    environment: &MemberEnvironment,
+) -> Vec<Flow> {
     let spec = &member.spec;
     if spec.failure_mode == FailureMode::FailOpen {
         return Vec::new();
@@ -53,7 +56,7 @@ pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironme
         LocalBypass::Exclude => Vec::new(),
     };
     flows.extend(fail_closed.allow_clear);
-    flows.extend(preset_flows(member, environment));
+    flows.extend(expand_all_presets(member, environment));
     flows
 }
 
@@ -62,7 +65,7 @@ pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironme
 ///
 /// In a pod, these flows stay unencrypted even after registration, regardless of the group policy.
 /// The kubelet, DNS servers and the API server are never group members.
-pub fn preset_flows(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
+pub fn expand_all_presets(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
     // Sort `failClosed.presets`, so that reordering that list does not change the configuration.
     sorted_unique(member.spec.fail_closed.clone().unwrap_or_default().presets)
         .into_iter()
@@ -157,10 +160,10 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
 /// A Service applies NAT, which makes IKE switch to port 4500 mid-exchange. Session affinity is per
 /// port, so the switch could move the member to another key server. Starting on port 4500 avoids
 /// the switch.
-pub fn service_port(registration: u16, nat_traversal: NatTraversal) -> u16 {
+pub fn registration_service_port(ike_port: u16, nat_traversal: NatTraversal) -> u16 {
     match nat_traversal {
         NatTraversal::Auto | NatTraversal::Required => NAT_TRAVERSAL_PORT,
-        NatTraversal::Disabled => registration,
+        NatTraversal::Disabled => ike_port,
     }
 }
 

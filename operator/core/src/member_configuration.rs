@@ -28,19 +28,19 @@ use crds::v1alpha1::{
 };
 
 use crate::fingerprint;
-use crate::flow::ValueError;
+use crate::flow::FlowParseError;
 use crate::group_sharing::GroupKey;
 use crate::list_utils::sorted_unique;
 use crate::member::{
-    MemberEnvironment, allows_kubelet_probes, expand_preset, fail_close_exemptions, preset_flows,
-    service_port,
+    MemberEnvironment, allows_kubelet_probes, expand_all_presets, expand_preset,
+    flows_allowed_before_registration, registration_service_port,
 };
 pub use common::{
-    LocalGroupSettings, build_group_config, build_host_config, external_key_servers, identity,
-    key_server_identity,
+    LocalGroupSettings, build_group_config, build_host_config, external_key_servers,
+    key_server_identity, member_ike_identity,
 };
 use common::{
-    all_fail_closed, build_base_member_config, extend_unique, fqdn_identity, group_name,
+    are_all_fail_closed, build_base_member_config, extend_unique, fqdn_identity, group_name,
     to_config_entries,
 };
 
@@ -57,7 +57,7 @@ pub struct PodIdentity<'a> {
 
 /// A key server pod that has an IP address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyServer {
+pub struct KeyServerPod {
     /// The pod's StatefulSet ordinal.
     pub ordinal: usize,
     pub addresses: Vec<IpAddr>,
@@ -73,7 +73,7 @@ pub struct Membership<'a> {
     /// references.
     pub host: &'a GetVpnGroup,
     /// The group's key server pods, excluding pods without an IP address.
-    pub key_servers: Vec<KeyServer>,
+    pub key_servers: Vec<KeyServerPod>,
     /// Addresses of the key servers' registration Service.
     pub service_addresses: Vec<IpAddr>,
     /// Addresses of all member pods of `group`. May include this pod's addresses.
@@ -82,7 +82,7 @@ pub struct Membership<'a> {
 
 /// The reason why a member's configuration cannot be built yet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigNotReady {
+pub enum ConfigNotReadyError {
     /// The group has no key server that the member could register with.
     #[error("no key server of group `{0}` has an address yet; the member will retry")]
     NoKeyServers(String),
@@ -91,7 +91,7 @@ pub enum ConfigNotReady {
     /// A custom resource has an invalid CIDR or port range that the API server should have
     /// rejected.
     #[error(transparent)]
-    Value(#[from] ValueError),
+    Value(#[from] FlowParseError),
 }
 
 /// Builds a member pod's configuration. The response also carries a revision, which is a hash of
@@ -101,20 +101,23 @@ pub fn build_pod_config(
     memberships: &[Membership<'_>],
     environment: &MemberEnvironment,
     services: &Services,
-) -> Result<WatchResponse, ConfigNotReady> {
-    let primary = pod.addresses.first().ok_or(ConfigNotReady::NoAddress)?;
+) -> Result<WatchResponse, ConfigNotReadyError> {
+    let primary = pod
+        .addresses
+        .first()
+        .ok_or(ConfigNotReadyError::NoAddress)?;
     let specs: Vec<&GroupMemberSpec> = memberships
         .iter()
         .map(|membership| &membership.member.spec)
         .collect();
-    let sidecar_probes = sidecar_probe_flows(memberships, environment);
+    let sidecar_probes = build_sidecar_probe_flows(memberships, environment);
     let mut plaintext_flows = Vec::new();
-    if all_fail_closed(&specs) {
+    if are_all_fail_closed(&specs) {
         extend_unique(&mut plaintext_flows, &sidecar_probes);
         for membership in memberships {
             extend_unique(
                 &mut plaintext_flows,
-                &fail_close_exemptions(&membership.member, environment),
+                &flows_allowed_before_registration(&membership.member, environment),
             );
         }
     }
@@ -124,7 +127,7 @@ pub fn build_pod_config(
     for membership in memberships {
         extend_unique(
             &mut pod_flows,
-            &preset_flows(&membership.member, environment),
+            &expand_all_presets(&membership.member, environment),
         );
     }
     // Allow unencrypted NodePort traffic only if every GroupMember also allows kubelet probes.
@@ -140,7 +143,7 @@ pub fn build_pod_config(
         .map(|membership| {
             build_pod_group_config(pod, primary, membership, std::mem::take(&mut pod_flows))
         })
-        .collect::<Result<Vec<_>, ConfigNotReady>>()?;
+        .collect::<Result<Vec<_>, ConfigNotReadyError>>()?;
     let host_name = fqdn_identity(pod.name, pod.namespace);
     // Use the certificate subject as the member's default IKE identity if any group identifies
     // members by subject.
@@ -149,7 +152,7 @@ pub fn build_pod_config(
         .find(|membership| membership.group.spec.uses_subject_identity());
     let identity = by_subject.map_or_else(
         || host_name.clone(),
-        |membership| identity(membership.group, pod.name, pod.namespace),
+        |membership| member_ike_identity(membership.group, pod.name, pod.namespace),
     );
     if identity != host_name {
         // Use the FQDN as the IKE identity in groups with a pre-shared key. The default identity is
@@ -227,7 +230,7 @@ pub fn build_pod_config(
 ///
 /// A user may remove `KubeletProbes` while the pod is running. The pod keeps its HTTP probe, so
 /// without these flows it would never become ready again.
-fn sidecar_probe_flows(
+fn build_sidecar_probe_flows(
     memberships: &[Membership<'_>],
     environment: &MemberEnvironment,
 ) -> Vec<Flow> {
@@ -249,7 +252,7 @@ fn build_pod_group_config(
     primary: &IpAddr,
     membership: &Membership<'_>,
     presets: Vec<Flow>,
-) -> Result<GroupConfig, ConfigNotReady> {
+) -> Result<GroupConfig, ConfigNotReadyError> {
     let key = GroupKey::from_group(membership.group);
     let namespace = membership.group.metadata.namespace.as_deref();
     let namespace = namespace.unwrap_or(pod.namespace);
@@ -272,7 +275,7 @@ fn build_pod_group_config(
         .collect();
     rekey_sources.sort_unstable();
     let local = LocalGroupSettings {
-        key_servers: ordered_key_servers(pod, primary, membership)?,
+        key_servers: key_servers_by_preference(pod, primary, membership)?,
         key_server_identities: vec![key_server_identity(group_name(membership.host), namespace)],
         authentication,
         plaintext_flows: presets,
@@ -297,11 +300,11 @@ fn multicast_receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
 /// The GroupMember's `keyServerOrder` overrides the group's default order. Unlisted key servers
 /// follow, sorted by pod ordinal. The registration Service comes last. Addresses in the pod's IP
 /// family are preferred.
-fn ordered_key_servers(
+fn key_servers_by_preference(
     pod: PodIdentity<'_>,
     primary: &IpAddr,
     membership: &Membership<'_>,
-) -> Result<Vec<SocketAddr>, ConfigNotReady> {
+) -> Result<Vec<SocketAddr>, ConfigNotReadyError> {
     let host = membership.host.spec.key_servers.as_ref();
     let member_order = &membership.member.spec.key_server_order;
     let order: &[Ordinal] = match host {
@@ -325,7 +328,7 @@ fn ordered_key_servers(
             .find(|address| address.is_ipv4() == primary.is_ipv4());
         same_family.or(addresses.first()).copied()
     };
-    let mut servers: Vec<&KeyServer> = membership.key_servers.iter().collect();
+    let mut servers: Vec<&KeyServerPod> = membership.key_servers.iter().collect();
     servers.sort_by_key(|server| (rank(server.ordinal), server.ordinal));
     let spread = host.is_some_and(|host| host.registration.selection == KeyServerSelection::Spread);
     if spread && member_order.is_empty() && !servers.is_empty() {
@@ -337,13 +340,13 @@ fn ordered_key_servers(
         .filter_map(|server| preferred_address(&server.addresses))
         .map(|address| SocketAddr::new(address, port))
         .collect();
-    let port_on_service = service_port(port, membership.member.spec.nat_traversal);
+    let port_on_service = registration_service_port(port, membership.member.spec.nat_traversal);
     let service_address = preferred_address(&membership.service_addresses)
         .map(|address| SocketAddr::new(address, port_on_service));
     found.truncate(MAX_KEY_SERVERS - usize::from(service_address.is_some()));
     found.extend(service_address);
     if found.is_empty() && membership.group.spec.external_key_servers.is_none() {
-        return Err(ConfigNotReady::NoKeyServers(
+        return Err(ConfigNotReadyError::NoKeyServers(
             group_name(membership.group).to_owned(),
         ));
     }

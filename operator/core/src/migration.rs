@@ -58,7 +58,7 @@ impl MigrationPlanner<'_> {
     }
 
     /// Moves the migration by at most one step and returns the new status.
-    pub fn advance(
+    pub fn advance_migration(
         &self,
         current: &MigrationStatus,
         blockers: impl FnOnce() -> MigrationBlockers,

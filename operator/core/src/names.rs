@@ -34,7 +34,7 @@ pub fn admin_secret_name(group: &str) -> String {
 }
 
 /// Returns the name of the Secret with the read-only admin API client certificate.
-pub fn reader_secret_name(group: &str) -> String {
+pub fn read_only_client_secret_name(group: &str) -> String {
     format!("{group}-reader")
 }
 

@@ -10,8 +10,8 @@ use crds::v1alpha1::{
 };
 
 use crate::group::{
-    self, Reason, Rejection, ValidatedGroup, creation_order_key, in_same_namespace, name_or_empty,
-    references_group,
+    self, Rejection, RejectionReason, ValidatedGroup, creation_order_key, in_same_namespace,
+    name_or_empty, references_group,
 };
 use crate::group_sharing::{self, GroupKey};
 use crate::labels::{self, Labels};
@@ -66,14 +66,14 @@ impl<'a> ValidationReport<'a> {
     }
 
     /// Looks up a group's validation result by group name.
-    pub fn find(&self, name: &str) -> Option<&GroupValidation<'a>> {
+    pub fn find_group_validation(&self, name: &str) -> Option<&GroupValidation<'a>> {
         let mut groups = self.groups.iter();
         groups.find(|validation| validation.group.metadata.name.as_deref() == Some(name))
     }
 
     /// Looks up a group by name. Returns `None` if the group is missing or invalid.
     pub fn group(&self, name: &str) -> Option<&ValidatedGroup<'a>> {
-        self.find(name)?.outcome.as_ref().ok()
+        self.find_group_validation(name)?.outcome.as_ref().ok()
     }
 }
 
@@ -81,7 +81,7 @@ impl<'a> ValidationReport<'a> {
 ///
 /// If two objects conflict, the older one wins. Objects loaded from files have no creation
 /// timestamp, so the one listed first wins.
-pub fn validate<'a>(
+pub fn validate_resources<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],
     members: &'a [impl Borrow<GroupMember>],
@@ -123,7 +123,7 @@ pub fn validate_with_shared_groups<'a>(
             .find(|it| GroupKey::from_group(it.group) == group_ref);
         let given = validation.as_ref().map(|it| it.group);
         let group = if group_sharing::is_cross_namespace(member) {
-            let member_namespace = group_sharing::namespace(&member.metadata);
+            let member_namespace = group_sharing::namespace_or_default(&member.metadata);
             let mut shared = shared.iter().map(Borrow::borrow);
             let group = given
                 .filter(|group| group_sharing::could_allow_namespace(group, member_namespace))
@@ -138,7 +138,7 @@ pub fn validate_with_shared_groups<'a>(
         let checked = group.and_then(|group| {
             check_key_server_order(member, host.unwrap_or(group))?;
             check_nat_traversal(member, group)?;
-            check_selector(member, &key_servers)
+            check_selector_excludes_key_servers(member, &key_servers)
         });
         match (checked, validation) {
             (Ok(()), Some(validation)) => validation.members.push(member),
@@ -166,12 +166,19 @@ fn validate_group<'a>(
             let message = "the group has `externalKeyServers`, which define its rules; configure the rules on those key servers and delete this object";
             let rejections = associations
                 .filter(|it| references_group(&it.metadata, &it.spec.group_ref.name, group))
-                .map(|it| it.reject(GROUP_REF_FIELD_PATH, Reason::InvalidReference, message));
+                .map(|it| {
+                    it.reject(
+                        GROUP_REF_FIELD_PATH,
+                        RejectionReason::InvalidReference,
+                        message,
+                    )
+                });
             (None, Err(rejections.collect()))
         }
         Ok(host) => {
             let shared = require_authorization_if_shared(groups, group);
-            let outcome = shared.and_then(|()| group::validate(group, associations));
+            let outcome =
+                shared.and_then(|()| group::validate_with_associations(group, associations));
             (Some(host), outcome)
         }
         Err(rejection) => (None, Err(vec![rejection])),
@@ -191,12 +198,12 @@ fn check_nat_traversal(member: &GroupMember, group: &GetVpnGroup) -> Result<(), 
         return Ok(());
     }
     let message = "cannot be required with GDOI; use 'Auto' or 'Disabled'";
-    Err(member.reject("spec.natTraversal", Reason::InvalidValue, message))
+    Err(member.reject("spec.natTraversal", RejectionReason::InvalidValue, message))
 }
 
 fn reject_for_missing_group(object: &impl Rejectable, field: &str, group: &str) -> Rejection {
     let message = format!("there is no GetVpnGroup `{group}` in this namespace");
-    object.reject(field, Reason::GroupNotFound, message)
+    object.reject(field, RejectionReason::GroupNotFound, message)
 }
 
 /// Returns the group that owns the key servers: the target of `keyServersFrom` if set, otherwise
@@ -217,7 +224,7 @@ fn find_key_server_owner<'a>(
         let message = format!(
             "`{host_name}` has no key servers of its own; reference a group that has `keyServers`"
         );
-        return Err(group.reject(field, Reason::InvalidReference, message));
+        return Err(group.reject(field, RejectionReason::InvalidReference, message));
     }
     Ok(host)
 }
@@ -238,7 +245,10 @@ fn require_authorization_if_shared(
                 "may not be 'Disabled' while `{}` uses the same key servers; specify which members may join this group",
                 name_or_empty(&guest.metadata)
             );
-            let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
+            let (field, reason) = (
+                "spec.authorization.mode",
+                RejectionReason::AuthorizationRequired,
+            );
             Err(vec![group.reject(field, reason, message)])
         }
         _ => Ok(()),
@@ -260,7 +270,7 @@ fn reject_duplicate_group_ids(validation: &mut [GroupValidation<'_>]) {
             let owner = name_or_empty(&owner.metadata);
             let message =
                 format!("group ID {group_id} is already used by `{owner}` on the same key servers");
-            let rejection = group.reject("spec.groupID", Reason::GroupIdConflict, message);
+            let rejection = group.reject("spec.groupID", RejectionReason::GroupIdConflict, message);
             validation.outcome = Err(vec![rejection]);
         }
     }
@@ -279,7 +289,11 @@ fn check_key_server_order(member: &GroupMember, host: &GetVpnGroup) -> Result<()
     };
     let message =
         format!("refers to key server {out_of_range}, but the group has {count}, numbered from 0");
-    Err(member.reject("spec.keyServerOrder", Reason::InvalidValue, message))
+    Err(member.reject(
+        "spec.keyServerOrder",
+        RejectionReason::InvalidValue,
+        message,
+    ))
 }
 
 /// Returns `(group, key server pod labels)` for each group that owns key servers.
@@ -296,7 +310,7 @@ fn key_server_pod_labels<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup
 
 /// Rejects a GroupMember whose selector matches key server pods, because key servers cannot be
 /// members. An empty selector is accepted, because it never selects key servers.
-fn check_selector(
+fn check_selector_excludes_key_servers(
     member: &GroupMember,
     key_servers: &[(&GetVpnGroup, Labels)],
 ) -> Result<(), Rejection> {
@@ -316,7 +330,7 @@ fn check_selector(
             );
             Err(member.reject(
                 "spec.podSelector.matchLabels",
-                Reason::InvalidValue,
+                RejectionReason::InvalidValue,
                 message,
             ))
         }

@@ -116,7 +116,7 @@ impl NamespaceProtection {
                 problems.push(format!("GetVpnGroup `{group}` allows `{name}` only through node agents; use those, or change its `spec.allowedNamespaces.placement`"));
             }
         }
-        let conflicts = |member: &&GroupMember| match pod_selection::name(member)
+        let conflicts = |member: &&GroupMember| match pod_selection::group_member_name(member)
             == DEFAULT_GROUP_MEMBER_NAME
         {
             true => {
@@ -128,7 +128,7 @@ impl NamespaceProtection {
         if let Some(other) = members.into_iter().find(conflicts) {
             problems.push(format!(
                 "namespace `{name}` already has the GroupMember `{}`; edit that one, or remove it first",
-                pod_selection::name(other)
+                pod_selection::group_member_name(other)
             ));
         }
         problems
@@ -147,7 +147,7 @@ impl NamespaceProtection {
             None => self.allowed_namespaces(&names),
             Some(_) => json!({ "names": names }),
         };
-        (names != listed).then(|| allowed_namespaces_patch(group, &allowed))
+        (names != listed).then(|| build_allowed_namespaces_patch(group, &allowed))
     }
 
     fn allowed_namespaces(&self, names: &BTreeSet<String>) -> Value {
@@ -206,7 +206,7 @@ pub fn default_placement(has_agents: bool) -> MemberPlacement {
 
 /// Returns an error message if the cluster has no default StorageClass. A new group needs one for
 /// its key server volumes.
-pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
+pub fn check_default_storage_class(classes: &[StorageClass]) -> Option<String> {
     let is_default = |it: &StorageClass| {
         labels::annotation(&it.metadata, DEFAULT_STORAGE_CLASS_ANNOTATION) == Some("true")
     };
@@ -216,7 +216,7 @@ pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
 }
 
 /// Returns whether the object has the [`CREATED_BY_LABEL`].
-pub fn is_created_by_protect(object: &ObjectMeta) -> bool {
+pub fn is_created_by_namespace_protection(object: &ObjectMeta) -> bool {
     let (label, value) = CREATED_BY_LABEL;
     labels::get(object, label) == Some(value)
 }
@@ -227,7 +227,8 @@ pub fn managed_namespace_names(group: &GetVpnGroup) -> Option<BTreeSet<String>> 
     let allowed = group.spec.allowed_namespaces.as_ref();
     let takes_names = allowed.is_none_or(|it| it.selector.is_some() || it.names.is_some());
     let names = allowed.into_iter().flat_map(|it| &it.names).flatten();
-    (takes_names && is_created_by_protect(&group.metadata)).then(|| names.cloned().collect())
+    (takes_names && is_created_by_namespace_protection(&group.metadata))
+        .then(|| names.cloned().collect())
 }
 
 /// Builds a merge patch that removes `namespace` from the group's `allowedNamespaces.names`.
@@ -242,12 +243,12 @@ pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> O
         true if has_selector => json!({ "names": null }),
         true => Value::Null,
     };
-    Some(allowed_namespaces_patch(group, &allowed))
+    Some(build_allowed_namespaces_patch(group, &allowed))
 }
 
 /// Builds a merge patch for `allowedNamespaces`. The patch replaces the whole list, so it includes
 /// `resourceVersion` to fail on a concurrent change.
-fn allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value {
+fn build_allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value {
     json!({
         "metadata": { "resourceVersion": group.metadata.resource_version },
         "spec": { "allowedNamespaces": allowed },

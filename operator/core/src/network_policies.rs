@@ -41,7 +41,7 @@ pub struct NetworkPolicyPodInfo<'a> {
 
 /// Computes a pod's allowed ingress and egress from the NetworkPolicies in the pod's namespace.
 /// `local` is the pod to evaluate, and `members` lists its possible peers.
-pub fn allowed_traffic<'a>(
+pub fn compute_allowed_traffic<'a>(
     local: NetworkPolicyPodInfo<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
     members: &[NetworkPolicyPodInfo<'_>],
@@ -211,7 +211,7 @@ impl PolicyContext<'_> {
             let except = block.except.iter().flatten();
             Some(PeerNetworks {
                 networks: vec![network],
-                except: aggregate(except.filter_map(|it| it.parse().ok())),
+                except: aggregate_prefixes(except.filter_map(|it| it.parse().ok())),
             })
         });
         let members = self.selected_members(peers).into_iter();
@@ -250,7 +250,7 @@ struct PeerNetworks {
 impl PeerNetworks {
     /// Aggregates `addresses` into networks. Returns `None` if there are no addresses.
     fn from_addresses(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
-        let networks = aggregate(addresses.into_iter().map(IpNet::from));
+        let networks = aggregate_prefixes(addresses.into_iter().map(IpNet::from));
         (!networks.is_empty()).then_some(Self {
             networks,
             except: Vec::new(),
@@ -266,7 +266,7 @@ impl PeerNetworks {
     }
 }
 
-fn aggregate(networks: impl Iterator<Item = IpNet>) -> Vec<IpNet> {
+fn aggregate_prefixes(networks: impl Iterator<Item = IpNet>) -> Vec<IpNet> {
     let mut networks = IpNet::aggregate(&networks.collect());
     networks.sort_unstable();
     networks

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerPort, Node, Pod, Probe, Ser
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
-use crate::group_member::pods::containers;
+use crate::group_member::pods::all_containers;
 use crate::labels;
 use crate::list_utils::sorted_unique;
 use crate::services::{PodLocation, SERVICE_NAME_LABEL, port_number, resolve_port};
@@ -38,15 +38,15 @@ const MAX_NEXT_HOPS: usize = 8;
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// Returns the node name, zone and node addresses for pods on `node`.
-pub fn pod_location(node: &Node) -> PodLocation {
+pub fn pod_location_for_node(node: &Node) -> PodLocation {
     PodLocation {
         node: node.metadata.name.clone().unwrap_or_default(),
         zone: labels::get(&node.metadata, ZONE_LABEL).map(str::to_owned),
-        node_addresses: status_addresses(node),
+        node_addresses: node_status_ips(node),
     }
 }
 
-fn status_addresses(node: &Node) -> Vec<IpAddr> {
+fn node_status_ips(node: &Node) -> Vec<IpAddr> {
     let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
     let own = all.filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"));
     sorted_unique(own.filter_map(|address| address.address.parse().ok()))
@@ -81,7 +81,7 @@ pub fn kubelet_probe_source_addresses(
     next_hops: &[IpAddr],
     is_pod: &dyn Fn(IpAddr) -> bool,
 ) -> Vec<IpAddr> {
-    let mut found = status_addresses(node);
+    let mut found = node_status_ips(node);
     found.extend(first_pod_cidr_addresses(node));
     found.extend(ovn_management_addresses(node));
     found.extend(next_hops);
@@ -150,7 +150,7 @@ fn nth_host(network: &IpNet, offset: u8) -> Option<IpAddr> {
 /// Returns the TCP ports of the pod's HTTP, gRPC and TCP probes and lifecycle hooks. Exec handlers
 /// do not use the network.
 pub fn probe_ports(pod: &Pod) -> Vec<u16> {
-    sorted_unique(containers(pod).flat_map(probe_and_hook_ports))
+    sorted_unique(all_containers(pod).flat_map(probe_and_hook_ports))
 }
 
 fn probe_and_hook_ports(container: &Container) -> Vec<u16> {

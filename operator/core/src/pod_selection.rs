@@ -31,12 +31,12 @@ impl<'a> PodLabels<'a> {
     pub fn from_metadata(pod: &'a ObjectMeta) -> Self {
         Self {
             labels: labels::get_all(pod),
-            annotations: pod.annotations.as_ref().unwrap_or(&labels::EMPTY),
+            annotations: pod.annotations.as_ref().unwrap_or(&labels::EMPTY_LABELS),
         }
     }
 
     /// Returns the GroupMember names in the pod's annotation, in order and without duplicates.
-    pub fn annotated_members(&self) -> Vec<&str> {
+    pub fn member_names_from_annotation(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
         let text = self.annotations.get(labels::GROUP_MEMBERS_ANNOTATION);
         for name in text.map(String::as_str).unwrap_or_default().split(',') {
@@ -51,7 +51,7 @@ impl<'a> PodLabels<'a> {
 
 /// Returns whether the pod has the label `member.getvpn.dev/<member>`.
 pub fn has_membership_label(pod: &Pod, member: &str) -> bool {
-    labels::get(&pod.metadata, &labels::membership_key(member)).is_some()
+    labels::get(&pod.metadata, &labels::membership_label_key(member)).is_some()
 }
 
 /// Returns whether a pod is eligible for injection: it has not opted out and is not a key server.
@@ -118,7 +118,7 @@ impl<'a> SelectorIndex<'a> {
             return Ok(Vec::new());
         }
         let mut matched = Vec::new();
-        for name in pod.annotated_members() {
+        for name in pod.member_names_from_annotation() {
             let Some(member) = self.get(name) else {
                 return Err(format!(
                     "the annotation `{}` names GroupMember `{}`, which is not in this namespace; create it first, or correct the name",
@@ -134,7 +134,7 @@ impl<'a> SelectorIndex<'a> {
             }
             matched.push(member);
         }
-        let candidates = self.candidates(pod).into_iter();
+        let candidates = self.find_candidate_members(pod).into_iter();
         matched.extend(candidates.filter(|member| is_selected_by(pod, member)));
         matched.sort_by_key(|member| member.metadata.name.as_deref());
         matched.dedup_by_key(|member| member.metadata.name.as_deref());
@@ -142,7 +142,7 @@ impl<'a> SelectorIndex<'a> {
     }
 
     /// Returns the GroupMembers whose selector might match `pod` according to the index.
-    fn candidates(&self, pod: PodLabels<'_>) -> Vec<&'a GroupMember> {
+    fn find_candidate_members(&self, pod: PodLabels<'_>) -> Vec<&'a GroupMember> {
         let labels = pod.labels.iter();
         let indexed = labels.filter_map(|(label, value)| {
             let members: Option<&Vec<&'a GroupMember>> =
@@ -155,7 +155,7 @@ impl<'a> SelectorIndex<'a> {
 
 /// Collects the pod selectors of a group's GroupMembers for `status.podSelectors`. The number of
 /// selectors is capped. A ValidatingAdmissionPolicy matches pods against them.
-pub fn pod_selectors<'a>(
+pub fn build_status_pod_selectors<'a>(
     members: impl IntoIterator<Item = &'a GroupMember>,
     group: &str,
 ) -> BTreeMap<String, Vec<MemberSelector>> {
@@ -167,7 +167,7 @@ pub fn pod_selectors<'a>(
     let selector = |member: &&GroupMember| {
         let selector = member.spec.pod_selector.clone();
         MemberSelector {
-            group_member: name(member),
+            group_member: group_member_name(member),
             match_labels: selector.unwrap_or_default().match_labels,
         }
     };
@@ -197,7 +197,7 @@ pub(super) fn sanitize_name(name: &str) -> &str {
     }
 }
 
-pub(super) fn name(member: &GroupMember) -> String {
+pub(super) fn group_member_name(member: &GroupMember) -> String {
     member.metadata.name.clone().unwrap_or_default()
 }
 
@@ -228,7 +228,7 @@ mod tests {
         for count in [1, 10, 1_000] {
             let members: Vec<GroupMember> = (0..count).map(member).collect();
             let selectors = SelectorIndex::new(&members);
-            assert_eq!(selectors.candidates(pod).len(), 1, "{count}");
+            assert_eq!(selectors.find_candidate_members(pod).len(), 1, "{count}");
             assert_eq!(selectors.members_for_pod(pod), Ok(vec![&members[0]]));
         }
     }

@@ -17,7 +17,7 @@ use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::fingerprint;
-use crate::flow::ValueError;
+use crate::flow::FlowParseError;
 use crate::group::ValidatedGroup;
 use crate::list_utils::join;
 use crate::rule_expansion::expand_rule;
@@ -41,7 +41,7 @@ pub enum BuildError {
         rule: String,
         /// Name of the invalid field in the rule.
         field: &'static str,
-        cause: ValueError,
+        cause: FlowParseError,
     },
     #[error("`{field}` is {value}, which is out of range")]
     OutOfRange { field: &'static str, value: i64 },
@@ -72,17 +72,17 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
     if let (RekeyTransport::Multicast { address, .. }, Some(first)) =
         (&rekey.transport, associations.first_mut())
     {
-        first.rules.insert(0, rekey_exemption_rule(*address));
+        first.rules.insert(0, build_rekey_exemption_rule(*address));
     }
     let policy = GroupPolicy {
-        name: required_name(&validated.group.metadata)?,
-        group_id: convert_int("groupID", spec.group_id)?,
+        name: require_object_name(&validated.group.metadata)?,
+        group_id: convert_int_field("groupID", spec.group_id)?,
         direction: match spec.direction {
             ResourceDirection::Bidirectional => Direction::Both,
             ResourceDirection::ReceiveOnly => Direction::ReceiveOnly,
         },
-        sender_id_bits: convert_int("traffic.senderIDBits", spec.traffic.sender_id_bits)?,
-        prestaged_keys: convert_int("traffic.prestagedKeys", spec.traffic.prestaged_keys)?,
+        sender_id_bits: convert_int_field("traffic.senderIDBits", spec.traffic.sender_id_bits)?,
+        prestaged_keys: convert_int_field("traffic.prestagedKeys", spec.traffic.prestaged_keys)?,
         activation_delay_ms: seconds_to_millis(
             "traffic.activationDelaySeconds",
             spec.traffic.activation_delay_seconds,
@@ -105,9 +105,11 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
 ///
 /// Shared key servers trust the CAs of all their groups. Without this restriction, one group's
 /// certificate could authorize access to another group.
-pub fn build_for_cluster(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
+pub fn build_with_group_isolation(
+    validated: &ValidatedGroup<'_>,
+) -> Result<GroupPolicy, BuildError> {
     let mut policy = build(validated)?;
-    authorization::restrict_to_own_certificates(validated.group, &mut policy.authorization);
+    authorization::restrict_to_group_certificates(validated.group, &mut policy.authorization);
     Ok(policy)
 }
 
@@ -137,22 +139,22 @@ pub fn summarize(policy: &GroupPolicy) -> PolicySummary {
             .rules()
             .filter(|rule| rule.name.starts_with(IMPLICIT_RULE_NAME_PREFIX))
             .count(),
-        revision: revision(policy),
+        revision: compute_revision_hash(policy),
         gdoi_losses: policy.gdoi_losses(),
     }
 }
 
 /// Returns the policy's fingerprint, which is stable across machines and operator versions.
-pub fn revision(policy: &GroupPolicy) -> String {
+pub fn compute_revision_hash(policy: &GroupPolicy) -> String {
     fingerprint::hash_hex(policy)
 }
 
-fn required_name(object: &ObjectMeta) -> Result<String, BuildError> {
+fn require_object_name(object: &ObjectMeta) -> Result<String, BuildError> {
     let name = object.name.clone();
     name.ok_or(BuildError::Missing("metadata.name"))
 }
 
-pub(crate) fn convert_int<T: TryFrom<i32>>(
+pub(crate) fn convert_int_field<T: TryFrom<i32>>(
     field: &'static str,
     value: i32,
 ) -> Result<T, BuildError> {
@@ -163,7 +165,7 @@ pub(crate) fn convert_int<T: TryFrom<i32>>(
 }
 
 fn seconds_to_millis(field: &'static str, seconds: i32) -> Result<u32, BuildError> {
-    convert_int::<u32>(field, seconds)?
+    convert_int_field::<u32>(field, seconds)?
         .checked_mul(1000)
         .ok_or(BuildError::OutOfRange {
             field,
@@ -171,7 +173,7 @@ fn seconds_to_millis(field: &'static str, seconds: i32) -> Result<u32, BuildErro
         })
 }
 
-fn rekey_exemption_rule(address: IpAddr) -> Rule {
+fn build_rekey_exemption_rule(address: IpAddr) -> Rule {
     let any: IpNet = match address {
         IpAddr::V4(_) => IpNet::V4(ipnet::Ipv4Net::default()),
         IpAddr::V6(_) => IpNet::V6(ipnet::Ipv6Net::default()),
@@ -201,27 +203,33 @@ fn build_rekey_policy(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, Bui
                     .address
                     .parse()
                     .map_err(|_| BuildError::Address(multicast.address.clone()))?,
-                port: convert_int("rekey.multicast.port", multicast.port)?,
-                hop_limit: convert_int("rekey.multicast.hopLimit", multicast.hop_limit)?,
+                port: convert_int_field("rekey.multicast.port", multicast.port)?,
+                hop_limit: convert_int_field("rekey.multicast.hopLimit", multicast.hop_limit)?,
                 interface: multicast.interface_name.clone(),
             }
         }
     };
     Ok(RekeyPolicy {
         transport,
-        kek_lifetime_seconds: convert_int("rekey.kekLifetimeSeconds", rekey.kek_lifetime_seconds)?,
-        lead_time_seconds: convert_int("rekey.leadTimeSeconds", rekey.lead_time_seconds)?,
-        retransmit_attempts: convert_int("rekey.retransmit.attempts", rekey.retransmit.attempts)?,
+        kek_lifetime_seconds: convert_int_field(
+            "rekey.kekLifetimeSeconds",
+            rekey.kek_lifetime_seconds,
+        )?,
+        lead_time_seconds: convert_int_field("rekey.leadTimeSeconds", rekey.lead_time_seconds)?,
+        retransmit_attempts: convert_int_field(
+            "rekey.retransmit.attempts",
+            rekey.retransmit.attempts,
+        )?,
         retransmit_period_ms: seconds_to_millis(
             "rekey.retransmit.periodSeconds",
             rekey.retransmit.period_seconds,
         )?,
-        batch_size: convert_int("rekey.unicast.batchSize", rekey.unicast.batch_size)?,
+        batch_size: convert_int_field("rekey.unicast.batchSize", rekey.unicast.batch_size)?,
         acknowledgement_timeout_ms: seconds_to_millis(
             "rekey.unicast.acknowledgementTimeoutSeconds",
             rekey.unicast.acknowledgement_timeout_seconds,
         )?,
-        eviction_threshold: convert_int(
+        eviction_threshold: convert_int_field(
             "rekey.unicast.evictionThreshold",
             rekey.unicast.eviction_threshold,
         )?,
@@ -237,7 +245,7 @@ fn build_sa_policy(
     association: &SecurityAssociation,
 ) -> Result<SecurityAssociationPolicy, BuildError> {
     let (spec, traffic) = (&association.spec, &validated.group.spec.traffic);
-    let name = required_name(&association.metadata)?;
+    let name = require_object_name(&association.metadata)?;
     let mut rules = Vec::new();
     for rule in &spec.rules {
         let rule_error = |(field, cause)| BuildError::Rule {
@@ -254,7 +262,7 @@ fn build_sa_policy(
         .unwrap_or(traffic.lifetime_kilobytes);
     Ok(SecurityAssociationPolicy {
         name,
-        order: convert_int("order", spec.order)?,
+        order: convert_int_field("order", spec.order)?,
         encryption: match spec.transform.encryption {
             Encryption::Aes256Gcm => EspEncryption::Aes256Gcm,
             Encryption::Aes128Gcm => EspEncryption::Aes128Gcm,
@@ -288,7 +296,7 @@ fn anti_replay_window_ms(association: &SecurityAssociation) -> Result<u32, Build
     let anti_replay = &association.spec.anti_replay;
     match (anti_replay.window_seconds, anti_replay.window_milliseconds) {
         (Some(seconds), _) => seconds_to_millis("antiReplay.windowSeconds", seconds),
-        (None, Some(window)) => convert_int("antiReplay.windowMilliseconds", window),
+        (None, Some(window)) => convert_int_field("antiReplay.windowMilliseconds", window),
         (None, None) => Ok(DEFAULT_ANTI_REPLAY_WINDOW_MS),
     }
 }

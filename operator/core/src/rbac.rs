@@ -42,7 +42,7 @@ pub const LEADER_LEASE_NAME: &str = "getvpn-operator";
 
 /// Name of the Secret that holds the operator's CA and TLS server certificate. The webhook and the
 /// enrolment endpoint both use this certificate.
-pub const SERVING_SECRET: &str = "getvpn-operator-serving";
+pub const SERVING_CERT_SECRET_NAME: &str = "getvpn-operator-serving";
 
 /// All RBAC rules of the operator, each with its purpose.
 pub const RULES: &[Rule] = &[

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// The reason for rejecting an object, as reported in its `Accepted` or `PolicyAccepted` condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub enum RejectionReason {
     /// The group shares key servers but has authorization disabled.
     AuthorizationRequired,
     /// Another group on the same key servers has the same `groupID`.
@@ -30,7 +30,7 @@ pub enum Reason {
     Shadowed,
 }
 
-impl Reason {
+impl RejectionReason {
     /// Returns the string for the condition's `reason` field.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -58,14 +58,14 @@ pub struct Rejection {
     /// Path of the invalid field.
     pub field: String,
     /// The reason reported in the object's condition.
-    pub reason: Reason,
+    pub reason: RejectionReason,
     /// A description of the problem and its remedy.
     pub message: String,
 }
 
 impl Rejection {
     /// Formats the rejection as `field: message`, without the object's kind and name.
-    pub fn field_message(&self) -> String {
+    pub fn format_field_and_message(&self) -> String {
         format!("{}: {}", self.field, self.message)
     }
 
@@ -74,7 +74,7 @@ impl Rejection {
     pub(crate) fn is_invalid_reference(&self) -> bool {
         matches!(
             self.reason,
-            Reason::GroupNotFound | Reason::InvalidReference
+            RejectionReason::GroupNotFound | RejectionReason::InvalidReference
         )
     }
 }
@@ -84,7 +84,12 @@ pub(crate) trait Rejectable {
     /// Returns the resource's kind and metadata.
     fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta);
 
-    fn reject(&self, field: &str, reason: Reason, message: impl Into<String>) -> Rejection {
+    fn reject(
+        &self,
+        field: &str,
+        reason: RejectionReason,
+        message: impl Into<String>,
+    ) -> Rejection {
         let (kind, metadata) = self.kind_and_metadata();
         Rejection {
             kind,

@@ -4,11 +4,11 @@ use crds::policy::{MEMBERS, Rule};
 use crds::v1alpha1::{Between, Mirror, Protocol, TrafficRule};
 use ipnet::IpNet;
 
-use crate::flow::{self, ValueError};
+use crate::flow::{self, FlowParseError};
 
 /// Name suffix of a generated reverse-direction rule. User-defined rule names cannot contain a dot,
 /// so the names never collide.
-const MIRROR_SUFFIX: &str = ".mirror";
+const REVERSE_RULE_NAME_SUFFIX: &str = ".mirror";
 
 /// Converts a SecurityAssociation rule to policy rules. Adds a rule for the reverse direction if
 /// needed. A `between: Members` rule yields separate IPv4 and IPv6 rules.
@@ -16,7 +16,7 @@ const MIRROR_SUFFIX: &str = ".mirror";
 /// # Errors
 /// Returns the name of the invalid field and the cause. This cannot happen for objects that passed
 /// admission validation.
-pub fn expand_rule(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, ValueError)> {
+pub fn expand_rule(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, FlowParseError)> {
     let Some(Between::Members) = rule.between else {
         let source = flow::parse_prefix(&rule.source).map_err(|error| ("source", error))?;
         let destination =
@@ -49,7 +49,7 @@ fn build_forward_and_reverse_rules(
     name: String,
     source: IpNet,
     destination: IpNet,
-) -> Result<Vec<Rule>, (&'static str, ValueError)> {
+) -> Result<Vec<Rule>, (&'static str, FlowParseError)> {
     let forward = Rule {
         name,
         action: rule.action,
@@ -70,7 +70,7 @@ fn build_forward_and_reverse_rules(
         return Ok(vec![forward]);
     }
     let reverse = Rule {
-        name: format!("{}{MIRROR_SUFFIX}", forward.name),
+        name: format!("{}{REVERSE_RULE_NAME_SUFFIX}", forward.name),
         source: forward.destination,
         destination: forward.source,
         source_ports: forward.destination_ports.clone(),
@@ -81,7 +81,7 @@ fn build_forward_and_reverse_rules(
 }
 
 /// Returns whether every packet that matches `inner` also matches `outer`.
-pub fn covers(outer: &Rule, inner: &Rule) -> bool {
+pub fn rule_covers(outer: &Rule, inner: &Rule) -> bool {
     outer
         .protocol
         .is_none_or(|number| inner.protocol == Some(number))

@@ -24,8 +24,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::labels;
 use crate::list_utils::sorted_unique;
 
-pub use node_ports::node_port_flows;
-pub use ports::{FeedService, build_feed_services};
+pub use node_ports::build_node_port_bypass_flows;
+pub use ports::{StreamedService, build_streamed_services};
 pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};
 
 /// The label that links an EndpointSlice to its Service.
@@ -52,7 +52,7 @@ pub struct PodLocation {
 /// A Service for which members may have to perform DNAT. Its endpoints are not yet filtered by node
 /// or zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServiceCandidate {
+pub struct DnatCandidateService {
     name: String,
     /// Whether member pods are, or may become, endpoints of the Service.
     targets_members: bool,
@@ -61,10 +61,10 @@ pub struct ServiceCandidate {
     external_addresses: Vec<IpAddr>,
     affinity_seconds: Option<u32>,
     is_node_local: bool,
-    ports: Vec<CandidatePort>,
+    ports: Vec<DnatCandidatePort>,
 }
 
-impl ServiceCandidate {
+impl DnatCandidateService {
     /// Returns a copy of the Service without `externalIPs`, for pods in other namespaces.
     ///
     /// A user can put any address in `externalIPs`. Keeping the field would let that user hijack
@@ -78,7 +78,7 @@ impl ServiceCandidate {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct CandidatePort {
+struct DnatCandidatePort {
     protocol: ServiceProtocol,
     port: u16,
     node_port: Option<u16>,
@@ -102,13 +102,13 @@ pub fn find_services_for_dnat(
     pods: &[MemberPod<'_>],
     members: &[&GroupMember],
     networks: &[IpNet],
-) -> Vec<ServiceCandidate> {
+) -> Vec<DnatCandidateService> {
     let member_addresses: BTreeSet<IpAddr> = pods
         .iter()
         .flat_map(|pod| pod.addresses.iter().copied())
         .collect();
     let by_service = group_slices_by_service(slices);
-    let mut found: Vec<ServiceCandidate> = services
+    let mut found: Vec<DnatCandidateService> = services
         .iter()
         .filter_map(|service| {
             let name = service.metadata.name.as_deref()?;
@@ -118,7 +118,11 @@ pub fn find_services_for_dnat(
                 || may_target_members(service, pods, members);
             let covered_by_rules = || {
                 !is_key_server_service(service)
-                    && rules::covers_service(networks, &addresses(service), &endpoints)
+                    && rules::service_matches_networks(
+                        networks,
+                        &all_service_ips(service),
+                        &endpoints,
+                    )
             };
             (targets_members || covered_by_rules())
                 .then(|| parse_service(service, slices, targets_members))
@@ -173,9 +177,9 @@ fn parse_service(
     service: &Service,
     slices: &[&EndpointSlice],
     targets_members: bool,
-) -> Option<ServiceCandidate> {
+) -> Option<DnatCandidateService> {
     let spec = service.spec.as_ref()?;
-    let addresses = addresses(service);
+    let addresses = all_service_ips(service);
     if addresses.is_empty() {
         // Skip headless and ExternalName Services, which have no IP address for DNAT.
         return None;
@@ -188,14 +192,14 @@ fn parse_service(
             // Default to three hours, like the API server's session affinity timeout.
             .unwrap_or(10_800)
     });
-    let mut ports: Vec<CandidatePort> = spec
+    let mut ports: Vec<DnatCandidatePort> = spec
         .ports
         .iter()
         .flatten()
         .filter_map(|port| parse_service_port(port, slices))
         .collect();
     ports.sort_by_key(|port| (port.protocol, port.port));
-    Some(ServiceCandidate {
+    Some(DnatCandidateService {
         name: format!(
             "{}/{}",
             service.metadata.namespace.as_deref().unwrap_or_default(),
@@ -213,7 +217,7 @@ fn parse_service(
 }
 
 /// Returns all addresses at which the Service is reachable from within the cluster.
-fn addresses(service: &Service) -> Vec<IpAddr> {
+fn all_service_ips(service: &Service) -> Vec<IpAddr> {
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
@@ -230,11 +234,11 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
     let others = external
         .chain(balancer)
         .filter_map(|address| address.parse().ok());
-    sorted_unique(cluster_addresses(service).into_iter().chain(others))
+    sorted_unique(cluster_ips_of_service(service).into_iter().chain(others))
 }
 
 /// Returns the cluster IPs of a Service.
-pub fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
+pub fn cluster_ips_of_service(service: &Service) -> Vec<IpAddr> {
     let all = service
         .spec
         .iter()
@@ -245,7 +249,7 @@ pub fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
     all.filter_map(|address| address.parse().ok()).collect()
 }
 
-fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePort> {
+fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCandidatePort> {
     let protocol = parse_protocol(port.protocol.as_deref())?;
     let name = port.name.as_deref().unwrap_or_default();
     let mut endpoints: Vec<feed::Endpoint> = Vec::new();
@@ -264,7 +268,7 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<Candidat
     // EndpointSlices.
     endpoints.sort();
     endpoints.dedup_by_key(|endpoint| endpoint.address);
-    Some(CandidatePort {
+    Some(DnatCandidatePort {
         protocol,
         port: port_number(port.port)?,
         node_port: port.node_port.and_then(port_number),
@@ -327,8 +331,8 @@ pub(crate) fn port_number(port: i32) -> Option<u16> {
 ///
 /// Omits Services with an address in `node_translated`, so that the node performs their DNAT.
 /// Services backed by member pods are never omitted.
-pub fn resolve_for_pod_location(
-    candidates: &[ServiceCandidate],
+pub fn build_pod_dnat_table(
+    candidates: &[DnatCandidateService],
     location: &PodLocation,
     node_translated: &[IpAddr],
 ) -> Services {
@@ -369,8 +373,8 @@ pub fn resolve_for_pod_location(
 
 /// Returns the endpoints that kube-proxy would use at `location`.
 fn select_endpoints(
-    candidate: &ServiceCandidate,
-    port: &CandidatePort,
+    candidate: &DnatCandidateService,
+    port: &DnatCandidatePort,
     location: &PodLocation,
 ) -> Vec<Endpoint> {
     let (local, zone) = (candidate.is_node_local, location.zone.as_deref());

@@ -18,7 +18,11 @@ pub struct TraceCollector {
 impl TraceCollector {
     /// Builds the OpenTelemetry environment variables for a pod. They set the collector endpoint
     /// and identify the pod. Both arguments may use Kubernetes `$(NAME)` variable references.
-    pub(crate) fn env_vars(&self, namespace: &str, pod: &str) -> Vec<(&'static str, String)> {
+    pub(crate) fn build_otel_env_vars(
+        &self,
+        namespace: &str,
+        pod: &str,
+    ) -> Vec<(&'static str, String)> {
         let mut variables = vec![
             ("OTEL_EXPORTER_OTLP_ENDPOINT", self.endpoint.clone()),
             (
@@ -35,7 +39,7 @@ impl TraceCollector {
     /// Builds the volume for the trace collector's CA bundle, if a bundle is configured. Returns
     /// the volume and its mount path. The volume is optional, so a missing ConfigMap does not block
     /// pod startup.
-    pub(crate) fn ca_volume(&self, name: &str) -> Option<(Volume, &'static str)> {
+    pub(crate) fn build_ca_bundle_volume(&self, name: &str) -> Option<(Volume, &'static str)> {
         let ca_config_map = self.ca_config_map.as_ref()?;
         let volume = Volume {
             name: name.to_owned(),

@@ -90,20 +90,20 @@ pub fn describe_outdated_members<'a>(
 }
 
 /// The first member version that supports `between: Members` rules.
-const MIN_VERSION_FOR_MEMBERS_RULE: Version = Version(0, 2, 0);
+const MIN_VERSION_FOR_MEMBER_TO_MEMBER_RULES: Version = Version(0, 2, 0);
 
 /// Returns a message listing the members whose version does not support `between: Members` rules.
 /// Those members would ignore such a rule.
-pub fn describe_unsupported_members_rule<'a>(
+pub fn describe_members_too_old_for_rule<'a>(
     members: impl IntoIterator<Item = ReportedVersion<'a>>,
 ) -> Option<String> {
     let old = members.into_iter().filter(|it| {
         it.version
             .parse::<Version>()
-            .is_ok_and(|version| version < MIN_VERSION_FOR_MEMBERS_RULE)
+            .is_ok_and(|version| version < MIN_VERSION_FOR_MEMBER_TO_MEMBER_RULES)
     });
     let old = join_truncated(old.map(|it| format!("`{}` ({})", it.name, it.version)))?;
-    let Version(major, minor, patch) = MIN_VERSION_FOR_MEMBERS_RULE;
+    let Version(major, minor, patch) = MIN_VERSION_FOR_MEMBER_TO_MEMBER_RULES;
     Some(format!(
         "`between: Members` needs members of version {major}.{minor}.{patch}: {old}; restart them"
     ))
@@ -145,11 +145,11 @@ mod tests {
         let expected =
             "`between: Members` needs members of version 0.2.0: `a/old` (0.1.0); restart them";
         assert_eq!(
-            describe_unsupported_members_rule(members).as_deref(),
+            describe_members_too_old_for_rule(members).as_deref(),
             Some(expected)
         );
         assert_eq!(
-            describe_unsupported_members_rule(members.into_iter().skip(1)),
+            describe_members_too_old_for_rule(members.into_iter().skip(1)),
             None
         );
     }

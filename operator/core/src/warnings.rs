@@ -7,10 +7,10 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::flow::format_port_ranges;
 use crate::list_utils::join;
-use crate::rule_expansion::covers;
+use crate::rule_expansion::rule_covers;
 
 /// Non-public IPv4 networks: special-purpose ranges (RFC 6890) and multicast.
-const NOT_PUBLIC_V4: [([u8; 4], u8); 12] = [
+const NON_PUBLIC_IPV4_PREFIXES: [([u8; 4], u8); 12] = [
     ([10, 0, 0, 0], 8),
     ([100, 64, 0, 0], 10),
     ([127, 0, 0, 0], 8),
@@ -26,7 +26,7 @@ const NOT_PUBLIC_V4: [([u8; 4], u8); 12] = [
 ];
 
 /// Non-public IPv6 networks, as `(first 32 bits, prefix length)`.
-const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
+const NON_PUBLIC_IPV6_PREFIXES: [([u16; 2], u8); 4] = [
     ([0xfc00, 0], 7),
     ([0xfe80, 0], 10),
     ([0xff00, 0], 8),
@@ -39,15 +39,17 @@ const MIN_RULES_TO_AGGREGATE: usize = 4;
 
 /// The traffic rules of one accepted SecurityAssociation, including the generated reverse-direction
 /// rules.
-pub(crate) struct AssociationRules {
+pub(crate) struct SecurityAssociationRules {
     pub(crate) name: String,
     /// The SecurityAssociation's traffic rules, in the order in which they are evaluated.
     pub(crate) rules: Vec<Rule>,
 }
 
 /// Returns the warnings for a group's accepted SecurityAssociations, as `(object name, message)`.
-pub(crate) fn policy_warnings(objects: &[AssociationRules]) -> Vec<(String, String)> {
-    let permits = |object: &AssociationRules| -> Vec<Rule> {
+pub(crate) fn collect_policy_warnings(
+    objects: &[SecurityAssociationRules],
+) -> Vec<(String, String)> {
+    let permits = |object: &SecurityAssociationRules| -> Vec<Rule> {
         let permit = |rule: &&Rule| rule.action == Action::Permit;
         object.rules.iter().filter(permit).cloned().collect()
     };
@@ -57,13 +59,13 @@ pub(crate) fn policy_warnings(objects: &[AssociationRules]) -> Vec<(String, Stri
         let own_permits = permits(object);
         let messages = own_permits
             .iter()
-            .filter_map(public_address_warning)
+            .filter_map(build_public_address_warning)
             .chain(
                 own_permits
                     .iter()
-                    .filter_map(|rule| missing_mirror_warning(rule, &all_permits)),
+                    .filter_map(|rule| build_missing_reverse_rule_warning(rule, &all_permits)),
             )
-            .chain(aggregation_warning(&own_permits));
+            .chain(build_prefix_aggregation_warning(&own_permits));
         warnings.extend(messages.map(|message| (object.name.clone(), message)));
     }
     warnings
@@ -71,7 +73,7 @@ pub(crate) fn policy_warnings(objects: &[AssociationRules]) -> Vec<(String, Stri
 
 /// Warns about a rule that covers public addresses. GET VPN copies the original addresses into the
 /// outer IP header, so it is suitable only for private networks.
-fn public_address_warning(rule: &Rule) -> Option<String> {
+fn build_public_address_warning(rule: &Rule) -> Option<String> {
     let public = [rule.source, rule.destination]
         .into_iter()
         .find(|network| !is_private(network))?;
@@ -88,20 +90,22 @@ fn public_address_warning(rule: &Rule) -> Option<String> {
 
 fn is_private(network: &IpNet) -> bool {
     match network {
-        IpNet::V4(network) => NOT_PUBLIC_V4.iter().any(|(address, length)| {
+        IpNet::V4(network) => NON_PUBLIC_IPV4_PREFIXES.iter().any(|(address, length)| {
             Ipv4Net::new(Ipv4Addr::from(*address), *length)
                 .is_ok_and(|private| private.contains(network))
         }),
-        IpNet::V6(network) => NOT_PUBLIC_V6.iter().any(|([first, second], length)| {
-            let address = Ipv6Addr::new(*first, *second, 0, 0, 0, 0, 0, 0);
-            Ipv6Net::new(address, *length).is_ok_and(|private| private.contains(network))
-        }),
+        IpNet::V6(network) => NON_PUBLIC_IPV6_PREFIXES
+            .iter()
+            .any(|([first, second], length)| {
+                let address = Ipv6Addr::new(*first, *second, 0, 0, 0, 0, 0, 0);
+                Ipv6Net::new(address, *length).is_ok_and(|private| private.contains(network))
+            }),
     }
 }
 
 /// Warns if no permit rule matches the return traffic of `rule`. Skips multicast rules, because a
 /// multicast address is never a source.
-fn missing_mirror_warning(rule: &Rule, permits: &[Rule]) -> Option<String> {
+fn build_missing_reverse_rule_warning(rule: &Rule, permits: &[Rule]) -> Option<String> {
     let reverse = Rule {
         source: rule.destination,
         destination: rule.source,
@@ -110,7 +114,7 @@ fn missing_mirror_warning(rule: &Rule, permits: &[Rule]) -> Option<String> {
         ..rule.clone()
     };
     let multicast = rule.destination.network().is_multicast();
-    let is_covered = permits.iter().any(|other| covers(other, &reverse));
+    let is_covered = permits.iter().any(|other| rule_covers(other, &reverse));
     (!multicast && !is_covered).then(|| {
         format!(
             "MissingMirror: no rule encrypts the return traffic of rule `{}`: from {}{} to {}{}",
@@ -133,7 +137,7 @@ fn format_ports(ranges: &[(u16, u16)]) -> String {
 }
 
 /// Suggests replacing many rules for adjacent networks with a few aggregated prefixes.
-fn aggregation_warning(permits: &[Rule]) -> Option<String> {
+fn build_prefix_aggregation_warning(permits: &[Rule]) -> Option<String> {
     let networks: Vec<IpNet> = permits
         .iter()
         .filter(|rule| rule.source == rule.destination && rule.protocol.is_none())

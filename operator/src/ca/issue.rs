@@ -101,7 +101,7 @@ impl Ca {
 
     /// Issues a certificate for a newly generated key. Fails with [`IssuanceError::Rcgen`] if a DNS
     /// name is malformed.
-    pub fn issue(
+    pub fn issue_certificate(
         &self,
         subject: &Subject,
         usage: CertificateUsage,
@@ -130,7 +130,8 @@ impl Ca {
             organizational_unit: "operator".to_owned(),
             dns_names,
         };
-        let issued = self.issue(&subject, usage, lifetime, runtime::clock::since_epoch())?;
+        let issued =
+            self.issue_certificate(&subject, usage, lifetime, runtime::clock::since_epoch())?;
         let chain = pem::parse_certificates(issued.certificate.as_bytes(), "tls.crt")?;
         Ok((
             chain,
@@ -140,7 +141,7 @@ impl Ca {
 
     /// Signs a CSR (PKCS#10, PEM) whose only subject alternative name is the DNS name `identity`.
     /// Only the public key is copied from the CSR.
-    pub fn sign_request(
+    pub fn sign_csr(
         &self,
         request: &str,
         identity: &str,
@@ -253,7 +254,7 @@ mod tests {
 
     fn sign(names: &[&str]) -> Result<String, IssuanceError> {
         let lifetime = Duration::from_secs(3600);
-        test_ca().sign_request(&request(names), IDENTITY, "wan.voice", lifetime, NOW)
+        test_ca().sign_csr(&request(names), IDENTITY, "wan.voice", lifetime, NOW)
     }
 
     #[test]
@@ -307,7 +308,7 @@ mod tests {
         let swapped = if line.starts_with('A') { "B" } else { "A" };
         line.replace_range(0..1, swapped);
         let lifetime = Duration::from_secs(60);
-        let rejected = test_ca().sign_request(&lines.join("\n"), IDENTITY, "u", lifetime, NOW);
+        let rejected = test_ca().sign_csr(&lines.join("\n"), IDENTITY, "u", lifetime, NOW);
         assert!(matches!(rejected, Err(IssuanceError::InvalidRequest(_))));
     }
 }

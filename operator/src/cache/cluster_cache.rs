@@ -11,7 +11,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Client;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
-use operator_core::group_member::pods::addresses;
+use operator_core::group_member::pods::pod_ip_addresses;
 use operator_core::labels;
 use operator_core::list_utils::sorted_unique;
 use tokio::task::JoinSet;
@@ -145,6 +145,6 @@ pub fn namespaces_to_watch(arguments: &Arguments) -> Vec<Option<String>> {
 
 fn pod_index_keys(pod: &Pod) -> Vec<IndexKey> {
     let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
-    let addresses = addresses(pod).into_iter().map(IndexKey::Address);
+    let addresses = pod_ip_addresses(pod).into_iter().map(IndexKey::Address);
     addresses.chain(node.map(IndexKey::Node)).collect()
 }

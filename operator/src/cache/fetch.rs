@@ -20,7 +20,7 @@ use operator_core::{labels, names};
 
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::{self, NamespacedResource};
 
 /// The term that error messages use for a PersistentVolumeClaim.
@@ -59,7 +59,8 @@ impl NamespaceResources {
     /// Adds the referenced groups from other namespaces, along with their SecurityAssociations.
     /// Reads from the watch cache.
     pub fn with_shared_groups(mut self, cache: &ClusterCache, namespace: &str) -> Self {
-        self.shared_groups = sharing::shared_groups_for(cache, namespace, &self.members);
+        self.shared_groups =
+            sharing::resolve_cross_namespace_groups(cache, namespace, &self.members);
         for group in &self.shared_groups {
             let key = GroupKey::from_group(group);
             let mut associations =

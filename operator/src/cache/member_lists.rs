@@ -7,15 +7,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 use crds::admin::status::MemberRow;
 
 /// Registered members, keyed by lowercase host name.
-pub type MemberRows = BTreeMap<String, MemberRow>;
+pub type RegisteredMembersByName = BTreeMap<String, MemberRow>;
 
 /// Member lists, keyed by namespace and group name.
-type RowsByGroup = HashMap<(String, String), Arc<MemberRows>>;
+type MemberListsByGroup = HashMap<(String, String), Arc<RegisteredMembersByName>>;
 
 /// The latest member list of each group. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct MemberLists {
-    rows: Arc<RwLock<RowsByGroup>>,
+    rows: Arc<RwLock<MemberListsByGroup>>,
 }
 
 impl MemberLists {
@@ -24,10 +24,15 @@ impl MemberLists {
     ///
     /// Returns true if a member joined or left. Also returns true if the set of members with missed
     /// rekeys changed.
-    pub fn update(&self, namespace: &str, group: &str, rows: Option<Arc<MemberRows>>) -> bool {
+    pub fn update(
+        &self,
+        namespace: &str,
+        group: &str,
+        rows: Option<Arc<RegisteredMembersByName>>,
+    ) -> bool {
         let key = (namespace.to_owned(), group.to_owned());
         let mut all = self.rows.write().unwrap_or_else(PoisonError::into_inner);
-        let digest = |rows: &MemberRows| {
+        let digest = |rows: &RegisteredMembersByName| {
             rows.iter()
                 .map(|(name, row)| (name.clone(), row.missed_rekeys > 0))
                 .collect::<Vec<_>>()
@@ -40,7 +45,7 @@ impl MemberLists {
     }
 
     /// Returns a group's member list, or `None` if no key server could be queried.
-    pub fn get(&self, namespace: &str, group: &str) -> Option<Arc<MemberRows>> {
+    pub fn get(&self, namespace: &str, group: &str) -> Option<Arc<RegisteredMembersByName>> {
         let key = (namespace.to_owned(), group.to_owned());
         let all = self.rows.read().unwrap_or_else(PoisonError::into_inner);
         all.get(&key).cloned()

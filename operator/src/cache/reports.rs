@@ -43,12 +43,12 @@ impl MemberReports {
     /// Stores `report`, and notifies subscribers if it differs from the pod's previous report.
     pub fn record(&self, pod: PodName, report: MemberReport) {
         if self.insert(pod.clone(), report, runtime::clock::now()) {
-            self.notify((pod.namespace, pod.name));
+            self.notify_subscribers((pod.namespace, pod.name));
         }
     }
 
     /// Notifies subscribers that a pod's status report has changed. `pod` is `(namespace, name)`.
-    pub fn notify(&self, pod: (String, String)) {
+    pub fn notify_subscribers(&self, pod: (String, String)) {
         // Ignore the error for a channel without receivers. Only the operator's leader replica has
         // subscribers.
         let _ = self.changed.send(pod);
@@ -81,7 +81,7 @@ impl MemberReports {
     }
 
     /// Returns the latest unexpired report of a member pod in `namespace`.
-    pub fn for_pod(&self, namespace: &str, pod: &MemberPod) -> Option<MemberReport> {
+    pub fn latest_report_for_pod(&self, namespace: &str, pod: &MemberPod) -> Option<MemberReport> {
         self.get(&PodName {
             namespace: namespace.to_owned(),
             name: pod.name.clone(),

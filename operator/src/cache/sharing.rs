@@ -31,7 +31,7 @@ pub(crate) fn find_group(cache: &ClusterCache, key: GroupKey<'_>) -> Option<Arc<
 
 /// Resolves the cross-namespace group references of the given GroupMembers. Omits groups that do
 /// not allow members from `namespace`.
-pub(crate) fn shared_groups_for(
+pub(crate) fn resolve_cross_namespace_groups(
     cache: &ClusterCache,
     namespace: &str,
     members: &[Arc<GroupMember>],
@@ -55,7 +55,7 @@ fn allows_namespace(cache: &ClusterCache, group: &GetVpnGroup, namespace: &str) 
 
 /// Returns all GroupMembers whose `groupRef` satisfies the predicate. Does not check the group's
 /// `allowedNamespaces`.
-pub(crate) fn members_referencing(
+pub(crate) fn find_members_by_group_ref(
     cache: &ClusterCache,
     matches_group: impl Fn(GroupKey<'_>) -> bool,
 ) -> Vec<Arc<GroupMember>> {
@@ -65,8 +65,11 @@ pub(crate) fn members_referencing(
 }
 
 /// Returns the GroupMembers that reference `group`, excluding those in disallowed namespaces.
-pub(crate) fn allowed_members(cache: &ClusterCache, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
-    let mut members = members_referencing(cache, |key| key == GroupKey::from_group(group));
+pub(crate) fn members_in_allowed_namespaces(
+    cache: &ClusterCache,
+    group: &GetVpnGroup,
+) -> Vec<Arc<GroupMember>> {
+    let mut members = find_members_by_group_ref(cache, |key| key == GroupKey::from_group(group));
     members.retain(|it| {
         allows_namespace(
             cache,
@@ -85,7 +88,7 @@ pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTr
     let mut namespaces = BTreeSet::new();
     if group.spec.allowed_namespaces.is_some() {
         namespaces.extend(
-            allowed_members(cache, group)
+            members_in_allowed_namespaces(cache, group)
                 .iter()
                 .filter_map(|it| it.namespace()),
         );
@@ -99,12 +102,16 @@ pub(crate) fn authorized_namespaces(
     cache: &ClusterCache,
     group: &GetVpnGroup,
 ) -> Option<BTreeSet<String>> {
-    if !group_sharing::was_shared(group) {
+    if !group_sharing::was_ever_shared_across_namespaces(group) {
         return None;
     }
     let names: BTreeSet<String> = match &cache.namespaces {
         Some(all) => all.all().iter().map(|it| it.name_any()).collect(),
-        None => cache.members.namespaces().map(str::to_owned).collect(),
+        None => cache
+            .members
+            .watched_namespaces()
+            .map(str::to_owned)
+            .collect(),
     };
     let labels = names.iter().map(|name| namespace_labels(cache, name));
     let labels: Vec<Labels> = labels.collect();

@@ -13,7 +13,7 @@ use operator_core::labels;
 use runtime::lock;
 use tokio::sync::OnceCell;
 
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 
 /// Lifetime of a cached pod list. A change to one group can trigger a thousand GroupMember
 /// reconciles. The cache lets them share one API request.
@@ -84,7 +84,7 @@ impl UnwatchedPods {
 }
 
 /// Lists the running pods that have no role label and do not use the host network.
-pub(crate) async fn list_running(
+pub(crate) async fn list_running_non_member_pods(
     client: &Client,
     namespace: &str,
 ) -> Result<Vec<ObjectMeta>, Error> {

@@ -54,7 +54,7 @@ impl ValidatedNamespace {
                 let name = validated.group.metadata.name.as_deref()?;
                 Some((
                     name,
-                    policy::build_for_cluster(validated.outcome.as_ref().ok()?),
+                    policy::build_with_group_isolation(validated.outcome.as_ref().ok()?),
                 ))
             });
             ValidationResults {
@@ -111,13 +111,13 @@ impl ValidationDependencies {
         let members = cache.members.in_namespace(namespace);
         let revisions = |group: Arc<GetVpnGroup>| {
             let key = GroupKey::from_group(&group);
-            let revisions = cache.groups.change_count(key.namespace);
+            let revisions = cache.groups.namespace_change_count(key.namespace);
             (
                 key.to_string(),
-                revisions + cache.associations.change_count(key.namespace),
+                revisions + cache.associations.namespace_change_count(key.namespace),
             )
         };
-        let shared = sharing::shared_groups_for(cache, namespace, &members);
+        let shared = sharing::resolve_cross_namespace_groups(cache, namespace, &members);
         Self {
             shared: shared.into_iter().map(revisions).collect(),
             steps: members
@@ -141,9 +141,9 @@ impl ValidationCache {
         let slot = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
         let mut cached = lock(&slot);
         let revisions = [
-            cache.groups.change_count(namespace),
-            cache.associations.change_count(namespace),
-            cache.members.change_count(namespace),
+            cache.groups.namespace_change_count(namespace),
+            cache.associations.namespace_change_count(namespace),
+            cache.members.namespace_change_count(namespace),
         ];
         let extra_key = ValidationDependencies::for_namespace(cache, namespace);
         if let Some(cached) = &*cached

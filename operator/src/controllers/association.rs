@@ -37,7 +37,7 @@ pub(super) async fn reconcile(
     let own_rejection = namespace_validation.rejection("SecurityAssociation", &name);
     let group = object.spec.group_ref.name.as_str();
     let validation = namespace_validation
-        .find(group)
+        .find_group_validation(group)
         .map(|validation| &validation.outcome);
     let outcome = match (own_rejection, validation, results.policies.get(group)) {
         (Some(rejection), ..) => AssociationOutcome::Rejected(rejection),
@@ -68,7 +68,8 @@ pub(super) async fn reconcile(
     };
     let previous = object.status.as_ref();
     let status = association::build_status(&object, &outcome, &now());
-    if status::write(context, &*object, previous, &status, "SecurityAssociation").await? {
+    if status::write_if_changed(context, &*object, previous, &status, "SecurityAssociation").await?
+    {
         let notice = association::build_rejection_event(previous, &status);
         state.publish_events(&*object, notice).await;
     }

@@ -25,7 +25,7 @@ use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
 use operator_core::group::Rejection;
 use operator_core::group_sharing::GroupKey;
-use operator_core::key_server::events::events_for_status_change;
+use operator_core::key_server::events::build_status_change_events;
 use operator_core::key_server::inputs::find_groups_sharing_key_servers;
 use operator_core::key_server::ownership::ConflictingObject;
 use operator_core::key_server::rollout::RolloutStep;
@@ -34,7 +34,7 @@ use operator_core::key_server::status::{
 };
 use operator_core::migration::networks;
 use operator_core::namespace::GroupValidation;
-use operator_core::pod_selection::pod_selectors;
+use operator_core::pod_selection::build_status_pod_selectors;
 use operator_core::{labels, policy};
 
 use super::shared_state::{CachedGroupState, ControllerState};
@@ -63,7 +63,7 @@ pub(super) async fn reconcile(
     Ok(finalizer(&api, labels::FINALIZER, object, |event| async {
         match event {
             Event::Apply(group) => apply_group(&group, &state).await,
-            Event::Cleanup(group) => clean_up(&group, &state).await,
+            Event::Cleanup(group) => clean_up_deleted_group(&group, &state).await,
         }
     })
     .await?)
@@ -71,7 +71,10 @@ pub(super) async fn reconcile(
 
 /// Deletes the group's CAs and cached state. Kubernetes garbage-collects all other objects through
 /// their owner references.
-async fn clean_up(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, Error> {
+async fn clean_up_deleted_group(
+    group: &GetVpnGroup,
+    state: &ControllerState,
+) -> Result<Action, Error> {
     let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
     state.context.ca_store.delete(&namespace, &name).await?;
     state
@@ -140,12 +143,12 @@ impl Reconciliation<'_> {
             .validations
             .for_namespace(cache, self.namespace);
         let (objects, results) = (namespace.borrow_owner(), namespace.borrow_dependent());
-        let Some(validation) = results.validation.find(self.name) else {
+        let Some(validation) = results.validation.find_group_validation(self.name) else {
             // Requeue, because the group is not in the watch cache yet. The group's watch event
             // also triggers a reconcile.
             return Ok(Action::requeue(FAST_POLL_INTERVAL));
         };
-        self.validate(validation, objects);
+        self.collect_validation_errors(validation, objects);
         let mut set = self
             .reconcile_key_servers(validation, objects, group_state)
             .await;
@@ -174,12 +177,13 @@ impl Reconciliation<'_> {
             member_count::count_members(&self.state.context, self.group, rows, group_state);
         let member_lists = &self.state.member_lists;
         if member_lists.update(self.namespace, self.name, synced.rows.clone()) {
-            let members = sharing::members_referencing(cache, |group| {
+            let members = sharing::find_members_by_group_ref(cache, |group| {
                 group == GroupKey::from_group(self.group)
             });
             self.state.queues.members.push_all(members);
         }
-        let selectors = pod_selectors(objects.members.iter().map(AsRef::as_ref), self.name);
+        let selectors =
+            build_status_pod_selectors(objects.members.iter().map(AsRef::as_ref), self.name);
         let is_migrating = self
             .write_status(validation, policy, &set, &synced, members, selectors)
             .await?;
@@ -205,13 +209,17 @@ impl Reconciliation<'_> {
             .get_or_insert(PermanentFailure { reason, message });
     }
 
-    fn validate(&mut self, validation: &GroupValidation<'_>, objects: &NamespaceResources) {
+    fn collect_validation_errors(
+        &mut self,
+        validation: &GroupValidation<'_>,
+        objects: &NamespaceResources,
+    ) {
         if let Err(rejections) = &validation.outcome
             && self.group.spec.external_key_servers.is_none()
         {
             self.rejections.extend_from_slice(rejections);
         }
-        if self.borrows_key_servers()
+        if self.uses_key_servers_of_another_group()
             && let Some(host) = validation.host
         {
             let (_, rejected) = find_groups_sharing_key_servers(host, &objects.groups);
@@ -222,7 +230,7 @@ impl Reconciliation<'_> {
     }
 
     /// Returns whether this group uses the key servers of another group.
-    fn borrows_key_servers(&self) -> bool {
+    fn uses_key_servers_of_another_group(&self) -> bool {
         self.group.spec.key_servers_from.is_some()
     }
 
@@ -236,7 +244,7 @@ impl Reconciliation<'_> {
         let Some(host) = validation.host else {
             return set;
         };
-        let reconciled = if self.borrows_key_servers() {
+        let reconciled = if self.uses_key_servers_of_another_group() {
             key_server_set::fetch_key_server_state(
                 self.state,
                 self.namespace,
@@ -268,7 +276,7 @@ impl Reconciliation<'_> {
     /// The enrolment ConfigMap tells sidecars how to reach the operator.
     fn check_enrolment_config_map(&mut self) {
         let (applier, namespace) = (&self.state.applier, self.namespace);
-        let injected = || ca_bundle::enrolment_namespaces(&self.state.context);
+        let injected = || ca_bundle::namespaces_needing_config_map(&self.state.context);
         if applier.has_name_conflict("ConfigMap", namespace, ENROLMENT_CONFIG_MAP)
             && injected().iter().any(|it| it == namespace)
         {
@@ -289,7 +297,7 @@ impl Reconciliation<'_> {
     fn resolve_desired_policy<'a>(
         &mut self,
         results: &'a ValidationResults<'_>,
-        admitted: Option<&BTreeSet<String>>,
+        allowed_namespaces: Option<&BTreeSet<String>>,
     ) -> Option<Cow<'a, GroupPolicy>> {
         if !self.rejections.is_empty() {
             return None;
@@ -297,7 +305,7 @@ impl Reconciliation<'_> {
         match results.policies.get(self.name)? {
             Ok(policy) => {
                 let mut policy = Cow::Borrowed(policy);
-                if let Some(namespaces) = admitted {
+                if let Some(namespaces) = allowed_namespaces {
                     let authorization = &mut policy.to_mut().authorization;
                     policy::restrict_to_namespaces(self.group, authorization, namespaces);
                 }
@@ -324,7 +332,10 @@ impl Reconciliation<'_> {
         let (state, observed) = (self.state, &mut set.observed);
         // First remove deleted groups from the key servers. A leftover group would block a new
         // group with the same name.
-        if let Some(host) = validation.host.filter(|_| !self.borrows_key_servers()) {
+        if let Some(host) = validation
+            .host
+            .filter(|_| !self.uses_key_servers_of_another_group())
+        {
             admin_sync::remove_stale_groups(
                 state,
                 self.namespace,
@@ -410,10 +421,10 @@ impl Reconciliation<'_> {
             synced.rows.as_deref(),
         );
         let previous = group.status.as_ref();
-        if status::write(context, group, previous, &status, "GetVpnGroup").await? {
+        if status::write_if_changed(context, group, previous, &status, "GetVpnGroup").await? {
             let previous = previous.cloned().unwrap_or_default();
             self.state
-                .publish_events(group, events_for_status_change(&previous, &status))
+                .publish_events(group, build_status_change_events(&previous, &status))
                 .await;
         }
         Ok(status::migration_requeue_delay(

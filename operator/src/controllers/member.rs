@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use kube::runtime::controller::Action;
-use operator_core::conditions::{ConditionUpdate, find};
-use operator_core::group_member::events::events_for_status_change;
+use operator_core::conditions::{ConditionUpdate, find_condition};
+use operator_core::group_member::events::build_status_change_events;
 use operator_core::group_member::gateway;
 use operator_core::group_member::pods::{
-    MemberPod, belongs_to_member, count_uninjectable_pods, uninjected_pod_names,
+    MemberPod, belongs_to_group_member, count_uninjectable_pods, uninjected_pod_names,
 };
 use operator_core::group_member::policy_coverage::{self, PodAddresses};
 use operator_core::group_member::selector;
@@ -65,7 +65,10 @@ pub(super) async fn reconcile(
     let rejection = results.validation.rejection("GroupMember", &name);
     // Treat the group as missing if it does not allow this namespace. This keeps the GroupMember's
     // status from leaking information about the group.
-    let group = results.catalog.group_of(&object).map(GroupKey::from_group);
+    let group = results
+        .catalog
+        .find_referenced_group(&object)
+        .map(GroupKey::from_group);
     let group_object = group.and_then(|key| sharing::find_group(cache, key));
     let members = &results.catalog.members;
     let registered = group.and_then(|key| state.member_lists.get(key.namespace, key.name));
@@ -74,7 +77,7 @@ pub(super) async fn reconcile(
     let member_pods: Vec<&Pod> = watched_pods
         .iter()
         .map(AsRef::as_ref)
-        .filter(|pod| belongs_to_member(pod, &name, members))
+        .filter(|pod| belongs_to_group_member(pod, &name, members))
         .collect();
     let (pods, locations): (Vec<MemberPod>, Vec<PodAddresses>) = member_pods
         .iter()
@@ -118,7 +121,9 @@ pub(super) async fn reconcile(
         .filter_map(|pod| {
             Some((
                 pod.uid.clone(),
-                context.reports.for_pod(&member_namespace, pod)?,
+                context
+                    .reports
+                    .latest_report_for_pod(&member_namespace, pod)?,
             ))
         })
         .collect();
@@ -138,7 +143,7 @@ pub(super) async fn reconcile(
     let mut without_sidecar = unwatched.as_ref().map_or_else(Vec::new, |other_pods| {
         uninjected_pod_names(&other_pods.active, &name, members)
     });
-    let injection = injection_condition(context, members, &object, &pods);
+    let injection = compute_injection_allowed_condition(context, members, &object, &pods);
     let accepted = match (rejection, group_object.as_deref(), policy) {
         (None, Some(group), Some(Ok(policy))) => Some(migration::AcceptedMember {
             context,
@@ -150,7 +155,7 @@ pub(super) async fn reconcile(
         _ => None,
     };
     let migration = match &accepted {
-        Some(accepted) => accepted.next_migration_status(&without_sidecar).await?,
+        Some(accepted) => accepted.compute_migration_status(&without_sidecar).await?,
         None => object.migration().cloned(),
     };
     // Delay adding running pods to the group until the key servers can provide keys. During a
@@ -166,7 +171,7 @@ pub(super) async fn reconcile(
     conditions.extend(
         accepted
             .iter()
-            .flat_map(|it| it.migration_conditions(migration.as_ref())),
+            .flat_map(|it| it.build_migration_conditions(migration.as_ref())),
     );
     let uid = object.uid();
     let certified = uid.is_some_and(|uid| lock(&context.certified_gateways).contains(&uid));
@@ -179,7 +184,7 @@ pub(super) async fn reconcile(
         && pods.is_empty()
         && without_sidecar.is_empty()
     {
-        let other_pods = sample_pods(&object, other_pods, &watched_pods);
+        let other_pods = pick_pods_for_selector_diagnosis(&object, other_pods, &watched_pods);
         conditions.extend(selector::build_no_matching_pods_condition(
             &object,
             &other_pods,
@@ -199,17 +204,17 @@ pub(super) async fn reconcile(
     };
     let status = GroupMemberStatus {
         migration,
-        exposure: accepted.and_then(|it| it.unencrypted_flows_status()),
+        exposure: accepted.and_then(|it| it.build_unencrypted_flows_status()),
         ..compute_status_with_conditions(&inputs, conditions)
     };
     let previous = object.status.as_ref();
-    if status::write(context, &*object, previous, &status, "GroupMember").await? {
+    if status::write_if_changed(context, &*object, previous, &status, "GroupMember").await? {
         let previous = previous.cloned().unwrap_or_default();
         state
-            .publish_events(&*object, events_for_status_change(&previous, &status))
+            .publish_events(&*object, build_status_change_events(&previous, &status))
             .await;
     }
-    let starting = find(&status.conditions, CONDITION_REGISTERED)
+    let starting = find_condition(&status.conditions, CONDITION_REGISTERED)
         .is_some_and(|it| it.reason == REASON_PODS_STARTING);
     let is_idle = without_sidecar.is_empty() && !starting && status.exposure.is_none();
     let interval = status::migration_requeue_delay(object.migration(), status.migration.as_ref());
@@ -226,7 +231,7 @@ pub(super) async fn reconcile(
 ///
 /// Returns a single matching pod if there is one, even if it has terminated. Otherwise returns up
 /// to `MAX_SAMPLED_PODS` pods from the namespace.
-fn sample_pods(
+fn pick_pods_for_selector_diagnosis(
     member: &GroupMember,
     other_pods: &PodListing,
     watched_pods: &[Arc<Pod>],
@@ -250,7 +255,7 @@ fn sample_pods(
 
 /// Builds the status condition that says whether sidecar injection is possible for this
 /// GroupMember. `pods` lists the pods that already have a sidecar.
-fn injection_condition(
+fn compute_injection_allowed_condition(
     context: &Context,
     members: &SelectorIndex<'_>,
     member: &GroupMember,

@@ -25,10 +25,10 @@ use serde_json::Value;
 use super::DEBOUNCE_INTERVAL;
 use crate::cli::FeatureToggle;
 use crate::context::Context;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::apply::Applier;
 use crate::k8s::kube_requests::{self, NamespacedResource};
-use crate::k8s::watch_store::{WatchEvent, change_filter, wait_for_change};
+use crate::k8s::watch_store::{WatchEvent, build_change_filter, wait_for_change};
 use crate::messages::NOT_PROTECTED;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -123,7 +123,7 @@ async fn protect_namespace(
     if plan.existing.is_none() {
         let classes = Api::<StorageClass>::all(context.client.clone());
         let classes = classes.list(&ListParams::default()).await;
-        problems.extend(namespace_protection::check_storage(
+        problems.extend(namespace_protection::check_default_storage_class(
             &classes
                 .api_context(|| "list StorageClasses".to_owned())?
                 .items,
@@ -152,12 +152,12 @@ async fn protect_namespace(
             .get(operator_namespace, DEFAULT_GROUP_NAME)
             .is_none()
         {
-            create::<SecurityAssociation>(context, association).await?;
+            create_resource::<SecurityAssociation>(context, association).await?;
         }
-        create::<GetVpnGroup>(context, group).await?;
+        create_resource::<GetVpnGroup>(context, group).await?;
     }
     patch_group(context, plan.build_allow_namespaces_patch(&names)).await?;
-    match create::<GroupMember>(context, plan.build_group_member_manifest(&name)).await {
+    match create_resource::<GroupMember>(context, plan.build_group_member_manifest(&name)).await {
         // Ignore a 409 (AlreadyExists) error. The previous reconcile created the GroupMember, and
         // the cache is stale.
         Err(Error::Kubernetes {
@@ -194,7 +194,7 @@ async fn patch_group(context: &Context, patch: Option<Value>) -> Result<(), Erro
         .api_context(|| format!("change `allowedNamespaces` of group {DEFAULT_GROUP_NAME}"))
 }
 
-async fn create<K: NamespacedResource + Serialize>(
+async fn create_resource<K: NamespacedResource + Serialize>(
     context: &Context,
     object: Value,
 ) -> Result<(), Error> {
@@ -211,15 +211,18 @@ async fn create<K: NamespacedResource + Serialize>(
 
 /// Maintains a companion `getvpn-` policy, which admits encrypted traffic, for each NetworkPolicy
 /// in a protected namespace.
-pub(super) async fn reconcile_transport_policies(context: Context, applier: Applier) {
+pub(super) async fn reconcile_companion_network_policies(context: Context, applier: Applier) {
     let cache = &context.cache;
     // Add NetworkPolicies that admit ESP only if getvpn enforces the user's NetworkPolicies itself.
     // Otherwise all encrypted traffic would bypass the user's policies.
     let needs_policies = |member: &GroupMember| {
-        namespace_protection::is_created_by_protect(&member.metadata)
+        namespace_protection::is_created_by_namespace_protection(&member.metadata)
             && member.spec.network_policies == NetworkPolicyMode::Enforce
     };
-    let (mut members, mut changed) = (cache.members.subscribe(), change_filter(needs_policies));
+    let (mut members, mut changed) = (
+        cache.members.subscribe(),
+        build_change_filter(needs_policies),
+    );
     loop {
         let (mut policies, mut errors) = (cache.network_policies.subscribe(), Vec::new());
         for member in cache.members.all().iter().filter(|it| needs_policies(it)) {

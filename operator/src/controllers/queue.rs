@@ -83,7 +83,7 @@ pub(super) struct PendingRecounts {
 
 impl PendingRecounts {
     /// Schedules a pod count update for a GroupMember and for its group.
-    pub(super) fn schedule(&self, member: &GroupMember) {
+    pub(super) fn schedule_recount(&self, member: &GroupMember) {
         let (members, groups) = &mut *lock(&self.pending);
         let group = GroupKey::from_member(member);
         members.insert((member.namespace().unwrap_or_default(), member.name_any()));
@@ -143,7 +143,9 @@ mod tests {
         for group in ["voice", "voice", "data", "voice"] {
             let spec = serde_json::json!({ "groupRef": { "name": group } });
             let spec = serde_json::from_value(spec).expect("a spec");
-            queues.recounts.schedule(&GroupMember::new("all", spec));
+            queues
+                .recounts
+                .schedule_recount(&GroupMember::new("all", spec));
         }
         let mut counted = Vec::new();
         while let Ok(Some(group)) = tokio::time::timeout(MIN_RECOUNT_DELAY * 4, groups.next()).await

@@ -24,12 +24,12 @@ use crate::node_agents::running_pods::has_node_placement;
 /// Spawns the watch event listeners on `tasks`.
 pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut JoinSet<()>) {
     let cache = &context.cache;
-    let mut listeners = TriggerSpawner {
+    let mut listeners = WatchListenerSpawner {
         stores: cache,
         queues,
         tasks,
     };
-    listeners.watch_user_resource(&cache.groups, |queues, cache, group| {
+    listeners.watch_user_managed_objects(&cache.groups, |queues, cache, group| {
         let namespace = group.namespace().unwrap_or_default();
         // Enqueue all groups in the namespace, because they can share key servers and CAs, and
         // their group IDs can conflict.
@@ -38,13 +38,13 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
             .push_all(cache.groups.in_namespace(&namespace));
         enqueue_dependents(queues, cache, &namespace, |_| true);
     });
-    listeners.watch_user_resource(&cache.associations, |queues, cache, association| {
+    listeners.watch_user_managed_objects(&cache.associations, |queues, cache, association| {
         let namespace = association.namespace().unwrap_or_default();
         let group = &association.spec.group_ref.name;
         queues.groups.push(&namespace, group);
         enqueue_dependents(queues, cache, &namespace, |other| other == group);
     });
-    listeners.watch_user_resource(&cache.members, |queues, _, member| {
+    listeners.watch_user_managed_objects(&cache.members, |queues, _, member| {
         let namespace = member.namespace().unwrap_or_default();
         queues.members.push(&namespace, &member.name_any());
         let group = GroupKey::from_member(member);
@@ -53,7 +53,7 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
     // Enqueue the group when a GroupMember's migration progresses. The group's `Migrated` condition
     // summarizes all of its GroupMembers.
     let mut changed =
-        watch_store::change_filter(|it: &GroupMember| it.migration().map(|it| it.from));
+        watch_store::build_change_filter(|it: &GroupMember| it.migration().map(|it| it.from));
     listeners.spawn_listener(cache.members.subscribe(), move |queues, _, event| {
         if changed(&event) && event.object().migration().is_some() {
             let group = GroupKey::from_member(event.object());
@@ -109,7 +109,7 @@ fn enqueue_dependents(
     let mut associations = cache.associations.in_namespace(namespace);
     associations.retain(|association| matches_group(&association.spec.group_ref.name));
     queues.associations.push_all(associations);
-    let members = sharing::members_referencing(cache, |key| {
+    let members = sharing::find_members_by_group_ref(cache, |key| {
         key.namespace == namespace && matches_group(key.name)
     });
     queues.members.push_all(members);
@@ -142,7 +142,7 @@ fn enqueue_objects_affected_by_pod(queues: &WorkQueues, cache: &ClusterCache, po
         let all = cache.members.in_namespace(&namespace);
         let all = SelectorIndex::new(all.iter().map(AsRef::as_ref));
         for member in group_members_for_pod(pod, &all) {
-            queues.recounts.schedule(member);
+            queues.recounts.schedule_recount(member);
         }
     }
 }
@@ -154,21 +154,21 @@ fn spec_hash<K: StaticResource>(object: &K) -> u64 {
     watch_store::hash((&meta.uid, user_fields, meta.deletion_timestamp.is_some()))
 }
 
-struct TriggerSpawner<'a> {
+struct WatchListenerSpawner<'a> {
     stores: &'a ClusterCache,
     queues: &'a Arc<WorkQueues>,
     tasks: &'a mut JoinSet<()>,
 }
 
-impl TriggerSpawner<'_> {
+impl WatchListenerSpawner<'_> {
     /// Calls `handler` when a user-managed object changes or is deleted. Ignores status updates,
     /// which the operator writes itself.
-    fn watch_user_resource<K: StaticResource>(
+    fn watch_user_managed_objects<K: StaticResource>(
         &mut self,
         objects: &WatchStore<K>,
         handler: fn(&WorkQueues, &ClusterCache, &K),
     ) {
-        let mut changed = watch_store::change_filter(spec_hash::<K>);
+        let mut changed = watch_store::build_change_filter(spec_hash::<K>);
         self.spawn_listener(objects.subscribe(), move |queues, cache, event| {
             if changed(&event) || matches!(event, WatchEvent::Deleted(_)) {
                 handler(queues, cache, event.object());

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
 use operator_core::bypass_pods::{Labels, PodQuery, build_pod_queries};
-use operator_core::group_member::pods::{addresses, is_finished};
+use operator_core::group_member::pods::{is_finished, pod_ip_addresses};
 use runtime::lock;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -39,7 +39,7 @@ impl BypassPodWatches {
     /// Spawns a task on `tasks` that maintains a watch for each `bypassPods` selector.
     pub fn start(context: &Context, changes: &ChangeNotifier, tasks: &mut JoinSet<()>) -> Self {
         let bypass_pods = Self::default();
-        tasks.spawn(maintain_watches(
+        tasks.spawn(run_watch_sync_loop(
             context.clone(),
             changes.clone(),
             bypass_pods.clone(),
@@ -52,13 +52,13 @@ impl BypassPodWatches {
     ///
     /// A host-network pod also contributes its node's addresses. The `node_addresses` callback
     /// looks them up.
-    pub(super) fn peer_addresses(
+    pub(super) fn resolve_pod_addresses(
         &self,
         context: &Context,
         member: &GroupMember,
         node_addresses: &dyn Fn(&str) -> Vec<IpAddr>,
     ) -> Option<Vec<Vec<IpAddr>>> {
-        let namespaces = readable_namespaces(context)?;
+        let namespaces = list_watched_namespaces(context)?;
         let watches = lock(&self.0);
         let member_namespace = member.namespace().unwrap_or_default();
         let flows = member.spec.bypass_pods.iter();
@@ -72,7 +72,7 @@ impl BypassPodWatches {
                     return None;
                 }
                 for pod in pods.all().iter().filter(|pod| !is_finished(pod)) {
-                    peer_ips.extend(addresses(pod));
+                    peer_ips.extend(pod_ip_addresses(pod));
                     let on_host = pod.spec.iter().filter(|it| it.host_network == Some(true));
                     peer_ips.extend(
                         on_host
@@ -119,7 +119,7 @@ impl SelectorWatch {
         let scope = [Some(query.namespace.clone())];
         let pods: WatchStore<Pod> = watch_store::watch(client, &scope, &config, &mut tasks);
         let subscribers = Arc::new(Mutex::new(subscribers));
-        tasks.spawn(notify_subscribers(
+        tasks.spawn(notify_on_pod_changes(
             pods.clone(),
             Arc::clone(&subscribers),
             changes.clone(),
@@ -134,7 +134,7 @@ impl SelectorWatch {
 
 /// Wakes members' configuration long polls after the initial sync and whenever a watched pod
 /// changes. `subscribers` lists the namespaces to notify.
-async fn notify_subscribers(
+async fn notify_on_pod_changes(
     pods: WatchStore<Pod>,
     subscribers: Arc<Mutex<BTreeSet<String>>>,
     changes: ChangeNotifier,
@@ -149,7 +149,7 @@ async fn notify_subscribers(
     }
 }
 
-async fn maintain_watches(
+async fn run_watch_sync_loop(
     context: Context,
     changes: ChangeNotifier,
     bypass_pods: BypassPodWatches,
@@ -162,7 +162,11 @@ async fn maintain_watches(
         namespaces.wait_until_synced().await;
     }
     loop {
-        bypass_pods.sync_watches(desired_queries(&context), &context.client, &changes);
+        bypass_pods.sync_watches(
+            collect_bypass_pod_queries(&context),
+            &context.client,
+            &changes,
+        );
         let namespace_events = async {
             match &mut namespace_events {
                 Some(namespace_events) => wait_for_event(namespace_events).await,
@@ -188,7 +192,7 @@ async fn wait_for_event<T: Clone>(receiver: &mut Receiver<T>) {
 
 /// Collects the pod selectors from all `bypassPods` entries. Maps each selector to the namespaces
 /// that use it.
-fn desired_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
+fn collect_bypass_pod_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
     let mut desired: BTreeMap<PodQuery, BTreeSet<String>> = BTreeMap::new();
     let members = context.cache.members.all();
     let with_bypass = members
@@ -197,7 +201,7 @@ fn desired_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
     let mut cached_namespaces = None;
     for member in with_bypass {
         let namespaces = cached_namespaces
-            .get_or_insert_with(|| readable_namespaces(context).unwrap_or_default());
+            .get_or_insert_with(|| list_watched_namespaces(context).unwrap_or_default());
         let member_namespace = member.namespace().unwrap_or_default();
         for flow in &member.spec.bypass_pods {
             for query in
@@ -216,7 +220,7 @@ fn desired_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
 /// Returns the name and labels of each watched namespace, or `None` until the cache has synced.
 ///
 /// If `watchNamespaces` is set, the operator knows only the names.
-fn readable_namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
+fn list_watched_namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
     let Some(namespaces) = &context.cache.namespaces else {
         let names = context.arguments.watch_namespaces.iter();
         let labels = |name| sharing::namespace_labels(&context.cache, name);
@@ -295,7 +299,7 @@ mod tests {
         context.cache.members.wait_until_synced().await;
         let member = context.cache.members.get("shop", "web").expect("listed");
         assert_eq!(
-            bypass_pods.peer_addresses(&context, &member, &|_| Vec::new()),
+            bypass_pods.resolve_pod_addresses(&context, &member, &|_| Vec::new()),
             None
         );
         let mut receiver = changes.new_subscription();
@@ -304,7 +308,7 @@ mod tests {
         receiver.changed().await;
         let address = "10.0.0.9".parse().expect("an address");
         assert_eq!(
-            bypass_pods.peer_addresses(&context, &member, &|_| Vec::new()),
+            bypass_pods.resolve_pod_addresses(&context, &member, &|_| Vec::new()),
             Some(vec![vec![address]])
         );
     }

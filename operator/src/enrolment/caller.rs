@@ -14,7 +14,7 @@ use kube::{Api, Client};
 use operator_core::group_member::pods::{has_sidecar, uses_node_agent};
 use operator_core::node_context::parse_next_hops;
 
-use super::tokens::{self, ReviewLimiter};
+use super::tokens::{self, TokenReviewLimiter};
 use super::{EnrolmentError, EnrolmentState};
 use crate::context::Context;
 
@@ -25,7 +25,7 @@ const NODE_NAME_CLAIM: &str = "authentication.kubernetes.io/node-name";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 /// An authenticated pod.
-pub(super) struct Caller {
+pub(super) struct AuthenticatedPod {
     pub(super) key: PodName,
     /// The latest known Pod object.
     pub(super) pod: Arc<Pod>,
@@ -37,17 +37,17 @@ pub(super) struct Caller {
     pub(super) follows_feed: bool,
 }
 
-impl Caller {
+impl AuthenticatedPod {
     /// Authenticates the request's bearer token and returns the calling pod.
     pub(super) async fn authenticate(
         enrolment: &EnrolmentState,
         headers: &HeaderMap,
     ) -> Result<Self, EnrolmentError> {
         let user = authenticate_user(enrolment, headers).await?;
-        Self::from_user(&enrolment.context, user, headers).await
+        Self::from_authenticated_user(&enrolment.context, user, headers).await
     }
 
-    async fn from_user(
+    async fn from_authenticated_user(
         context: &Context,
         user: UserInfo,
         headers: &HeaderMap,
@@ -85,7 +85,7 @@ impl Caller {
     /// Reloads the pod from the watch cache, because its labels determine its groups and
     /// NetworkPolicies.
     pub(super) fn reload_pod(&mut self, context: &Context) {
-        if let Some(pod) = cached_pod(context, &self.key) {
+        if let Some(pod) = get_cached_pod(context, &self.key) {
             self.pod = pod;
         }
     }
@@ -105,13 +105,13 @@ async fn authenticate_user(
     // Use a cached TokenReview only while the token's pod exists. Deleting a pod revokes its
     // tokens.
     let has_pod = |user: &UserInfo| {
-        pod_from_token_claims(user).is_some_and(|key| cached_pod(context, &key).is_some())
+        pod_from_token_claims(user).is_some_and(|key| get_cached_pod(context, &key).is_some())
     };
     if let Some(user) = enrolment.agent_reviews.get(token, now).filter(has_pod) {
         return Ok(user);
     }
     let user = review_token(&context.client, &enrolment.review_limiter, token).await?;
-    if agent_node_name(&user, &context.arguments.namespace).is_some() {
+    if node_name_from_agent_token(&user, &context.arguments.namespace).is_some() {
         enrolment.agent_reviews.insert(token, user.clone(), now);
     }
     Ok(user)
@@ -121,7 +121,7 @@ async fn authenticate_user(
 pub(super) enum AuthenticatedSubscriber {
     /// A node agent, identified by its node name.
     Agent(String),
-    Sidecar(Caller),
+    Sidecar(AuthenticatedPod),
 }
 
 pub(super) async fn authenticate_subscriber(
@@ -132,9 +132,9 @@ pub(super) async fn authenticate_subscriber(
         &enrolment.context,
         authenticate_user(enrolment, headers).await?,
     );
-    match agent_node_name(&user, &context.arguments.namespace) {
+    match node_name_from_agent_token(&user, &context.arguments.namespace) {
         Some(node) => Ok(AuthenticatedSubscriber::Agent(node)),
-        None => Caller::from_user(context, user, headers)
+        None => AuthenticatedPod::from_authenticated_user(context, user, headers)
             .await
             .map(AuthenticatedSubscriber::Sidecar),
     }
@@ -146,7 +146,8 @@ pub(super) async fn authenticate_agent(
     headers: &HeaderMap,
 ) -> Result<String, EnrolmentError> {
     let user = authenticate_user(enrolment, headers).await?;
-    agent_node_name(&user, &enrolment.context.arguments.namespace).ok_or_else(not_node_agent_error)
+    node_name_from_agent_token(&user, &enrolment.context.arguments.namespace)
+        .ok_or_else(not_node_agent_error)
 }
 
 fn not_node_agent_error() -> EnrolmentError {
@@ -163,8 +164,8 @@ async fn resolve_pod_for_agent(
     pod_header: &HeaderValue,
     headers: &HeaderMap,
 ) -> Result<(PodName, Arc<Pod>), EnrolmentError> {
-    let node =
-        agent_node_name(user, &context.arguments.namespace).ok_or_else(not_node_agent_error)?;
+    let node = node_name_from_agent_token(user, &context.arguments.namespace)
+        .ok_or_else(not_node_agent_error)?;
     let pod_header = pod_header.to_str().unwrap_or_default();
     let key: PodName = pod_header.parse().map_err(invalid_token_error)?;
     let pod = find_pod(context, &key).await?;
@@ -182,7 +183,7 @@ async fn resolve_pod_for_agent(
 }
 
 /// Returns the node name from a node agent's token claims, or `None` if `user` is not a node agent.
-fn agent_node_name(user: &UserInfo, namespace: &str) -> Option<String> {
+fn node_name_from_agent_token(user: &UserInfo, namespace: &str) -> Option<String> {
     let account = format!(
         "{SERVICE_ACCOUNT_PREFIX}{namespace}:{}",
         node_member::SERVICE_ACCOUNT
@@ -219,10 +220,11 @@ fn invalid_token_error(message: impl Into<String>) -> EnrolmentError {
 /// tokens of deleted pods.
 async fn review_token(
     client: &Client,
-    limiter: &ReviewLimiter,
+    limiter: &TokenReviewLimiter,
     token: &str,
 ) -> Result<UserInfo, EnrolmentError> {
-    tokens::precheck(token, runtime::clock::since_epoch()).map_err(invalid_token_error)?;
+    tokens::precheck_token_claims(token, runtime::clock::since_epoch())
+        .map_err(invalid_token_error)?;
     let reviews: Api<TokenReview> = Api::all(client.clone());
     let review = TokenReview {
         spec: TokenReviewSpec {
@@ -232,7 +234,7 @@ async fn review_token(
         ..TokenReview::default()
     };
     let response = limiter
-        .run(reviews.create(&PostParams::default(), &review))
+        .run_with_permit(reviews.create(&PostParams::default(), &review))
         .await?
         .map_err(|error| {
             EnrolmentError::service_unavailable(format!("TokenReview request failed: {error}"))
@@ -264,20 +266,20 @@ fn pod_from_token_claims(user: &UserInfo) -> Option<PodName> {
     })
 }
 
-fn has_same_uid(pod: &Pod, key: &PodName) -> bool {
+fn has_expected_uid(pod: &Pod, key: &PodName) -> bool {
     pod.metadata.uid.as_ref() == Some(&key.uid)
 }
 
 /// Returns the pod from the watch cache, if its UID matches and it has an IP address.
-fn cached_pod(context: &Context, key: &PodName) -> Option<Arc<Pod>> {
+fn get_cached_pod(context: &Context, key: &PodName) -> Option<Arc<Pod>> {
     let pod = context.cache.pods.get(&key.namespace, &key.name)?;
     let has_address = pod.status.as_ref()?.pod_ip.is_some();
-    (has_same_uid(&pod, key) && has_address).then_some(pod)
+    (has_expected_uid(&pod, key) && has_address).then_some(pod)
 }
 
 /// Returns the pod from the watch cache, falling back to the API server because the cache may lag.
 async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Pod>, EnrolmentError> {
-    if let Some(pod) = cached_pod(context, key) {
+    if let Some(pod) = get_cached_pod(context, key) {
         return Ok(pod);
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &key.namespace);
@@ -287,7 +289,7 @@ async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Pod>, Enrolmen
         ))
     })?;
     match found {
-        Some(pod) if has_same_uid(&pod, key) => Ok(Arc::new(pod)),
+        Some(pod) if has_expected_uid(&pod, key) => Ok(Arc::new(pod)),
         _ => {
             let (namespace, name) = (&key.namespace, &key.name);
             let message = format!("the token's pod {namespace}/{name} no longer exists");
@@ -306,7 +308,7 @@ mod tests {
     async fn rejects_malformed_token_without_calling_api_server() {
         let unresponsive: Router = Router::new().fallback(std::future::pending::<StatusCode>);
         let client = Client::new(unresponsive, "default");
-        let result = review_token(&client, &ReviewLimiter::default(), "nonsense").await;
+        let result = review_token(&client, &TokenReviewLimiter::default(), "nonsense").await;
         assert_eq!(result.expect_err("refused").reason, "TokenRejected");
     }
 
@@ -349,7 +351,7 @@ mod tests {
         let on = [(NODE_NAME_CLAIM, "node-1")];
         let agent = "system:serviceaccount:getvpn-system:getvpn-node-agent";
         let node = |name: &str, claims: &[(&str, &str)]| {
-            agent_node_name(&user(name, claims), "getvpn-system")
+            node_name_from_agent_token(&user(name, claims), "getvpn-system")
         };
         assert_eq!(node(agent, &on).as_deref(), Some("node-1"));
         assert_eq!(node(agent, &[]), None);
@@ -364,7 +366,7 @@ mod tests {
     #[test]
     fn uses_reported_addresses_until_pod_status_has_ip() {
         let pod = fill_missing_pod_ips(Arc::default(), "10.1.0.3,fd00::3,nonsense");
-        let addresses = operator_core::group_member::pods::addresses(&pod);
+        let addresses = operator_core::group_member::pods::pod_ip_addresses(&pod);
         assert_eq!(
             addresses,
             ["10.1.0.3", "fd00::3"].map(|it| it.parse::<IpAddr>().expect("an IP address"))

@@ -9,12 +9,12 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use futures::future::select_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operator_core::group_member::pods::{addresses, is_finished};
+use operator_core::group_member::pods::{is_finished, pod_ip_addresses};
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
-use operator_core::node_context::{node_source_addresses, pod_location};
+use operator_core::node_context::{node_source_addresses, pod_location_for_node};
 use operator_core::pod_selection::is_gateway;
-use operator_core::services::{SERVICE_NAME_LABEL, ServiceCandidate};
+use operator_core::services::{DnatCandidateService, SERVICE_NAME_LABEL};
 use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
@@ -64,7 +64,7 @@ struct ScopeState {
     /// Sequence number of the latest change in this `ChangeScope`.
     last_change: watch::Sender<u64>,
     /// Cache of the Services that may need DNAT, tagged with the `last_change` value at build time.
-    services: Option<(u64, Arc<[ServiceCandidate]>)>,
+    services: Option<(u64, Arc<[DnatCandidateService]>)>,
 }
 
 /// A subscription that wakes one long-poll request when objects change.
@@ -155,8 +155,8 @@ impl ChangeNotifier {
     pub(super) fn cached_services(
         &self,
         namespace: &str,
-        find: impl FnOnce() -> Vec<ServiceCandidate>,
-    ) -> Arc<[ServiceCandidate]> {
+        find: impl FnOnce() -> Vec<DnatCandidateService>,
+    ) -> Arc<[DnatCandidateService]> {
         let scope = ChangeScope::Namespace(namespace.to_owned());
         let before = {
             let state = self.lock_state();
@@ -170,7 +170,7 @@ impl ChangeNotifier {
             }
             last
         };
-        let found: Arc<[ServiceCandidate]> = find().into();
+        let found: Arc<[DnatCandidateService]> = find().into();
         if let Some(before) = before
             && let Some(scope_state) = self.lock_state().scopes.get_mut(&scope)
         {
@@ -227,7 +227,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         &changes,
         tasks,
         group_hash,
-        own_and_dependent_namespaces,
+        list_own_and_dependent_namespaces,
     );
     spawn_namespace_notifier(
         &cache.associations,
@@ -235,7 +235,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         &changes,
         tasks,
         spec_hash,
-        own_and_dependent_namespaces,
+        list_own_and_dependent_namespaces,
     );
     let member_hash =
         |member: &GroupMember| watch_store::hash((spec_hash(member), is_gateway(member)));
@@ -255,17 +255,30 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
                 .collect()
         },
     );
-    let steps =
-        watch_store::change_filter(|it: &GroupMember| it.migration().map(|it| (it.step, it.from)));
-    spawn_scope_notifier(&cache.members, &changes, tasks, steps, settings_scope);
+    let steps = watch_store::build_change_filter(|it: &GroupMember| {
+        it.migration().map(|it| (it.step, it.from))
+    });
+    spawn_scope_notifier(
+        &cache.members,
+        &changes,
+        tasks,
+        steps,
+        settings_scope_for_object,
+    );
     spawn_scope_notifier(
         &cache.pods,
         &changes,
         tasks,
         pod_change_filter(),
-        pod_scopes,
+        scopes_affected_by_pod,
     );
-    spawn_scope_notifier(&cache.services, &changes, tasks, |_| true, settings_scope);
+    spawn_scope_notifier(
+        &cache.services,
+        &changes,
+        tasks,
+        |_| true,
+        settings_scope_for_object,
+    );
     spawn_scope_notifier(
         &cache.endpoint_slices,
         &changes,
@@ -278,7 +291,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         &changes,
         tasks,
         |_| true,
-        settings_scope,
+        settings_scope_for_object,
     );
     if let Some(namespaces) = &cache.namespaces {
         // Notify members when a Namespace changes, because NetworkPolicies and `allowedNamespaces`
@@ -302,7 +315,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         &changes,
         tasks,
         node_change_filter(),
-        settings_scope,
+        settings_scope_for_object,
     );
     changes
 }
@@ -314,7 +327,7 @@ fn spec_hash<K: StaticResource>(object: &K) -> u64 {
     watch_store::hash((&meta.uid, user_fields, meta.deletion_timestamp.is_some()))
 }
 
-fn settings_scope<K: StaticResource>(object: &K) -> Vec<ChangeScope> {
+fn settings_scope_for_object<K: StaticResource>(object: &K) -> Vec<ChangeScope> {
     Vec::from_iter(object.meta().namespace.clone().map(ChangeScope::Settings))
 }
 
@@ -322,11 +335,11 @@ fn settings_scope<K: StaticResource>(object: &K) -> Vec<ChangeScope> {
 ///
 /// A change to a key server pod counts as a settings change, because member configurations list the
 /// key server addresses.
-fn pod_scopes(pod: &Pod) -> Vec<ChangeScope> {
+fn scopes_affected_by_pod(pod: &Pod) -> Vec<ChangeScope> {
     if labels::role(&pod.metadata) == Some(labels::ROLE_KEY_SERVER) {
-        return settings_scope(pod);
+        return settings_scope_for_object(pod);
     }
-    let addresses = addresses(pod).into_iter().map(ChangeScope::Address);
+    let addresses = pod_ip_addresses(pod).into_iter().map(ChangeScope::Address);
     addresses
         .chain(pod.metadata.uid.clone().map(ChangeScope::Pod))
         .collect()
@@ -335,7 +348,12 @@ fn pod_scopes(pod: &Pod) -> Vec<ChangeScope> {
 /// Returns a filter for Node events that can affect member configurations. It drops heartbeats,
 /// which would constantly wake every member in a large cluster.
 fn node_change_filter() -> impl FnMut(&WatchEvent<Node>) -> bool + Send {
-    watch_store::change_filter(|node| (pod_location(node), node_source_addresses(node, &|_| false)))
+    watch_store::build_change_filter(|node| {
+        (
+            pod_location_for_node(node),
+            node_source_addresses(node, &|_| false),
+        )
+    })
 }
 
 /// Returns a filter that keeps only the Pod events that can affect member configurations.
@@ -343,7 +361,7 @@ fn node_change_filter() -> impl FnMut(&WatchEvent<Node>) -> bool + Send {
 /// A starting pod updates its status several times. Without the filter, each update would trigger a
 /// pod scan for every member in the namespace.
 pub(super) fn pod_change_filter() -> impl FnMut(&WatchEvent<Pod>) -> bool + Send {
-    watch_store::change_filter(|pod: &Pod| {
+    watch_store::build_change_filter(|pod: &Pod| {
         let meta = &pod.metadata;
         let user_fields = (&meta.uid, &meta.labels, &meta.annotations);
         let terminating = (meta.deletion_timestamp.is_some(), is_finished(pod));
@@ -396,7 +414,7 @@ fn spawn_namespace_notifier<K: StaticResource>(
     affected_namespaces: fn(&ClusterCache, &K) -> BTreeSet<String>,
 ) {
     let (cache, changes) = (cache.clone(), changes.clone());
-    let mut changed = watch_store::change_filter(fingerprint);
+    let mut changed = watch_store::build_change_filter(fingerprint);
     tasks.spawn(watch_store::for_each_event(
         objects.subscribe(),
         move |event| match event {
@@ -413,12 +431,13 @@ fn spawn_namespace_notifier<K: StaticResource>(
 
 /// Returns the object's namespace and all dependent namespaces. A dependent namespace has a
 /// GroupMember whose group is in the object's namespace.
-fn own_and_dependent_namespaces<K: StaticResource>(
+fn list_own_and_dependent_namespaces<K: StaticResource>(
     cache: &ClusterCache,
     object: &K,
 ) -> BTreeSet<String> {
     let own = object.meta().namespace.clone().unwrap_or_default();
-    let members = sharing::members_referencing(cache, |group| group.namespace == own).into_iter();
+    let members =
+        sharing::find_members_by_group_ref(cache, |group| group.namespace == own).into_iter();
     let others = members.filter_map(|member| member.metadata.namespace.clone());
     others.chain([own.clone()]).collect()
 }

@@ -15,9 +15,9 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::feed::{ClusterState, Subscriber, Topic};
+use operator_core::feed::{ClusterState, MembershipTopic, Subscriber};
 use operator_core::group_sharing::GroupKey;
-use operator_core::node_context::pod_location;
+use operator_core::node_context::pod_location_for_node;
 use runtime::{clock, json_lines, lock};
 use tokio::sync::{broadcast, mpsc};
 
@@ -25,11 +25,11 @@ use super::caller::{self, AuthenticatedSubscriber};
 use super::{ChangeNotifier, EnrolmentError, EnrolmentState, log_and_count_request, member_config};
 use crate::cache::sharing;
 use crate::context::Context;
-use namespaces::NamespaceReader;
+use namespaces::NamespaceStateBuilder;
 
 /// Minimum interval between batches of pod and Service updates. The first change after an idle
 /// period is sent to members immediately.
-const BATCH_INTERVAL: Duration = Duration::from_millis(200);
+const UPDATE_BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval for listing ServiceCIDRs. They rarely change, so they are polled instead of watched.
 const SERVICE_CIDR_POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -68,7 +68,7 @@ impl FeedHandle {
             context,
             elected_at: clock::now(),
             cluster: ClusterState::default(),
-            reader: NamespaceReader::default(),
+            reader: NamespaceStateBuilder::default(),
             streams: BTreeMap::new(),
             stale_namespaces: None,
             needs_publish: false,
@@ -118,7 +118,7 @@ pub(super) async fn subscribe(
         .and_then(|it| it.to_str().ok());
     let group = group.unwrap_or_default().to_owned();
     let peer = caller::authenticate_subscriber(&enrolment, &headers).await;
-    let subscriber = peer.and_then(|peer| authorize(&enrolment, peer, &group));
+    let subscriber = peer.and_then(|peer| authorize_subscription(&enrolment, peer, &group));
     let subscriber = subscriber.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
@@ -156,7 +156,7 @@ pub(super) async fn subscribe(
 
 /// Checks that the client may subscribe to a group's updates. A sidecar is limited to its own
 /// groups. A node agent may subscribe to any group.
-fn authorize(
+fn authorize_subscription(
     enrolment: &EnrolmentState,
     peer: AuthenticatedSubscriber,
     group: &str,
@@ -191,7 +191,7 @@ struct FeedServer {
     context: Context,
     elected_at: Instant,
     cluster: ClusterState,
-    reader: NamespaceReader,
+    reader: NamespaceStateBuilder,
     streams: BTreeMap<u64, (String, json_lines::Sender)>,
     /// The namespaces that changed since they were last read. `None` means that all must be reread.
     stale_namespaces: Option<BTreeSet<String>>,
@@ -219,10 +219,10 @@ impl FeedServer {
             }
             let now = clock::now();
             if self.needs_publish && now >= next_batch {
-                self.publish(now);
-                next_batch = now + BATCH_INTERVAL;
+                self.publish_cluster_updates(now);
+                next_batch = now + UPDATE_BATCH_INTERVAL;
             }
-            self.flush(now);
+            self.flush_pending_updates(now);
             let deadline = lock(&self.context.topics)
                 .values()
                 .map(|topic| topic.next_timeout(now))
@@ -257,7 +257,7 @@ impl FeedServer {
             ) => {
                 let topic = topics.entry(group.clone()).or_insert_with(|| {
                     self.needs_publish = true;
-                    Topic::new(group.clone(), self.elected_at, clock::now())
+                    MembershipTopic::new(group.clone(), self.elected_at, clock::now())
                 });
                 topic.subscribe(id, subscriber);
                 self.streams.insert(id, (group, sender));
@@ -273,10 +273,10 @@ impl FeedServer {
         }
     }
 
-    fn publish(&mut self, now: Instant) {
+    fn publish_cluster_updates(&mut self, now: Instant) {
         self.needs_publish = false;
         if lock(&self.context.topics).is_empty() {
-            self.reader.clear(&mut self.cluster);
+            self.reader.clear_namespaces(&mut self.cluster);
             self.stale_namespaces = None;
             return;
         }
@@ -288,9 +288,9 @@ impl FeedServer {
                 let nodes = cache.nodes.all();
                 self.cluster.nodes = nodes
                     .iter()
-                    .flat_map(|it| pod_location(it).node_addresses)
+                    .flat_map(|it| pod_location_for_node(it).node_addresses)
                     .collect();
-                self.reader.clear(&mut self.cluster);
+                self.reader.clear_namespaces(&mut self.cluster);
                 let pod_namespaces = cache.pods.all().into_iter().filter_map(|it| it.namespace());
                 let service_namespaces = cache
                     .services
@@ -300,7 +300,8 @@ impl FeedServer {
                 pod_namespaces.chain(service_namespaces).collect()
             });
         for name in outdated {
-            self.reader.update(&self.context, &mut self.cluster, name);
+            self.reader
+                .rebuild_namespace(&self.context, &mut self.cluster, name);
         }
         let mut topics = lock(&self.context.topics);
         // Publish each group's updates. If a group was deleted, close its streams without a final
@@ -319,10 +320,10 @@ impl FeedServer {
     ///
     /// If a subscriber's queue is full, the subscriber is disconnected. It receives a full snapshot
     /// when it reconnects.
-    fn flush(&mut self, now: Instant) {
+    fn flush_pending_updates(&mut self, now: Instant) {
         for topic in lock(&self.context.topics).values_mut() {
             for pod in topic.take_pods_with_changed_flows() {
-                self.context.reports.notify(pod);
+                self.context.reports.notify_subscribers(pod);
             }
             for (id, line) in topic.poll(now) {
                 if self

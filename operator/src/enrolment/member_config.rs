@@ -14,24 +14,27 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use operator_core::bypass_pods::resolve_to_addresses;
-use operator_core::group_member::pods::{MemberPod as MemberState, addresses, uses_node_agent};
+use operator_core::group_member::pods::{
+    MemberPod as MemberState, pod_ip_addresses, uses_node_agent,
+};
 use operator_core::group_sharing::{GroupKey, requires_node_agent};
 use operator_core::injection::{PodMemberships, ResourceIndex, resolve_memberships};
 use operator_core::key_server::{build, ownership};
 use operator_core::member_configuration::{
-    ConfigNotReady, KeyServer, Membership, PodIdentity, build_pod_config,
+    ConfigNotReadyError, KeyServerPod, Membership, PodIdentity, build_pod_config,
 };
-use operator_core::migration::pods::{configured_direction, denies_non_members};
+use operator_core::migration::pods::{denies_non_members, direction_for_pod_config};
 use operator_core::pod_selection::PodLabels;
 use operator_core::services::{
-    ALL_NETWORKS, MemberPod, ServiceCandidate, cluster_addresses, dnat_exempt_addresses,
-    find_services_for_dnat, node_port_flows, resolve_for_pod_location, rule_networks,
+    ALL_NETWORKS, DnatCandidateService, MemberPod, build_node_port_bypass_flows,
+    build_pod_dnat_table, cluster_ips_of_service, dnat_exempt_addresses, find_services_for_dnat,
+    rule_networks,
 };
 use operator_core::{fingerprint, labels, names};
 
-use super::caller::Caller;
+use super::caller::AuthenticatedPod;
 use super::change_notifier::{ChangeScope, ChangeSubscription};
-use super::pod_environment::{is_pod_address, resolve_environment, source_addresses_of_node};
+use super::pod_environment::{is_pod_address, resolve_pod_environment, source_addresses_of_node};
 use super::{EnrolmentError, EnrolmentState, network_policies};
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing;
@@ -53,10 +56,10 @@ pub(super) struct PodConfiguration {
 /// existing configuration.
 pub(super) fn build_for_pod(
     enrolment: &EnrolmentState,
-    caller: &Caller,
+    caller: &AuthenticatedPod,
     current_group_ids: &[u32],
 ) -> Result<PodConfiguration, EnrolmentError> {
-    build_and_subscribe(
+    build_config_and_subscribe(
         enrolment,
         caller,
         current_group_ids,
@@ -66,9 +69,9 @@ pub(super) fn build_for_pod(
 
 /// Builds the configuration like [`build_for_pod`], and subscribes to changes in every object that
 /// it reads.
-pub(super) fn build_and_subscribe(
+pub(super) fn build_config_and_subscribe(
     enrolment: &EnrolmentState,
-    caller: &Caller,
+    caller: &AuthenticatedPod,
     current_group_ids: &[u32],
     subscription: &mut ChangeSubscription,
 ) -> Result<PodConfiguration, EnrolmentError> {
@@ -126,7 +129,7 @@ pub(super) fn build_and_subscribe(
         shared.borrow_mut().subscribe(ChangeScope::Address(address));
         is_pod_address(cache, address)
     };
-    let (mut environment, location) = resolve_environment(context, caller, &is_pod_ip);
+    let (mut environment, location) = resolve_pod_environment(context, caller, &is_pod_ip);
     let node_addresses = |name: &str| {
         source_addresses_of_node(cache, &location, &caller.next_hops, name, &is_pod_ip)
     };
@@ -135,7 +138,7 @@ pub(super) fn build_and_subscribe(
             build_membership(enrolment, member, group, host, &node_addresses)
         })
         .collect::<Result<Vec<_>, _>>()?;
-    environment.node_port_flows = node_port_flows(
+    environment.node_port_flows = build_node_port_bypass_flows(
         pod,
         cache
             .services
@@ -149,21 +152,21 @@ pub(super) fn build_and_subscribe(
             nodes.flat_map(|it| node_addresses(&it)).collect()
         },
     );
-    let addresses = addresses(pod);
+    let addresses = pod_ip_addresses(pod);
     let mut services = Vec::new();
     if !caller.follows_feed {
         for other in namespaces.iter() {
             let found = (enrolment.changes)
-                .cached_services(other, || self::service_candidates(context, other));
+                .cached_services(other, || self::list_dnat_service_candidates(context, other));
             if other == namespace {
                 services.extend_from_slice(&found);
             } else {
-                services.extend(found.iter().map(ServiceCandidate::for_other_namespaces));
+                services.extend(found.iter().map(DnatCandidateService::for_other_namespaces));
             }
         }
     }
     let group_members: Vec<&GroupMember> = resolved.iter().map(|it| &*it.member).collect();
-    environment.network_policies = network_policies::resolve_for_pod(
+    environment.network_policies = network_policies::resolve_policies_for_pod(
         cache,
         caller,
         &group_members,
@@ -171,14 +174,14 @@ pub(super) fn build_and_subscribe(
         subscription,
     )?;
     let left_to_node = dnat_exempt_addresses(&group_members, catalog.associations(), &environment);
-    let translated = resolve_for_pod_location(&services, &location, &left_to_node);
+    let translated = build_pod_dnat_table(&services, &location, &left_to_node);
     let identity = PodIdentity {
         name: &caller.key.name,
         namespace,
         addresses: &addresses,
     };
     let mut response = build_pod_config(identity, &resolved, &environment, &translated).map_err(
-        |unready: ConfigNotReady| EnrolmentError::service_unavailable(unready.to_string()),
+        |unready: ConfigNotReadyError| EnrolmentError::service_unavailable(unready.to_string()),
     )?;
     let feed_group = |membership: &Membership<'_>| feed::SubscribedGroup {
         group_id: membership.group.spec.group_id.cast_unsigned(),
@@ -215,7 +218,10 @@ pub(super) fn build_and_subscribe(
 }
 
 /// Returns the Services in `namespace` that may need DNAT before encryption.
-pub(super) fn service_candidates(context: &Context, namespace: &str) -> Vec<ServiceCandidate> {
+pub(super) fn list_dnat_service_candidates(
+    context: &Context,
+    namespace: &str,
+) -> Vec<DnatCandidateService> {
     let cache = &context.cache;
     let validated = context.validations.for_namespace(cache, namespace);
     let all = validated.borrow_owner();
@@ -229,7 +235,7 @@ pub(super) fn service_candidates(context: &Context, namespace: &str) -> Vec<Serv
         .filter(|pod| labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER))
         .map(|pod| MemberPod {
             labels: pod.labels(),
-            addresses: addresses(pod),
+            addresses: pod_ip_addresses(pod),
         })
         .collect();
     let members: Vec<&GroupMember> = all.members.iter().map(AsRef::as_ref).collect();
@@ -264,7 +270,10 @@ fn would_lose_group(
     catalog: &ResourceIndex<'_>,
 ) -> bool {
     let is_joined = |group_id: u32| {
-        let mut groups = joined.members.iter().filter_map(|it| catalog.group_of(it));
+        let mut groups = joined
+            .members
+            .iter()
+            .filter_map(|it| catalog.find_referenced_group(it));
         groups.any(|group| u32::try_from(group.spec.group_id) == Ok(group_id))
     };
     current_group_ids
@@ -334,8 +343,8 @@ fn build_membership<'a>(
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())
         .filter(|pod| labels::contains_all(pod.labels(), &labels::for_key_server_pods(&host_name)))
         .filter_map(|pod| {
-            let addresses = addresses(pod);
-            (!addresses.is_empty()).then_some(KeyServer {
+            let addresses = pod_ip_addresses(pod);
+            (!addresses.is_empty()).then_some(KeyServerPod {
                 ordinal: names::parse_pod_ordinal(&host_name, &pod.name_any())?,
                 addresses,
             })
@@ -348,13 +357,16 @@ fn build_membership<'a>(
             // Ignore a third-party Service with the same name, so that members register only with
             // the group's key servers.
             let uid = host.uid().unwrap_or_default();
-            ownership::is_owned(&build::common_metadata(&host_name, &uid), &service.metadata)
+            ownership::is_owned_by_operator(
+                &build::build_common_metadata(&host_name, &uid),
+                &service.metadata,
+            )
         })
-        .map(|service| cluster_addresses(&service))
+        .map(|service| cluster_ips_of_service(&service))
         .unwrap_or_default();
     let receivers =
         replicates_multicast(group).then(|| member_addresses(&enrolment.context, group));
-    let direction = configured_direction(group, member);
+    let direction = direction_for_pod_config(group, member);
     let mut member = resolve_bypass_pods(enrolment, member, group, node_addresses)?;
     if direction != member.spec.direction {
         member.to_mut().spec.direction = direction;
@@ -386,9 +398,10 @@ fn resolve_bypass_pods<'a>(
         return Ok(Cow::Borrowed(member));
     }
     let context = &enrolment.context;
-    let peer_addresses = enrolment
-        .bypass_pods
-        .peer_addresses(context, member, node_addresses);
+    let peer_addresses =
+        enrolment
+            .bypass_pods
+            .resolve_pod_addresses(context, member, node_addresses);
     let mut peer_addresses = peer_addresses.ok_or_else(|| {
         EnrolmentError::service_unavailable(
             "the pods selected by `bypassPods` have not been listed yet; the member will retry",
@@ -405,5 +418,5 @@ fn resolve_bypass_pods<'a>(
 fn member_addresses(context: &Context, group: &GetVpnGroup) -> Vec<IpAddr> {
     let pods = group_pods::list_group_pods(context, group).into_iter();
     let running = pods.filter(|pod| MemberState::new(pod).is_some());
-    running.flat_map(|pod| addresses(&pod)).collect()
+    running.flat_map(|pod| pod_ip_addresses(&pod)).collect()
 }

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 
 use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
-use operator_core::group_member::pods::{addresses, is_finished};
+use operator_core::group_member::pods::{is_finished, pod_ip_addresses};
 use operator_core::labels;
 use operator_core::network_policies::{
-    NetworkPolicyPodInfo, allowed_traffic, depends_on_namespace,
+    NetworkPolicyPodInfo, compute_allowed_traffic, depends_on_namespace,
 };
 
 use super::EnrolmentError;
-use super::caller::Caller;
+use super::caller::AuthenticatedPod;
 use super::change_notifier::{ChangeScope, ChangeSubscription};
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing::namespace_labels;
@@ -24,9 +24,9 @@ use crate::cache::sharing::namespace_labels;
 ///
 /// The `namespaces` callback returns the pod's namespace and every namespace that participates in
 /// the pod's groups.
-pub(super) fn resolve_for_pod<'a>(
+pub(super) fn resolve_policies_for_pod<'a>(
     cache: &ClusterCache,
-    caller: &Caller,
+    caller: &AuthenticatedPod,
     members: &[&GroupMember],
     namespaces: impl FnOnce() -> &'a BTreeSet<String>,
     subscription: &mut ChangeSubscription,
@@ -69,7 +69,7 @@ pub(super) fn resolve_for_pod<'a>(
         .filter(|(pod, _)| {
             labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) && !is_finished(pod)
         })
-        .map(|(pod, namespace)| (pod, namespace, addresses(pod)))
+        .map(|(pod, namespace)| (pod, namespace, pod_ip_addresses(pod)))
         .collect();
     let members: Vec<NetworkPolicyPodInfo<'_>> = pods
         .iter()
@@ -81,9 +81,11 @@ pub(super) fn resolve_for_pod<'a>(
         .collect();
     let caller_pod = NetworkPolicyPodInfo {
         pod: &caller.pod,
-        addresses: &addresses(&caller.pod),
+        addresses: &pod_ip_addresses(&caller.pod),
         namespace: &namespace_labels(cache, namespace),
     };
     let policies = policies.iter().map(AsRef::as_ref);
-    Ok(Some(allowed_traffic(caller_pod, policies, &members)))
+    Ok(Some(compute_allowed_traffic(
+        caller_pod, policies, &members,
+    )))
 }

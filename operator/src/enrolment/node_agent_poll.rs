@@ -13,7 +13,9 @@ use crds::node_member::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{addresses, is_finished_or_terminating, uses_node_agent};
+use operator_core::group_member::pods::{
+    is_finished_or_terminating, pod_ip_addresses, uses_node_agent,
+};
 
 use super::change_notifier::DEBOUNCE_INTERVAL;
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
@@ -23,7 +25,7 @@ use crate::k8s::watch_store::{IndexKey, wait_for_change};
 /// Request body limit, large enough for 500 pods with names of maximum length.
 pub(super) const MAX_REQUEST_BYTES: usize = 256 << 10;
 
-pub(super) async fn poll_changes(
+pub(super) async fn long_poll_membership_changes(
     State(enrolment): State<EnrolmentState>,
     headers: HeaderMap,
     Json(mut running): Json<RunningPods>,
@@ -36,7 +38,7 @@ pub(super) async fn poll_changes(
     let mut pod_events = context.cache.pods.subscribe();
     let next_changes = async {
         loop {
-            let changes = changes_for_node(context, &node, &mut running.pods).await;
+            let changes = compute_membership_changes(context, &node, &mut running.pods).await;
             if changes != Changes::default() {
                 return changes;
             }
@@ -55,11 +57,15 @@ pub(super) async fn poll_changes(
 ///
 /// `running` is the node agent's pod list. Deleted pods are removed from this list, so that they
 /// are not fetched again.
-async fn changes_for_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> Changes {
+async fn compute_membership_changes(
+    context: &Context,
+    node: &str,
+    running: &mut Vec<PodName>,
+) -> Changes {
     let all = context
         .cache
         .pods
-        .by_index(&IndexKey::Node(node.to_owned()))
+        .list_by_index(&IndexKey::Node(node.to_owned()))
         .into_iter();
     let members: Vec<Arc<Pod>> = all.filter(|pod| is_member_on_node(pod, node)).collect();
     let by_uid = members.iter().map(|pod| (pod.metadata.uid.as_deref(), pod));
@@ -71,7 +77,7 @@ async fn changes_for_node(context: &Context, node: &str, running: &mut Vec<PodNa
     let mut changes = Changes {
         join: not_running
             .into_values()
-            .filter_map(|pod| build_join_instruction(pod))
+            .filter_map(|pod| build_pod_join_message(pod))
             .collect(),
         leave: Vec::new(),
     };
@@ -118,8 +124,8 @@ fn should_stop_encrypting(current: &Pod, pod: &PodName, node: &str) -> bool {
 
 /// Builds the message that tells a node agent to start encrypting for a pod. Returns `None` if the
 /// pod uses the host network, has no address, or is terminating.
-fn build_join_instruction(pod: &Pod) -> Option<JoiningPod> {
-    let addresses = addresses(pod);
+fn build_pod_join_message(pod: &Pod) -> Option<JoiningPod> {
+    let addresses = pod_ip_addresses(pod);
     if is_finished_or_terminating(pod)
         || addresses.is_empty()
         || pod.spec.as_ref()?.host_network == Some(true)
@@ -152,7 +158,7 @@ mod tests {
 
     #[test]
     fn only_running_pods_without_host_network_join() {
-        let joins = build_join_instruction(&pod(|_| ())).expect("a running pod joins");
+        let joins = build_pod_join_message(&pod(|_| ())).expect("a running pod joins");
         assert_eq!(joins.pod.to_string(), "shop/web/7");
         assert_eq!(joins.member.interfaces, ["eth0"]);
         for (part, field, value) in [
@@ -166,7 +172,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                build_join_instruction(&pod(|it| it[part][field] = value)),
+                build_pod_join_message(&pod(|it| it[part][field] = value)),
                 None,
                 "{field}"
             );

@@ -7,11 +7,11 @@ use operator_core::list_utils::sorted_unique;
 use operator_core::member::MemberEnvironment;
 use operator_core::node_context::{
     first_pod_cidr_addresses, kubelet_probe_source_addresses, name_servers, node_source_addresses,
-    pod_location, probe_ports, service_destinations,
+    pod_location_for_node, probe_ports, service_destinations,
 };
 use operator_core::services::PodLocation;
 
-use super::caller::Caller;
+use super::caller::AuthenticatedPod;
 use super::change_notifier::API_SERVER_SERVICE;
 use crate::cache::cluster_cache::ClusterCache;
 use crate::context::Context;
@@ -19,15 +19,15 @@ use crate::k8s::watch_store::IndexKey;
 
 /// Returns whether `address` belongs to a watched pod that does not use the host network.
 pub(super) fn is_pod_address(cache: &ClusterCache, address: IpAddr) -> bool {
-    let pods = cache.pods.by_index(&IndexKey::Address(address));
+    let pods = cache.pods.list_by_index(&IndexKey::Address(address));
     pods.iter()
         .flat_map(|it| &it.spec)
         .any(|it| it.host_network != Some(true))
 }
 
-pub(super) fn resolve_environment(
+pub(super) fn resolve_pod_environment(
     context: &Context,
-    caller: &Caller,
+    caller: &AuthenticatedPod,
     is_pod_ip: &dyn Fn(IpAddr) -> bool,
 ) -> (MemberEnvironment, PodLocation) {
     let (cache, pod) = (&context.cache, &*caller.pod);
@@ -44,7 +44,7 @@ pub(super) fn resolve_environment(
         .filter_map(|address| address.parse().ok())
         .collect();
     let location = match &node {
-        Some(node) => pod_location(node),
+        Some(node) => pod_location_for_node(node),
         None => PodLocation {
             node: node_name,
             zone: None,

@@ -11,7 +11,7 @@ use runtime::lock;
 use runtime::message::Message;
 
 use super::EnrolmentError;
-use super::caller::Caller;
+use super::caller::AuthenticatedPod;
 use crate::k8s::events::EventPublisher;
 use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
 
@@ -30,11 +30,11 @@ const MAX_TRACKED_PODS: usize = 4096;
 /// A rate-limited publisher of Kubernetes Events about pods. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct PodEventPublisher {
-    problems: Arc<Mutex<BTreeMap<PodName, PodProblem>>>,
+    problems: Arc<Mutex<BTreeMap<PodName, PodFailureRecord>>>,
 }
 
 /// The current enrolment or registration problem of a pod.
-struct PodProblem {
+struct PodFailureRecord {
     note: String,
     first_seen: Instant,
     /// Time when an Event was last published for this problem.
@@ -46,18 +46,18 @@ impl PodEventPublisher {
     pub(super) fn report_rejection(
         &self,
         events: &EventPublisher,
-        caller: &Caller,
+        caller: &AuthenticatedPod,
         rejection: &EnrolmentError,
     ) {
         let note = format!("{}: {}", rejection.reason, rejection.message);
-        self.emit_rate_limited(events, caller, &NOT_ENROLLED, note);
+        self.publish_rate_limited_event(events, caller, &NOT_ENROLLED, note);
     }
 
     /// Publishes an Event if the member's report shows that it has no keys for a group.
     pub(super) fn report_missing_keys(
         &self,
         events: &EventPublisher,
-        caller: &Caller,
+        caller: &AuthenticatedPod,
         report: &MemberReport,
     ) {
         // Do not report a first registration attempt that is still in progress.
@@ -67,7 +67,7 @@ impl PodEventPublisher {
         let Some(group) = report.groups.iter().find(waiting) else {
             return;
         };
-        self.emit_rate_limited(
+        self.publish_rate_limited_event(
             events,
             caller,
             &NOT_REGISTERED,
@@ -75,14 +75,14 @@ impl PodEventPublisher {
         );
     }
 
-    fn emit_rate_limited(
+    fn publish_rate_limited_event(
         &self,
         events: &EventPublisher,
-        caller: &Caller,
+        caller: &AuthenticatedPod,
         message: &'static Message,
         note: String,
     ) {
-        if !self.should_emit(&caller.key, &note, runtime::clock::now()) {
+        if !self.should_publish_event(&caller.key, &note, runtime::clock::now()) {
             return;
         }
         let (events, pod): (EventPublisher, Arc<Pod>) = (events.clone(), Arc::clone(&caller.pod));
@@ -93,7 +93,7 @@ impl PodEventPublisher {
     ///
     /// The problem must have lasted for `MIN_PROBLEM_DURATION` and must not have been reported
     /// recently.
-    fn should_emit(&self, pod: &PodName, note: &str, now: Instant) -> bool {
+    fn should_publish_event(&self, pod: &PodName, note: &str, now: Instant) -> bool {
         let mut problems = lock(&self.problems);
         if problems.len() >= MAX_TRACKED_PODS && !problems.contains_key(pod) {
             let oldest = problems
@@ -103,7 +103,7 @@ impl PodEventPublisher {
                 problems.remove(&oldest);
             }
         }
-        let new = || PodProblem {
+        let new = || PodFailureRecord {
             note: note.to_owned(),
             first_seen: now,
             last_emitted: None,
@@ -153,7 +153,7 @@ mod tests {
     fn emits_after_grace_period_and_at_most_once_per_minute() {
         let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
         let emits = |name: &str, note: &str, after: u64| {
-            pod_events.should_emit(&pod(name), note, start + Duration::from_secs(after))
+            pod_events.should_publish_event(&pod(name), note, start + Duration::from_secs(after))
         };
         assert!(!emits("a", "no key server", 0));
         assert!(emits("a", "no key server", 4));
@@ -181,7 +181,7 @@ mod tests {
         let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
         for number in 0..MAX_TRACKED_PODS + 10 {
             let at = start + Duration::from_millis(number as u64);
-            pod_events.should_emit(&pod(&number.to_string()), "waits", at);
+            pod_events.should_publish_event(&pod(&number.to_string()), "waits", at);
         }
         assert_eq!(
             pod_events

@@ -18,21 +18,21 @@ use tokio::sync::Semaphore;
 use super::EnrolmentError;
 
 /// Maximum number of concurrent TokenReviews per replica.
-const MAX_CONCURRENT_REVIEWS: usize = 16;
+const MAX_CONCURRENT_TOKEN_REVIEWS: usize = 16;
 /// Timeout of a TokenReview, including queueing. It is shorter than the member's request timeout.
-const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
+const TOKEN_REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clock skew allowed between the operator and the API server when checking token expiry.
 const CLOCK_SKEW_LEEWAY: Duration = Duration::from_secs(600);
 
 /// Time for which the TokenReview result of a node agent is cached. An agent sends the same token
 /// for all pods on its node.
-const CACHE_TTL: Duration = Duration::from_secs(60);
+const TOKEN_REVIEW_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// Cache of TokenReview results, keyed by the token's SHA-256 hash. Clones share the cache.
 #[derive(Clone, Default)]
-pub struct ReviewCache(Arc<Mutex<HashMap<String, (UserInfo, Instant)>>>);
+pub struct TokenReviewCache(Arc<Mutex<HashMap<String, (UserInfo, Instant)>>>);
 
-impl ReviewCache {
+impl TokenReviewCache {
     pub(super) fn get(&self, token: &str, now: Instant) -> Option<UserInfo> {
         let hash = fingerprint(token.as_bytes());
         let (user, expires) = lock(&self.0).get(&hash)?.clone();
@@ -42,24 +42,27 @@ impl ReviewCache {
     pub(super) fn insert(&self, token: &str, user: UserInfo, now: Instant) {
         let mut users = lock(&self.0);
         users.retain(|_, (_, expires)| now < *expires);
-        users.insert(fingerprint(token.as_bytes()), (user, now + CACHE_TTL));
+        users.insert(
+            fingerprint(token.as_bytes()),
+            (user, now + TOKEN_REVIEW_CACHE_TTL),
+        );
     }
 }
 
 /// Limits the number of concurrent TokenReviews. Clones share the limit.
 #[derive(Clone, Debug)]
-pub struct ReviewLimiter(Arc<Semaphore>);
+pub struct TokenReviewLimiter(Arc<Semaphore>);
 
-impl Default for ReviewLimiter {
+impl Default for TokenReviewLimiter {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(MAX_CONCURRENT_REVIEWS)))
+        Self(Arc::new(Semaphore::new(MAX_CONCURRENT_TOKEN_REVIEWS)))
     }
 }
 
-impl ReviewLimiter {
+impl TokenReviewLimiter {
     /// Runs a TokenReview within the concurrency limit. Fails with a retryable error after
     /// `TOKEN_REVIEW_TIMEOUT`.
-    pub(super) async fn run<T>(
+    pub(super) async fn run_with_permit<T>(
         &self,
         review: impl Future<Output = T>,
     ) -> Result<T, EnrolmentError> {
@@ -67,7 +70,7 @@ impl ReviewLimiter {
             let _permit = self.0.acquire().await;
             review.await
         };
-        tokio::time::timeout(REVIEW_TIMEOUT, limited).await.map_err(|_| {
+        tokio::time::timeout(TOKEN_REVIEW_TIMEOUT, limited).await.map_err(|_| {
             EnrolmentError::service_unavailable(
                 "TokenReview timed out: the API server is slow or too many reviews are queued; retry later",
             )
@@ -79,7 +82,7 @@ impl ReviewLimiter {
 /// since the Unix epoch.
 ///
 /// This function does not verify the signature, so the caller must still run a TokenReview.
-pub(super) fn precheck(token: &str, now: Duration) -> Result<(), String> {
+pub(super) fn precheck_token_claims(token: &str, now: Duration) -> Result<(), String> {
     let claims = decode_claims(token).ok_or("the token is not a service account token")?;
     let audience = &claims["aud"];
     let mut audiences = audience.as_array().into_iter().flatten();
@@ -133,7 +136,11 @@ mod tests {
     #[test]
     fn precheck_rejects_malformed_expired_and_wrong_audience_tokens() {
         let hour = Duration::from_secs(3600);
-        let error_for = |claims: Value| precheck(&token(&claims), hour).err().unwrap_or_default();
+        let error_for = |claims: Value| {
+            precheck_token_claims(&token(&claims), hour)
+                .err()
+                .unwrap_or_default()
+        };
         // This payload encodes to `-` and `_`, the two characters in which base64url differs from
         // base64.
         let valid = json!({ "aud": [TOKEN_AUDIENCE], "exp": 3600, "sub": "???>>>" });
@@ -153,31 +160,31 @@ mod tests {
             "e30.e30.e30.e30",
             "e30.é.e30",
         ] {
-            let error = precheck(malformed, hour).expect_err(malformed);
+            let error = precheck_token_claims(malformed, hour).expect_err(malformed);
             assert!(error.contains("not a service account token"), "{error}");
         }
     }
 
     #[tokio::test]
     async fn limiter_bounds_concurrency_and_completes_all_reviews() {
-        let limiter = ReviewLimiter::default();
+        let limiter = TokenReviewLimiter::default();
         let (in_flight, max_in_flight) = (Cell::new(0), Cell::new(0));
         let run_review = |_| {
-            limiter.run(async {
+            limiter.run_with_permit(async {
                 in_flight.set(in_flight.get() + 1);
                 max_in_flight.set(max_in_flight.get().max(in_flight.get()));
                 tokio::task::yield_now().await;
                 in_flight.set(in_flight.get() - 1);
             })
         };
-        let all = (0..3 * MAX_CONCURRENT_REVIEWS).map(run_review);
+        let all = (0..3 * MAX_CONCURRENT_TOKEN_REVIEWS).map(run_review);
         assert!(join_all(all).await.iter().all(Result::is_ok));
-        assert_eq!(max_in_flight.get(), MAX_CONCURRENT_REVIEWS);
+        assert_eq!(max_in_flight.get(), MAX_CONCURRENT_TOKEN_REVIEWS);
     }
 
     #[test]
     fn review_is_cached_per_token_for_one_minute() {
-        let (cache, now) = (ReviewCache::default(), Instant::now());
+        let (cache, now) = (TokenReviewCache::default(), Instant::now());
         cache.insert("agent", UserInfo::default(), now);
         let is_cached = |token, seconds| {
             cache

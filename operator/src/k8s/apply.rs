@@ -20,7 +20,7 @@ use operator_core::labels;
 use runtime::lock;
 use serde::Serialize;
 
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::NamespacedResource;
 use crate::k8s::watch_store::WatchStore;
 use crate::metrics::{Metrics, ResourceKindLabel};
@@ -30,7 +30,7 @@ use crate::metrics::{Metrics, ResourceKindLabel};
 ///
 /// A plain `create` would assign the object's fields to an `Update` field manager. Later applies
 /// could not remove such fields.
-const CREATE_ONLY_VERSION: &str = "1";
+const CREATE_ONLY_RESOURCE_VERSION: &str = "1";
 /// Maximum number of apply attempts when another client modifies the object concurrently.
 const MAX_APPLY_ATTEMPTS: usize = 5;
 
@@ -107,7 +107,7 @@ impl Applier {
         {
             return Ok(false);
         }
-        let result = self.write(object, &key, existing).await;
+        let result = self.apply_with_retries(object, &key, existing).await;
         match &result {
             Err(Error::NameConflict(_)) => lock(&self.name_conflicts).insert(key.clone()),
             _ => lock(&self.name_conflicts).remove(&key),
@@ -129,7 +129,7 @@ impl Applier {
     }
 
     /// Creates or updates the object. `existing` is its last known metadata, which may be stale.
-    async fn write<K: NamespacedResource + Serialize>(
+    async fn apply_with_retries<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
         key: &ObjectKey,
@@ -145,7 +145,10 @@ impl Applier {
         for _ in 0..MAX_APPLY_ATTEMPTS {
             let mut manifest = object.clone();
             match &existing {
-                None => manifest.meta_mut().resource_version = Some(CREATE_ONLY_VERSION.to_owned()),
+                None => {
+                    manifest.meta_mut().resource_version =
+                        Some(CREATE_ONLY_RESOURCE_VERSION.to_owned())
+                }
                 Some(existing) => {
                     check_ownership(&key.kind, object.meta(), existing)?;
                     let meta = manifest.meta_mut();
@@ -154,7 +157,7 @@ impl Applier {
                     meta.owner_references = if keep_owners {
                         existing.owner_references.clone()
                     } else {
-                        ownership::owner_references(object.meta(), existing)
+                        ownership::merge_owner_references(object.meta(), existing)
                     };
                 }
             }
@@ -222,7 +225,7 @@ pub fn check_ownership(
     desired: &ObjectMeta,
     existing: &ObjectMeta,
 ) -> Result<(), Error> {
-    if ownership::is_owned(desired, existing) {
+    if ownership::is_owned_by_operator(desired, existing) {
         return Ok(());
     }
     Err(Error::NameConflict(vec![ConflictingObject::from_desired(
@@ -232,7 +235,7 @@ pub fn check_ownership(
 
 /// Adds any name conflicts in `result` to `conflicts` and returns `Ok`, so that the reconcile
 /// continues. Returns other errors unchanged.
-pub fn collect_conflicts(
+pub fn collect_name_conflicts(
     conflicts: &mut Vec<ConflictingObject>,
     result: Result<(), Error>,
 ) -> Result<(), Error> {
@@ -301,7 +304,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use k8s_openapi::api::core::v1::ConfigMap;
-    use operator_core::key_server::build::common_metadata;
+    use operator_core::key_server::build::build_common_metadata;
     use serde_json::{Value, json};
 
     use super::*;
@@ -312,7 +315,7 @@ mod tests {
     /// Returns the desired ConfigMap of the group `news` with the given UID.
     fn desired_config_map(uid: &str, text: &str) -> ConfigMap {
         let mut object = ConfigMap {
-            metadata: common_metadata("news", uid),
+            metadata: build_common_metadata("news", uid),
             data: Some(BTreeMap::from([("file".to_owned(), text.to_owned())])),
             ..ConfigMap::default()
         };

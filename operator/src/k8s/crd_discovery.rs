@@ -20,7 +20,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client};
-use operator_core::key_server::build::owner_reference;
+use operator_core::key_server::build::build_group_owner_reference;
 use operator_core::rbac;
 
 /// Maximum time for an API server to discover a new CRD. Discovery runs every 30 seconds. The
@@ -46,11 +46,13 @@ pub async fn wait_until_discovered(client: &Client, namespace: &str) {
     loop {
         match crd_api.get_opt(rbac::GROUP_MEMBER_CRD).await {
             Ok(crd) => {
-                if let Some(established) = crd.as_ref().and_then(established_at) {
-                    if remaining_wait(established, runtime::clock::since_epoch()).is_zero() {
+                if let Some(established) = crd.as_ref().and_then(crd_established_time) {
+                    if remaining_discovery_delay(established, runtime::clock::since_epoch())
+                        .is_zero()
+                    {
                         return;
                     }
-                    let discovered = probe_admission(client, namespace).await;
+                    let discovered = probe_crd_discovery(client, namespace).await;
                     successes = if discovered { successes + 1 } else { 0 };
                     if successes == REQUIRED_PROBE_SUCCESSES {
                         return;
@@ -71,7 +73,7 @@ pub async fn wait_until_discovered(client: &Client, namespace: &str) {
 
 /// Sends a dry-run request to test whether the admission plugins have discovered the GroupMember
 /// and GetVpnGroup CRDs. Returns `false` unless the cluster has exactly one API server.
-async fn probe_admission(client: &Client, namespace: &str) -> bool {
+async fn probe_crd_discovery(client: &Client, namespace: &str) -> bool {
     if !has_single_api_server(client).await {
         return false;
     }
@@ -81,7 +83,7 @@ async fn probe_admission(client: &Client, namespace: &str) -> bool {
             name: Some(PROBE_LEASE_NAME.to_owned()),
             owner_references: Some(vec![OwnerReference {
                 controller: None,
-                ..owner_reference(PROBE_LEASE_NAME, PROBE_LEASE_NAME)
+                ..build_group_owner_reference(PROBE_LEASE_NAME, PROBE_LEASE_NAME)
             }]),
             ..ObjectMeta::default()
         },
@@ -113,7 +115,7 @@ async fn has_single_api_server(client: &Client) -> bool {
 }
 
 /// Returns the time at which the CRD became `Established`, measured from the Unix epoch.
-fn established_at(crd: &CustomResourceDefinition) -> Option<Duration> {
+fn crd_established_time(crd: &CustomResourceDefinition) -> Option<Duration> {
     let conditions = crd.status.as_ref()?.conditions.as_ref()?;
     let established = conditions
         .iter()
@@ -124,7 +126,7 @@ fn established_at(crd: &CustomResourceDefinition) -> Option<Duration> {
 
 /// Returns the remaining time to wait for CRD discovery. The result is at most
 /// `MAX_DISCOVERY_DELAY`, even with clock skew.
-fn remaining_wait(established: Duration, now: Duration) -> Duration {
+fn remaining_discovery_delay(established: Duration, now: Duration) -> Duration {
     MAX_DISCOVERY_DELAY.saturating_sub(now.saturating_sub(established))
 }
 
@@ -149,9 +151,9 @@ mod tests {
             });
             serde_json::from_value(crd).expect("a definition")
         };
-        assert_eq!(established_at(&crd("False")), None);
-        let since = established_at(&crd("True")).expect("served");
-        let at = |second| remaining_wait(since, Duration::from_secs(second)).as_secs();
+        assert_eq!(crd_established_time(&crd("False")), None);
+        let since = crd_established_time(&crd("True")).expect("served");
+        let at = |second| remaining_discovery_delay(since, Duration::from_secs(second)).as_secs();
         assert_eq!(
             [at(0), at(100), at(120), at(135), at(5000)],
             [35, 35, 15, 0, 0]

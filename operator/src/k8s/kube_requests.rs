@@ -9,7 +9,7 @@ use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 
 /// A statically typed Kubernetes resource, either the full object or only its metadata.
 pub trait StaticResource:

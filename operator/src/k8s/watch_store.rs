@@ -75,7 +75,7 @@ pub(crate) async fn for_each_event<T: Clone>(
 
 /// Returns a filter that accepts deletions and relevant changes. A change is relevant if
 /// `fingerprint` returns a new value for the object.
-pub(crate) fn change_filter<K: StaticResource, M: PartialEq + Clone + Send>(
+pub(crate) fn build_change_filter<K: StaticResource, M: PartialEq + Clone + Send>(
     fingerprint: fn(&K) -> M,
 ) -> impl FnMut(&WatchEvent<K>) -> bool + Send {
     let mut previous = HashMap::new();
@@ -115,7 +115,7 @@ struct ChangeCounters {
 ///
 /// The request can fail in a terminating namespace, because the operator's Role may already be
 /// deleted.
-type SyncState = BTreeMap<Option<String>, bool>;
+type InitialListResults = BTreeMap<Option<String>, bool>;
 
 /// A cache of all watched objects of one kind. Clones share the cache.
 #[derive(Clone)]
@@ -126,7 +126,7 @@ pub struct WatchStore<K: StaticResource> {
     index: Arc<Mutex<Index<K>>>,
     /// Initial sync state of each watch. kube-rs's `Store::wait_until_ready` is unsuitable here,
     /// because it wakes only one waiter.
-    sync_state: watch::Receiver<SyncState>,
+    sync_state: watch::Receiver<InitialListResults>,
 }
 
 impl<K: StaticResource> WatchStore<K> {
@@ -144,11 +144,11 @@ impl<K: StaticResource> WatchStore<K> {
 
     /// Returns all objects in a namespace, sorted by name.
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        self.by_index(&IndexKey::Namespace(namespace.to_owned()))
+        self.list_by_index(&IndexKey::Namespace(namespace.to_owned()))
     }
 
     /// Returns the objects that are indexed under `key`, sorted by namespace and name.
-    pub fn by_index(&self, key: &IndexKey) -> Vec<Arc<K>> {
+    pub fn list_by_index(&self, key: &IndexKey) -> Vec<Arc<K>> {
         lock(&self.index).get(key)
     }
 
@@ -161,7 +161,7 @@ impl<K: StaticResource> WatchStore<K> {
     /// not counted.
     ///
     /// Call this before reading the objects, so that a concurrent change is not missed.
-    pub fn change_count(&self, namespace: &str) -> u64 {
+    pub fn namespace_change_count(&self, namespace: &str) -> u64 {
         let changes = lock(&self.changes);
         changes.relists
             + changes
@@ -217,7 +217,7 @@ impl<K: StaticResource> WatchStore<K> {
     }
 
     /// Returns the watched namespaces. The result is empty for a cluster-wide watch.
-    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
+    pub fn watched_namespaces(&self) -> impl Iterator<Item = &str> {
         self.scopes.keys().filter_map(Option::as_deref)
     }
 
@@ -278,7 +278,7 @@ where
     S: Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
 {
     let (events, _) = broadcast::channel(4096);
-    let (sync_sender, sync_state) = watch::channel(SyncState::new());
+    let (sync_sender, sync_state) = watch::channel(InitialListResults::new());
     let changes = Arc::default();
     let index = Arc::new(Mutex::new(Index::new(keys)));
     let mut stores = BTreeMap::new();
@@ -312,7 +312,7 @@ async fn run_reflector<K: StaticResource>(
     changes: Arc<Mutex<ChangeCounters>>,
     index: Arc<Mutex<Index<K>>>,
     scope: Option<String>,
-    sync_state: watch::Sender<SyncState>,
+    sync_state: watch::Sender<InitialListResults>,
 ) {
     let mut stream = std::pin::pin!(stream);
     let reader = writer.as_reader();
@@ -356,7 +356,7 @@ async fn run_reflector<K: StaticResource>(
             writer.apply_watcher_event(&event);
             index.replace(&before, &affected());
         }
-        lock(&changes).count_event(&event, before.first().map(AsRef::as_ref));
+        lock(&changes).record_watch_event(&event, before.first().map(AsRef::as_ref));
         // Broadcast the event and ignore send errors. A non-leader replica may have no subscribers.
         match event {
             Event::Apply(object) => drop(events.send(WatchEvent::Applied(Arc::new(object)))),
@@ -381,7 +381,7 @@ async fn run_reflector<K: StaticResource>(
 impl ChangeCounters {
     /// Increments the change counter for a watch event. Ignores status-only updates. `previous` is
     /// the object's state before the event.
-    fn count_event<K: Resource<DynamicType = ()>>(
+    fn record_watch_event<K: Resource<DynamicType = ()>>(
         &mut self,
         event: &Event<K>,
         previous: Option<&K>,

@@ -13,12 +13,12 @@ use serde_json::json;
 
 use super::nodes_with_running_agent;
 use crate::context::Context;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::status::now;
 
 /// Returns the pod's node name if the pod has getvpn's readiness gate. Returns `None` for an
 /// unscheduled, finished or terminating pod.
-fn node_of_pod_with_readiness_gate(pod: &Pod) -> Option<&String> {
+fn node_name_if_readiness_gated(pod: &Pod) -> Option<&String> {
     let spec = pod
         .spec
         .as_ref()
@@ -37,7 +37,7 @@ fn readiness_gate_status(pod: &Pod) -> Option<bool> {
 
 /// Sets a pod's readiness gate condition if the condition is missing.
 pub(super) async fn set_initial_condition(context: &Context, pod: &Pod) -> Result<(), Error> {
-    match node_of_pod_with_readiness_gate(pod).filter(|_| readiness_gate_status(pod).is_none()) {
+    match node_name_if_readiness_gated(pod).filter(|_| readiness_gate_status(pod).is_none()) {
         Some(node) => {
             set_gate_condition(
                 context,
@@ -51,8 +51,8 @@ pub(super) async fn set_initial_condition(context: &Context, pod: &Pod) -> Resul
 }
 
 /// Returns whether getvpn's readiness gate is keeping the pod unready.
-pub(super) fn is_closed(pod: &Pod) -> bool {
-    node_of_pod_with_readiness_gate(pod).is_some() && readiness_gate_status(pod) != Some(true)
+pub(super) fn is_blocking_readiness(pod: &Pod) -> bool {
+    node_name_if_readiness_gated(pod).is_some() && readiness_gate_status(pod) != Some(true)
 }
 
 /// Updates getvpn's readiness gate condition on all pods that declare the gate.
@@ -63,7 +63,7 @@ pub(super) async fn update_all_pod_conditions(context: &Context) -> Result<(), E
     let running = nodes_with_running_agent(context);
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        let desired = node_of_pod_with_readiness_gate(&pod)
+        let desired = node_name_if_readiness_gated(&pod)
             .map(|node| running.contains(node) || build_group_leave_patch(&pod).is_some());
         if let Some(open) = desired.filter(|_| desired != readiness_gate_status(&pod)) {
             outcome = outcome.and(set_gate_condition(context, &pod, open).await);

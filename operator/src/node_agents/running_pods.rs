@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::{nodes_with_ready_agent, readiness_gate};
 use crate::context::Context;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests;
 
 /// Adds running pods to their groups. A pod can join only if its node agent is ready. Returns the
@@ -59,8 +59,8 @@ pub(super) async fn remove_opted_out_pods(context: &Context) -> Result<(), Error
     for pod in context.cache.pods.all() {
         // Remove a pod from its groups only after its readiness gate passes. The operator does not
         // watch removed pods, so the pod would otherwise stay unready.
-        if let Some(patch) =
-            injection::build_group_leave_patch(&pod).filter(|_| !readiness_gate::is_closed(&pod))
+        if let Some(patch) = injection::build_group_leave_patch(&pod)
+            .filter(|_| !readiness_gate::is_blocking_readiness(&pod))
         {
             outcome = outcome.and(patch_pod(context, &pod, patch, "leaves").await);
         }

@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::backoff::Backoff;
 use crate::cli::FeatureToggle;
 use crate::context::Context;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::apply::Applier;
 use crate::k8s::kube_requests;
 use crate::k8s::watch_store::WatchStore;
@@ -35,7 +35,7 @@ const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const FIELD_MANAGER: &str = "getvpn-operator/ca-bundle";
 
 /// Runs the loop that keeps the webhook configuration and the enrolment ConfigMaps up to date.
-pub async fn run_publisher(context: Context, serving: ServingTls, applier: Applier) {
+pub async fn run_ca_bundle_publisher(context: Context, serving: ServingTls, applier: Applier) {
     let mut namespace_events = context.cache.namespaces.as_ref().map(WatchStore::subscribe);
     let mut ca_bundle = serving.ca_bundle.clone();
     let backoff = Backoff::default();
@@ -44,7 +44,7 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
         // Record first whether any namespace is unsynced. Publishing skips such a namespace, so a
         // fast retry is needed even if it syncs meanwhile.
         let pending = has_unsynced_namespaces(&context);
-        let errors = publish(&context, &applier, &pem).await;
+        let errors = publish_ca_bundle(&context, &applier, &pem).await;
         for error in &errors {
             tracing::warn!(%error, "cannot publish the operator's endpoints in every namespace; retrying");
         }
@@ -52,7 +52,7 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
         // signals the end of this conflict.
         let is_name_conflict = |error: &Error| matches!(error, Error::NameConflict(_));
         let pending = pending || errors.iter().any(is_name_conflict);
-        let delay = next_delay(&backoff, errors.is_empty(), pending);
+        let delay = next_publish_delay(&backoff, errors.is_empty(), pending);
         let namespaces = async {
             match &mut namespace_events {
                 // Ignore the result: a `Lagged` error also means that a namespace changed.
@@ -72,7 +72,7 @@ pub async fn run_publisher(context: Context, serving: ServingTls, applier: Appli
 ///
 /// The error backoff is capped at the resync interval, so one failing namespace cannot delay other
 /// namespaces.
-fn next_delay(backoff: &Backoff, published: bool, pending: bool) -> Duration {
+fn next_publish_delay(backoff: &Backoff, published: bool, pending: bool) -> Duration {
     let max_delay = if pending {
         FAST_RESYNC_INTERVAL
     } else {
@@ -94,7 +94,11 @@ fn has_unsynced_namespaces(context: &Context) -> bool {
 
 /// Writes the CA bundle to the webhook configuration and to every namespace that enables sidecar
 /// injection. Continues after a failure and returns all errors.
-pub(crate) async fn publish(context: &Context, applier: &Applier, ca_bundle: &str) -> Vec<Error> {
+pub(crate) async fn publish_ca_bundle(
+    context: &Context,
+    applier: &Applier,
+    ca_bundle: &str,
+) -> Vec<Error> {
     let mut errors = Vec::new();
     if context.arguments.webhook == FeatureToggle::Enabled {
         for name in WEBHOOK_CONFIGURATIONS {
@@ -106,9 +110,9 @@ pub(crate) async fn publish(context: &Context, applier: &Applier, ca_bundle: &st
         }
     }
     if context.arguments.enrolment == FeatureToggle::Enabled {
-        match enrolment_endpoint(context).await {
+        match fetch_enrolment_address(context).await {
             Ok(Some(endpoint)) => {
-                for namespace in enrolment_namespaces(context) {
+                for namespace in namespaces_needing_config_map(context) {
                     let published = apply_enrolment_config_map(
                         context, applier, ca_bundle, &endpoint, namespace,
                     )
@@ -163,7 +167,7 @@ async fn patch_webhook_ca_bundle(
 
 /// Returns the address and port of the enrolment endpoint, or `None` if its Service does not exist
 /// yet.
-async fn enrolment_endpoint(context: &Context) -> Result<Option<String>, Error> {
+async fn fetch_enrolment_address(context: &Context) -> Result<Option<String>, Error> {
     let operator_namespace = &context.arguments.namespace;
     let service = kube_requests::read(
         &context.client,
@@ -211,16 +215,16 @@ async fn apply_enrolment_config_map(
 
 /// Returns the namespaces that need the enrolment ConfigMap: those that enable sidecar injection.
 /// Adds the operator's namespace if node agents are enabled.
-pub(crate) fn enrolment_namespaces(context: &Context) -> Vec<String> {
+pub(crate) fn namespaces_needing_config_map(context: &Context) -> Vec<String> {
     let arguments = &context.arguments;
     let agents =
         (arguments.node_agents == FeatureToggle::Enabled).then(|| arguments.namespace.clone());
-    let mut namespaces = injection_namespaces(context);
+    let mut namespaces = namespaces_with_injection_enabled(context);
     namespaces.extend(agents);
     namespaces
 }
 
-fn injection_namespaces(context: &Context) -> Vec<String> {
+fn namespaces_with_injection_enabled(context: &Context) -> Vec<String> {
     let Some(namespaces) = &context.cache.namespaces else {
         // Without access to namespace labels, return every watched namespace that has synced.
         let mut watched = context.arguments.watch_namespaces.clone();
@@ -229,7 +233,8 @@ fn injection_namespaces(context: &Context) -> Vec<String> {
     };
     let mut all = namespaces.all();
     all.retain(|namespace| {
-        labels::has_injection(namespace.labels()) && namespace.metadata.deletion_timestamp.is_none()
+        labels::is_injection_enabled(namespace.labels())
+            && namespace.metadata.deletion_timestamp.is_none()
     });
     all.iter().map(|namespace| namespace.name_any()).collect()
 }
@@ -303,7 +308,7 @@ mod tests {
             .expect("listed");
         assert!(has_unsynced_namespaces(&context));
         let applier = Applier::new(client, metrics.clone());
-        let errors = publish(&context, &applier, "an authority").await;
+        let errors = publish_ca_bundle(&context, &applier, "an authority").await;
         let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(messages.len(), 1, "{messages:?}");
         assert!(messages[0].contains("full/"), "{messages:?}");
@@ -315,10 +320,13 @@ mod tests {
     fn failing_or_unsynced_namespaces_do_not_delay_others() {
         let backoff = Backoff::default();
         for _ in 0..50 {
-            assert!(next_delay(&backoff, false, false) <= RESYNC_INTERVAL);
+            assert!(next_publish_delay(&backoff, false, false) <= RESYNC_INTERVAL);
         }
-        assert!(next_delay(&backoff, false, true) <= FAST_RESYNC_INTERVAL);
-        assert_eq!(next_delay(&backoff, true, true), FAST_RESYNC_INTERVAL);
-        assert_eq!(next_delay(&backoff, true, false), RESYNC_INTERVAL);
+        assert!(next_publish_delay(&backoff, false, true) <= FAST_RESYNC_INTERVAL);
+        assert_eq!(
+            next_publish_delay(&backoff, true, true),
+            FAST_RESYNC_INTERVAL
+        );
+        assert_eq!(next_publish_delay(&backoff, true, false), RESYNC_INTERVAL);
     }
 }

@@ -22,14 +22,14 @@ use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::conditions::time_from_millis;
 use operator_core::group_member::certificate::{
-    CertificateSubject, CsrAuthorizationInputs, CsrDenial, authorize,
+    CertificateSubject, CsrAuthorizationInputs, CsrDenial, authorize_csr,
 };
 use runtime::lock;
 use serde_json::json;
 
 use crate::ca::{CaError, MemberCertificate, parse_csr_dns_name};
 use crate::context::Context;
-use crate::error::{ApiContext as _, Error};
+use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::NamespacedResource;
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
@@ -50,7 +50,7 @@ pub async fn run_signer(context: Context, on_issued: impl Fn(&str, &str)) {
             all.iter().filter_map(|request| request.uid()).collect();
         handled.retain(|uid| existing_uids.contains(uid));
         let mut failed = false;
-        for request in all.iter().filter(|request| is_pending(request)) {
+        for request in all.iter().filter(|request| is_csr_pending(request)) {
             let uid = request.uid().unwrap_or_default();
             if handled.contains(&uid) {
                 continue;
@@ -81,7 +81,7 @@ fn has_condition(request: &CertificateSigningRequest, kind: &str) -> bool {
 }
 
 /// Returns whether the CSR has not been issued, denied or marked as failed yet.
-fn is_pending(request: &CertificateSigningRequest) -> bool {
+fn is_csr_pending(request: &CertificateSigningRequest) -> bool {
     let status = request.status.as_ref();
     let issued = status.is_some_and(|status| status.certificate.is_some());
     !issued && !has_condition(request, "Denied") && !has_condition(request, "Failed")
@@ -103,7 +103,7 @@ async fn handle_csr(
         .and_then(|name| CertificateSubject::from_identity(&name));
     let requested = match requested {
         Ok(requested) => requested,
-        Err(rejection) => return reply(None).reject(&rejection).await,
+        Err(rejection) => return reply(None).reject_csr(&rejection).await,
     };
     let scopes = &context.arguments.watch_namespaces;
     if !scopes.is_empty() && !scopes.contains(&requested.namespace) {
@@ -111,10 +111,11 @@ async fn handle_csr(
         return Ok(());
     }
     let member: Option<GroupMember> =
-        fetch_live(context, &requested.namespace, &requested.member).await?;
+        fetch_uncached_object(context, &requested.namespace, &requested.member).await?;
     let group: Option<GetVpnGroup> = match &member {
         Some(member) => {
-            fetch_live(context, &requested.namespace, &member.spec.group_ref.name).await?
+            fetch_uncached_object(context, &requested.namespace, &member.spec.group_ref.name)
+                .await?
         }
         None => None,
     };
@@ -122,11 +123,11 @@ async fn handle_csr(
         .cache
         .pods
         .get(&requested.namespace, &requested.member);
-    let verdict = authorize(
+    let verdict = authorize_csr(
         &requested,
         &CsrAuthorizationInputs {
             user: request.spec.username.as_deref().unwrap_or_default(),
-            allowed: is_authorized(context, request, &requested).await?,
+            allowed: is_requester_authorized(context, request, &requested).await?,
             usages: request.spec.usages.as_deref().unwrap_or_default(),
             member: member.as_ref(),
             group: group.as_ref(),
@@ -136,7 +137,7 @@ async fn handle_csr(
     let reply = reply(member.as_ref());
     let group = match verdict {
         Ok(group) => group,
-        Err(rejection) => return reply.reject(&rejection).await,
+        Err(rejection) => return reply.reject_csr(&rejection).await,
     };
     let identity = requested.identity();
     let ca_store = &context.ca_store;
@@ -149,11 +150,13 @@ async fn handle_csr(
             // then unable to enrol under that identity.
             lock(&context.certified_gateways).extend(member.as_ref().and_then(ResourceExt::uid));
             on_issued(&requested.namespace, &requested.member);
-            reply.issue(&identity, &issued).await
+            reply
+                .approve_and_store_certificate(&identity, &issued)
+                .await
         }
         Err(CaError::Issue(error)) => {
             let rejection = CsrDenial::new("InvalidRequest", error.to_string());
-            reply.reject(&rejection).await
+            reply.reject_csr(&rejection).await
         }
         Err(error) => Err(error.into()),
     }
@@ -162,7 +165,7 @@ async fn handle_csr(
 /// Fetches an object from the API server. Returns `None` if the object is missing or terminating.
 ///
 /// The watch cache is bypassed, because the object may have been created just before the CSR.
-async fn fetch_live<K: NamespacedResource>(
+async fn fetch_uncached_object<K: NamespacedResource>(
     context: &Context,
     namespace: &str,
     name: &str,
@@ -179,7 +182,7 @@ async fn fetch_live<K: NamespacedResource>(
 
 /// Returns whether RBAC allows the user who created the CSR to obtain certificates for the
 /// GroupMember.
-async fn is_authorized(
+async fn is_requester_authorized(
     context: &Context,
     request: &CertificateSigningRequest,
     requested: &CertificateSubject,
@@ -221,7 +224,11 @@ struct CsrResponder<'a> {
 }
 
 impl CsrResponder<'_> {
-    async fn issue(&self, identity: &str, issued: &MemberCertificate) -> Result<(), Error> {
+    async fn approve_and_store_certificate(
+        &self,
+        identity: &str,
+        issued: &MemberCertificate,
+    ) -> Result<(), Error> {
         let message = format!(
             "`{identity}` is certified until {}; renew the certificate after {}",
             timestamp_after(issued.valid_seconds),
@@ -242,7 +249,7 @@ impl CsrResponder<'_> {
         Ok(())
     }
 
-    async fn reject(&self, rejection: &CsrDenial) -> Result<(), Error> {
+    async fn reject_csr(&self, rejection: &CsrDenial) -> Result<(), Error> {
         // Mark an already approved CSR as `Failed`. Kubernetes does not allow `Denied` after
         // approval.
         let approved = has_condition(self.request, "Approved");

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use kube::{Api, Client};
-use operator_core::key_server::build::object_meta;
+use operator_core::key_server::build::build_object_meta;
 use operator_core::key_server::build::secrets::{
     self, IKE_CERT_CHAIN_FILE, IKE_KEY_FILE, PemCredentials, SEALING_KEY_FILE,
     TLS_CERTIFICATE_FILE, TLS_KEY_FILE,
@@ -21,14 +21,14 @@ use operator_core::names;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::ca::secret_string;
+use crate::ca::read_secret_entry;
 use crate::ca::{
     Ca, CaError, CaStore, CertificateUsage, IssuanceError, IssuedCertificate, Subject,
     inspect_certificate,
 };
 use crate::cache::fetch::CLAIM_DISPLAY_NAME;
-use crate::error::{ApiContext as _, Error};
-use crate::k8s::apply::{Applier, check_ownership, collect_conflicts};
+use crate::error::{Error, KubeResultExt as _};
+use crate::k8s::apply::{Applier, check_ownership, collect_name_conflicts};
 use crate::k8s::kube_requests;
 use crate::metrics::Metrics;
 
@@ -59,7 +59,7 @@ impl SecretReconciler {
     ///
     /// Fails if an API request fails, a user-provided Secret is invalid, or the volume encryption
     /// key is lost.
-    pub async fn reconcile_all(
+    pub async fn reconcile_key_server_secrets(
         &self,
         inputs: &KeyServerInputs,
         supports_readers: bool,
@@ -67,7 +67,7 @@ impl SecretReconciler {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let cas = self.ca_store.get_or_create(namespace, group).await?;
         let mut conflicts = Vec::new();
-        collect_conflicts(&mut conflicts, self.ensure_sealing_key(inputs).await)?;
+        collect_name_conflicts(&mut conflicts, self.ensure_sealing_key(inputs).await)?;
         let (tls, admin) = (
             certificates::desired_tls_certificate(inputs),
             certificates::desired_admin_certificate(inputs),
@@ -84,15 +84,15 @@ impl SecretReconciler {
             let reader = certificates::desired_read_only_certificate(inputs);
             tls_secrets.push((
                 reader,
-                names::reader_secret_name(group),
+                names::read_only_client_secret_name(group),
                 CertificateUsage::Client,
             ));
         }
         for (desired, name, usage) in tls_secrets {
             let ensured = self.ensure_tls_secret(inputs, &cas.tls, &desired, &name, usage);
-            collect_conflicts(&mut conflicts, ensured.await)?;
+            collect_name_conflicts(&mut conflicts, ensured.await)?;
         }
-        collect_conflicts(
+        collect_name_conflicts(
             &mut conflicts,
             self.ensure_ike_secret(inputs, &cas.ike).await,
         )?;
@@ -111,8 +111,8 @@ impl SecretReconciler {
         let secret = self.read_owned_secret(inputs, name).await?;
         let entries = secret.as_ref().and_then(|secret| {
             Some((
-                secret_string(secret, TLS_CERTIFICATE_FILE)?,
-                secret_string(secret, TLS_KEY_FILE)?,
+                read_secret_entry(secret, TLS_CERTIFICATE_FILE)?,
+                read_secret_entry(secret, TLS_KEY_FILE)?,
             ))
         });
         let issued = self.reuse_or_issue_certificate(ca, desired, entries, usage, name)?;
@@ -129,7 +129,7 @@ impl SecretReconciler {
 
     /// Returns the resource version of a user-provided Secret without reading its data, or `None`
     /// if it does not exist.
-    pub async fn resource_version(
+    pub async fn fetch_resource_version(
         &self,
         namespace: &str,
         name: &str,
@@ -175,8 +175,8 @@ impl SecretReconciler {
             }
             let entries = secret.as_ref().and_then(|secret| {
                 Some((
-                    secret_string(secret, IKE_CERT_CHAIN_FILE)?,
-                    secret_string(secret, IKE_KEY_FILE)?,
+                    read_secret_entry(secret, IKE_CERT_CHAIN_FILE)?,
+                    read_secret_entry(secret, IKE_KEY_FILE)?,
                 ))
             });
             let desired = certificates::desired_ike_certificate(inputs);
@@ -233,7 +233,7 @@ impl SecretReconciler {
             organizational_unit: desired.organizational_unit.to_owned(),
             dns_names: desired.dns_names.clone(),
         };
-        ca.issue(
+        ca.issue_certificate(
             &subject,
             usage,
             Duration::from_secs(desired.lifetime_seconds),
@@ -247,9 +247,12 @@ impl SecretReconciler {
     async fn ensure_sealing_key(&self, inputs: &KeyServerInputs) -> Result<(), Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let name = names::sealing_key_secret_name(group);
-        if let Some(existing) = self.read(namespace, &name).await? {
-            let ownership_check =
-                check_ownership("Secret", &object_meta(inputs, name), &existing.metadata);
+        if let Some(existing) = self.read_secret(namespace, &name).await? {
+            let ownership_check = check_ownership(
+                "Secret",
+                &build_object_meta(inputs, name),
+                &existing.metadata,
+            );
             return match ownership_check {
                 Ok(()) => {
                     self.sync_sealing_key_owner(inputs, &existing.metadata)
@@ -258,7 +261,7 @@ impl SecretReconciler {
                 // Accept a Secret that the operator does not own if it holds a valid key. A
                 // manually restored Secret may lack the operator's labels.
                 Err(_)
-                    if secret_string(&existing, SEALING_KEY_FILE)
+                    if read_secret_entry(&existing, SEALING_KEY_FILE)
                         .is_some_and(|key| is_valid_sealing_key(&key)) =>
                 {
                     Ok(())
@@ -342,7 +345,7 @@ impl SecretReconciler {
         namespace: &str,
         name: &str,
     ) -> Result<Zeroizing<String>, Error> {
-        let secret = self.read(namespace, name).await?.ok_or_else(|| {
+        let secret = self.read_secret(namespace, name).await?.ok_or_else(|| {
             Error::UserSecret(format!(
                 "Secret `{name}` does not exist; create it and store the pods' pre-shared key in an entry named `key`"
             ))
@@ -353,7 +356,7 @@ impl SecretReconciler {
             .flatten()
             .map(|(entry, value)| (entry, value.0))
             .collect();
-        let file = pre_shared_keys::render_file(name, namespace, &entries)
+        let file = pre_shared_keys::render_psk_file(name, namespace, &entries)
             .map_err(|error| Error::UserSecret(error.to_string()));
         for key in entries.into_values() {
             drop(Zeroizing::new(key));
@@ -367,18 +370,18 @@ impl SecretReconciler {
         inputs: &KeyServerInputs,
         name: &str,
     ) -> Result<Option<Secret>, Error> {
-        let found = self.read(&inputs.namespace, name).await?;
+        let found = self.read_secret(&inputs.namespace, name).await?;
         if let Some(secret) = &found {
             check_ownership(
                 "Secret",
-                &object_meta(inputs, name.to_owned()),
+                &build_object_meta(inputs, name.to_owned()),
                 &secret.metadata,
             )?;
         }
         Ok(found)
     }
 
-    async fn read(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
+    async fn read_secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
         kube_requests::read(&self.client, "Secret", namespace, name).await
     }
 }

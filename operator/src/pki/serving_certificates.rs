@@ -31,7 +31,7 @@ use crate::cli::Arguments;
 /// Lifetime of the serving certificate.
 const CERT_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Interval at which the serving certificate is renewed.
-const RENEW_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const CERT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Delay before retrying a failed certificate issuance.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -63,15 +63,15 @@ struct ServingCredentials {
 pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<()>) -> ServingTls {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &arguments.namespace);
     let arguments = arguments.clone();
-    let first = issue_with_retry(&secrets, &arguments).await;
+    let first = issue_credentials_with_retry(&secrets, &arguments).await;
     let (tls_sender, enrolment_tls) = watch::channel(first.enrolment_tls);
     let (webhook_sender, webhook_tls) = watch::channel(first.webhook_tls);
     let (ca_bundle_sender, ca_bundle) = watch::channel(first.ca_bundle);
     let (identity_sender, identity) = watch::channel(first.identity);
     tasks.spawn(async move {
         loop {
-            tokio::time::sleep(RENEW_INTERVAL).await;
-            let credentials = issue_with_retry(&secrets, &arguments).await;
+            tokio::time::sleep(CERT_RENEWAL_INTERVAL).await;
+            let credentials = issue_credentials_with_retry(&secrets, &arguments).await;
             tls_sender.send_replace(credentials.enrolment_tls);
             webhook_sender.send_replace(credentials.webhook_tls);
             identity_sender.send_replace(credentials.identity);
@@ -91,7 +91,10 @@ pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<(
     }
 }
 
-async fn issue_with_retry(secrets: &Api<Secret>, arguments: &Arguments) -> ServingCredentials {
+async fn issue_credentials_with_retry(
+    secrets: &Api<Secret>,
+    arguments: &Arguments,
+) -> ServingCredentials {
     loop {
         match issue_credentials(secrets, arguments).await {
             Ok(credentials) => return credentials,
@@ -123,14 +126,14 @@ async fn issue_credentials(
         .with_single_cert(chain.clone(), key.clone_key())?;
     let enrolment_tls = Arc::new(enrolment_tls);
     let webhook_tls = match &arguments.webhook_client_authority {
-        Some(file) => Arc::new(mutual_tls_config(file, chain, key)?),
+        Some(file) => Arc::new(build_mutual_tls_config(file, chain, key)?),
         None => Arc::clone(&enrolment_tls),
     };
     let identity = OperatorIdentity {
         name,
         ca_fingerprints: [ca.certificate(), &cas.next]
             .into_iter()
-            .map(fingerprint)
+            .map(compute_certificate_fingerprint)
             .collect::<anyhow::Result<_>>()?,
     };
     Ok(ServingCredentials {
@@ -144,7 +147,7 @@ async fn issue_credentials(
 
 /// Builds a TLS server configuration that requires a client certificate from one of the CAs in
 /// `file`.
-fn mutual_tls_config(
+fn build_mutual_tls_config(
     file: &Path,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -165,7 +168,7 @@ fn mutual_tls_config(
     Ok(config)
 }
 
-fn fingerprint(certificate: &str) -> anyhow::Result<String> {
+fn compute_certificate_fingerprint(certificate: &str) -> anyhow::Result<String> {
     let found = pem::parse_certificates(certificate.as_bytes(), "tls.crt")?;
     let first = found
         .first()

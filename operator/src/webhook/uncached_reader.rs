@@ -70,7 +70,7 @@ impl UncachedNamespaceReader {
     /// if it started after this call.
     ///
     /// The `add_shared` callback adds shared groups from other namespaces.
-    pub(super) async fn fetch(
+    pub(super) async fn fetch_resources(
         &self,
         namespace: &str,
         add_shared: impl FnOnce(NamespaceResources) -> NamespaceResources,
@@ -132,10 +132,12 @@ mod tests {
     async fn concurrent_requests_share_one_fresh_list() {
         let server = FakeApiServer::default();
         let live = UncachedNamespaceReader::new(server.client());
-        live.fetch("shop", identity).await.expect("listed");
+        live.fetch_resources("shop", identity)
+            .await
+            .expect("listed");
         let first = server.take_requests().len();
         assert_eq!(first, 3, "a list for each kind");
-        let requests = (0..50).map(|_| live.fetch("shop", identity));
+        let requests = (0..50).map(|_| live.fetch_resources("shop", identity));
         for response in futures::future::join_all(requests).await {
             response.expect("listed");
         }
@@ -146,9 +148,9 @@ mod tests {
     #[tokio::test]
     async fn evicts_idle_namespace() {
         let live = UncachedNamespaceReader::new(FakeApiServer::default().client());
-        live.fetch("a", identity).await.expect("listed");
+        live.fetch_resources("a", identity).await.expect("listed");
         tokio::time::sleep(MIN_LIST_INTERVAL).await;
-        live.fetch("b", identity).await.expect("listed");
+        live.fetch_resources("b", identity).await.expect("listed");
         let slots = live.namespaces.lock().expect("mutex is not poisoned");
         assert_eq!(slots.keys().collect::<Vec<_>>(), ["b"]);
     }

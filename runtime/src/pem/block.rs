@@ -4,13 +4,13 @@ use rustls_pki_types::pem::{PemObject, SectionKind};
 use zeroize::Zeroizing;
 
 use super::PemError;
-use super::der_detection::element_content;
+use super::der_detection::strip_der_header;
 
-const BEGIN: &str = "-----BEGIN ";
-const END: &str = "-----END ";
+const BEGIN_MARKER: &str = "-----BEGIN ";
+const END_MARKER: &str = "-----END ";
 const MARKER_SUFFIX: &str = "-----";
 
-pub(super) struct Block<'a> {
+pub(super) struct PemBlock<'a> {
     /// The PEM label, such as `CERTIFICATE`.
     pub(super) label: &'a str,
     /// The 1-based line number of the block's BEGIN marker.
@@ -21,32 +21,32 @@ pub(super) struct Block<'a> {
 }
 
 /// Parses all PEM blocks in `text`. Lines that start with `#` are comments.
-pub(super) fn parse_all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
+pub(super) fn parse_blocks(text: &str) -> Result<Vec<PemBlock<'_>>, PemError> {
     let mut blocks = Vec::new();
-    let mut open: Option<Block<'_>> = None;
-    for (line, mut rest) in lines(text) {
+    let mut open: Option<PemBlock<'_>> = None;
+    for (line, mut rest) in split_numbered_lines(text) {
         while let Some((before, marker, after)) = split_at_marker(rest) {
-            append_text(open.as_mut(), before, line)?;
+            append_line_to_block(open.as_mut(), before, line)?;
             let (label, remainder) = after
                 .split_once(MARKER_SUFFIX)
-                .filter(|(label, _)| is_label(label))
+                .filter(|(label, _)| is_pem_label(label))
                 .ok_or_else(|| {
                     PemError(format!(
                         "line {line} is malformed: expected `{marker}LABEL{MARKER_SUFFIX}`"
                     ))
                 })?;
             open = match (open.take(), marker) {
-                (None, BEGIN) => Some(Block {
+                (None, BEGIN_MARKER) => Some(PemBlock {
                     label,
                     line,
                     encrypted: false,
                     base64: Vec::new(),
                 }),
-                (Some(block), END) if block.label == label => {
+                (Some(block), END_MARKER) if block.label == label => {
                     blocks.push(block);
                     None
                 }
-                (Some(block), _) => return Err(block.unterminated_error()),
+                (Some(block), _) => return Err(block.missing_end_marker_error()),
                 (None, _) => {
                     let message =
                         format!("line {line} has an END {label} marker without a matching BEGIN");
@@ -55,20 +55,20 @@ pub(super) fn parse_all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
             };
             rest = remainder;
         }
-        append_text(open.as_mut(), rest, line)?;
+        append_line_to_block(open.as_mut(), rest, line)?;
     }
-    open.map_or(Ok(blocks), |block| Err(block.unterminated_error()))
+    open.map_or(Ok(blocks), |block| Err(block.missing_end_marker_error()))
 }
 
 /// Returns whether `text` is short and uppercase, like a PEM label. Error messages quote only such
 /// text, to avoid leaking secrets.
-fn is_label(text: &str) -> bool {
+fn is_pem_label(text: &str) -> bool {
     let allowed = |byte: u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'.' | b' ');
     text.len() <= 40 && text.bytes().all(allowed)
 }
 
 /// Splits `text` into numbered lines. A literal `\n`, as in PEM embedded in JSON, also ends a line.
-fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+fn split_numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let end = if text.contains('\n') { '\n' } else { '\r' };
     text.split(end).enumerate().flat_map(|(index, line)| {
         let parts = line.split("\\n").map(|part| part.trim_end_matches("\\r"));
@@ -79,7 +79,7 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// Splits `text` at the first `-----BEGIN` or `-----END`. Returns `(before, delimiter, after)`.
 fn split_at_marker(text: &str) -> Option<(&str, &'static str, &str)> {
-    let markers = [BEGIN, END].into_iter();
+    let markers = [BEGIN_MARKER, END_MARKER].into_iter();
     let found = markers.filter_map(|marker| Some((text.find(marker)?, marker)));
     let (offset, marker) = found.min()?;
     Some((
@@ -91,15 +91,16 @@ fn split_at_marker(text: &str) -> Option<(&str, &'static str, &str)> {
 
 /// Appends a line to the current PEM block. Text outside a block is ignored, except that a
 /// malformed BEGIN line is an error.
-fn append_text<'a>(
-    open: Option<&mut Block<'a>>,
+fn append_line_to_block<'a>(
+    open: Option<&mut PemBlock<'a>>,
     text: &'a str,
     line: usize,
 ) -> Result<(), PemError> {
     let Some(block) = open else {
         if text.contains("BEGIN CERTIFICATE") {
-            let message =
-                format!("line {line} is malformed: expected `{BEGIN}CERTIFICATE{MARKER_SUFFIX}`");
+            let message = format!(
+                "line {line} is malformed: expected `{BEGIN_MARKER}CERTIFICATE{MARKER_SUFFIX}`"
+            );
             return Err(PemError(message));
         }
         return Ok(());
@@ -120,11 +121,11 @@ fn append_text<'a>(
     Ok(())
 }
 
-impl Block<'_> {
-    fn unterminated_error(&self) -> PemError {
+impl PemBlock<'_> {
+    fn missing_end_marker_error(&self) -> PemError {
         let Self { label, line, .. } = self;
         PemError(format!(
-            "the {label} block at line {line} is unterminated: `{END}{label}{MARKER_SUFFIX}` is missing"
+            "the {label} block at line {line} is unterminated: `{END_MARKER}{label}{MARKER_SUFFIX}` is missing"
         ))
     }
 
@@ -145,7 +146,7 @@ impl Block<'_> {
         <(SectionKind, Vec<u8>)>::from_pem_slice(pem.as_bytes())
             .map(|(_, der)| Zeroizing::new(der))
             .ok()
-            .filter(|der| element_content(der).is_some())
+            .filter(|der| strip_der_header(der).is_some())
             .ok_or_else(|| {
                 let Self { label, line, .. } = self;
                 PemError(format!(

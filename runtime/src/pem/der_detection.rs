@@ -13,9 +13,9 @@ pub(super) enum DerKind {
 
 impl DerKind {
     /// Classifies `bytes`, or returns `None` if they are not exactly one DER SEQUENCE.
-    pub(super) fn detect(bytes: &[u8]) -> Option<Self> {
-        const SEQUENCE: u8 = 0x30;
-        let content = element_content(bytes).filter(|_| bytes.first() == Some(&SEQUENCE))?;
+    pub(super) fn from_der(bytes: &[u8]) -> Option<Self> {
+        const SEQUENCE_TAG: u8 = 0x30;
+        let content = strip_der_header(bytes).filter(|_| bytes.first() == Some(&SEQUENCE_TAG))?;
         Some(match content {
             // Classify the file by its leading version INTEGER: 3 for PKCS#12, and 0 or 1 for
             // private keys.
@@ -51,7 +51,7 @@ impl DerKind {
 }
 
 /// Returns the content bytes of `der` if it is exactly one complete DER element.
-pub(super) fn element_content(der: &[u8]) -> Option<&[u8]> {
+pub(super) fn strip_der_header(der: &[u8]) -> Option<&[u8]> {
     let (&first, rest) = der.get(1..)?.split_first()?;
     let (length, content) = if first < 0x80 {
         (usize::from(first), rest)

@@ -77,7 +77,7 @@ impl ConnectionLimiter {
 
     /// Decides whether to admit a new connection from `source`, evicting another connection if
     /// necessary.
-    pub fn admit(&self, source: IpAddr) -> AdmitOutcome {
+    pub fn admit_connection(&self, source: IpAddr) -> AdmitOutcome {
         let mut connections = self.lock_connections();
         if connections.len() < self.rescan_threshold.load(Ordering::Relaxed) {
             return AdmitOutcome::Admitted;
@@ -120,7 +120,7 @@ impl ConnectionLimiter {
                 });
         match victim {
             Some(victim) => {
-                self.evict(&mut connections, victim);
+                self.evict_connection(&mut connections, victim);
                 AdmitOutcome::EvictedOther
             }
             None => AdmitOutcome::Rejected,
@@ -128,7 +128,12 @@ impl ConnectionLimiter {
     }
 
     /// Starts tracking a connection that `task` serves.
-    pub fn register(&self, source: IpAddr, usage: Arc<ConnectionUsage>, task: AbortHandle) {
+    pub fn register_connection(
+        &self,
+        source: IpAddr,
+        usage: Arc<ConnectionUsage>,
+        task: AbortHandle,
+    ) {
         self.lock_connections().push(TrackedConnection {
             source,
             usage,
@@ -164,7 +169,7 @@ impl ConnectionLimiter {
                         .get(entry)
                         .is_some_and(|it| !Arc::ptr_eq(&it.usage, usage)) =>
                 {
-                    self.evict(&mut connections, entry);
+                    self.evict_connection(&mut connections, entry);
                 }
                 _ => return false,
             }
@@ -179,7 +184,7 @@ impl ConnectionLimiter {
         self.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    fn evict(&self, connections: &mut Vec<TrackedConnection>, entry: usize) {
+    fn evict_connection(&self, connections: &mut Vec<TrackedConnection>, entry: usize) {
         let entry = connections.remove(entry);
         entry.task.abort();
         self.release_bytes(&entry.usage);
@@ -237,7 +242,7 @@ mod tests {
             let usage = Arc::<ConnectionUsage>::default();
             usage.busy.store(*busy, Ordering::Relaxed);
             let task = tasks.spawn(std::future::pending::<()>());
-            limiter.register(address(*host), usage, task);
+            limiter.register_connection(address(*host), usage, task);
         }
         limiter
     }
@@ -256,20 +261,26 @@ mod tests {
         let busy = [(2, true), (3, true), (3, true), (3, true)];
         let limiter = full_limiter(&mut tasks, &busy);
         assert_eq!(
-            limiter.admit(address(3)),
+            limiter.admit_connection(address(3)),
             AdmitOutcome::Rejected,
             "this address already has the most connections"
         );
-        assert_eq!(limiter.admit(address(4)), AdmitOutcome::EvictedOther);
+        assert_eq!(
+            limiter.admit_connection(address(4)),
+            AdmitOutcome::EvictedOther
+        );
         assert_eq!(remaining_sources(&limiter), [2, 3, 3].map(address));
-        assert_eq!(limiter.admit(address(4)), AdmitOutcome::Admitted);
+        assert_eq!(limiter.admit_connection(address(4)), AdmitOutcome::Admitted);
     }
 
     #[tokio::test]
     async fn evicts_partial_request_before_busy_connection() {
         let mut tasks = JoinSet::new();
         let limiter = full_limiter(&mut tasks, &[(3, true), (3, true), (3, true), (2, false)]);
-        assert_eq!(limiter.admit(address(3)), AdmitOutcome::EvictedOther);
+        assert_eq!(
+            limiter.admit_connection(address(3)),
+            AdmitOutcome::EvictedOther
+        );
         assert_eq!(remaining_sources(&limiter), [3, 3, 3].map(address));
     }
 

@@ -11,30 +11,30 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A set of watched files, with their metadata from the last check.
 pub struct FileWatcher {
     paths: Vec<PathBuf>,
-    stamps: Vec<FileStamp>,
+    stamps: Vec<FileMetadataSnapshot>,
 }
 
 /// A file's device, inode, modification time and size; `None` if the file does not exist.
-type FileStamp = Option<(u64, u64, i64, i64, u64)>;
+type FileMetadataSnapshot = Option<(u64, u64, i64, i64, u64)>;
 
 impl FileWatcher {
     /// Starts watching `paths`. Create the watcher before reading the files, so that no change is
     /// missed.
     pub fn new(paths: Vec<PathBuf>) -> Self {
-        let stamps = read_stamps(&paths);
+        let stamps = read_file_metadata(&paths);
         Self { paths, stamps }
     }
 
     /// Returns whether any file changed since the previous check.
     pub fn check_for_changes(&mut self) -> bool {
-        let current = read_stamps(&self.paths);
+        let current = read_file_metadata(&self.paths);
         let changed = current != self.stamps;
         self.stamps = current;
         changed
     }
 }
 
-fn read_stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
+fn read_file_metadata(paths: &[PathBuf]) -> Vec<FileMetadataSnapshot> {
     let stamp = |path: &PathBuf| {
         let data = std::fs::metadata(path).ok()?;
         Some((

@@ -7,7 +7,7 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 
 /// The hardening measures that were applied successfully.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hardening {
+pub struct HardeningStatus {
     /// Whether core dumps and unprivileged `ptrace` are disabled.
     pub undumpable: bool,
     /// Whether all current and future pages are locked against swapping. Requires an unlimited
@@ -19,11 +19,11 @@ pub struct Hardening {
 ///
 /// Memory locking is best effort: the process still runs in a container with a finite `memlock`
 /// limit. The caller should log the measures that failed.
-pub fn apply() -> Hardening {
+pub fn apply() -> HardeningStatus {
     let undumpable = prctl::set_dumpable(false).is_ok()
         & setrlimit(Resource::RLIMIT_CORE, 0, 0).is_ok()
         & prctl::set_no_new_privs().is_ok();
-    Hardening {
+    HardeningStatus {
         undumpable,
         memory_locked: lock_memory(),
     }

@@ -45,7 +45,7 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Maximum number of request bytes that an endpoint buffers across all connections.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
 /// Time allowed for the last request on a connection that has exceeded `max_connection_age`.
-const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long shutdown waits for in-flight requests to finish.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings about too many connections, so that clients cannot flood the
@@ -54,7 +54,7 @@ const OVERLOAD_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Name and limits of an HTTP endpoint.
 #[derive(Clone, Copy, Debug)]
-pub struct Endpoint {
+pub struct EndpointLimits {
     /// The endpoint's name in logs.
     pub name: &'static str,
     /// Maximum number of concurrent connections.
@@ -70,22 +70,22 @@ pub struct Endpoint {
     pub max_connection_age: Duration,
 }
 
-impl Endpoint {
+impl EndpointLimits {
     /// Returns the age at which a connection is closed even if a request is in progress.
-    fn hard_timeout(&self) -> Duration {
-        self.max_connection_age + self.idle_timeout + LAST_REQUEST_TIMEOUT
+    fn forced_close_timeout(&self) -> Duration {
+        self.max_connection_age + self.idle_timeout + CONNECTION_DRAIN_TIMEOUT
     }
 }
 
 /// The client of a connection. It is added to the extensions of every request.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub struct HttpClientInfo {
     pub address: SocketAddr,
     /// The client's verified TLS certificate, if the endpoint requests one.
     pub certificate: Option<Arc<CertificateDer<'static>>>,
 }
 
-impl Caller {
+impl HttpClientInfo {
     /// Creates the record of a client that presented no TLS certificate.
     pub(crate) const fn unauthenticated(address: SocketAddr) -> Self {
         Self {
@@ -100,14 +100,14 @@ impl Caller {
 /// The `handshake` callback runs for each accepted connection. It can set up TLS, and it returns
 /// the client's identity.
 pub(crate) async fn serve<S, F>(
-    endpoint: Endpoint,
+    endpoint: EndpointLimits,
     listener: TcpListener,
     router: Router,
     mut shutdown: Shutdown,
     handshake: impl Fn(TcpStream, SocketAddr) -> F,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    F: Future<Output = Option<(S, Caller)>> + Send + 'static,
+    F: Future<Output = Option<(S, HttpClientInfo)>> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
     let limiter = Arc::new(ConnectionLimiter::new(
@@ -129,7 +129,7 @@ pub(crate) async fn serve<S, F>(
                 continue;
             }
         };
-        let admission = limiter.admit(peer.ip());
+        let admission = limiter.admit_connection(peer.ip());
         if admission != AdmitOutcome::Admitted {
             let now = clock::now();
             if last_warning
@@ -155,14 +155,14 @@ pub(crate) async fn serve<S, F>(
             }
         };
         let task = tasks.spawn(async move {
-            if tokio::time::timeout(endpoint.hard_timeout(), connection)
+            if tokio::time::timeout(endpoint.forced_close_timeout(), connection)
                 .await
                 .is_err()
             {
                 tracing::debug!(endpoint = endpoint.name, %peer, "closing a connection that was open too long");
             }
         });
-        limiter.register(peer.ip(), usage, task);
+        limiter.register_connection(peer.ip(), usage, task);
     }
     let finished = async { while tasks.join_next().await.is_some() {} };
     // Give in-flight requests a grace period to finish. Dropping `tasks` then aborts the remaining
@@ -171,9 +171,9 @@ pub(crate) async fn serve<S, F>(
 }
 
 async fn serve_connection(
-    endpoint: Endpoint,
+    endpoint: EndpointLimits,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    caller: Caller,
+    caller: HttpClientInfo,
     router: Router,
     (limiter, usage): (Arc<ConnectionLimiter>, Arc<ConnectionUsage>),
     mut shutdown: Shutdown,

@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::http;
-pub use super::http::{Caller, DEFAULT_IDLE_TIMEOUT, Endpoint};
+pub use super::http::{DEFAULT_IDLE_TIMEOUT, EndpointLimits, HttpClientInfo};
 use crate::clock;
 use crate::log_limiter::LogRateLimiter;
 use crate::shutdown::Shutdown;
@@ -24,7 +24,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves `router` over TLS until shutdown, then lets in-flight requests finish. Each new
 /// connection uses the latest configuration from `tls`.
 pub async fn serve(
-    endpoint: Endpoint,
+    endpoint: EndpointLimits,
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,
     router: Router,
@@ -35,7 +35,7 @@ pub async fn serve(
         // Read the TLS configuration for each connection, because the credentials may have been
         // rotated.
         let acceptor = TlsAcceptor::from(tls.borrow().clone());
-        handshake(
+        accept_tls_connection(
             endpoint.name,
             acceptor,
             stream,
@@ -46,13 +46,13 @@ pub async fn serve(
     .await;
 }
 
-async fn handshake(
+async fn accept_tls_connection(
     endpoint: &'static str,
     acceptor: TlsAcceptor,
     stream: TcpStream,
     peer: SocketAddr,
     log_limiter: Arc<LogRateLimiter>,
-) -> Option<(TlsStream<TcpStream>, Caller)> {
+) -> Option<(TlsStream<TcpStream>, HttpClientInfo)> {
     let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => {
             let chain = stream.get_ref().1.peer_certificates();
@@ -60,7 +60,7 @@ async fn handshake(
             let certificate = leaf.map(|leaf| Arc::new(leaf.clone().into_owned()));
             return Some((
                 stream,
-                Caller {
+                HttpClientInfo {
                     address: peer,
                     certificate,
                 },

@@ -4,12 +4,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// The mode bit that makes a file world-readable.
-const WORLD_READABLE: u32 = 0o004;
+const WORLD_READABLE_MODE_BIT: u32 = 0o004;
 
 /// Returns a warning with a suggested fix if the key in `file` is world-readable.
-pub fn world_readable_warning(file: &Path) -> Option<String> {
+pub fn build_world_readable_warning(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
-    (mode & WORLD_READABLE != 0).then(|| {
+    (mode & WORLD_READABLE_MODE_BIT != 0).then(|| {
         let file = file.display();
         format!("{file}: this key file is world-readable; run `chmod 600 {file}`")
     })

@@ -8,14 +8,14 @@ use prometheus_client::registry::Registry;
 
 /// A text exposition format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum MetricsFormat {
     /// Version 1.0.0 of `application/openmetrics-text`.
     OpenMetrics,
     /// Version 0.0.4 of `text/plain`, which every scraper supports.
     Classic,
 }
 
-impl Format {
+impl MetricsFormat {
     /// Selects the format from a request's `Accept` headers. The classic format is the default
     /// unless OpenMetrics is explicitly accepted.
     pub fn negotiate<'a>(headers: impl IntoIterator<Item = &'a str>) -> Self {
@@ -59,7 +59,7 @@ impl Format {
         encode(&mut text, registry)?;
         Ok(match self {
             Self::OpenMetrics => text,
-            Self::Classic => convert_to_classic(&text),
+            Self::Classic => convert_to_prometheus_text(&text),
         })
     }
 }
@@ -68,7 +68,7 @@ impl Format {
 ///
 /// Only metadata lines change. Counter names gain a `_total` suffix, `info` metrics become gauges,
 /// and `# EOF` is dropped.
-fn convert_to_classic(open_metrics: &str) -> String {
+fn convert_to_prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = "";
     for line in open_metrics.lines() {
@@ -109,31 +109,34 @@ mod tests {
                 // The header sent by Prometheus 2.42.
                 "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,\
                  text/plain;version=0.0.4;q=0.5,*/*;q=0.1",
-                Format::OpenMetrics,
+                MetricsFormat::OpenMetrics,
             ),
-            ("application/openmetrics-text", Format::OpenMetrics),
+            ("application/openmetrics-text", MetricsFormat::OpenMetrics),
             (
                 "text/plain;version=0.0.4;q=0.3, application/openmetrics-text; version=\"1.0.0\"; q=0.5",
-                Format::OpenMetrics,
+                MetricsFormat::OpenMetrics,
             ),
             (
                 "application/openmetrics-text;version=1.0.0;q=0.2,text/plain;version=0.0.4;q=0.5",
-                Format::Classic,
+                MetricsFormat::Classic,
             ),
-            ("application/openmetrics-text;q=0", Format::Classic),
+            ("application/openmetrics-text;q=0", MetricsFormat::Classic),
             (
                 "application/openmetrics-text;version=7.0.0",
-                Format::Classic,
+                MetricsFormat::Classic,
             ),
-            ("text/plain;version=0.0.4", Format::Classic),
-            ("*/*", Format::Classic),
-            (";=,", Format::Classic),
+            ("text/plain;version=0.0.4", MetricsFormat::Classic),
+            ("*/*", MetricsFormat::Classic),
+            (";=,", MetricsFormat::Classic),
         ] {
-            assert_eq!(Format::negotiate([accept]), expected, "{accept}");
+            assert_eq!(MetricsFormat::negotiate([accept]), expected, "{accept}");
         }
-        assert_eq!(Format::negotiate([]), Format::Classic);
+        assert_eq!(MetricsFormat::negotiate([]), MetricsFormat::Classic);
         let separate_headers = ["text/plain;q=0.5", "application/openmetrics-text"];
-        assert_eq!(Format::negotiate(separate_headers), Format::OpenMetrics);
+        assert_eq!(
+            MetricsFormat::negotiate(separate_headers),
+            MetricsFormat::OpenMetrics
+        );
     }
 
     #[test]
@@ -141,13 +144,15 @@ mod tests {
         let mut registry = Registry::default();
         registry.register("turns", "How often it turned", Counter::<u64>::default());
         registry.register("build", "What runs", Info::new([("version", "1")]));
-        let text = Format::Classic.encode(&registry).expect("written");
+        let text = MetricsFormat::Classic.encode(&registry).expect("written");
         assert_eq!(
             text,
             "# HELP turns_total How often it turned.\n# TYPE turns_total counter\nturns_total 0\n\
              # HELP build_info What runs.\n# TYPE build_info gauge\nbuild_info{version=\"1\"} 1\n"
         );
-        let text = Format::OpenMetrics.encode(&registry).expect("written");
+        let text = MetricsFormat::OpenMetrics
+            .encode(&registry)
+            .expect("written");
         assert!(text.contains("# TYPE turns counter\n"), "{text}");
         assert!(text.ends_with("# EOF\n"), "{text}");
     }

@@ -16,12 +16,12 @@ use tokio::net::TcpListener;
 
 use super::http;
 use crate::health::Health;
-use crate::metrics_format::Format;
+use crate::metrics_format::MetricsFormat;
 use crate::shutdown::Shutdown;
 
 /// Connection limits of the metrics endpoint, which is unauthenticated and always responds
 /// immediately.
-const METRICS_CONNECTION_LIMITS: http::Endpoint = http::Endpoint {
+const METRICS_CONNECTION_LIMITS: http::EndpointLimits = http::EndpointLimits {
     name: "metrics",
     max_connections: 64,
     idle_timeout: http::DEFAULT_IDLE_TIMEOUT,
@@ -34,13 +34,13 @@ pub fn router(health: Health, registry: Arc<Registry>) -> Router {
         .route(
             "/livez",
             get(|State(state): State<HandlerState>| async move {
-                probe_response(state.health.check_liveness())
+                build_probe_response(state.health.check_liveness())
             }),
         )
         .route(
             "/readyz",
             get(|State(state): State<HandlerState>| async move {
-                probe_response(state.health.check_readiness())
+                build_probe_response(state.health.check_readiness())
             }),
         )
         .route("/metrics", get(serve_metrics))
@@ -60,7 +60,9 @@ pub async fn serve(
         listener,
         router,
         shutdown,
-        |stream, peer| std::future::ready(Some((stream, http::Caller::unauthenticated(peer)))),
+        |stream, peer| {
+            std::future::ready(Some((stream, http::HttpClientInfo::unauthenticated(peer))))
+        },
     )
     .await;
 }
@@ -71,7 +73,7 @@ struct HandlerState {
     registry: Arc<Registry>,
 }
 
-fn probe_response(state: Result<(), String>) -> Response {
+fn build_probe_response(state: Result<(), String>) -> Response {
     match state {
         Ok(()) => (StatusCode::OK, "ok\n").into_response(),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
@@ -80,7 +82,7 @@ fn probe_response(state: Result<(), String>) -> Response {
 
 async fn serve_metrics(State(state): State<HandlerState>, headers: HeaderMap) -> Response {
     let accept = headers.get_all(header::ACCEPT).into_iter();
-    let format = Format::negotiate(accept.filter_map(|value| value.to_str().ok()));
+    let format = MetricsFormat::negotiate(accept.filter_map(|value| value.to_str().ok()));
     match format.encode(&state.registry) {
         Ok(text) => ([(header::CONTENT_TYPE, format.content_type())], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),

@@ -12,11 +12,11 @@ pub struct Shutdown {
 /// A handle that starts the shutdown from within the process, for example at an administrator's
 /// request.
 #[derive(Clone, Debug)]
-pub struct Trigger {
+pub struct ShutdownTrigger {
     sender: watch::Sender<bool>,
 }
 
-impl Trigger {
+impl ShutdownTrigger {
     /// Signals all tasks to shut down. Further calls have no effect.
     pub fn request_shutdown(&self) {
         self.sender.send_replace(true);
@@ -26,16 +26,16 @@ impl Trigger {
 impl Shutdown {
     /// Creates a shutdown handle without OS signal handlers. Only the returned [`ShutdownTrigger`]
     /// can start the shutdown.
-    pub fn without_signal_handlers() -> (Trigger, Self) {
+    pub fn without_signal_handlers() -> (ShutdownTrigger, Self) {
         let (sender, receiver) = watch::channel(false);
-        (Trigger { sender }, Self { receiver })
+        (ShutdownTrigger { sender }, Self { receiver })
     }
 
     /// Creates a shutdown handle that reacts to SIGTERM and SIGINT. The returned
     /// [`ShutdownTrigger`] can also start the shutdown.
     ///
     /// Must be called inside a tokio runtime. Fails if the signal handlers cannot be installed.
-    pub fn on_signals() -> std::io::Result<(Trigger, Self)> {
+    pub fn with_signal_handlers() -> std::io::Result<(ShutdownTrigger, Self)> {
         let (trigger, shutdown) = Self::without_signal_handlers();
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;

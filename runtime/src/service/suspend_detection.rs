@@ -28,7 +28,7 @@ pub struct ClockSnapshot {
 }
 
 impl ClockSnapshot {
-    pub fn read() -> Self {
+    pub fn capture() -> Self {
         Self {
             monotonic: now(),
             wall: since_epoch(),
@@ -43,7 +43,7 @@ impl ClockSnapshot {
     ///
     /// The boot clock reveals system sleep. The wall clock reveals a VM save or migration, after
     /// the VM corrects its time. A manual forward clock change is also counted as a suspension.
-    pub fn suspended_since(&self, earlier: &Self) -> Duration {
+    pub fn estimate_suspend_duration(&self, earlier: &Self) -> Duration {
         let monotonic_elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
         let wall = self.wall.saturating_sub(earlier.wall);
         let boot = self.boot.saturating_sub(earlier.boot);
@@ -76,11 +76,26 @@ mod tests {
             wall: wall * second,
             boot: boot * second,
         };
-        assert_eq!(later(1_002, 52).suspended_since(&earlier), Duration::ZERO);
-        assert_eq!(later(1_017, 52).suspended_since(&earlier), 15 * second);
-        assert_eq!(later(1_002, 67).suspended_since(&earlier), 15 * second);
-        assert_eq!(later(1_017, 67).suspended_since(&earlier), 15 * second);
+        assert_eq!(
+            later(1_002, 52).estimate_suspend_duration(&earlier),
+            Duration::ZERO
+        );
+        assert_eq!(
+            later(1_017, 52).estimate_suspend_duration(&earlier),
+            15 * second
+        );
+        assert_eq!(
+            later(1_002, 67).estimate_suspend_duration(&earlier),
+            15 * second
+        );
+        assert_eq!(
+            later(1_017, 67).estimate_suspend_duration(&earlier),
+            15 * second
+        );
         // A wall clock that was stepped back does not indicate a suspension.
-        assert_eq!(later(400, 52).suspended_since(&earlier), Duration::ZERO);
+        assert_eq!(
+            later(400, 52).estimate_suspend_duration(&earlier),
+            Duration::ZERO
+        );
     }
 }

@@ -13,11 +13,11 @@ use crate::health::Health;
 
 /// Sends `READY=1` to systemd, then a `STATUS=` update on every readiness change. Must be called
 /// inside a tokio runtime.
-pub fn report_started(health: &Health) {
+pub fn notify_ready(health: &Health) {
     let Some(socket_path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };
-    match connect(&socket_path) {
+    match connect_notify_socket(&socket_path) {
         Ok(socket) => drop(tokio::spawn(send_status_updates(socket, health.clone()))),
         Err(error) => {
             tracing::warn!(%error, place = ?socket_path, "cannot notify the service manager: NOTIFY_SOCKET is invalid");
@@ -26,7 +26,7 @@ pub fn report_started(health: &Health) {
 }
 
 /// Connects to the notification socket. A leading `@` denotes an abstract socket name.
-fn connect(socket_path: &OsStr) -> io::Result<UnixDatagram> {
+fn connect_notify_socket(socket_path: &OsStr) -> io::Result<UnixDatagram> {
     let address = match socket_path.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket_path)?,
@@ -77,7 +77,7 @@ mod tests {
         health.block_readiness("keys", "not registered yet");
         health.block_readiness("routes", "refused");
         tokio::spawn(send_status_updates(
-            connect(socket_path.as_os_str()).expect("connected"),
+            connect_notify_socket(socket_path.as_os_str()).expect("connected"),
             health.clone(),
         ));
         assert_eq!(
@@ -100,7 +100,7 @@ mod tests {
         let name = format!("getvpn-notify-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).expect("an address");
         let manager = StdUnixDatagram::bind_addr(&address).expect("a socket");
-        let socket = connect(OsStr::new(&format!("@{name}"))).expect("connected");
+        let socket = connect_notify_socket(OsStr::new(&format!("@{name}"))).expect("connected");
         socket.send(b"READY=1").await.expect("sent");
         let mut message = [0; 16];
         assert_eq!(manager.recv(&mut message).expect("a message"), 7);

@@ -27,11 +27,11 @@ use collector::CollectorClient;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process-wide tracing state; unset if tracing is disabled.
-static GLOBAL_TRACES: OnceLock<Traces> = OnceLock::new();
+static GLOBAL_TRACES: OnceLock<LazyTraceExporter> = OnceLock::new();
 
 /// Records a trace span from `started` until now. The `describe` callback adds the span's
 /// attributes. Does nothing if tracing is disabled.
-pub fn record(name: &'static str, started: Instant, describe: impl FnOnce(&Span<'_>)) {
+pub fn record_span(name: &'static str, started: Instant, describe: impl FnOnce(&Span<'_>)) {
     if let Some(traces) = GLOBAL_TRACES.get() {
         traces.record(name, started, describe);
     }
@@ -57,7 +57,7 @@ pub(crate) fn init(binary_name: &'static str, endpoint: Option<&str>) -> Result<
         .or_else(|| endpoint.map(|base| format!("{}/v1/traces", base.trim_end_matches('/'))));
     if let Some(address) = address {
         // Ignore the error if tracing is already initialized. As with logging, the first call wins.
-        let _ = GLOBAL_TRACES.set(Traces::new(binary_name, &address)?);
+        let _ = GLOBAL_TRACES.set(LazyTraceExporter::new(binary_name, &address)?);
     }
     Ok(())
 }
@@ -103,7 +103,7 @@ impl<'a> Span<'a> {
     }
 
     /// Records a child span for one phase of the operation.
-    pub fn record_child(&self, name: &'static str, from: Instant, to: Instant) {
+    pub fn record_child_span(&self, name: &'static str, from: Instant, to: Instant) {
         let child = Span::new(self.tracer, name, from, self.now, &self.context);
         child.end(to);
     }
@@ -122,7 +122,7 @@ fn to_system_time(instant: Instant, (now, time): (Instant, SystemTime)) -> Syste
 }
 
 /// The lazily started span exporter of a process.
-struct Traces {
+struct LazyTraceExporter {
     pipeline: LazyLock<ExportPipeline, Box<dyn FnOnce() -> ExportPipeline + Send>>,
 }
 
@@ -133,7 +133,7 @@ struct ExportPipeline {
     tracer: SdkTracer,
 }
 
-impl Traces {
+impl LazyTraceExporter {
     /// Configures span export to the collector at `address`, without connecting yet.
     fn new(binary_name: &'static str, address: &str) -> Result<Self, String> {
         let uri = address.parse::<Uri>().ok();

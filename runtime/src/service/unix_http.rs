@@ -13,7 +13,7 @@ use tokio::net::UnixStream;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends one request and waits for the response.
-pub fn request(
+pub fn send_request(
     socket: &Path,
     method: &str,
     path: &str,
@@ -29,8 +29,9 @@ pub fn request(
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        runtime
-            .block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, send(socket, request)).await? })
+        runtime.block_on(async {
+            tokio::time::timeout(REQUEST_TIMEOUT, send_request_async(socket, request)).await?
+        })
     };
     // Run the request on a new thread. The caller's thread may already be inside a tokio runtime,
     // and runtimes cannot be nested.
@@ -38,7 +39,10 @@ pub fn request(
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-async fn send(socket: &Path, request: Request<String>) -> io::Result<Response<String>> {
+async fn send_request_async(
+    socket: &Path,
+    request: Request<String>,
+) -> io::Result<Response<String>> {
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
         .await

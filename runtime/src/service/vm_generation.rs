@@ -21,7 +21,11 @@ impl VmGenerationWatcher {
     /// Subscribes to kernel uevents, or logs a warning if that fails. Must be called inside a tokio
     /// runtime.
     pub fn watch() -> Self {
-        Self(subscribe().inspect_err(warn_unavailable).ok())
+        Self(
+            open_uevent_socket()
+                .inspect_err(warn_uevents_unavailable)
+                .ok(),
+        )
     }
 
     /// Waits until the VM generation ID changes, which happens when the VM is cloned or restored.
@@ -40,7 +44,7 @@ impl VmGenerationWatcher {
                 // Keep listening after a receive buffer overflow, although some uevents were lost.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
                 Err(error) => {
-                    warn_unavailable(&error);
+                    warn_uevents_unavailable(&error);
                     self.0 = None;
                 }
             }
@@ -49,13 +53,13 @@ impl VmGenerationWatcher {
     }
 }
 
-fn subscribe() -> io::Result<TokioSocket> {
+fn open_uevent_socket() -> io::Result<TokioSocket> {
     let mut socket = TokioSocket::new(NETLINK_KOBJECT_UEVENT)?;
     let events = SocketAddr::new(0, KERNEL_UEVENT_GROUP);
     socket.socket_mut().bind(&events)?;
     Ok(socket)
 }
 
-fn warn_unavailable(error: &io::Error) {
+fn warn_uevents_unavailable(error: &io::Error) {
     tracing::warn!(%error, "cannot receive kernel uevents; snapshots and clones of this machine are detected late");
 }

@@ -17,7 +17,7 @@ const ERROR_TAIL_LINES: usize = 20;
 
 /// Builds a command that runs `program` in a network namespace. `ip netns exec` does not fork, so
 /// the program keeps the spawned PID.
-pub fn netns_command(namespace: &str, program: impl AsRef<OsStr>) -> Command {
+pub fn build_netns_command(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace]).arg(program);
     // Add the sbin directories to PATH, so that `nft` is found. Non-root users usually do not have
@@ -118,7 +118,7 @@ fn run_and_capture(
     };
     Err(Error::Failed {
         command: name,
-        message: format!("{status}: {}", tail(&diagnostics, ERROR_TAIL_LINES)),
+        message: format!("{status}: {}", last_lines(&diagnostics, ERROR_TAIL_LINES)),
     })
 }
 
@@ -149,7 +149,7 @@ pub fn find_executable(program: &str) -> Option<PathBuf> {
 }
 
 /// Returns the end of `text`, limited to the given number of lines.
-pub fn tail(text: &str, lines: usize) -> String {
+pub fn last_lines(text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.trim_end().lines().collect();
     all.get(all.len().saturating_sub(lines)..)
         .unwrap_or_default()
@@ -158,7 +158,7 @@ pub fn tail(text: &str, lines: usize) -> String {
 
 /// Returns the last lines of a file, or an empty string if the file cannot be read.
 pub fn tail_file(file: &Path, lines: usize) -> String {
-    tail(&std::fs::read_to_string(file).unwrap_or_default(), lines)
+    last_lines(&std::fs::read_to_string(file).unwrap_or_default(), lines)
 }
 
 /// Formats a command as a space-separated command line.

@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use command::{
-    find_executable, format_command, netns_command, run, run_cancellable, run_with_input, tail,
-    tail_file,
+    build_netns_command, find_executable, format_command, last_lines, run, run_cancellable,
+    run_with_input, tail_file,
 };
 pub use kill::kill_tree;
 pub use memory::count_copies_in_memory;

@@ -90,7 +90,7 @@ impl ProcessRecord {
     }
 
     /// Sends a signal, unless the process has exited or its PID was reused.
-    pub fn signal(&self, signal: Signal) -> Result<(), Error> {
+    pub fn send_signal(&self, signal: Signal) -> Result<(), Error> {
         if !self.is_alive() {
             return Ok(());
         }
@@ -127,7 +127,7 @@ pub fn kill_all(pids: &[i32], timeout: Duration) -> Result<(), Error> {
         .filter_map(|pid| ProcessRecord::from_pid(*pid))
         .collect();
     for record in &records {
-        record.signal(Signal::SIGKILL)?;
+        record.send_signal(Signal::SIGKILL)?;
     }
     records
         .iter()
@@ -200,9 +200,9 @@ mod tests {
             ..current
         };
         assert!(!stale.is_alive());
-        stale.signal(Signal::SIGKILL).expect("nothing to do");
+        stale.send_signal(Signal::SIGKILL).expect("nothing to do");
         assert!(current.is_alive());
-        current.signal(Signal::SIGKILL).expect("killed");
+        current.send_signal(Signal::SIGKILL).expect("killed");
         let timeout = Duration::from_secs(60);
         current
             .wait_for_exit(timeout)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// Length of a `/proc` clock tick (1/USER_HZ), in milliseconds. The value is the same on every
 /// Linux system.
-const TICK_MILLISECONDS: u64 = 10;
+const MILLISECONDS_PER_CLOCK_TICK: u64 = 10;
 
 #[derive(Debug, Default)]
 pub struct ProcStat {
@@ -43,7 +43,9 @@ impl ProcStat {
             id: id.parse().ok()?,
             state: field(3)?.chars().next()?,
             parent: field(4)?.parse().ok()?,
-            cpu_time: Duration::from_millis(times.sum::<Option<u64>>()? * TICK_MILLISECONDS),
+            cpu_time: Duration::from_millis(
+                times.sum::<Option<u64>>()? * MILLISECONDS_PER_CLOCK_TICK,
+            ),
             threads: field(20)?.parse().ok()?,
             start_time: field(22)?.parse().ok()?,
         })

@@ -19,22 +19,22 @@ use super::wait::{self, PollOutcome};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an admin request is retried while no primary key server is elected.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+const PRIMARY_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the paths of the administrator's TLS credentials.
-pub fn admin_credentials(lab: &LabName) -> TlsFiles {
-    tls_files(lab, "admin")
+pub fn admin_tls_paths(lab: &LabName) -> TlsFiles {
+    client_tls_paths(lab, "admin")
 }
 
 /// Returns the paths of the read-only client's TLS credentials.
-pub fn reader_credentials(lab: &LabName) -> TlsFiles {
-    tls_files(lab, "reader")
+pub fn read_only_tls_paths(lab: &LabName) -> TlsFiles {
+    client_tls_paths(lab, "reader")
 }
 
-fn tls_files(lab: &LabName, name: &str) -> TlsFiles {
+fn client_tls_paths(lab: &LabName, name: &str) -> TlsFiles {
     let directory = lab.directory().join("admin");
     TlsFiles {
         certificate: directory.join(format!("{name}.pem")),
@@ -52,14 +52,14 @@ pub struct LabAdminClient {
 impl LabAdminClient {
     /// Reads the lab's administrator credentials.
     pub fn new(lab: &LabName) -> Result<Self, LabError> {
-        let tls = tls::build_client_config(&admin_credentials(lab)).map_err(|error| {
+        let tls = tls::build_client_config(&admin_tls_paths(lab)).map_err(|error| {
             LabError::Provision {
                 what: "the admin client's TLS configuration".to_owned(),
                 message: error.to_string(),
             }
         })?;
         Ok(Self {
-            core_namespace: lab.core_namespace(),
+            core_namespace: lab.core_router_netns_name(),
             tls: Arc::new(tls),
         })
     }
@@ -67,23 +67,23 @@ impl LabAdminClient {
     /// Sends one admin API request, trying each key server in turn.
     ///
     /// Fails with [`LabError::Admin`], which includes the full error chain.
-    pub fn call<T: Send>(
+    pub fn send_request<T: Send>(
         &self,
         key_servers: &[&Node],
         timeout: Duration,
         request: impl AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
     ) -> Result<T, LabError> {
         let names = key_servers.iter().map(|node| node.name.as_str());
-        self.try_call(key_servers, timeout, request)?
+        self.try_send_request(key_servers, timeout, request)?
             .map_err(|error| LabError::Admin {
                 node: Vec::from_iter(names).join(", "),
-                message: runtime::error_chain(&error),
+                message: runtime::format_error_chain(&error),
             })
     }
 
     /// Sends a request like [`Self::send_request`], but does not convert a `ClientError`. The outer
     /// `Result` reports local setup failures.
-    pub fn try_call<T: Send>(
+    pub fn try_send_request<T: Send>(
         &self,
         key_servers: &[&Node],
         timeout: Duration,
@@ -99,15 +99,15 @@ impl LabAdminClient {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(LabError::syscall_context("start the admin API client"))?;
+                .map_err(LabError::wrap_syscall_error("start the admin API client"))?;
             Ok(runtime.block_on(request(&client)))
         })
     }
 
     /// Queries one key server for its status. Fails with [`LabError::Admin`] if the server does not
     /// respond.
-    pub fn status(&self, key_server: &Node) -> Result<ServerStatus, LabError> {
-        self.call(&[key_server], STATUS_TIMEOUT, async |client| {
+    pub fn fetch_status(&self, key_server: &Node) -> Result<ServerStatus, LabError> {
+        self.send_request(&[key_server], STATUS_TIMEOUT, async |client| {
             client.status().await
         })
     }
@@ -140,20 +140,22 @@ impl LabAdminClient {
                 "no key server of group `{group}` is running: start the key servers with `lab heal`"
             )));
         }
-        wait::until("a primary key server", ELECTION_TIMEOUT, || {
-            match self.try_call(&running, REQUEST_TIMEOUT, async |client| {
+        wait::until(
+            "a primary key server",
+            PRIMARY_WAIT_TIMEOUT,
+            || match self.try_send_request(&running, REQUEST_TIMEOUT, async |client| {
                 request(client).await
             })? {
                 Ok(response) => Ok(PollOutcome::Done(response)),
                 Err(error) if is_retryable(&error) => {
-                    Ok(PollOutcome::Pending(runtime::error_chain(&error)))
+                    Ok(PollOutcome::Pending(runtime::format_error_chain(&error)))
                 }
                 Err(error) => Err(LabError::Admin {
                     node: names.join(", "),
-                    message: runtime::error_chain(&error),
+                    message: runtime::format_error_chain(&error),
                 }),
-            }
-        })
+            },
+        )
     }
 }
 

@@ -20,7 +20,7 @@ use super::preflight;
 use super::progress::Progress;
 use super::provision::{Provisioner, to_yaml};
 use super::resources::ValidatedManifests;
-use super::state::{Lab, Node, write_private};
+use super::state::{Lab, Node, write_owner_only_file};
 use super::up::{push_policy, start_multicast_router};
 use super::wait::{self, PollOutcome};
 
@@ -44,7 +44,7 @@ pub fn apply(
     let members = members.or(lab.members_wanted);
     let plan = LabPlan::new(&resources, members)?;
     check_topology_unchanged(lab, &plan)?;
-    let binaries = preflight::check()?;
+    let binaries = preflight::check_host_requirements()?;
     let name = lab.lab_name().clone();
     let provisioner = Provisioner::from_running_lab(&name, &plan)?;
     let (existing, new): (Vec<&MemberPlan>, Vec<&MemberPlan>) = plan
@@ -54,9 +54,9 @@ pub fn apply(
     let mut changed = Vec::new();
     for planned in &existing {
         let node = lab.node(&planned.name)?;
-        let desired = provisioner.member_configuration(planned)?;
+        let desired = provisioner.build_member_config(planned)?;
         let existing = fs::read_to_string(&node.configuration)
-            .map_err(LabError::file_context("read", &node.configuration))?;
+            .map_err(LabError::wrap_file_error("read", &node.configuration))?;
         // Compare parsed configurations instead of YAML text. An older getvpn release may have
         // formatted the same settings differently.
         let existing = serde_saphyr::from_str::<MemberConfig>(&existing).ok();
@@ -68,7 +68,7 @@ pub fn apply(
     }
 
     let admin = LabAdminClient::new(&name)?;
-    let groups = provisioner.groups();
+    let groups = provisioner.build_group_records();
     let mut revisions = Vec::new();
     for group in &groups {
         let accepted = push_policy(lab, &admin, group, progress)?;
@@ -77,7 +77,7 @@ pub fn apply(
     lab.groups = groups;
     lab.members_wanted = members;
     for planned in &existing {
-        lab.node_mut(&planned.name)?.bypass = provisioner.bypass_rules(planned);
+        lab.node_mut(&planned.name)?.bypass = provisioner.build_bypass_rules(planned);
     }
     lab.save()?;
     for planned in new {
@@ -86,7 +86,7 @@ pub fn apply(
             .push(provisioner.provision_member(planned, &binaries)?);
         lab.save()?;
         let (node, addresses) = (planned.name.as_str(), planned.addresses);
-        network::attach(&name, &CoreRouterLink { node, addresses })?;
+        network::attach_node(&name, &CoreRouterLink { node, addresses })?;
         start_multicast_router(lab, &binaries.plugin)?;
         node_control::start(lab.node_mut(&planned.name)?)?;
         lab.save()?;
@@ -96,7 +96,7 @@ pub fn apply(
     if !changed.is_empty() {
         progress.begin_step("members with a changed configuration");
         for (member, text) in &changed {
-            write_private(&lab.node(member)?.configuration, text.as_bytes())?;
+            write_owner_only_file(&lab.node(member)?.configuration, text.as_bytes())?;
             node_control::kill(lab, member, false)?;
             node_control::start(lab.node_mut(member)?)?;
             lab.save()?;
@@ -124,7 +124,7 @@ pub fn apply(
 
 /// Returns whether a member has the expected policy revision in all of its registered groups.
 fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
-    let Ok(status) = control::status(node) else {
+    let Ok(status) = control::fetch_status(node) else {
         return false;
     };
     let groups = status["groups"].as_array().cloned().unwrap_or_default();
@@ -154,21 +154,29 @@ fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
     for (name, _, priority) in &planned {
         // Reject new nodes, except members that connect directly to the core router. A non-zero
         // priority identifies a key server.
-        if lab.node(name).is_err() && (*priority > 0 || !plan.gateways_for(name).is_empty()) {
+        if lab.node(name).is_err()
+            && (*priority > 0 || !plan.gateway_names_for_node(name).is_empty())
+        {
             return reject(format!("{name} is new"));
         }
     }
     for node in &lab.nodes {
         let name = &node.name;
         let existing = (name, node.addresses, node.priority.unwrap_or(0));
-        if !planned.contains(&existing) || plan.gateways_for(name) != node.behind {
+        if !planned.contains(&existing) || plan.gateway_names_for_node(name) != node.behind {
             return reject(format!(
                 "{name} was removed, or its address, gateway or priority changed"
             ));
         }
     }
     let hosts = plan.sites.iter().filter(|site| site.has_host);
-    let hosts = hosts.map(|it| (&it.name, it.addresses, plan.gateways_for(&it.name)));
+    let hosts = hosts.map(|it| {
+        (
+            &it.name,
+            it.addresses,
+            plan.gateway_names_for_node(&it.name),
+        )
+    });
     let existing = lab.hosts.iter();
     if hosts.ne(existing.map(|it| (&it.name, it.addresses, it.behind.clone()))) {
         return reject("the sites behind members changed".to_owned());

@@ -10,7 +10,7 @@ mod live_capture;
 mod offload;
 
 pub use audit::{AuditReport, PlaintextFlow, TrafficAuditor};
-pub use classify::{Classifier, PacketKind};
-pub use file::CaptureFile;
+pub use classify::{PacketClassifier, PacketKind};
+pub use file::PcapngWriter;
 pub use frame::{Packet, protocol};
 pub use live_capture::{Frame, LiveCapture};

@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use processes::{netns_command, run_with_input};
+use processes::{build_netns_command, run_with_input};
 
 use super::error::LabError;
 
 /// Runs `lines` in a single `ip -batch` invocation, optionally in a network namespace.
-pub(crate) fn ip_batch(namespace: Option<&str>, lines: &[String]) -> Result<(), LabError> {
+pub(crate) fn run_ip_batch(namespace: Option<&str>, lines: &[String]) -> Result<(), LabError> {
     let mut command = Command::new("ip");
     if let Some(namespace) = namespace {
         command.args(["-n", namespace]);
@@ -17,7 +17,10 @@ pub(crate) fn ip_batch(namespace: Option<&str>, lines: &[String]) -> Result<(), 
 }
 
 /// Runs an `nft` script in a network namespace.
-pub(crate) fn nft(namespace: &str, script: &str) -> Result<(), LabError> {
-    run_with_input(netns_command(namespace, "nft").args(["-f", "-"]), script)?;
+pub(crate) fn run_nft_script(namespace: &str, script: &str) -> Result<(), LabError> {
+    run_with_input(
+        build_netns_command(namespace, "nft").args(["-f", "-"]),
+        script,
+    )?;
     Ok(())
 }

@@ -17,7 +17,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CLEANUP_PASSES: usize = 10;
 
 /// Returns the names of all labs that still have a state directory or a network namespace.
-pub fn existing_labs() -> Vec<LabName> {
+pub fn list_existing_labs() -> Vec<LabName> {
     let mut names = Lab::list_names();
     names.extend(namespace::list_labs());
     names.sort();
@@ -32,10 +32,10 @@ pub fn existing_labs() -> Vec<LabName> {
 pub fn tear_down(name: &LabName) -> Result<bool, LabError> {
     let namespaces = namespace::list(name);
     let existed = !namespaces.is_empty() || name.directory().exists();
-    if let Ok(lab) = Lab::open(name) {
+    if let Ok(lab) = Lab::load(name) {
         let recorded = lab.nodes.iter().filter_map(|node| node.process);
         for record in recorded.chain(lab.multicast_router) {
-            record.signal(nix::sys::signal::Signal::SIGKILL)?;
+            record.send_signal(nix::sys::signal::Signal::SIGKILL)?;
             record.wait_for_exit(EXIT_TIMEOUT)?;
         }
     }
@@ -57,7 +57,7 @@ pub fn tear_down(name: &LabName) -> Result<bool, LabError> {
 
 fn remove_namespaces(namespaces: &[String]) -> Result<(), LabError> {
     for _ in 0..MAX_CLEANUP_PASSES {
-        let running = namespace::pids(namespaces);
+        let running = namespace::list_pids(namespaces);
         if running.is_empty() {
             break;
         }
@@ -72,7 +72,7 @@ fn remove_namespaces(namespaces: &[String]) -> Result<(), LabError> {
 fn remove_directory(path: &Path) -> Result<(), LabError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(LabError::file_context("remove", path)(error))
+            Err(LabError::wrap_file_error("remove", path)(error))
         }
         _ => Ok(()),
     }

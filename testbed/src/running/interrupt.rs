@@ -20,9 +20,9 @@ pub fn install_signal_handlers() -> Result<(), LabError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()
-            .map_err(LabError::syscall_context("catch signals"))?;
+            .map_err(LabError::wrap_syscall_error("catch signals"))?;
         let signals = runtime.block_on(async { signal(kind) });
-        let mut signals = signals.map_err(LabError::syscall_context("catch signals"))?;
+        let mut signals = signals.map_err(LabError::wrap_syscall_error("catch signals"))?;
         thread::spawn(move || {
             runtime.block_on(signals.recv());
             INTERRUPTED.store(true, Ordering::Relaxed);

@@ -26,26 +26,31 @@ const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;
 /// Forwards multicast packets between the given interfaces until the process exits. Creates
 /// `ready_file` when setup is complete.
 pub(super) fn run(interfaces: &[u16], ready_file: &Path) -> Result<(), LabError> {
-    let socket = open().map_err(LabError::syscall_context("forward multicast packets"))?;
+    let socket = open_multicast_packet_socket()
+        .map_err(LabError::wrap_syscall_error("forward multicast packets"))?;
     let addresses: Vec<(usize, LinkAddr)> = interfaces
         .iter()
         .filter_map(|index| {
-            let address = socket_option::link_address(i32::from(*index))?;
+            let address = socket_option::build_link_layer_address(i32::from(*index))?;
             Some((usize::from(*index), address))
         })
         .collect();
-    std::fs::write(ready_file, b"").map_err(LabError::file_context("write", ready_file))?;
+    std::fs::write(ready_file, b"").map_err(LabError::wrap_file_error("write", ready_file))?;
     let mut buffer = vec![0_u8; MAX_FRAME_LEN];
     loop {
         let mut descriptors = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
         poll(&mut descriptors, PollTimeout::NONE)
-            .map_err(LabError::syscall_context("wait for multicast packets"))?;
+            .map_err(LabError::wrap_syscall_error("wait for multicast packets"))?;
         let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer) {
             Ok(received) => received,
             // Skip transient errors. `EINVAL` means that `virtio_net_hdr` cannot represent the
             // packet's GSO type. `ENETDOWN` means that an interface went down.
             Err(Errno::EAGAIN | Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
-            Err(error) => return Err(LabError::syscall_context("read a multicast packet")(error)),
+            Err(error) => {
+                return Err(LabError::wrap_syscall_error("read a multicast packet")(
+                    error,
+                ));
+            }
         };
         let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
             continue;
@@ -65,7 +70,7 @@ pub(super) fn run(interfaces: &[u16], ready_file: &Path) -> Result<(), LabError>
     }
 }
 
-fn open() -> io::Result<Socket> {
+fn open_multicast_packet_socket() -> io::Result<Socket> {
     let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)?;
     // Attach a BPF filter that accepts only frames with a multicast or broadcast destination MAC.
     // Most frames are unicast and need not be read.

@@ -49,31 +49,31 @@ pub fn run(interfaces: &[String], ready_file: &Path) -> Result<(), LabError> {
         .iter()
         .map(|name| interface_index(name))
         .collect::<io::Result<_>>()
-        .map_err(LabError::syscall_context(
+        .map_err(LabError::wrap_syscall_error(
             "find the core router's network interfaces",
         ))?;
     let count = u8::try_from(indices.len()).unwrap_or(u8::MAX);
-    let tables = MrouteTable::open(Family::Ipv4, &indices)
-        .and_then(|ipv4| Ok((ipv4, MrouteTable::open(Family::Ipv6, &indices)?)));
+    let tables = MrouteTable::open(AddressFamily::Ipv4, &indices)
+        .and_then(|ipv4| Ok((ipv4, MrouteTable::open(AddressFamily::Ipv6, &indices)?)));
     let (mut ipv4, mut ipv6) = match tables {
         Err(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => {
             return multicast_forwarder::run(&indices, ready_file);
         }
-        tables => tables.map_err(LabError::syscall_context("set up multicast routing"))?,
+        tables => tables.map_err(LabError::wrap_syscall_error("set up multicast routing"))?,
     };
-    std::fs::write(ready_file, b"").map_err(LabError::file_context("write", ready_file))?;
+    std::fs::write(ready_file, b"").map_err(LabError::wrap_file_error("write", ready_file))?;
     loop {
         let mut descriptors = [
             PollFd::new(ipv4.socket.as_fd(), PollFlags::POLLIN),
             PollFd::new(ipv6.socket.as_fd(), PollFlags::POLLIN),
         ];
-        poll(&mut descriptors, PollTimeout::NONE).map_err(LabError::syscall_context(
+        poll(&mut descriptors, PollTimeout::NONE).map_err(LabError::wrap_syscall_error(
             "wait for multicast routing upcalls",
         ))?;
         for table in [&mut ipv4, &mut ipv6] {
             table
                 .handle_upcalls(count)
-                .map_err(LabError::syscall_context("add a multicast route"))?;
+                .map_err(LabError::wrap_syscall_error("add a multicast route"))?;
         }
     }
 }
@@ -84,12 +84,12 @@ fn interface_index(name: &str) -> io::Result<u16> {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Family {
+enum AddressFamily {
     Ipv4,
     Ipv6,
 }
 
-impl Family {
+impl AddressFamily {
     fn socket_option_level(self) -> i32 {
         match self {
             Self::Ipv4 => libc::IPPROTO_IP,
@@ -97,7 +97,7 @@ impl Family {
         }
     }
 
-    fn open(self) -> io::Result<Socket> {
+    fn open_mroute_socket(self) -> io::Result<Socket> {
         let (domain, protocol) = match self {
             Self::Ipv4 => (Domain::IPV4, libc::IPPROTO_IGMP),
             Self::Ipv6 => (Domain::IPV6, libc::IPPROTO_ICMPV6),
@@ -184,9 +184,9 @@ struct Upcall {
 
 impl Upcall {
     /// Parses a `struct igmpmsg` or `struct mrt6msg`. Returns `None` for any other message.
-    fn parse(family: Family, message: &[u8]) -> Option<Self> {
+    fn parse(family: AddressFamily, message: &[u8]) -> Option<Self> {
         match family {
-            Family::Ipv4 => {
+            AddressFamily::Ipv4 => {
                 let kind = *message.get(8)?;
                 // Read `im_mbz` (byte 9), which is zero in a kernel upcall. A real IGMP packet has
                 // its IP protocol number there.
@@ -198,7 +198,7 @@ impl Upcall {
                     group: message.get(16..20)?.to_vec(),
                 })
             }
-            Family::Ipv6 => {
+            AddressFamily::Ipv6 => {
                 let must_be_zero = *message.first()?;
                 let kind = *message.get(1)?;
                 let interface = u16::from_ne_bytes([*message.get(2)?, *message.get(3)?]);
@@ -213,13 +213,13 @@ impl Upcall {
 }
 
 struct MrouteTable {
-    family: Family,
+    family: AddressFamily,
     socket: Socket,
 }
 
 impl MrouteTable {
-    fn open(family: Family, indices: &[u16]) -> io::Result<Self> {
-        let socket = family.open()?;
+    fn open(family: AddressFamily, indices: &[u16]) -> io::Result<Self> {
+        let socket = family.open_mroute_socket()?;
         socket_option::set(
             &socket,
             family.socket_option_level(),
@@ -271,19 +271,22 @@ mod tests {
 
     #[test]
     fn encoded_structs_have_kernel_sizes() {
-        assert_eq!(Family::Ipv4.encode_interface(0, 1).len(), 16);
-        assert_eq!(Family::Ipv6.encode_interface(0, 1).len(), 12);
-        assert_eq!(Family::Ipv4.encode_route(&upcall(0, 4), 3).len(), 60);
-        assert_eq!(Family::Ipv6.encode_route(&upcall(0, 16), 3).len(), 92);
+        assert_eq!(AddressFamily::Ipv4.encode_interface(0, 1).len(), 16);
+        assert_eq!(AddressFamily::Ipv6.encode_interface(0, 1).len(), 12);
+        assert_eq!(AddressFamily::Ipv4.encode_route(&upcall(0, 4), 3).len(), 60);
+        assert_eq!(
+            AddressFamily::Ipv6.encode_route(&upcall(0, 16), 3).len(),
+            92
+        );
     }
 
     #[test]
     fn route_excludes_ingress_interface() {
-        let ipv4 = Family::Ipv4.encode_route(&upcall(1, 4), 3);
+        let ipv4 = AddressFamily::Ipv4.encode_route(&upcall(1, 4), 3);
         assert_eq!(ipv4[10..14], [1, 255, 1, 255]);
-        let ipv6 = Family::Ipv6.encode_route(&upcall(1, 16), 3);
+        let ipv6 = AddressFamily::Ipv6.encode_route(&upcall(1, 16), 3);
         assert_eq!(ipv6[60..64], 0b101_u32.to_ne_bytes());
-        let full = Family::Ipv6.encode_route(&upcall(31, 16), 32);
+        let full = AddressFamily::Ipv6.encode_route(&upcall(31, 16), 32);
         assert_eq!(full[60..64], (u32::MAX >> 1).to_ne_bytes());
     }
 
@@ -292,7 +295,7 @@ mod tests {
         let mut packet = [0_u8; 24];
         packet[8] = 1;
         packet[9] = 2;
-        assert_eq!(Upcall::parse(Family::Ipv4, &packet), None);
-        assert_eq!(Upcall::parse(Family::Ipv4, &packet[..12]), None);
+        assert_eq!(Upcall::parse(AddressFamily::Ipv4, &packet), None);
+        assert_eq!(Upcall::parse(AddressFamily::Ipv4, &packet[..12]), None);
     }
 }

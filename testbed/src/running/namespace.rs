@@ -8,11 +8,11 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, setns};
 
-pub use processes::netns_command as command;
+pub use processes::build_netns_command as command;
 
-use super::command::ip_batch;
+use super::command::run_ip_batch;
 use super::error::LabError;
-use super::name::{LabName, NAMESPACE_ROOT};
+use super::name::{LabName, NETNS_DIRECTORY};
 
 /// Creates the given network namespaces with a single `ip` invocation.
 pub fn create(namespaces: &[String]) -> Result<(), LabError> {
@@ -20,16 +20,16 @@ pub fn create(namespaces: &[String]) -> Result<(), LabError> {
         .iter()
         .map(|namespace| format!("netns add {namespace}"))
         .collect();
-    ip_batch(None, &lines)
+    run_ip_batch(None, &lines)
 }
 
 /// Deletes a network namespace. Succeeds if it does not exist.
 pub fn delete(namespace: &str) -> Result<(), LabError> {
-    if !path(namespace).exists() {
+    if !netns_path(namespace).exists() {
         return Ok(());
     }
     match processes::run(Command::new("ip").args(["netns", "delete", namespace])) {
-        Err(error) if path(namespace).exists() => Err(error.into()),
+        Err(error) if netns_path(namespace).exists() => Err(error.into()),
         _ => Ok(()),
     }
 }
@@ -52,14 +52,14 @@ pub fn list_labs() -> Vec<LabName> {
 }
 
 fn list_all() -> impl Iterator<Item = String> {
-    fs::read_dir(NAMESPACE_ROOT)
+    fs::read_dir(NETNS_DIRECTORY)
         .into_iter()
         .flatten()
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
 }
 
-fn path(namespace: &str) -> PathBuf {
-    Path::new(NAMESPACE_ROOT).join(namespace)
+fn netns_path(namespace: &str) -> PathBuf {
+    Path::new(NETNS_DIRECTORY).join(namespace)
 }
 
 /// Permanently moves the calling thread into a network namespace. Call this only on a dedicated
@@ -67,9 +67,9 @@ fn path(namespace: &str) -> PathBuf {
 ///
 /// New sockets belong to that namespace, even after the thread exits.
 pub fn enter(namespace: &str) -> Result<(), LabError> {
-    let path = path(namespace);
-    let file = File::open(&path).map_err(LabError::file_context("open", &path))?;
-    setns(file, CloneFlags::CLONE_NEWNET).map_err(LabError::syscall_context(format!(
+    let path = netns_path(namespace);
+    let file = File::open(&path).map_err(LabError::wrap_file_error("open", &path))?;
+    setns(file, CloneFlags::CLONE_NEWNET).map_err(LabError::wrap_syscall_error(format!(
         "enter the namespace {namespace}"
     )))
 }
@@ -95,7 +95,7 @@ pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>
     run_in(namespace, || {
         let index = |name: &String| match nix::net::if_::if_nametoindex(name.as_str()) {
             Ok(index) => Ok(index as usize),
-            Err(error) => Err(LabError::syscall_context(format!(
+            Err(error) => Err(LabError::wrap_syscall_error(format!(
                 "find the interface {name}"
             ))(error)),
         };
@@ -107,10 +107,10 @@ pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>
 /// main thread.
 ///
 /// A lab's namespaces contain only that lab's processes.
-pub fn pids(namespaces: &[String]) -> Vec<i32> {
+pub fn list_pids(namespaces: &[String]) -> Vec<i32> {
     let inodes: Vec<u64> = namespaces
         .iter()
-        .filter_map(|name| Some(fs::metadata(path(name)).ok()?.ino()))
+        .filter_map(|name| Some(fs::metadata(netns_path(name)).ok()?.ino()))
         .collect();
     let own_pid = std::process::id();
     fs::read_dir("/proc")

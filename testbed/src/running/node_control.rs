@@ -5,7 +5,7 @@ use std::time::Duration;
 use crds::admin::status::ServerStatus;
 use nix::sys::signal::Signal;
 
-use processes::{ProcessRecord, netns_command};
+use processes::{ProcessRecord, build_netns_command};
 
 use super::admin::LabAdminClient;
 use super::control;
@@ -22,7 +22,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts the process of a stopped node.
 pub fn start(node: &mut Node) -> Result<(), LabError> {
-    let mut command = netns_command(&node.namespace, &node.program);
+    let mut command = build_netns_command(&node.namespace, &node.program);
     command.arg("--config").arg(&node.configuration);
     let process = ProcessRecord::start(&command, &node.log)?;
     node.process = Some(process);
@@ -36,7 +36,7 @@ pub fn kill(lab: &Lab, name: &str, force: bool) -> Result<(), LabError> {
     let Some(process) = node.process else {
         return Ok(());
     };
-    process.signal(if force {
+    process.send_signal(if force {
         Signal::SIGKILL
     } else {
         Signal::SIGTERM
@@ -46,13 +46,13 @@ pub fn kill(lab: &Lab, name: &str, force: bool) -> Result<(), LabError> {
 
 /// Removes a node's network partitions, restarts the node if it is stopped, and waits until it is
 /// ready.
-pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
+pub fn recover_node(lab: &mut Lab, name: &str) -> Result<(), LabError> {
     let lab_name = lab.lab_name().clone();
     let others: Vec<String> = lab.nodes.iter().map(|node| node.name.clone()).collect();
     let node = lab.node_mut(name)?;
-    network::heal(&lab_name, network::PartitionScope::Node(name))?;
+    network::remove_partition(&lab_name, network::PartitionScope::Node(name))?;
     for other in others.iter().filter(|other| *other != name) {
-        network::heal(&lab_name, network::PartitionScope::Pair(name, other))?;
+        network::remove_partition(&lab_name, network::PartitionScope::Pair(name, other))?;
     }
     if !node.is_running() {
         start(node)?;
@@ -62,8 +62,8 @@ pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
 }
 
 /// Removes all partitions, restarts all stopped nodes, and waits until they are ready.
-pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
-    network::heal_all(lab.lab_name())?;
+pub fn recover_all_nodes(lab: &mut Lab) -> Result<(), LabError> {
+    network::remove_all_partitions(lab.lab_name())?;
     for node in &mut lab.nodes {
         if !node.is_running() {
             start(node)?;
@@ -107,7 +107,7 @@ pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabErr
             let waiting_for = format!("key server {name} to know the primary");
             wait::until(&waiting_for, timeout, || {
                 wait::ensure_running([node], &waiting_for)?;
-                Ok(match admin.status(node) {
+                Ok(match admin.fetch_status(node) {
                     Ok(ServerStatus {
                         primary: Some(_), ..
                     }) => PollOutcome::Done(()),
@@ -136,7 +136,7 @@ pub fn fetch_primary_status(lab: &Lab, group: &str) -> Result<Option<ServerStatu
         .key_servers()
         .filter(|node| node.groups.iter().any(|name| name == group) && node.is_running());
     for server in servers {
-        if let Ok(status) = admin.status(server)
+        if let Ok(status) = admin.fetch_status(server)
             && status.role == crds::admin::status::ServerRole::Primary
         {
             return Ok(Some(status));

@@ -13,7 +13,7 @@ const MAX_CONCURRENT_PINGS: usize = 16;
 
 /// Returns all (source, destination) pairs for a full-mesh ping test. The mesh covers the members
 /// and the hosts behind gateways.
-pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
+pub fn list_full_mesh_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
     let mut pairs = Vec::new();
     let all = || lab.members().chain(&lab.hosts);
     for from in all() {
@@ -67,13 +67,13 @@ pub fn find_unreachable_pairs<'a>(
 
 /// Sends one echo request and returns whether a reply arrived.
 fn ping_once(from: &Node, to: IpAddr, wait_seconds: u32) -> Result<bool, LabError> {
-    let status = processes::netns_command(&from.namespace, "ping")
+    let status = processes::build_netns_command(&from.namespace, "ping")
         .args(["-n", "-q", "-c", "1", "-W", &wait_seconds.to_string()])
         .arg(to.to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status()
-        .map_err(LabError::syscall_context("run ping"))?;
+        .map_err(LabError::wrap_syscall_error("run ping"))?;
     Ok(status.success())
 }

@@ -38,11 +38,11 @@ pub struct LabBinaries {
 /// `become_root` first, then checks the TUN device and the system tools.
 ///
 /// Fails with a one-line [`LabError::Environment`] that names the missing requirement.
-pub fn check() -> Result<LabBinaries, LabError> {
+pub fn check_host_requirements() -> Result<LabBinaries, LabError> {
     become_root()?;
     if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN_DEVICE) {
         let remedy = match error.kind() {
-            ErrorKind::PermissionDenied if user_namespace::is_entered() => {
+            ErrorKind::PermissionDenied if user_namespace::is_in_lab_user_namespace() => {
                 "run `sudo chmod 666 /dev/net/tun`, which is the mode that udev gives it"
             }
             _ => {

@@ -20,7 +20,7 @@ pub struct Progress {
 
 impl Progress {
     /// Creates a reporter that writes to stderr, with a spinner if stderr is a terminal.
-    pub fn on_stderr() -> Self {
+    pub fn with_stderr_output() -> Self {
         let terminal = std::io::stderr().is_terminal();
         Self::new(if terminal {
             OutputMode::Terminal
@@ -56,7 +56,7 @@ impl Progress {
     }
 
     /// Updates the spinner text of the current step.
-    pub fn update(&self, so_far: &str) {
+    pub fn update_step_text(&self, so_far: &str) {
         if let Some((_, step, bar)) = &self.step {
             bar.set_message(format!("{step} {so_far}"));
         }

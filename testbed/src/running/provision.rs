@@ -21,14 +21,14 @@ use crds::policy::Rule;
 use crds::v1alpha1::{AuthenticationMode, Identity as IdentityMode};
 use serde::Serialize;
 
-use self::certificates::{LabCa, Subject, distinguished_name};
+use self::certificates::{CertificateSubject, LabCa, distinguished_name};
 use super::address::NodeAddresses;
 use super::admin;
 use super::error::LabError;
 use super::name::LabName;
 use super::plan::{LabPlan, MemberPlan};
 use super::preflight::LabBinaries;
-use super::state::{Group, Node, NodeRole, write_private};
+use super::state::{Group, Node, NodeRole, write_owner_only_file};
 
 /// Domain of key servers' host names.
 const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";
@@ -41,14 +41,14 @@ const READER_COMMON_NAME: &str = "reader";
 const SAVED_SECRETS_DIRECTORY: &str = "kept";
 
 /// The IKE identity of a node.
-struct Identity {
+struct NodeIkeIdentity {
     host_name: String,
     /// The IKE identity as a distinguished name (RFC 4514). If `None`, the host name is the
     /// identity. The node's certificate always contains the host name.
     subject: Option<String>,
 }
 
-impl Identity {
+impl NodeIkeIdentity {
     fn new(name: &str, domain: &str, by_subject: bool) -> Self {
         Self {
             host_name: format!("{name}.{domain}"),
@@ -56,7 +56,7 @@ impl Identity {
         }
     }
 
-    fn to_config(&self) -> IdentityConfig {
+    fn to_identity_config(&self) -> IdentityConfig {
         let (kind, value) = match &self.subject {
             None => (IdentityKind::Fqdn, self.host_name.clone()),
             Some(subject) => (IdentityKind::DistinguishedName, subject.clone()),
@@ -65,7 +65,7 @@ impl Identity {
     }
 
     /// Converts the IKE identity to an `IdentityPattern` for the key server configuration.
-    fn to_pattern(&self) -> IdentityPattern {
+    fn to_identity_pattern(&self) -> IdentityPattern {
         let (kind, value) = match &self.subject {
             None => (PatternKind::Fqdn, self.host_name.clone()),
             Some(subject) => (PatternKind::DistinguishedName, subject.clone()),
@@ -75,7 +75,7 @@ impl Identity {
 
     /// Formats the identity as shown in the key server's member list.
     fn to_display_string(&self) -> String {
-        let IdentityPattern { kind, value } = self.to_pattern();
+        let IdentityPattern { kind, value } = self.to_identity_pattern();
         format!("{kind}:{value}")
     }
 }
@@ -114,13 +114,13 @@ impl<'a> Provisioner<'a> {
     pub(super) fn from_running_lab(lab: &'a LabName, plan: &'a LabPlan) -> Result<Self, LabError> {
         let [tls, ike, psk_path] = Self::saved_secret_paths(lab);
         let added_member_psk = std::fs::read_to_string(&psk_path)
-            .map_err(LabError::file_context("read", &psk_path))?;
+            .map_err(LabError::wrap_file_error("read", &psk_path))?;
         let [tls_name, ike_name] = CA_NAMES;
         Ok(Self {
             lab,
             plan,
-            tls_ca: LabCa::open(tls_name, &tls)?,
-            ike_ca: LabCa::open(ike_name, &ike)?,
+            tls_ca: LabCa::load(tls_name, &tls)?,
+            ike_ca: LabCa::load(ike_name, &ike)?,
             pre_shared_keys: assign_pre_shared_keys(plan, || added_member_psk.clone()),
             added_member_psk,
         })
@@ -143,7 +143,7 @@ impl<'a> Provisioner<'a> {
         let [tls, ike, psk_path] = Self::saved_secret_paths(self.lab);
         self.tls_ca.save(&tls)?;
         self.ike_ca.save(&ike)?;
-        write_private(&psk_path, self.added_member_psk.as_bytes())?;
+        write_owner_only_file(&psk_path, self.added_member_psk.as_bytes())?;
         let mut nodes = Vec::new();
         for (index, cluster) in self.plan.clusters.iter().enumerate() {
             for planned in &cluster.key_servers {
@@ -167,7 +167,7 @@ impl<'a> Provisioner<'a> {
         for planned in &self.plan.members {
             nodes.push(self.provision_member(planned, binaries)?);
         }
-        Ok((nodes, self.groups()))
+        Ok((nodes, self.build_group_records()))
     }
 
     /// Writes a member's files and returns its node record.
@@ -184,9 +184,9 @@ impl<'a> Provisioner<'a> {
             groups: memberships
                 .map(|(group, _)| self.plan.groups[*group].policy.name.clone())
                 .collect(),
-            bypass: self.bypass_rules(planned),
+            bypass: self.build_bypass_rules(planned),
             program: binaries.member.clone(),
-            control_socket: Some(member::control_socket(&directory)),
+            control_socket: Some(member::control_socket_path(&directory)),
             configuration,
             ..self.build_node(&planned.name, NodeRole::Member, planned.addresses)
         })
@@ -194,14 +194,16 @@ impl<'a> Provisioner<'a> {
 
     /// Builds the policy rules for all traffic that a member leaves unencrypted. The rules use the
     /// `Deny` (do not encrypt) action.
-    pub(super) fn bypass_rules(&self, member: &MemberPlan) -> Vec<Rule> {
+    pub(super) fn build_bypass_rules(&self, member: &MemberPlan) -> Vec<Rule> {
         let memberships = member.memberships.iter();
         let flows = memberships.flat_map(|(group, resource)| {
-            let mut flows = self.transit_flows(member, *group, resource);
+            let mut flows = self.build_automatic_bypass_flows(member, *group, resource);
             flows.extend_from_slice(&resource.spec.bypass);
             flows
         });
-        flows.flat_map(|flow| flow::deny_rules(&flow)).collect()
+        flows
+            .flat_map(|flow| flow::build_deny_rules(&flow))
+            .collect()
     }
 
     fn build_node(&self, name: &str, role: NodeRole, addresses: NodeAddresses) -> Node {
@@ -211,7 +213,7 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    pub(super) fn groups(&self) -> Vec<Group> {
+    pub(super) fn build_group_records(&self) -> Vec<Group> {
         let groups = self.plan.groups.iter().map(|group| {
             let cluster = &self.plan.clusters[group.cluster];
             let mut servers: Vec<_> = cluster.key_servers.iter().collect();
@@ -226,17 +228,17 @@ impl<'a> Provisioner<'a> {
 
     fn write_admin_credentials(&self) -> Result<(), LabError> {
         self.create_node_directory("admin")?;
-        let files = admin::admin_credentials(self.lab);
-        let reader = admin::reader_credentials(self.lab);
+        let files = admin::admin_tls_paths(self.lab);
+        let reader = admin::read_only_tls_paths(self.lab);
         for (name, files) in [("administrator", &files), (READER_COMMON_NAME, &reader)] {
-            let subject = Subject {
+            let subject = CertificateSubject {
                 common_name: name.to_owned(),
                 dns_names: vec![format!("{name}.getvpn")],
-                ..Subject::default()
+                ..CertificateSubject::default()
             };
-            self.tls_ca.issue_for_client(&subject, files)?;
+            self.tls_ca.issue_client_certificate(&subject, files)?;
         }
-        write_private(&files.trust, self.tls_ca.certificate().as_bytes())
+        write_owner_only_file(&files.trust, self.tls_ca.certificate().as_bytes())
     }
 
     fn create_node_directory(&self, name: &str) -> Result<PathBuf, LabError> {
@@ -244,17 +246,17 @@ impl<'a> Provisioner<'a> {
         std::fs::DirBuilder::new()
             .mode(0o700)
             .create(&directory)
-            .map_err(LabError::file_context("create", &directory))?;
+            .map_err(LabError::wrap_file_error("create", &directory))?;
         Ok(directory)
     }
 
     fn write_ike_certificate(
         &self,
         name: &str,
-        identity: &Identity,
+        identity: &NodeIkeIdentity,
         addresses: NodeAddresses,
     ) -> Result<(), LabError> {
-        let subject = Subject {
+        let subject = CertificateSubject {
             common_name: name.to_owned(),
             dns_names: vec![identity.host_name.clone()],
             addresses: addresses.ips().to_vec(),
@@ -265,15 +267,15 @@ impl<'a> Provisioner<'a> {
 
     /// Returns a key server's IKE identity. This is always an FQDN, because members match it
     /// against the DNS names in the server's certificate.
-    fn key_server_identity(name: &str) -> Identity {
-        Identity::new(name, KEY_SERVER_DOMAIN, false)
+    fn key_server_identity(name: &str) -> NodeIkeIdentity {
+        NodeIkeIdentity::new(name, KEY_SERVER_DOMAIN, false)
     }
 
-    fn member_identity(&self, member: &MemberPlan) -> Identity {
+    fn member_identity(&self, member: &MemberPlan) -> NodeIkeIdentity {
         let by_subject = member.memberships.iter().any(|(group, _)| {
             self.plan.groups[*group].resource.spec.identity == IdentityMode::DistinguishedName
         });
-        Identity::new(&member.name, MEMBER_DOMAIN, by_subject)
+        NodeIkeIdentity::new(&member.name, MEMBER_DOMAIN, by_subject)
     }
 
     fn cluster_uses_certificates(&self, cluster: usize) -> bool {
@@ -285,7 +287,10 @@ impl<'a> Provisioner<'a> {
 
     /// Returns the (identity, pre-shared key) pairs that one key server cluster must accept.
     /// `cluster` is an index into `LabPlan::clusters`.
-    fn cluster_pre_shared_keys(&self, cluster: usize) -> impl Iterator<Item = (Identity, &str)> {
+    fn cluster_pre_shared_keys(
+        &self,
+        cluster: usize,
+    ) -> impl Iterator<Item = (NodeIkeIdentity, &str)> {
         self.plan.members.iter().filter_map(move |member| {
             let key = self.pre_shared_keys.get(&member.name)?;
             let mut memberships = member.memberships.iter();
@@ -310,7 +315,7 @@ fn uses_authentication_mode(plan: &LabPlan, member: &MemberPlan, mode: Authentic
         .any(|(group, _)| plan.groups[*group].resource.spec.authentication.mode == mode)
 }
 
-fn certificate_files() -> CertificateFiles {
+fn ike_certificate_paths() -> CertificateFiles {
     CertificateFiles {
         chain_file: "ike.pem".into(),
         key_file: "ike.key".into(),
@@ -328,7 +333,7 @@ fn write_configuration(
 }
 
 fn write_yaml(path: &Path, value: &impl Serialize) -> Result<(), LabError> {
-    write_private(path, to_yaml(path, value)?.as_bytes())
+    write_owner_only_file(path, to_yaml(path, value)?.as_bytes())
 }
 
 /// Serializes `value` as YAML. `path` is used only in error messages.

@@ -1,10 +1,10 @@
 //! Sets up the lab's site networks. A site is a LAN that uses group members as its gateways.
 
-use super::command::ip_batch;
+use super::command::run_ip_batch;
 use super::error::LabError;
 use super::name::LabName;
 use super::namespace;
-use super::network::{NODE_INTERFACE, NODE_SYSCTLS, link_ip_commands, set_sysctls};
+use super::network::{NODE_INTERFACE, NODE_SYSCTLS, build_interface_ip_commands, set_sysctls};
 use super::site::{self, Gateway, Site};
 
 /// Sysctls for a gateway member: forwarding on, and reverse path filtering off to allow asymmetric
@@ -27,25 +27,29 @@ const HOST_SYSCTLS: [(&str, &str); 2] = [
 /// directly attached nodes must already exist.
 ///
 /// On failure, anything already created remains until `lab down`.
-pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
+pub(super) fn create_site_networks(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
     if sites.is_empty() {
         return Ok(());
     }
-    let namespaces: Vec<String> = sites.iter().map(|site| lab.namespace(&site.name)).collect();
+    let namespaces: Vec<String> = sites
+        .iter()
+        .map(|site| lab.node_netns_name(&site.name))
+        .collect();
     namespace::create(&namespaces)?;
     for (site, namespace) in sites.iter().zip(&namespaces) {
         set_sysctls(namespace, &NODE_SYSCTLS)?;
         set_sysctls(namespace, &HOST_SYSCTLS)?;
-        ip_batch(Some(namespace), &["link set lo up".to_owned()])?;
+        run_ip_batch(Some(namespace), &["link set lo up".to_owned()])?;
         for gateway in &site.gateways {
-            set_sysctls(&lab.namespace(&gateway.member), &GATEWAY_SYSCTLS)?;
+            set_sysctls(&lab.node_netns_name(&gateway.member), &GATEWAY_SYSCTLS)?;
         }
     }
     for (site, namespace) in sites.iter().zip(&namespaces) {
-        ip_batch(Some(namespace), &site_ip_commands(lab, site))?;
+        run_ip_batch(Some(namespace), &build_site_ip_commands(lab, site))?;
         for gateway in &site.gateways {
-            let lines = link_ip_commands(&site.name, gateway.inner, prefix_lengths(site));
-            ip_batch(Some(&lab.namespace(&gateway.member)), &lines)?;
+            let lines =
+                build_interface_ip_commands(&site.name, gateway.inner, prefix_lengths(site));
+            run_ip_batch(Some(&lab.node_netns_name(&gateway.member)), &lines)?;
         }
     }
     for (site, namespace) in sites.iter().zip(&namespaces) {
@@ -56,14 +60,15 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
                 format!("route add default via {ipv6} metric {metric}"),
             ]
         });
-        ip_batch(Some(namespace), &Vec::from_iter(default_routes))?;
+        run_ip_batch(Some(namespace), &Vec::from_iter(default_routes))?;
     }
     // Give each route a higher metric than the previous route. The kernel then prefers the first
     // route whose link is up.
-    for (metric, route) in (1..).zip(site::routes(sites)) {
-        let namespace = route
-            .router
-            .map_or_else(|| lab.core_namespace(), |member| lab.namespace(member));
+    for (metric, route) in (1..).zip(site::compute_site_routes(sites)) {
+        let namespace = route.router.map_or_else(
+            || lab.core_router_netns_name(),
+            |member| lab.node_netns_name(member),
+        );
         let (ipv4, ipv6) = route.site.networks;
         let lines = [
             format!(
@@ -75,17 +80,17 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
                 route.next_hop.ipv6
             ),
         ];
-        ip_batch(Some(&namespace), &lines)?;
+        run_ip_batch(Some(&namespace), &lines)?;
     }
     Ok(())
 }
 
 /// Builds the `ip` commands that connect a site (a LAN) to its gateways. Each gateway gets a veth
 /// pair. With several gateways, a bridge joins the pairs.
-fn site_ip_commands(lab: &LabName, site: &Site) -> Vec<String> {
+fn build_site_ip_commands(lab: &LabName, site: &Site) -> Vec<String> {
     let name = &site.name;
     let add_veth = |own: &str, gateway: &Gateway| {
-        let namespace = lab.namespace(&gateway.member);
+        let namespace = lab.node_netns_name(&gateway.member);
         format!("link add {own} type veth peer name {name} netns {namespace}")
     };
     let mut lines = match site.gateways.as_slice() {
@@ -103,7 +108,11 @@ fn site_ip_commands(lab: &LabName, site: &Site) -> Vec<String> {
         }
     };
     let own = (site.addresses.ipv4, site.addresses.ipv6);
-    lines.extend(link_ip_commands(NODE_INTERFACE, own, prefix_lengths(site)));
+    lines.extend(build_interface_ip_commands(
+        NODE_INTERFACE,
+        own,
+        prefix_lengths(site),
+    ));
     lines
 }
 

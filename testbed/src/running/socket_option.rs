@@ -32,7 +32,7 @@ pub(crate) fn set(socket: &impl AsFd, level: i32, name: i32, value: &[u8]) -> io
 
 /// Returns the `sockaddr_ll` for sending complete Ethernet frames on an interface. The destination
 /// MAC comes from the frame.
-pub(crate) fn link_address(interface: i32) -> Option<LinkAddr> {
+pub(crate) fn build_link_layer_address(interface: i32) -> Option<LinkAddr> {
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: 0,

@@ -75,9 +75,9 @@ impl Node {
         Self {
             name: name.to_owned(),
             role,
-            namespace: lab.namespace(name),
+            namespace: lab.node_netns_name(name),
             addresses,
-            behind: plan.gateways_for(name),
+            behind: plan.gateway_names_for_node(name),
             identity: String::new(),
             bypass: Vec::new(),
             groups: Vec::new(),
@@ -151,7 +151,7 @@ impl Lab {
                 .recursive(true)
                 .mode(0o700)
                 .create(root)
-                .map_err(LabError::file_context("create", root))?;
+                .map_err(LabError::wrap_file_error("create", root))?;
             match fs::DirBuilder::new().mode(0o700).create(&directory) {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -160,7 +160,7 @@ impl Lab {
                         name: name.to_string(),
                     });
                 }
-                Err(error) => return Err(LabError::file_context("create", &directory)(error)),
+                Err(error) => return Err(LabError::wrap_file_error("create", &directory)(error)),
             }
         }
         Err(LabError::Environment(format!(
@@ -185,7 +185,7 @@ impl Lab {
 
     /// Loads the state of a running lab. Fails with [`LabError::NotUp`] if there is no state file,
     /// and with another error if the file is unreadable.
-    pub fn open(name: &LabName) -> Result<Self, LabError> {
+    pub fn load(name: &LabName) -> Result<Self, LabError> {
         let path = name.state_file();
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -194,10 +194,10 @@ impl Lab {
                     name: name.to_string(),
                 });
             }
-            Err(error) => return Err(LabError::file_context("read", &path)(error)),
+            Err(error) => return Err(LabError::wrap_file_error("read", &path)(error)),
         };
         let malformed =
-            |error: serde_json::Error| LabError::file_context("read", &path)(error.into());
+            |error: serde_json::Error| LabError::wrap_file_error("read", &path)(error.into());
         let record: Value = serde_json::from_str(&text).map_err(malformed)?;
         if record["format"] != FORMAT_VERSION {
             return Err(LabError::Environment(format!(
@@ -234,10 +234,10 @@ impl Lab {
     pub fn save(&self) -> Result<(), LabError> {
         let path = self.lab_name().state_file();
         let text = serde_json::to_string_pretty(self)
-            .map_err(|error| LabError::file_context("write", &path)(error.into()))?;
+            .map_err(|error| LabError::wrap_file_error("write", &path)(error.into()))?;
         let temp_path = path.with_extension("json.new");
-        write_private(&temp_path, text.as_bytes())?;
-        fs::rename(&temp_path, &path).map_err(LabError::file_context("write", &path))
+        write_owner_only_file(&temp_path, text.as_bytes())?;
+        fs::rename(&temp_path, &path).map_err(LabError::wrap_file_error("write", &path))
     }
 
     /// Looks up a node by name. Fails with [`LabError::UnknownNode`], which lists the valid names.
@@ -272,7 +272,7 @@ impl Lab {
 
     /// Returns the names of the core router's interfaces. Each interface is named after the
     /// attached node.
-    pub fn core_interfaces(&self) -> Vec<String> {
+    pub fn core_router_interface_names(&self) -> Vec<String> {
         let nodes = self.nodes.iter().filter(|node| node.behind.is_empty());
         nodes.map(|node| node.name.clone()).collect()
     }
@@ -291,7 +291,7 @@ impl Lab {
 }
 
 /// Writes a file that only its owner may read.
-pub(crate) fn write_private(path: &Path, content: &[u8]) -> Result<(), LabError> {
+pub(crate) fn write_owner_only_file(path: &Path, content: &[u8]) -> Result<(), LabError> {
     fs::OpenOptions::new()
         .create(true)
         .write(true)
@@ -299,5 +299,5 @@ pub(crate) fn write_private(path: &Path, content: &[u8]) -> Result<(), LabError>
         .mode(0o600)
         .open(path)
         .and_then(|mut file| file.write_all(content))
-        .map_err(LabError::file_context("write", path))
+        .map_err(LabError::wrap_file_error("write", path))
 }

@@ -8,7 +8,7 @@ use crds::admin::error::ErrorCode;
 use crds::admin::status::{GroupStatus, ServerRole, ServerStatus};
 use nix::sys::signal::Signal;
 
-use processes::{ProcessRecord, netns_command};
+use processes::{ProcessRecord, build_netns_command};
 
 use super::admin::LabAdminClient;
 use super::control;
@@ -62,10 +62,10 @@ pub fn bring_up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, Lab
         progress.print_line(&format!("note  {note}"));
     }
     let plan = LabPlan::new(&resources, options.members)?;
-    let binaries = preflight::check()?;
+    let binaries = preflight::check_host_requirements()?;
     let name = match &options.name {
         Some(name) => name.clone(),
-        None => default_name(&plan)?,
+        None => derive_default_lab_name(&plan)?,
     };
     if !super::namespace::list(&name).is_empty() {
         return Err(LabError::AlreadyUp {
@@ -87,7 +87,7 @@ pub fn bring_up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, Lab
     result
 }
 
-fn default_name(plan: &LabPlan) -> Result<LabName, LabError> {
+fn derive_default_lab_name(plan: &LabPlan) -> Result<LabName, LabError> {
     let group = plan.groups.first().map(|group| group.policy.name.as_str());
     let short: String = group
         .unwrap_or("lab")
@@ -130,22 +130,22 @@ fn provision_and_start(
             addresses: node.addresses,
         })
         .collect();
-    network::build(name, &attachments)?;
+    network::create_lab_network(name, &attachments)?;
     interrupt::fail_if_interrupted()?;
-    site_network::build(name, &plan.sites)?;
+    site_network::create_site_networks(name, &plan.sites)?;
     let namespaces = attachments.len() + plan.sites.len() + 1;
     start_multicast_router(&mut lab, &binaries.plugin)?;
     progress.finish_step(&namespaces.to_string());
 
-    start_all(&mut lab, NodeRole::KeyServer)?;
+    start_nodes_with_role(&mut lab, NodeRole::KeyServer)?;
     let admin = LabAdminClient::new(name)?;
     wait_for_key_servers(&lab, &admin, progress)?;
     for group in &lab.groups {
-        wait_for_primary(&lab, &admin, group, progress)?;
+        wait_for_primary_key_server(&lab, &admin, group, progress)?;
         push_policy(&lab, &admin, group, progress)?;
         wait_for_traffic_keys(&lab, &admin, group, progress)?;
     }
-    start_all(&mut lab, NodeRole::Member)?;
+    start_nodes_with_role(&mut lab, NodeRole::Member)?;
     wait_for_members(&lab, progress)?;
     Ok(lab)
 }
@@ -153,20 +153,20 @@ fn provision_and_start(
 /// Starts or restarts the multicast router. Does nothing if the lab has more nodes than the
 /// kernel's multicast interface limit.
 pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(), LabError> {
-    let interfaces = lab.core_interfaces();
+    let interfaces = lab.core_router_interface_names();
     if interfaces.len() > super::multicast_router::MAX_INTERFACES {
         return Ok(());
     }
     let directory = lab.lab_name().directory();
     let ready = directory.join("multicast-router.ready");
     if let Some(previous) = lab.multicast_router.take() {
-        previous.signal(Signal::SIGKILL)?;
+        previous.send_signal(Signal::SIGKILL)?;
         previous.wait_for_exit(MULTICAST_ROUTER_TIMEOUT)?;
-        std::fs::remove_file(&ready).map_err(LabError::file_context("remove", &ready))?;
+        std::fs::remove_file(&ready).map_err(LabError::wrap_file_error("remove", &ready))?;
     }
     let log = directory.join("multicast-router.log");
-    let core = lab.lab_name().core_namespace();
-    let mut router = netns_command(&core, plugin);
+    let core = lab.lab_name().core_router_netns_name();
+    let mut router = build_netns_command(&core, plugin);
     router
         .args(["lab", "multicast-router", "--ready"])
         .arg(&ready)
@@ -191,7 +191,7 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
     })
 }
 
-fn start_all(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
+fn start_nodes_with_role(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
     let matching = lab.nodes.iter_mut().filter(|node| node.role == role);
     for node in matching {
         node_control::start(node)?;
@@ -217,7 +217,7 @@ fn wait_for_nodes(
         wait::ensure_running(all.iter().copied(), activity)?;
         let mut last = None;
         waiting.retain(|node| ready(node).map_err(|reason| last = Some(reason)).is_err());
-        progress.update(&count(waiting.len()));
+        progress.update_step_text(&count(waiting.len()));
         Ok(last.map_or(PollOutcome::Done(()), PollOutcome::Pending))
     })?;
     progress.finish_step(&count(0));
@@ -237,23 +237,26 @@ fn wait_for_key_servers(
         "",
     ];
     wait_for_nodes(&all, labels, KEY_SERVER_STARTUP_TIMEOUT, progress, |node| {
-        admin.status(node).map(drop).map_err(|it| it.to_string())
+        admin
+            .fetch_status(node)
+            .map(drop)
+            .map_err(|it| it.to_string())
     })
 }
 
-fn wait_for_primary(
+fn wait_for_primary_key_server(
     lab: &Lab,
     admin: &LabAdminClient,
     group: &Group,
     progress: &mut Progress,
 ) -> Result<(), LabError> {
     progress.begin_step("primary");
-    let servers = group_key_servers(lab, group);
+    let servers = key_servers_for_group(lab, group);
     let primary: ServerStatus = wait::until("a primary", KEY_SERVER_STARTUP_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "a primary was being elected")?;
         let mut roles = Vec::new();
         for server in &servers {
-            match admin.status(server) {
+            match admin.fetch_status(server) {
                 Ok(status) if status.role == ServerRole::Primary => {
                     return Ok(PollOutcome::Done(status));
                 }
@@ -281,22 +284,23 @@ pub(super) fn push_policy(
 ) -> Result<GroupStatus, LabError> {
     let policy = &group.policy;
     progress.begin_step(&format!("policy of {}", policy.name));
-    let servers = group_key_servers(lab, group);
+    let servers = key_servers_for_group(lab, group);
     let accepted = wait::until(
         "the policy to be accepted",
         POLICY_ACCEPTANCE_TIMEOUT,
         || {
             wait::ensure_running(servers.iter().copied(), "the policy was being committed")?;
-            let pushed = admin.try_call(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
-                client.put_group(policy).await
-            })?;
+            let pushed =
+                admin.try_send_request(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
+                    client.put_group(policy).await
+                })?;
             match pushed {
                 Ok(status) => Ok(PollOutcome::Done(status)),
                 Err(error) if is_permanent_error(&error) => Err(LabError::Admin {
                     node: group.key_servers.join(", "),
-                    message: runtime::error_chain(&error),
+                    message: runtime::format_error_chain(&error),
                 }),
-                Err(error) => Ok(PollOutcome::Pending(runtime::error_chain(&error))),
+                Err(error) => Ok(PollOutcome::Pending(runtime::format_error_chain(&error))),
             }
         },
     )?;
@@ -314,18 +318,19 @@ fn wait_for_traffic_keys(
 ) -> Result<(), LabError> {
     let name = &group.policy.name;
     progress.begin_step(&format!("keys of {name}"));
-    let servers = group_key_servers(lab, group);
+    let servers = key_servers_for_group(lab, group);
     let keys = wait::until("the first keys", POLICY_ACCEPTANCE_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "the keys were being generated")?;
-        let status = admin.try_call(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
-            client.group(name).await
-        })?;
+        let status =
+            admin.try_send_request(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
+                client.group(name).await
+            })?;
         Ok(match status {
             Ok(status) if status.traffic_keys.is_empty() => {
                 PollOutcome::Pending("the group has no traffic keys yet".to_owned())
             }
             Ok(status) => PollOutcome::Done(status.traffic_keys.len()),
-            Err(error) => PollOutcome::Pending(runtime::error_chain(&error)),
+            Err(error) => PollOutcome::Pending(runtime::format_error_chain(&error)),
         })
     })?;
     progress.finish_step(&format!("generated: {keys} traffic keys"));
@@ -343,7 +348,7 @@ fn is_permanent_error(error: &ClientError) -> bool {
     )
 }
 
-fn group_key_servers<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
+fn key_servers_for_group<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
     lab.key_servers()
         .filter(|node| group.key_servers.contains(&node.name))
         .collect()

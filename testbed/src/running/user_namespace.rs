@@ -43,8 +43,8 @@ struct JoinedNamespaces {
 /// becomes root there. It must be single-threaded.
 pub(super) fn enter() -> Result<(), LabError> {
     let directory = std::env::temp_dir().join(format!("getvpn-lab-{}", geteuid()));
-    let lock = lock_directory(&directory).map_err(LabError::file_context("use", &directory))?;
-    let holder = match find_or_start_holder(&directory) {
+    let lock = lock_directory(&directory).map_err(LabError::wrap_file_error("use", &directory))?;
+    let holder = match find_or_start_namespace_holder(&directory) {
         Ok(holder) => holder,
         Err(error) => {
             if lock.try_lock().is_ok() {
@@ -53,7 +53,8 @@ pub(super) fn enter() -> Result<(), LabError> {
             return Err(error);
         }
     };
-    join_namespaces(holder).map_err(|error| unavailable_error(&error.to_string()))?;
+    join_namespaces(holder)
+        .map_err(|error| user_namespace_unavailable_error(&error.to_string()))?;
     JOINED_NAMESPACES.get_or_init(|| JoinedNamespaces {
         directory,
         lock,
@@ -63,7 +64,7 @@ pub(super) fn enter() -> Result<(), LabError> {
 }
 
 /// Returns whether this process has entered the user namespace for rootless labs.
-pub fn is_entered() -> bool {
+pub fn is_in_lab_user_namespace() -> bool {
     JOINED_NAMESPACES.get().is_some()
 }
 
@@ -73,10 +74,10 @@ pub fn destroy_if_unused() {
     let Some(joined) = JOINED_NAMESPACES.get() else {
         return;
     };
-    if joined.lock.try_lock().is_ok() && down::existing_labs().is_empty() {
+    if joined.lock.try_lock().is_ok() && down::list_existing_labs().is_empty() {
         // Kill the process that keeps the namespaces alive, and remove its files. Ignore errors,
         // because the next `lab` command reuses whatever remains.
-        let _ = joined.holder.signal(Signal::SIGKILL);
+        let _ = joined.holder.send_signal(Signal::SIGKILL);
         let _ = joined.holder.wait_for_exit(NAMESPACE_HOLDER_TIMEOUT);
         let _ = fs::remove_dir_all(&joined.directory);
     }
@@ -107,14 +108,14 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
     }
 }
 
-fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
+fn find_or_start_namespace_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     let path = directory.join("holder.json");
     let file = OpenOptions::new().create(true).append(true).open(&path);
     // Take an exclusive lock, so that concurrent commands do not each create their own namespaces.
     let _lock = file
         .and_then(|file| file.lock().map(|()| file))
-        .map_err(LabError::file_context("lock", &path))?;
-    let text = fs::read(&path).map_err(LabError::file_context("read", &path))?;
+        .map_err(LabError::wrap_file_error("lock", &path))?;
+    let text = fs::read(&path).map_err(LabError::wrap_file_error("read", &path))?;
     let recorded = serde_json::from_slice::<ProcessRecord>(&text).ok();
     if let Some(holder) = recorded.filter(ProcessRecord::is_alive) {
         return Ok(holder);
@@ -130,14 +131,16 @@ fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     let record = serde_json::to_vec(&holder).map_err(io::Error::from);
     record
         .and_then(|record| fs::write(&path, record))
-        .map_err(LabError::file_context("write", &path))?;
+        .map_err(LabError::wrap_file_error("write", &path))?;
     wait::until("the user namespace", NAMESPACE_HOLDER_TIMEOUT, || {
         if Path::new(&format!("/proc/{}/root{READY_FILE}", holder.pid)).exists() {
             Ok(PollOutcome::Done(holder))
         } else if holder.is_alive() {
             Ok(PollOutcome::Pending("`unshare` is starting".to_owned()))
         } else {
-            Err(unavailable_error(processes::tail_file(&log, 1).trim()))
+            Err(user_namespace_unavailable_error(
+                processes::tail_file(&log, 1).trim(),
+            ))
         }
     })
 }
@@ -165,7 +168,7 @@ fn join_namespaces(holder: ProcessRecord) -> io::Result<()> {
     Ok(())
 }
 
-fn unavailable_error(cause: &str) -> LabError {
+fn user_namespace_unavailable_error(cause: &str) -> LabError {
     // Suggest the full executable path, because `sudo` searches only the system directories.
     let executable = std::env::current_exe().unwrap_or_else(|_| "kubectl-getvpn".into());
     LabError::Environment(format!(

@@ -2,17 +2,17 @@ use super::*;
 
 fn build_sites(annotations: &[(u16, &str)]) -> Result<Vec<Site>, String> {
     let names: Vec<String> = (1..=4).map(|number| format!("m-{number}")).collect();
-    let mut nodes = vec![("ks-0", NodeAddresses::key_server(0))];
+    let mut nodes = vec![("ks-0", NodeAddresses::for_key_server(0))];
     nodes.extend(
         (1..)
             .zip(&names)
-            .map(|(number, name)| (name.as_str(), NodeAddresses::member(number))),
+            .map(|(number, name)| (name.as_str(), NodeAddresses::for_member(number))),
     );
     let specs: Vec<GatewaySpec<'_>> = annotations
         .iter()
         .map(|(number, annotation)| GatewaySpec {
             member: &names[usize::from(*number) - 1],
-            addresses: NodeAddresses::member(*number),
+            addresses: NodeAddresses::for_member(*number),
             annotation,
         })
         .collect();
@@ -35,13 +35,13 @@ fn site_listed_by_two_members_has_both_as_gateways() {
     assert_eq!(inner(&sites[0]), ["m-1 10.101.0.1", "m-2 10.101.0.2"]);
     // A key server behind a member keeps its address and its default gateway address.
     assert_eq!(inner(&sites[1]), ["m-2 172.20.0.1"]);
-    assert_eq!(sites[1].addresses, NodeAddresses::key_server(0));
+    assert_eq!(sites[1].addresses, NodeAddresses::for_key_server(0));
 }
 
 #[test]
 fn nested_site_is_routed_through_both_gateways() {
     let sites = build_sites(&[(3, "m-4"), (4, "rome=10.104.0.0/24")]).expect("sites");
-    let descriptions: Vec<String> = routes(&sites)
+    let descriptions: Vec<String> = compute_site_routes(&sites)
         .iter()
         .map(|route| {
             format!(
@@ -61,10 +61,10 @@ fn nested_site_is_routed_through_both_gateways() {
         ]
     );
     assert_eq!(
-        Vec::from_iter(transitive_gateways(&sites, "rome")),
+        Vec::from_iter(find_upstream_gateways(&sites, "rome")),
         ["m-3", "m-4"]
     );
-    assert!(transitive_gateways(&sites, "m-3").is_empty());
+    assert!(find_upstream_gateways(&sites, "m-3").is_empty());
 }
 
 #[test]

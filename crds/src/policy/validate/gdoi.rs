@@ -13,7 +13,7 @@ use crate::policy::{
 pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     for (index, association) in group.security_associations.iter().enumerate() {
         if association.encryption.is_cbc() && !group.registration.is_gdoi_only() {
-            errors.add(
+            errors.add_error(
                 format!("securityAssociations[{index}].encryption"),
                 format!("{:?}", association.encryption),
                 "AES-CBC is supported only for routers, so the group must be GDOI-only",
@@ -25,7 +25,7 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
         return;
     }
     let mut reject = |field: String, value: String, rule: &str, remedy: &str| {
-        errors.add(
+        errors.add_error(
             field,
             value,
             format!("with registration.gdoi {rule}"),

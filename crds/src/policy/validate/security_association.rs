@@ -21,7 +21,7 @@ const PROTOCOLS_WITH_PORTS: [u8; 2] = [6, 17];
 pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErrors) {
     let associations = &group.security_associations;
     if associations.is_empty() || associations.len() > MAX_SECURITY_ASSOCIATIONS {
-        errors.add(
+        errors.add_error(
             "securityAssociations",
             format!("{} entries", associations.len()),
             format!("a group must have 1 to {MAX_SECURITY_ASSOCIATIONS} security associations"),
@@ -36,7 +36,7 @@ pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErro
     for (index, association) in associations.iter().enumerate() {
         let field = format!("securityAssociations[{index}]");
         if !names.insert(&association.name) {
-            errors.add(
+            errors.add_error(
                 format!("{field}.name"),
                 &association.name,
                 "names must be unique in the group",
@@ -44,7 +44,7 @@ pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErro
             );
         }
         if !orders.insert(association.order) {
-            errors.add(
+            errors.add_error(
                 format!("{field}.order"),
                 association.order,
                 "orders must be unique in the group",
@@ -56,7 +56,7 @@ pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErro
     let permits = group.rules().filter(|rule| rule.action == Action::Permit);
     let permits = permits.count();
     if permits > MAX_PERMIT_RULES {
-        errors.add(
+        errors.add_error(
             "securityAssociations",
             format!("{permits} permit rules"),
             format!("a group may have at most {MAX_PERMIT_RULES} permit rules"),
@@ -65,7 +65,7 @@ pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErro
     }
     let entries: usize = group.rules().map(Rule::entries).sum();
     if entries > MAX_ENTRIES {
-        errors.add(
+        errors.add_error(
             "securityAssociations",
             format!("{entries} entries"),
             format!("the rules may expand to at most {MAX_ENTRIES} entries (one per pair of port ranges)"),
@@ -81,7 +81,7 @@ fn validate_association(
     errors: &mut PolicyErrors,
 ) {
     if !is_dns_label(&association.name, 63) {
-        errors.add(
+        errors.add_error(
             format!("{field}.name"),
             &association.name,
             "it must start with a letter and contain at most 63 lower-case letters, digits and '-'",
@@ -97,7 +97,7 @@ fn validate_association(
     );
     let delays = u64::from(group.activation_delay_ms) + u64::from(group.deactivation_delay_ms);
     if association.lifetime_ms <= delays {
-        errors.add(
+        errors.add_error(
                 format!("{field}.lifetimeMs"),
                 association.lifetime_ms,
                 format!("a key must live longer than activationDelayMs plus deactivationDelayMs ({delays} ms)"),
@@ -106,7 +106,7 @@ fn validate_association(
     }
     let lead = u64::from(group.rekey.lead_time_seconds).saturating_mul(1_000);
     if group.prestaged_keys == 0 && association.lifetime_ms <= delays.saturating_add(lead) {
-        errors.add(
+        errors.add_error(
                 format!("{field}.lifetimeMs"),
                 association.lifetime_ms,
                 format!("without pre-staged keys the lifetime must be longer than the delays plus rekey.leadTimeSeconds ({} ms)", delays.saturating_add(lead)),
@@ -122,7 +122,7 @@ fn validate_association(
         );
     }
     if association.rules.is_empty() || association.rules.len() > MAX_RULES {
-        errors.add(
+        errors.add_error(
             format!("{field}.rules"),
             format!("{} rules", association.rules.len()),
             format!("a security association must have 1 to {MAX_RULES} rules"),
@@ -133,7 +133,7 @@ fn validate_association(
         .iter()
         .all(|rule| rule.action == Action::Deny)
     {
-        errors.add(
+        errors.add_error(
             format!("{field}.rules"),
             "only Deny",
             "at least one rule must be Permit",
@@ -144,7 +144,7 @@ fn validate_association(
     for (index, rule) in association.rules.iter().enumerate() {
         let field = format!("{field}.rules[{index}]");
         if !names.insert(&rule.name) {
-            errors.add(
+            errors.add_error(
                 format!("{field}.name"),
                 &rule.name,
                 "rule names must be unique",
@@ -158,7 +158,7 @@ fn validate_association(
 fn validate_rule(field: &str, rule: &Rule, errors: &mut PolicyErrors) {
     for (end, network) in [("source", rule.source), ("destination", rule.destination)] {
         if network != network.trunc() {
-            errors.add(
+            errors.add_error(
                 format!("{field}.{end}"),
                 network,
                 "it must be a CIDR without host bits",
@@ -167,7 +167,7 @@ fn validate_rule(field: &str, rule: &Rule, errors: &mut PolicyErrors) {
         }
     }
     if matches!(rule.source, IpNet::V4(_)) != matches!(rule.destination, IpNet::V4(_)) {
-        errors.add(
+        errors.add_error(
             format!("{field}.destination"),
             rule.destination,
             format!(
@@ -188,7 +188,7 @@ fn validate_rule(field: &str, rule: &Rule, errors: &mut PolicyErrors) {
             continue;
         }
         if !has_ports {
-            errors.add(
+            errors.add_error(
                 format!("{field}.{end}"),
                 format!("{} ranges", ports.len()),
                 "ports may be set only when protocol is 6 (TCP) or 17 (UDP)",
@@ -196,7 +196,7 @@ fn validate_rule(field: &str, rule: &Rule, errors: &mut PolicyErrors) {
             );
         }
         if ports.len() > MAX_PORT_RANGES {
-            errors.add(
+            errors.add_error(
                 format!("{field}.{end}"),
                 format!("{} ranges", ports.len()),
                 format!("at most {MAX_PORT_RANGES} ranges"),
@@ -205,7 +205,7 @@ fn validate_rule(field: &str, rule: &Rule, errors: &mut PolicyErrors) {
         }
         for (low, high) in ports {
             if low > high {
-                errors.add(
+                errors.add_error(
                     format!("{field}.{end}"),
                     format!("{low}-{high}"),
                     "the first port of a range must not exceed the last",

@@ -9,7 +9,7 @@ use crds::enrolment::{
     GroupReport, MAX_WAIT_SECONDS, MemberReport, WATCH, WatchRequest, WatchResponse,
 };
 use crds::feed::{
-    Flow, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Report, Request, Response, encode,
+    Flow, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, Response, TrafficReport, encode,
 };
 use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
@@ -149,10 +149,10 @@ async fn report_flows(sender: Sender, pod: String, delay: Duration) -> Result<()
         port,
     };
     let flows = [53, 8080, 9446].map(|port| (flow(port), 0)).into();
-    let line = encode(&Request::Report(Report {
+    let line = encode(&Request::Report(TrafficReport {
         pod,
         flows,
-        ..Report::default()
+        ..TrafficReport::default()
     }));
     tokio::time::sleep(delay).await;
     loop {
@@ -172,7 +172,7 @@ async fn poll_configuration(
     pod: SimulatedPod,
     delay: Duration,
 ) -> Result<()> {
-    let operator = operator.on_behalf_of(Some(NodeModePod {
+    let operator = operator.on_behalf_of_pod(Some(NodeModePod {
         pod: pod.name,
         addresses: pod.address.to_string(),
     }));

@@ -36,7 +36,7 @@ impl World {
                     InjectedBug::RestoredMember => self.sites[*target].restore_snapshot(),
                     InjectedBug::StoppedClock => self.sites[*target].stuck_at = Some(self.now),
                     _ => {
-                        let plane = self.sites[*other].member.data_plane();
+                        let plane = self.sites[*other].member.build_data_plane();
                         self.sites[*target].install_plane(&plane);
                         let incarnation = self.sites[*target].incarnation;
                         self.checker

@@ -123,7 +123,8 @@ impl World {
         };
         let now = self.servers[leader].local_time(self.now);
         let core = &mut self.servers[leader].core;
-        core.handle_admin(now, request, &mut self.entropy).is_ok()
+        core.handle_admin_request(now, request, &mut self.entropy)
+            .is_ok()
     }
 
     /// Restarts a key server from its disk. It loses its leadership and learns the current leader.

@@ -84,7 +84,7 @@ impl World {
             progress = true;
             self.propose(number, &proposal.command)?;
         }
-        while let Some(event) = self.servers[number].core.poll_audit() {
+        while let Some(event) = self.servers[number].core.poll_audit_event() {
             progress = true;
             if let AuditEvent::RegisteredWithoutQuorum { identity, .. } = &event {
                 self.coverage.without_quorum += 1;
@@ -101,10 +101,11 @@ impl World {
                 let core = &mut self.servers[number].core;
                 // Ignore the error, because the key server rejects a signing key that it no longer
                 // needs.
-                let _ = core.handle_signing_key(now, group_id, group, key, &mut self.entropy);
+                let _ =
+                    core.handle_generated_signing_key(now, group_id, group, key, &mut self.entropy);
             }
         }
-        while self.servers[number].core.poll_admin().is_some() {
+        while self.servers[number].core.poll_admin_response().is_some() {
             progress = true;
         }
         Ok(progress)
@@ -231,7 +232,7 @@ impl World {
             let (local, site) = (site::address(number), &mut self.sites[number]);
             let now = site.clock.local_time(self.now);
             if let Some(membership) = site.member.memberships_mut().get_mut(index) {
-                membership.handle_connect(now, local, remote, &mut self.entropy);
+                membership.connect_to_key_server(now, local, remote, &mut self.entropy);
             }
         }
         while let Some(event) = self.sites[number].member.poll_event() {
@@ -252,7 +253,7 @@ impl World {
                 _ => {}
             }
         }
-        if self.sites[number].member.take_changed() {
+        if self.sites[number].member.take_changed_flag() {
             progress = true;
             let plane = self.sites[number].install();
             let incarnation = self.sites[number].incarnation;

@@ -64,7 +64,7 @@ impl TestCa {
         let key = rsa_key();
         let identity = name.parse();
         let identity = identity.map_or_else(
-            |_| Identification::fqdn(name),
+            |_| Identification::from_fqdn(name),
             Identification::from_ip_address,
         );
         self.custom_credentials(identity, &self.issue(name, &key, seconds), &key)

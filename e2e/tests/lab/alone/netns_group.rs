@@ -38,7 +38,7 @@ fn twenty_members_reach_each_other_without_plaintext() {
     let (answered, pairs) = rig.ping_all().expect("ping");
     assert_eq!((answered, pairs), (380, 380));
     let audit = watch.finish().expect("capture");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert!(audit.esp_in_udp >= 760, "{audit:?}");
     // All members share the same SPIs, so the number of SAs does not depend on the number of
     // members.
@@ -94,7 +94,7 @@ fn rekeys_under_traffic_lose_nothing() {
     let audit = watch.finish().expect("capture");
     println!("{rounds} rekeys, {report:?}, {audit:?}");
     assert_eq!(report.lost(), 0, "{report:?}");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert!(audit.spis >= rounds as usize, "{audit:?}");
     assert_eq!(
         rig.registrations().expect("status"),
@@ -118,7 +118,7 @@ impl PrimaryFailure {
         match self {
             Self::Killed => rig.kill(name),
             Self::Frozen => send_signal(rig, name, Signal::SIGSTOP),
-            Self::Partitioned => Ok(network::partition(
+            Self::Partitioned => Ok(network::add_partition(
                 rig.lab.lab_name(),
                 PartitionScope::Node(name),
             )?),
@@ -139,7 +139,7 @@ fn send_signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
         .node(name)?
         .process
         .context("the node has no running process")?;
-    Ok(process.signal(signal)?)
+    Ok(process.send_signal(signal)?)
 }
 
 // GET VPN row 69
@@ -168,7 +168,7 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
         let started = Instant::now();
         failure.inject(&rig, &old_primary).expect("lost");
         Rig::wait_for(&format!("{} to lead", next.name), TIMEOUT, || {
-            let status = admin.status(&next);
+            let status = admin.fetch_status(&next);
             Ok(status
                 .is_ok_and(|status| status.role == ServerRole::Primary)
                 .then_some(()))
@@ -202,7 +202,7 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
         times.len()
     );
     assert_eq!(report.lost(), 0, "{report:?}");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert_eq!(
         rig.registrations().expect("status"),
         registrations,
@@ -236,7 +236,7 @@ fn killed_member_leaks_nothing_and_restarts_with_new_sender_id() {
     let audit = watch.finish().expect("capture");
     let after = rig.member_status("m-1").expect("status")["groups"][0]["senderID"].clone();
     println!("back after {recovery_time:?}; {report:?}; {audit:?}");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert_ne!(before, after);
 }
 

@@ -83,5 +83,5 @@ fn without_key_servers_traffic_flows_until_staged_key_expires() {
         sent_with_key < report.received + 3_000,
         "too many of the {sent_with_key} packets sent with a valid key were lost: {report:?}"
     );
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
 }

@@ -68,7 +68,7 @@ fn member_without_multicast_reregisters_before_key_expiry_without_loss() {
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     assert_eq!(report.lost(), 0, "{report:?}");
-    assert!(audit.is_clean(), "{audit:?}");
+    assert!(audit.has_passed_audit(), "{audit:?}");
     assert_eq!(
         group_counter(&rig, "m-2", "rekeysAccepted"),
         rekeys,
@@ -114,7 +114,7 @@ fn unresponsive_member_is_removed_and_rejoins_after_partition_heals() {
     wait_until_listed(true);
     let before = group_counter(&rig, "m-2", "registrations");
     let cut = || PartitionScope::Node("m-2");
-    network::partition(rig.lab.lab_name(), cut()).expect("cut");
+    network::add_partition(rig.lab.lab_name(), cut()).expect("cut");
     for _ in 0..3 {
         rig.rekey(&RekeyRequest::default()).expect("rekey");
         Rig::wait_for("the rekey to be over", TIMEOUT, || {
@@ -124,7 +124,7 @@ fn unresponsive_member_is_removed_and_rejoins_after_partition_heals() {
         .expect("delivered");
     }
     wait_until_listed(false);
-    network::heal(rig.lab.lab_name(), cut()).expect("healed");
+    network::remove_partition(rig.lab.lab_name(), cut()).expect("healed");
     wait_until_listed(true);
     // The member receives the registration response only after the key servers have listed it.
     Rig::wait_for("m-2 to complete its registration", TIMEOUT, || {

@@ -38,10 +38,10 @@ pub(crate) fn data_material() -> Vec<u8> {
 pub(crate) fn data_policy(spi: Spi) -> SaPolicy {
     let everything = || TrafficSelector::from_addresses(AddressRange::ANY_V4);
     let transforms = vec![
-        Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-        Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+        Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+        Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ];
-    let mut policy = DataSaPolicy::esp(spi, everything(), everything(), transforms);
+    let mut policy = DataSaPolicy::new_esp(spi, everything(), everything(), transforms);
     policy.lifetime_seconds = Some(3600);
     SaPolicy::Data(policy)
 }

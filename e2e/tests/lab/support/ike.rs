@@ -12,7 +12,7 @@ struct SinglePreSharedKey {
 /// Returns a key store that contains only `key`, for the peer with the FQDN `peer`.
 pub(crate) fn single_pre_shared_key(peer: &str, key: &[u8]) -> Box<dyn PreSharedKeys> {
     Box::new(SinglePreSharedKey {
-        peer: Identification::fqdn(peer),
+        peer: Identification::from_fqdn(peer),
         key: Secret::from_slice(key),
     })
 }

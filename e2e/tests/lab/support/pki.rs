@@ -101,7 +101,7 @@ impl TestCa {
     /// Issues GDOI phase 1 credentials with an RSA certificate for the identity `name`.
     pub(crate) fn credentials_for_gdoi(&self, name: &str) -> gdoi::phase1::Credentials {
         let issued = self.issue(name, KeyType::Rsa);
-        let identity = gikev2::wire::Identification::fqdn(name);
+        let identity = gikev2::wire::Identification::from_fqdn(name);
         let (credentials, key) = (self.build_credentials(&issued), issued.key.serialized_der());
         gdoi::phase1::Credentials::new(identity, &credentials, key).expect("an RSA key")
     }

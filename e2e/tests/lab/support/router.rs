@@ -18,13 +18,13 @@ impl RouterHost {
     /// Creates a host in a new network that is attached to the lab's core.
     pub(crate) fn attach(rig: &Rig, number: u16) -> Self {
         let (lab, node) = (rig.lab.lab_name(), format!("r-{number}"));
-        let addresses = NodeAddresses::member(200 + number);
+        let addresses = NodeAddresses::for_member(200 + number);
         let attachment = CoreRouterLink {
             node: &node,
             addresses,
         };
-        network::attach(lab, &attachment).expect("a network");
-        Self::authorize(rig, lab.namespace(&node), addresses.ipv4)
+        network::attach_node(lab, &attachment).expect("a network");
+        Self::authorize(rig, lab.node_netns_name(&node), addresses.ipv4)
     }
 
     /// Kills `member` and reuses its network namespace. Multicast tests need this, because the core

@@ -7,7 +7,7 @@ use gikev2::crypto::digest::sha256;
 use gikev2::wire::{RekeySpi, Spi};
 
 use super::{KekState, Receiver};
-use crate::group_keys::{self, DownloadKind};
+use crate::group_keys::{self, KeyDownloadKind};
 use crate::push::{PushError, SIGNATURE_PREFIX, acknowledgement};
 use crate::wire::{
     Delete, ExchangeType, GroupPolicy, HEADER_LENGTH, Header, KeyDownload, PayloadType, Payloads,
@@ -87,7 +87,7 @@ impl Receiver {
                 acknowledgement: self.build_acknowledgement(index, sequence),
             });
         }
-        if state.deleted || state.is_past_retention(now) {
+        if state.deleted || state.is_retention_period_over(now) {
             return Err(PushError::UnknownSpi);
         }
         let encrypted = message.get(HEADER_LENGTH..).unwrap_or_default();
@@ -104,7 +104,7 @@ impl Receiver {
         // Record the sequence number for replay detection now, because the signature is valid. Do
         // so even if the content is rejected below.
         state.last_sequence = Some(sequence);
-        let content = self.parse_content(now, index, &payloads);
+        let content = self.parse_rekey_content(now, index, &payloads);
         let content = content
             .inspect_err(|_| self.rejected_traffic = TekSelector::from_payloads(&payloads))?;
         Ok(PushOutcome::Accepted(Box::new(
@@ -113,13 +113,13 @@ impl Receiver {
     }
 
     /// Parses and validates an authenticated rekey message without changing any state.
-    fn parse_content(
+    fn parse_rekey_content(
         &self,
         now: Instant,
         index: usize,
         payloads: &Payloads<'_>,
     ) -> Result<PushContent, PushError> {
-        payloads.check_types(
+        payloads.check_allowed_payload_types(
             &[
                 PayloadType::SEQUENCE_NUMBER,
                 PayloadType::DELETE,
@@ -130,19 +130,19 @@ impl Receiver {
             "SEQ, D, SA, KD or SIG",
         )?;
         let deletes = payloads
-            .of_type(PayloadType::DELETE)
+            .iter_by_type(PayloadType::DELETE)
             .map(Delete::parse)
             .collect::<Result<_, _>>()?;
-        let policy = payloads.at_most_one(PayloadType::SECURITY_ASSOCIATION)?;
+        let policy = payloads.find_at_most_one(PayloadType::SECURITY_ASSOCIATION)?;
         let policy = policy.as_ref().map(GroupPolicy::parse).transpose()?;
-        let keys = payloads.at_most_one(PayloadType::KEY_DOWNLOAD)?;
+        let keys = payloads.find_at_most_one(PayloadType::KEY_DOWNLOAD)?;
         let keys = keys.as_ref().map(KeyDownload::parse).transpose()?;
         let keys = keys.unwrap_or_default();
         let empty_policy = GroupPolicy::default();
         group_keys::validate_key_download(
             policy.as_ref().unwrap_or(&empty_policy),
             &keys,
-            DownloadKind::Incremental,
+            KeyDownloadKind::Incremental,
         )
         .map_err(PushError::Content)?;
         let new_kek = match policy.as_ref().and_then(|policy| policy.kek.as_ref()) {

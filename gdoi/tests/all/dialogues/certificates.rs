@@ -16,7 +16,7 @@ const SERVER: &str = "ks-0.example";
 fn member(credentials: Credentials) -> initiator::Config {
     let mut config =
         initiator::Config::with_certificate(credentials, NOW, Identification::from_group_id(GROUP));
-    config.key_server_identities = vec![Identification::fqdn(SERVER)];
+    config.key_server_identities = vec![Identification::from_fqdn(SERVER)];
     config
 }
 
@@ -50,10 +50,10 @@ fn certificate_auth_succeeds_with_every_proposal() {
         let mut pair = pair(config, Some(server.clone()), 1);
         assert_eq!(
             pair.expect_registration().peer,
-            Identification::fqdn(SERVER)
+            Identification::from_fqdn(SERVER)
         );
         let request = &pair.requests[0];
-        assert_eq!(request.identity, Identification::fqdn(ROUTER));
+        assert_eq!(request.identity, Identification::from_fqdn(ROUTER));
         let certificate = request.certificate.as_ref().expect("a certificate");
         assert_eq!(certificate.subject(), format!("CN={ROUTER}"));
     }
@@ -76,7 +76,7 @@ fn corruption_and_duplication_never_yield_a_wrong_identity() {
         };
         registered += usize::from(matches!(pair.run_until_event(), Event::Registered(_)));
         let mut identities = pair.requests.iter().map(|request| &request.identity);
-        let router = Identification::fqdn(ROUTER);
+        let router = Identification::from_fqdn(ROUTER);
         assert!(identities.all(|it| *it == router), "seed {seed}");
     }
     assert!(registered > 20, "{registered}");
@@ -86,7 +86,7 @@ fn corruption_and_duplication_never_yield_a_wrong_identity() {
 fn key_server_rejects_invalid_certificate_auth() {
     let (ca, other) = (TestCa::new("ours"), TestCa::new("other"));
     let server = ca.credentials(SERVER, DAY);
-    let (key, name) = (rsa_key(), Identification::fqdn(ROUTER));
+    let (key, name) = (rsa_key(), Identification::from_fqdn(ROUTER));
     let auth_error = |name: &Identification, certificate: rcgen::Certificate| {
         let credentials = ca.custom_credentials(name.clone(), &certificate, &key);
         match rejection_reasons(member(credentials), Some(server.clone())).remove(0) {
@@ -143,11 +143,11 @@ fn member_rejects_key_server_with_wrong_identity_or_issuer() {
     };
     assert_eq!(
         auth_error(ca.credentials("r-2.example", DAY)),
-        CertificateAuthError::UnexpectedIdentity(Identification::fqdn("r-2.example"))
+        CertificateAuthError::UnexpectedIdentity(Identification::from_fqdn("r-2.example"))
     );
     let key = rsa_key();
     let untrusted = other.issue(SERVER, &key, DAY);
-    let untrusted = ca.custom_credentials(Identification::fqdn(SERVER), &untrusted, &key);
+    let untrusted = ca.custom_credentials(Identification::from_fqdn(SERVER), &untrusted, &key);
     assert!(matches!(
         auth_error(untrusted),
         CertificateAuthError::Certificate(_)

@@ -50,7 +50,7 @@ fn unknown_address_gets_no_response_and_creates_no_state() {
     pair.inject_to_server(SocketAddr::from(([10, 1, 0, 3], 848)), &first_message);
     pair.drain_outputs();
     assert_eq!(pair.wire.len(), 1);
-    assert_eq!(pair.server.association_counts(), (0, 0));
+    assert_eq!(pair.server.total_and_half_open_sa_counts(), (0, 0));
     assert_eq!(pair.rejections(), ["unknown_address"]);
 }
 
@@ -79,15 +79,15 @@ fn half_open_sas_are_limited_and_expire() {
         other[7] = number;
         pair.inject_to_server(member_address(), &other);
     }
-    assert_eq!(pair.server.association_counts(), (3, 3));
+    assert_eq!(pair.server.total_and_half_open_sa_counts(), (3, 3));
     pair.drain_outputs();
     assert_eq!(pair.rejections(), ["half_open_limit", "half_open_limit"]);
     // After the grace period, a new request evicts the oldest half-open SA.
     pair.run_for(Duration::from_secs(3));
     pair.inject_to_server(member_address(), &first_message);
-    assert_eq!(pair.server.association_counts(), (3, 3));
+    assert_eq!(pair.server.total_and_half_open_sa_counts(), (3, 3));
     pair.run_for(Duration::from_secs(40));
-    assert_eq!(pair.server.association_counts(), (0, 0));
+    assert_eq!(pair.server.total_and_half_open_sa_counts(), (0, 0));
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn unencrypted_error_is_reported_but_does_not_abort() {
         exchange: ExchangeType::INFORMATIONAL,
         ..header
     };
-    pair.inject_to_member(&header.write_unencrypted(&chain).expect("fits"));
+    pair.inject_to_member(&header.build_unencrypted_message(&chain).expect("fits"));
     assert!(!pair.member.is_closed());
     let initiator::Event::Failed(error) = pair.run_until_event() else {
         panic!("expected the registration to fail")

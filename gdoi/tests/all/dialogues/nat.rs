@@ -93,7 +93,10 @@ fn keeps_ports_without_nat() {
     };
     let (member, request) = register(nat_traversal_config(), &mapping);
     assert_eq!(request.expect("registered").remote, member_address());
-    assert_eq!(member.addresses(), (member_address(), server_address()));
+    assert_eq!(
+        member.socket_addresses(),
+        (member_address(), server_address())
+    );
     assert!(!member.is_behind_nat());
 }
 
@@ -114,7 +117,7 @@ fn member_behind_nat_uses_port_4500_and_is_identified_by_nat_address() {
             request.identity,
             Identification::from_ip_address(NAT_ADDRESS.into())
         );
-        let (local, remote) = initiator.addresses();
+        let (local, remote) = initiator.socket_addresses();
         assert_eq!((local.port(), remote.port()), (4500, 4500));
         assert_eq!((request.local, request.remote), (remote, member(local)));
         assert!(initiator.is_behind_nat());
@@ -133,7 +136,7 @@ fn key_server_behind_nat_requires_nat_detection() {
         identity,
         Identification::from_ip_address(member_address().ip())
     );
-    assert_eq!(member.addresses().1, (SERVICE_ADDRESS, 4500).into());
+    assert_eq!(member.socket_addresses().1, (SERVICE_ADDRESS, 4500).into());
     assert!(!member.is_behind_nat());
     assert_eq!(register(member_config(), &mapping).1, None);
 }
@@ -145,5 +148,8 @@ fn member_behind_nat_fails_without_nat_traversal() {
         server: server_address().ip(),
     };
     let (member, request) = register(member_config(), &mapping);
-    assert_eq!((member.addresses().0, request), (member_address(), None));
+    assert_eq!(
+        (member.socket_addresses().0, request),
+        (member_address(), None)
+    );
 }

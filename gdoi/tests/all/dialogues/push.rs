@@ -35,7 +35,7 @@ fn default_signing_key() -> SigningKey {
 }
 
 fn build(spi: RekeySpi, message: &PushMessage<'_>) -> Vec<u8> {
-    sender::build(
+    sender::build_datagram(
         message,
         &kek(spi),
         &default_signing_key(),
@@ -214,7 +214,8 @@ fn signature_must_use_hash_from_kek_policy() {
             deletes: &deletes,
             update: None,
         };
-        sender::build(&message, &kek(KEK), key, &mut SeededEntropy::new(4)).expect("a message")
+        sender::build_datagram(&message, &kek(KEK), key, &mut SeededEntropy::new(4))
+            .expect("a message")
     };
     let sha1 = |encoding| signing_key(HashAlgorithm::Sha1, encoding);
     for encoding in [DigestEncoding::DigestInfo, DigestEncoding::BareHash] {
@@ -251,7 +252,7 @@ fn signature_must_use_hash_from_kek_policy() {
             update: None,
         };
         let (kek, key) = (kek(NEW_KEK), sha1(encoding));
-        let datagram = sender::build(&message, &kek, &key, &mut SeededEntropy::new(5));
+        let datagram = sender::build_datagram(&message, &kek, &key, &mut SeededEntropy::new(5));
         expect_accepted(member.handle_message(now, &datagram.expect("a message")));
     }
 }
@@ -343,7 +344,7 @@ fn build_rejects_keys_that_violate_policy() {
             deletes: &[],
             update: Some((&policy, &keys)),
         };
-        let built = sender::build(
+        let built = sender::build_datagram(
             &message,
             &kek(KEK),
             &default_signing_key(),

@@ -34,7 +34,7 @@ fn registration_authenticates_member_and_delivers_policy_and_keys() {
     assert_eq!(request.group, Identification::from_group_id(GROUP));
     assert_eq!(request.remote, member_address());
     assert_eq!(pair.accepted, [1]);
-    assert_eq!(pair.server.association_counts(), (1, 0));
+    assert_eq!(pair.server.total_and_half_open_sa_counts(), (1, 0));
     // Expect exactly six main mode messages and four GROUPKEY-PULL messages.
     assert_eq!(pair.wire.len(), 10);
     let version = |message: &(bool, Vec<u8>)| message.1[VERSION_OFFSET] == ISAKMP_VERSION;
@@ -96,7 +96,7 @@ fn either_peer_can_delete_phase1_sa() {
     pair.member.close(&mut pair.entropy);
     assert!(pair.member.is_closed());
     pair.run_for(Duration::from_secs(1));
-    assert_eq!(pair.server.association_counts(), (0, 0));
+    assert_eq!(pair.server.total_and_half_open_sa_counts(), (0, 0));
     let closed = &pair.server_events[..];
     assert!(matches!(closed, [responder::Event::Closed { .. }]));
 

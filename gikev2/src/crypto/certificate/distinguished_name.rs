@@ -31,7 +31,7 @@ pub(super) fn format_rdn(part: &RelativeDistinguishedName<'_>) -> String {
 
 fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     let kind = attribute_type_name(attribute.attr_type());
-    let value = format_value(attribute.attr_value());
+    let value = format_attribute_value(attribute.attr_value());
     format!("{kind}={value}")
 }
 
@@ -56,7 +56,7 @@ fn attribute_type_name(oid: &Oid<'_>) -> String {
 
 /// Formats an attribute value. Strings are escaped. Other values are written as `#` followed by
 /// their hex-encoded DER.
-fn format_value(value: &Any<'_>) -> String {
+fn format_attribute_value(value: &Any<'_>) -> String {
     let text = match value.tag() {
         Tag::BmpString => BmpString::try_from(value).ok().map(|text| text.string()),
         Tag::Utf8String

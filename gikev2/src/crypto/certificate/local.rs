@@ -5,7 +5,7 @@ use crate::wire::Identification;
 
 use super::CertificateError;
 use super::peer::build_peer_certificate;
-use super::validation::{check_leaf_usage, parse, public_key, subject};
+use super::validation::{check_leaf_usage, format_subject, parse_certificate, parse_public_key};
 
 /// A problem with the local certificate that would make every peer reject it, regardless of the
 /// peer's trusted CAs.
@@ -39,7 +39,7 @@ pub enum LocalCertificateError {
     #[error(
         "the certificate `{subject}` is not valid for the identity {identity} (valid for: {}); \
          use a certificate that lists this identity as a subjectAltName, or change `identity`",
-        format_names(.names)
+        format_subject_alt_names(.names)
     )]
     IdentityMismatch {
         /// The certificate's subject.
@@ -57,7 +57,7 @@ pub enum LocalCertificateError {
 impl LocalCertificateError {
     /// Returns whether the error is a malformed file or a mismatch between key and certificate.
     /// Returns `false` for a wrong name or key usage.
-    pub fn is_malformed_or_mismatched_file(&self) -> bool {
+    pub fn is_parse_error_or_key_mismatch(&self) -> bool {
         match self {
             Self::WrongOrder { .. } | Self::KeyMismatch { .. } => true,
             Self::IsCa { .. } | Self::IdentityMismatch { .. } => false,
@@ -81,25 +81,28 @@ pub(crate) fn check_local_certificate(
     let certificates = chain
         .iter()
         .enumerate()
-        .map(|(index, der)| parse(der, index));
+        .map(|(index, der)| parse_certificate(der, index));
     let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
     let leaf = certificates.first().ok_or(CertificateError::Missing)?;
     let key = PublicKey::from_spki(key).map_err(|cause| CertificateError::Key {
-        subject: subject(leaf),
+        subject: format_subject(leaf),
         cause,
     })?;
-    let mut keys = certificates.iter().map(public_key);
+    let mut keys = certificates.iter().map(parse_public_key);
     match keys.position(|it| it.is_ok_and(|it| it.is_same_key(&key))) {
         Some(0) => {}
         Some(index) => {
             return Err(LocalCertificateError::WrongOrder {
-                subject: certificates.get(index).map(subject).unwrap_or_default(),
+                subject: certificates
+                    .get(index)
+                    .map(format_subject)
+                    .unwrap_or_default(),
                 number: index + 1,
             });
         }
         None => {
             return Err(LocalCertificateError::KeyMismatch {
-                subject: subject(leaf),
+                subject: format_subject(leaf),
             });
         }
     }
@@ -108,18 +111,18 @@ pub(crate) fn check_local_certificate(
         (check_leaf_usage(leaf), leaf_info.verify_identity(identity));
     if leaf.is_ca() && (usage_check.is_err() || identity_check.is_err()) {
         return Err(LocalCertificateError::IsCa {
-            subject: subject(leaf),
+            subject: format_subject(leaf),
         });
     }
     usage_check?;
     identity_check.map_err(|_| LocalCertificateError::IdentityMismatch {
-        subject: subject(leaf),
+        subject: format_subject(leaf),
         identity: identity.clone(),
         names: leaf_info.subject_alt_names().to_vec(),
     })
 }
 
-fn format_names(names: &[Identification]) -> String {
+fn format_subject_alt_names(names: &[Identification]) -> String {
     /// Maximum number of names to list in an error message.
     const MAX_LISTED_NAMES: usize = 4;
     if names.is_empty() {

@@ -4,7 +4,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, GeneralSubtree};
 use x509_parser::x509::X509Name;
 
-use super::validation::subject;
+use super::validation::format_subject;
 use super::{CertificateError, distinguished_name};
 
 /// Checks a certificate's subject and subjectAltNames against a CA's name constraints. The CA can
@@ -14,8 +14,8 @@ pub(super) fn check_name_constraints(
     certificate: &X509Certificate<'_>,
 ) -> Result<(), CertificateError> {
     let violation = || CertificateError::NameForbidden {
-        subject: subject(certificate),
-        ca: subject(ca),
+        subject: format_subject(certificate),
+        ca: format_subject(ca),
     };
     let Some(constraints) = ca.name_constraints().map_err(|_| violation())? else {
         return Ok(());

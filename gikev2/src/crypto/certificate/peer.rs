@@ -7,7 +7,7 @@ use crate::crypto::public_key::PublicKey;
 use crate::wire::{IdType, Identification};
 
 use super::CertificateError;
-use super::validation::{public_key, subject};
+use super::validation::{format_subject, parse_public_key};
 
 /// A peer certificate that chains to a trust anchor.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,18 +87,18 @@ pub(super) fn build_peer_certificate(
     let names = extension.iter().flat_map(|it| &it.value.general_names);
     Ok(PeerCertificate {
         der: certificate.as_raw().to_vec(),
-        subject: subject(certificate),
+        subject: format_subject(certificate),
         subject_der: certificate.subject().as_raw().to_vec(),
         names: names.filter_map(identity_from_alt_name).collect(),
-        public_key: public_key(certificate)?,
+        public_key: parse_public_key(certificate)?,
         not_after,
     })
 }
 
 fn identity_from_alt_name(name: &GeneralName<'_>) -> Option<Identification> {
     match name {
-        GeneralName::DNSName(name) => Some(Identification::fqdn(name)),
-        GeneralName::RFC822Name(address) => Some(Identification::email(address)),
+        GeneralName::DNSName(name) => Some(Identification::from_fqdn(name)),
+        GeneralName::RFC822Name(address) => Some(Identification::from_email(address)),
         GeneralName::IPAddress(bytes) => match bytes.len() {
             4 => Some(Identification::new(IdType::IPV4_ADDRESS, bytes)),
             16 => Some(Identification::new(IdType::IPV6_ADDRESS, bytes)),

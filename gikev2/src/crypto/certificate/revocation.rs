@@ -6,11 +6,11 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use crate::crypto::public_key::{PublicKey, sequence_contents};
+use crate::crypto::public_key::{PublicKey, strip_der_sequence_header};
 
 use super::CertificateError;
 use super::distinguished_name;
-use super::validation::{parse_signature_algorithm, public_key, subject};
+use super::validation::{format_subject, parse_public_key, parse_signature_algorithm};
 
 /// The parts of a CRL that revocation checks need.
 #[derive(Debug, Clone)]
@@ -55,7 +55,8 @@ impl RevocationList {
             return Err(crl_error("is not a complete CRL"));
         }
         let signed = list.tbs_cert_list.as_ref();
-        let after_tbs = sequence_contents(der).and_then(|fields| fields.get(signed.len()..));
+        let after_tbs =
+            strip_der_sequence_header(der).and_then(|fields| fields.get(signed.len()..));
         let is_well_formed = list.signature_value.unused_bits == 0
             && list.signature_algorithm == list.tbs_cert_list.signature;
         let mut crl = Self {
@@ -75,7 +76,7 @@ impl RevocationList {
         let mut issuer_keys = anchors
             .iter()
             .filter(|it| it.subject().as_raw() == crl.issuer)
-            .filter_map(|it| public_key(it).ok())
+            .filter_map(|it| parse_public_key(it).ok())
             .peekable();
         if issuer_keys.peek().is_some() {
             let key = issuer_keys.find(|key| crl.is_signed_by(key));
@@ -109,21 +110,21 @@ pub(super) fn check_revocation(
     if issuer_crls.is_empty() {
         return Ok(());
     }
-    let key = public_key(issuer)?;
+    let key = parse_public_key(issuer)?;
     let mut verified = issuer_crls
         .into_iter()
         .filter(|list| list.is_signed_by(&key))
         .peekable();
     if verified.peek().is_none() {
         return Err(CertificateError::RevocationList {
-            issuer: subject(issuer),
+            issuer: format_subject(issuer),
             problem: "is not signed by its issuer",
         });
     }
     if verified.any(|list| list.revoked.contains(certificate.raw_serial())) {
         return Err(CertificateError::Revoked {
-            subject: subject(certificate),
-            issuer: subject(issuer),
+            subject: format_subject(certificate),
+            issuer: format_subject(issuer),
         });
     }
     Ok(())

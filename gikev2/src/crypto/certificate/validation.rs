@@ -8,7 +8,7 @@ use aws_lc_rs::signature::{
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::crypto::public_key::{PublicKey, sequence_contents};
+use crate::crypto::public_key::{PublicKey, strip_der_sequence_header};
 use crate::crypto::signature::SignatureAlgorithm;
 
 use super::{CertificateError, distinguished_name};
@@ -17,7 +17,10 @@ use super::{CertificateError, distinguished_name};
 const MAX_CERTIFICATE_LEN: usize = 16 * 1024;
 
 /// Parses a DER certificate. `position` is its index in the chain or CA bundle, for error messages.
-pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, CertificateError> {
+pub(super) fn parse_certificate(
+    der: &[u8],
+    position: usize,
+) -> Result<X509Certificate<'_>, CertificateError> {
     let malformed = CertificateError::Malformed { position };
     if der.len() > MAX_CERTIFICATE_LEN {
         return Err(malformed);
@@ -29,14 +32,16 @@ pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, 
 }
 
 /// Returns the certificate's subject as an RFC 4514 string.
-pub(super) fn subject(certificate: &X509Certificate<'_>) -> String {
+pub(super) fn format_subject(certificate: &X509Certificate<'_>) -> String {
     distinguished_name::format_dn(certificate.subject())
 }
 
 /// Returns the certificate's public key, or an error if the key is unsupported.
-pub(super) fn public_key(certificate: &X509Certificate<'_>) -> Result<PublicKey, CertificateError> {
+pub(super) fn parse_public_key(
+    certificate: &X509Certificate<'_>,
+) -> Result<PublicKey, CertificateError> {
     PublicKey::from_spki(certificate.public_key().raw).map_err(|cause| CertificateError::Key {
-        subject: subject(certificate),
+        subject: format_subject(certificate),
         cause,
     })
 }
@@ -70,8 +75,8 @@ pub(super) fn is_issuer_of(
     // Locate the raw signatureAlgorithm field. It directly follows tbsCertificate in the
     // certificate's outer SEQUENCE.
     let signed: &[u8] = certificate.tbs_certificate.as_ref();
-    let after_tbs =
-        sequence_contents(certificate.as_raw()).and_then(|fields| fields.get(signed.len()..));
+    let after_tbs = strip_der_sequence_header(certificate.as_raw())
+        .and_then(|fields| fields.get(signed.len()..));
     let Some(algorithm) =
         after_tbs.and_then(|after_tbs| parse_signature_algorithm(&key, after_tbs))
     else {
@@ -89,7 +94,7 @@ pub(super) fn build_issuer_error<'a, 'c: 'a>(
     mut known: impl Iterator<Item = &'a X509Certificate<'c>>,
 ) -> CertificateError {
     let issuer = distinguished_name::format_dn(certificate.issuer());
-    let subject = subject(certificate);
+    let subject = format_subject(certificate);
     if known.any(|ca| issuer_name_matches(certificate, ca)) {
         return CertificateError::BadSignature { subject, issuer };
     }
@@ -124,7 +129,7 @@ const fn pkcs1_algorithm_identifier(hash: u8) -> [u8; 15] {
 }
 
 /// Checks that the certificate is valid at `now`, in Unix seconds.
-pub(super) fn check_validity(
+pub(super) fn check_validity_period(
     certificate: &X509Certificate<'_>,
     now: i64,
 ) -> Result<(), CertificateError> {
@@ -133,13 +138,13 @@ pub(super) fn check_validity(
     let not_after = validity.not_after.timestamp();
     if now > not_after {
         return Err(CertificateError::Expired {
-            subject: subject(certificate),
+            subject: format_subject(certificate),
             not_after,
         });
     }
     if now < not_before {
         return Err(CertificateError::NotYetValid {
-            subject: subject(certificate),
+            subject: format_subject(certificate),
             not_before,
         });
     }
@@ -148,7 +153,9 @@ pub(super) fn check_validity(
 
 /// Rejects a certificate that has an unsupported critical extension (RFC 5280 §4.2). This includes
 /// a critical extendedKeyUsage extension.
-pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
+pub(super) fn check_critical_extensions(
+    certificate: &X509Certificate<'_>,
+) -> Result<(), CertificateError> {
     const SUPPORTED_EXTENSION_OIDS: [&str; 4] =
         ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
     let all_supported = certificate
@@ -160,21 +167,21 @@ pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), 
         return Ok(());
     }
     Err(CertificateError::CriticalExtension {
-        subject: subject(certificate),
+        subject: format_subject(certificate),
     })
 }
 
 /// Checks that a leaf certificate has a supported key and that its key usage, if present, allows
 /// signing.
 pub(super) fn check_leaf_usage(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
-    public_key(certificate)?;
+    parse_public_key(certificate)?;
     match certificate.key_usage() {
         Ok(None) => Ok(()),
         Ok(Some(usage)) if usage.value.digital_signature() || usage.value.non_repudiation() => {
             Ok(())
         }
         _ => Err(CertificateError::Purpose {
-            subject: subject(certificate),
+            subject: format_subject(certificate),
             purpose: "be used for digital signatures",
         }),
     }
@@ -187,7 +194,7 @@ pub(super) fn check_ca_usage(
     depth: usize,
 ) -> Result<(), CertificateError> {
     let usage_error = |purpose| CertificateError::Purpose {
-        subject: subject(certificate),
+        subject: format_subject(certificate),
         purpose,
     };
     let constraints = match certificate.basic_constraints() {

@@ -26,7 +26,7 @@ impl KeyExchangeChoice {
         [Self::X25519MlKem768, Self::X25519, Self::P256, Self::P384];
 
     /// Returns the key exchange method used in IKE_SA_INIT (transform type 4).
-    pub fn method(self) -> KeyExchangeMethod {
+    pub fn initial_key_exchange(self) -> KeyExchangeMethod {
         match self {
             Self::X25519MlKem768 | Self::X25519 => KeyExchangeMethod::CURVE25519,
             Self::P256 => KeyExchangeMethod::ECP_256,
@@ -36,7 +36,7 @@ impl KeyExchangeChoice {
 
     /// Returns the additional key exchange method (transform type 6), if any. This key exchange
     /// runs in IKE_INTERMEDIATE.
-    pub fn additional_method(self) -> Option<KeyExchangeMethod> {
+    pub fn additional_key_exchange(self) -> Option<KeyExchangeMethod> {
         match self {
             Self::X25519MlKem768 => Some(KeyExchangeMethod::ML_KEM_768),
             Self::X25519 | Self::P256 | Self::P384 => None,

@@ -9,8 +9,8 @@ const PROPOSALS: [IkeProposal; 4] = [
     IkeProposal::from_key_exchange(KeyExchangeChoice::P384),
 ];
 
-fn criteria_for(proposals: &[IkeProposal]) -> SelectionCriteria<'_> {
-    SelectionCriteria {
+fn criteria_for(proposals: &[IkeProposal]) -> ProposalSelectionCriteria<'_> {
+    ProposalSelectionCriteria {
         proposals,
         childless: false,
         intermediate: true,
@@ -103,7 +103,7 @@ fn non_hybrid_offer_selects_no_additional_key_exchange() {
 
 #[test]
 fn a_peer_without_the_intermediate_exchange_gets_a_plain_key_exchange() {
-    let criteria = SelectionCriteria {
+    let criteria = ProposalSelectionCriteria {
         intermediate: false,
         ..criteria_for(&PROPOSALS)
     };
@@ -118,7 +118,7 @@ fn rejects_proposal_with_unknown_transform_type() {
     offered[0]
         .transforms
         .push(Transform::new(TransformType(200), 1));
-    let criteria = SelectionCriteria {
+    let criteria = ProposalSelectionCriteria {
         childless: true,
         ..criteria_for(&PROPOSALS)
     };
@@ -140,7 +140,7 @@ fn requires_key_wrap_unless_childless() {
     assert_eq!(offered.len(), 2);
     let standard = &offered[1..];
     assert!(select_proposal(standard, criteria_for(&PROPOSALS)).is_none());
-    let criteria = SelectionCriteria {
+    let criteria = ProposalSelectionCriteria {
         childless: true,
         ..criteria_for(&PROPOSALS)
     };
@@ -155,14 +155,18 @@ fn accepts_none_as_additional_key_exchange() {
     let mut offered = build_offer(&single_proposal(KeyExchangeChoice::X25519MlKem768), false);
     offered[0]
         .transforms
-        .push(Transform::additional_key_exchange(KeyExchangeMethod::NONE));
+        .push(Transform::new_additional_key_exchange(
+            KeyExchangeMethod::NONE,
+        ));
     let x25519 = single_proposal(KeyExchangeChoice::X25519);
     let (suite, response) = select_proposal(&offered, criteria_for(&x25519)).expect("a choice");
     assert_eq!(suite.additional_method, None);
     assert!(
         response
             .transforms
-            .contains(&Transform::additional_key_exchange(KeyExchangeMethod::NONE))
+            .contains(&Transform::new_additional_key_exchange(
+                KeyExchangeMethod::NONE
+            ))
     );
 }
 
@@ -181,7 +185,7 @@ fn rejects_selection_with_added_missing_or_duplicate_transform() {
     let mut doubled = response.clone();
     doubled
         .transforms
-        .push(Transform::prf(PrfId::HMAC_SHA2_512));
+        .push(Transform::new_prf(PrfId::HMAC_SHA2_512));
     for bad in [added, dropped, doubled] {
         assert_eq!(validate_selection(&offered, &[bad]), None);
     }

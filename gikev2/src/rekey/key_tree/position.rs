@@ -21,7 +21,7 @@ pub struct TreePosition {
 
 impl TreePosition {
     /// Returns the position of leaf number `leaf`.
-    pub fn leaf(leaf: u32) -> Self {
+    pub fn from_leaf_index(leaf: u32) -> Self {
         Self {
             level: TREE_DEPTH,
             index: leaf,

@@ -121,13 +121,13 @@ impl Receiver {
                     .flatten(),
             }),
             AuthOutcome::Authentic(authenticated) => {
-                self.apply(now, pseudotime_ms, index, authenticated)
+                self.apply_rekey(now, pseudotime_ms, index, authenticated)
             }
         }
     }
 
     /// Parses an authenticated rekey and applies it only if all of it is valid.
-    fn apply(
+    fn apply_rekey(
         &mut self,
         now: Instant,
         pseudotime_ms: Option<u64>,
@@ -147,7 +147,7 @@ impl Receiver {
             read => read?,
         };
         if let (Some(gsa), Some(local_ms)) = (&content.gsa, pseudotime_ms)
-            && let Err(error) = check_age(gsa, local_ms)
+            && let Err(error) = check_rekey_age(gsa, local_ms)
         {
             // Roll back the replay counter, in case the rekey only looks old because the member's
             // clock is wrong. A retransmission can then be accepted once the clock is corrected. A
@@ -177,7 +177,7 @@ impl Receiver {
         }
         let new_rekey = content.new_rekey_sa.as_ref().map(|sa| sa.spi);
         if let Some(new) = content.new_rekey_sa {
-            self.install(now, new);
+            self.install_rekey_sa(now, new);
         }
         // Copy the key server's next signing key from the policy. Every policy repeats this key
         // while it is pending, so clear the stored key if the policy omits it.
@@ -216,7 +216,7 @@ impl Receiver {
 /// Rejects a rekey that is too old. The maximum age is the time that the key server spends
 /// retransmitting a rekey, plus a tolerance. `local_ms` is the member's estimate of the group
 /// clock.
-fn check_age(gsa: &GroupSecurityAssociation, local_ms: u64) -> Result<(), RekeyError> {
+fn check_rekey_age(gsa: &GroupSecurityAssociation, local_ms: u64) -> Result<(), RekeyError> {
     let Some(group_wide) = &gsa.group_wide else {
         return Ok(());
     };

@@ -46,8 +46,8 @@ fn gsa_with_rekey_sa() -> GroupSecurityAssociation {
         source: any,
         destination: any,
         transforms: vec![
-            Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Transform::key_wrap(KeyWrapId::KW_5649_256),
+            Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Transform::new_key_wrap(KeyWrapId::KW_5649_256),
         ],
         lifetime_seconds: None,
         initial_message_id: None,
@@ -118,7 +118,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
         (
             "invalid Rekey SA policy: the GCAUTH transform is required in registrations and forbidden in rekeys",
             |gsa, _, _| {
-                let implicit = Transform::implicit_authentication();
+                let implicit = Transform::new_implicit_authentication();
                 rekey_policy(gsa).transforms.push(implicit);
             },
         ),

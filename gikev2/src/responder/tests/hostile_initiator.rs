@@ -58,7 +58,7 @@ impl HostileInitiator {
     /// authenticate.
     fn new() -> Self {
         let (now, mut entropy) = (Instant::now(), CounterEntropy(0));
-        let mut config = Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
+        let mut config = Config::new(Identification::from_fqdn("ks-0.keyserver.getvpn"));
         config.pre_shared_keys = Some(Box::new(SinglePsk(Secret::new(vec![7; 32]))));
         let mut responder = Responder::new(config, now, &mut entropy);
         let pending = PendingKeyExchange::new(KeyExchangeMethod::CURVE25519, &mut entropy)
@@ -88,7 +88,9 @@ impl HostileInitiator {
         let responder_spi = message.header.responder_spi;
         let response_payloads = Payloads::group_by_type(message.unencrypted).expect("sorted");
         let peer_ke = response_payloads.key_exchange.expect("KE");
-        let shared = pending.finish(&peer_ke.data).expect("a secret");
+        let shared = pending
+            .compute_shared_secret(&peer_ke.data)
+            .expect("a secret");
         let chosen = response_payloads
             .security_association
             .expect("SA")
@@ -153,7 +155,7 @@ impl HostileInitiator {
     }
 
     fn gsa_auth_payloads(&self, message_id: u32) -> Vec<Payload> {
-        let identity = Identification::fqdn("m-1.member.getvpn");
+        let identity = Identification::from_fqdn("m-1.member.getvpn");
         let auth_context = AuthContext {
             schedule: &self.schedule,
             transcript: &self.transcript,
@@ -340,8 +342,8 @@ fn auth_covers_reserved_id_bytes_as_sent() {
             transcript: &hostile.transcript,
             message_id: 1,
         };
-        let identity =
-            Identification::fqdn("m-1.member.getvpn").body_with_reserved_bytes(signed_reserved);
+        let identity = Identification::from_fqdn("m-1.member.getvpn")
+            .encode_body_with_reserved_bytes(signed_reserved);
         let mic = auth_context.compute_psk_auth_data(
             Role::Initiator,
             &identity,
@@ -507,8 +509,8 @@ fn accepts_ip_fqdn_and_email_group_ids() {
     for group in [
         Identification::from_ip_address([239, 1, 2, 3].into()),
         Identification::from_ip_address([0xff0e, 0, 0, 0, 0, 0, 0, 1].into()),
-        Identification::fqdn("voice.example.org"),
-        Identification::email("voice@example.org"),
+        Identification::from_fqdn("voice.example.org"),
+        Identification::from_email("voice@example.org"),
     ] {
         let mut hostile = HostileInitiator::new();
         let mut payloads = hostile.gsa_auth_payloads(1);

@@ -67,12 +67,12 @@ impl HostileKeyServer {
     fn new(configure: impl FnOnce(&mut Config)) -> Self {
         let (now, mut entropy) = (Instant::now(), CounterEntropy(0));
         let key = || Secret::new(vec![7; 32]);
-        let mut config = Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
+        let mut config = Config::new(Identification::from_fqdn("ks-0.keyserver.getvpn"));
         config.pre_shared_keys = Some(Box::new(SinglePsk(key())));
         configure(&mut config);
         let responder = Responder::new(config, now, &mut entropy);
         let mut config = initiator::Config::new(
-            Identification::fqdn("m-1.member.getvpn"),
+            Identification::from_fqdn("m-1.member.getvpn"),
             Credentials::PreSharedKey(key()),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
             IkeSaPurpose::Registration(RegistrationParameters {
@@ -197,10 +197,10 @@ fn grant() -> RegistrationResponse {
 pub(super) fn gsa() -> GroupSecurityAssociation {
     let any = TrafficSelector::from_addresses(AddressRange::ANY_V4);
     let transforms = vec![
-        Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-        Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+        Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+        Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ];
-    let mut policy = DataSaPolicy::esp(SPI, any, any, transforms);
+    let mut policy = DataSaPolicy::new_esp(SPI, any, any, transforms);
     policy.lifetime_seconds = Some(60);
     GroupSecurityAssociation {
         policies: vec![SaPolicy::Data(policy)],

@@ -4,7 +4,7 @@
 //! must not repeat.
 
 use crate::wire::attribute::{ATTRIBUTE_FORMAT_BIT, Attribute};
-use crate::wire::error::{Field, ParseError};
+use crate::wire::error::{FieldLocation, ParseError};
 use crate::wire::reader::Reader;
 
 /// A parsed attribute that borrows its value.
@@ -21,12 +21,12 @@ enum AttributeValue<'a> {
 
 impl<'a> RawAttribute<'a> {
     /// Returns this attribute's location, for use in parse errors.
-    pub(crate) fn field(&self, name: &'static str) -> Field {
-        Field::new(name, self.offset)
+    pub(crate) fn field_location(&self, name: &'static str) -> FieldLocation {
+        FieldLocation::new(name, self.offset)
     }
 
     /// Returns the value of a short (TV) attribute.
-    pub(crate) fn short_value(&self, field: &'static str) -> Result<u16, ParseError> {
+    pub(crate) fn tv_value(&self, field: &'static str) -> Result<u16, ParseError> {
         match &self.value {
             AttributeValue::Short(value) => Ok(*value),
             AttributeValue::Long(_) => Err(self.wrong_format_error(field, "in the short form")),
@@ -34,7 +34,7 @@ impl<'a> RawAttribute<'a> {
     }
 
     /// Returns a reader over the value of a long (TLV) attribute.
-    pub(crate) fn long_value(&self, field: &'static str) -> Result<Reader<'a>, ParseError> {
+    pub(crate) fn tlv_value(&self, field: &'static str) -> Result<Reader<'a>, ParseError> {
         match &self.value {
             AttributeValue::Short(_) => Err(self.wrong_format_error(field, "in the long form")),
             AttributeValue::Long(reader) => Ok(reader.clone()),
@@ -46,19 +46,20 @@ impl<'a> RawAttribute<'a> {
         &self,
         field: &'static str,
     ) -> Result<[u8; N], ParseError> {
-        let mut reader = self.long_value(field)?;
+        let mut reader = self.tlv_value(field)?;
         let bytes = reader.read_array(field)?;
-        reader.finish(field)?;
+        reader.expect_end(field)?;
         Ok(bytes)
     }
 
     /// Stores a short (TV) value in `slot`, rejecting duplicates.
-    pub(crate) fn store_short(
+    pub(crate) fn store_tv_value(
         &self,
         slot: &mut Option<u16>,
         field: &'static str,
     ) -> Result<(), ParseError> {
-        self.field(field).set_once(slot, self.short_value(field)?)
+        self.field_location(field)
+            .set_once(slot, self.tv_value(field)?)
     }
 
     /// Stores a 4-byte TLV value in `slot`, rejecting duplicates.
@@ -68,7 +69,7 @@ impl<'a> RawAttribute<'a> {
         field: &'static str,
     ) -> Result<(), ParseError> {
         let value = u32::from_be_bytes(self.fixed_size_tlv_value(field)?);
-        self.field(field).set_once(slot, value)
+        self.field_location(field).set_once(slot, value)
     }
 
     /// Stores an 8-byte TLV value in `slot`, rejecting duplicates.
@@ -78,7 +79,7 @@ impl<'a> RawAttribute<'a> {
         field: &'static str,
     ) -> Result<(), ParseError> {
         let value = u64::from_be_bytes(self.fixed_size_tlv_value(field)?);
-        self.field(field).set_once(slot, value)
+        self.field_location(field).set_once(slot, value)
     }
 
     /// Returns an owned copy of the attribute.
@@ -96,7 +97,7 @@ impl<'a> RawAttribute<'a> {
     }
 
     fn wrong_format_error(&self, field: &'static str, expected: &'static str) -> ParseError {
-        self.field(field)
+        self.field_location(field)
             .invalid_value_error(expected, self.attribute_type)
     }
 }
@@ -125,7 +126,7 @@ impl<'r, 'a> AttributeReader<'r, 'a> {
         }
         let offset = self.reader.offset();
         if self.count == self.limit {
-            return Err(Field::new("attributes", offset).too_many_items_error(self.limit));
+            return Err(FieldLocation::new("attributes", offset).too_many_items_error(self.limit));
         }
         self.count += 1;
         let attribute_type = self.reader.read_u16("attribute type")?;

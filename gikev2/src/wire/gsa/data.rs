@@ -11,7 +11,7 @@ use crate::wire::ts::TrafficSelector;
 use crate::wire::writer::Writer;
 
 use super::attributes::AttributeReader;
-use super::{MAX_ATTRIBUTES, find_transform};
+use super::{MAX_POLICY_ATTRIBUTES, find_transform};
 
 /// The encapsulation of an SA's ESP packets (private attribute ENCAPSULATION).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -59,7 +59,7 @@ pub struct DataSaPolicy {
 
 impl DataSaPolicy {
     /// Creates an ESP policy with no attributes.
-    pub fn esp(
+    pub fn new_esp(
         spi: Spi,
         source: TrafficSelector,
         destination: TrafficSelector,
@@ -98,9 +98,9 @@ impl DataSaPolicy {
         let transforms = parse_transforms(reader)?;
         let mut policy = Self {
             protocol,
-            ..Self::esp(spi, source, destination, transforms)
+            ..Self::new_esp(spi, source, destination, transforms)
         };
-        let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
+        let mut attributes = AttributeReader::new(reader, MAX_POLICY_ATTRIBUTES);
         while let Some(attribute) = attributes.next_attribute()? {
             if private.should_skip_attribute(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
@@ -111,7 +111,7 @@ impl DataSaPolicy {
                     attribute.store_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;
                 }
                 GsaAttributeType::INITIAL_MESSAGE_ID => {
-                    let field = attribute.field("GSA_INITIAL_MESSAGE_ID");
+                    let field = attribute.field_location("GSA_INITIAL_MESSAGE_ID");
                     return Err(
                         field.invalid_value_error("only in a GIKE_UPDATE policy", protocol.0)
                     );
@@ -124,7 +124,7 @@ impl DataSaPolicy {
                     attribute.store_u32(&mut policy.activation_delay_ms, "ACTIVATION_DELAY_MS")?;
                 }
                 GsaAttributeType::ASSOCIATION => {
-                    let field = attribute.field("ASSOCIATION");
+                    let field = attribute.field_location("ASSOCIATION");
                     let number = u16::from_be_bytes(attribute.fixed_size_tlv_value(field.name)?);
                     field.set_once(&mut policy.association, number)?;
                 }
@@ -133,7 +133,7 @@ impl DataSaPolicy {
                         .store_u32(&mut policy.pseudotime_window_ms, "PSEUDOTIME_WINDOW_MS")?;
                 }
                 GsaAttributeType::ENCAPSULATION => {
-                    let field = attribute.field("ENCAPSULATION");
+                    let field = attribute.field_location("ENCAPSULATION");
                     let value =
                         match u16::from_be_bytes(attribute.fixed_size_tlv_value(field.name)?) {
                             0 => Encapsulation::Raw,

@@ -8,7 +8,7 @@ use crate::wire::reader::Reader;
 use crate::wire::registry::GroupWideAttributeType;
 use crate::wire::writer::Writer;
 
-use super::MAX_ATTRIBUTES;
+use super::MAX_POLICY_ATTRIBUTES;
 use super::attributes::AttributeReader;
 
 /// Whether members both encrypt and decrypt, or only decrypt (private attribute DIRECTION).
@@ -59,7 +59,7 @@ impl GroupWidePolicy {
         private: PrivateUseMode,
     ) -> Result<Self, ParseError> {
         let mut policy = Self::default();
-        let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
+        let mut attributes = AttributeReader::new(reader, MAX_POLICY_ATTRIBUTES);
         while let Some(attribute) = attributes.next_attribute()? {
             if private.should_skip_attribute(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
@@ -67,25 +67,25 @@ impl GroupWidePolicy {
             }
             match GroupWideAttributeType(attribute.attribute_type) {
                 GroupWideAttributeType::ACTIVATION_TIME_DELAY => {
-                    attribute.store_short(&mut policy.activation_delay_seconds, "GWP_ATD")?;
+                    attribute.store_tv_value(&mut policy.activation_delay_seconds, "GWP_ATD")?;
                 }
                 GroupWideAttributeType::DEACTIVATION_TIME_DELAY => {
-                    attribute.store_short(&mut policy.deactivation_delay_seconds, "GWP_DTD")?;
+                    attribute.store_tv_value(&mut policy.deactivation_delay_seconds, "GWP_DTD")?;
                 }
                 GroupWideAttributeType::SENDER_ID_BITS => {
-                    attribute.store_short(&mut policy.sender_id_bits, "GWP_SENDER_ID_BITS")?;
+                    attribute.store_tv_value(&mut policy.sender_id_bits, "GWP_SENDER_ID_BITS")?;
                 }
                 GroupWideAttributeType::PSEUDOTIME => {
                     attribute.store_u64(&mut policy.pseudotime_ms, "PSEUDOTIME")?;
                 }
                 GroupWideAttributeType::ACCESS_LIST => {
-                    let field = attribute.field("ACCESS_LIST");
-                    let list = AccessList::parse(&mut attribute.long_value(field.name)?)?;
+                    let field = attribute.field_location("ACCESS_LIST");
+                    let list = AccessList::parse(&mut attribute.tlv_value(field.name)?)?;
                     field.set_once(&mut policy.access_list, list)?;
                 }
                 GroupWideAttributeType::DIRECTION => {
-                    let field = attribute.field("DIRECTION");
-                    let direction = match attribute.short_value(field.name)? {
+                    let field = attribute.field_location("DIRECTION");
+                    let direction = match attribute.tv_value(field.name)? {
                         0 => Direction::Both,
                         1 => Direction::ReceiveOnly,
                         other => return Err(field.invalid_value_error("0 or 1", other)),
@@ -93,14 +93,14 @@ impl GroupWidePolicy {
                     field.set_once(&mut policy.direction, direction)?;
                 }
                 GroupWideAttributeType::REKEY_SPAN => {
-                    attribute.store_short(&mut policy.rekey_span_seconds, "REKEY_SPAN")?;
+                    attribute.store_tv_value(&mut policy.rekey_span_seconds, "REKEY_SPAN")?;
                 }
                 GroupWideAttributeType::POLICY_REVISION => {
                     attribute.store_u64(&mut policy.policy_revision, "POLICY_REVISION")?;
                 }
                 GroupWideAttributeType::NEXT_AUTH_KEY => {
-                    let field = attribute.field("NEXT_AUTH_KEY");
-                    let key = attribute.long_value(field.name)?.take_rest().to_vec();
+                    let field = attribute.field_location("NEXT_AUTH_KEY");
+                    let key = attribute.tlv_value(field.name)?.take_rest().to_vec();
                     field.set_once(&mut policy.next_auth_key, key)?;
                 }
                 _ => policy.unknown.push(attribute.to_attribute()),

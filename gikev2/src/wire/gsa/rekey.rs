@@ -11,7 +11,7 @@ use crate::wire::ts::TrafficSelector;
 use crate::wire::writer::Writer;
 
 use super::attributes::AttributeReader;
-use super::{MAX_ATTRIBUTES, find_transform};
+use super::{MAX_POLICY_ATTRIBUTES, find_transform};
 
 /// The policy of the Rekey SA.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl RekeySaPolicy {
             next_spis: Vec::new(),
             unknown: Vec::new(),
         };
-        let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
+        let mut attributes = AttributeReader::new(reader, MAX_POLICY_ATTRIBUTES);
         while let Some(attribute) = attributes.next_attribute()? {
             match GsaAttributeType(attribute.attribute_type) {
                 GsaAttributeType::KEY_LIFETIME => {

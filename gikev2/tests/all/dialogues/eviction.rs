@@ -28,7 +28,9 @@ use crate::support::{Decision, Pair, member_config, server_config};
 /// Adds a member at `leaf` and runs a full registration for it.
 fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receiver) {
     let mut entropy = SeededEntropy::new(u64::from(leaf) + 1000);
-    let change = tree.plan_join(leaf, &mut entropy).expect("a free leaf");
+    let change = tree
+        .plan_member_join(leaf, &mut entropy)
+        .expect("a free leaf");
     tree.apply(&change).expect("a fresh plan");
     let keys = tree
         .build_registration_keys(leaf, &grants::rekey_material())
@@ -111,7 +113,7 @@ fn only_remaining_members_can_decrypt_after_eviction() {
     let mut entropy = SeededEntropy::new(5);
     let evicted = [1, 300];
     let change = tree
-        .plan_exclusion(&evicted, &mut entropy)
+        .plan_member_exclusion(&evicted, &mut entropy)
         .expect("members");
     tree.apply(&change).expect("a fresh plan");
     let new_material = Secret::random(68, &mut entropy);
@@ -133,7 +135,7 @@ fn only_remaining_members_can_decrypt_after_eviction() {
             data: vec![(spi, &key)],
             ..KeyUpdate::default()
         },
-        deletes: &[Delete::all_data_sas()],
+        deletes: &[Delete::for_all_data_sas()],
         notifies: &[],
     };
     let second =
@@ -183,7 +185,7 @@ fn evicted_members_keys_unwrap_no_new_key() {
     let mut entropy = SeededEntropy::new(8);
     let mut tree = KeyTree::new();
     for leaf in 0..40 {
-        let change = tree.plan_join(leaf, &mut entropy).expect("free");
+        let change = tree.plan_member_join(leaf, &mut entropy).expect("free");
         tree.apply(&change).expect("fresh");
     }
     let material = Secret::random(68, &mut entropy);
@@ -200,7 +202,9 @@ fn evicted_members_keys_unwrap_no_new_key() {
             wrap::unwrap(&key.expect("the child node's key"), &wrapped.encrypted).expect("unwraps");
         known.push((wrapped.key_id, key));
     }
-    let change = tree.plan_exclusion(&[7], &mut entropy).expect("a member");
+    let change = tree
+        .plan_member_exclusion(&[7], &mut entropy)
+        .expect("a member");
     tree.apply(&change).expect("fresh");
     let keys = tree
         .build_exclusion_keys(&change, &Secret::random(68, &mut entropy))
@@ -220,10 +224,12 @@ fn eviction_from_full_subtree_sends_four_keys_per_level() {
     let mut entropy = SeededEntropy::new(9);
     let mut tree = KeyTree::new();
     for leaf in 0..64 {
-        let change = tree.plan_join(leaf, &mut entropy).expect("free");
+        let change = tree.plan_member_join(leaf, &mut entropy).expect("free");
         tree.apply(&change).expect("fresh");
     }
-    let change = tree.plan_exclusion(&[10], &mut entropy).expect("a member");
+    let change = tree
+        .plan_member_exclusion(&[10], &mut entropy)
+        .expect("a member");
     tree.apply(&change).expect("fresh");
     let keys = tree
         .build_exclusion_keys(&change, &Secret::random(68, &mut entropy))
@@ -239,19 +245,21 @@ fn prunes_empty_branches_and_reuses_leaves() {
     let mut entropy = SeededEntropy::new(10);
     let mut tree = KeyTree::new();
     for leaf in [0, 1, 5000] {
-        let change = tree.plan_join(leaf, &mut entropy).expect("free");
+        let change = tree.plan_member_join(leaf, &mut entropy).expect("free");
         tree.apply(&change).expect("fresh");
     }
     assert_eq!(tree.first_free_leaf(), Some(2));
     let change = tree
-        .plan_exclusion(&[5000], &mut entropy)
+        .plan_member_exclusion(&[5000], &mut entropy)
         .expect("a member");
     tree.apply(&change).expect("fresh");
-    assert_eq!(tree.export().count(), 2 + usize::from(TREE_DEPTH) - 1);
-    assert_eq!(tree.leaves().collect::<Vec<_>>(), [0, 1]);
-    let change = tree.plan_exclusion(&[0, 1], &mut entropy).expect("members");
+    assert_eq!(tree.export_nodes().count(), 2 + usize::from(TREE_DEPTH) - 1);
+    assert_eq!(tree.occupied_leaves().collect::<Vec<_>>(), [0, 1]);
+    let change = tree
+        .plan_member_exclusion(&[0, 1], &mut entropy)
+        .expect("members");
     tree.apply(&change).expect("fresh");
-    assert_eq!(tree.export().count(), 0);
+    assert_eq!(tree.export_nodes().count(), 0);
     assert_eq!(tree.first_free_leaf(), Some(0));
     assert!(tree.next_key_id() > 10, "key IDs must not be reused");
 }
@@ -260,23 +268,23 @@ fn prunes_empty_branches_and_reuses_leaves() {
 fn rejects_invalid_requests_and_stale_plans() {
     let mut entropy = SeededEntropy::new(11);
     let mut tree = KeyTree::new();
-    let first = tree.plan_join(3, &mut entropy).expect("free");
-    let stale = tree.plan_join(4, &mut entropy).expect("free");
+    let first = tree.plan_member_join(3, &mut entropy).expect("free");
+    let stale = tree.plan_member_join(4, &mut entropy).expect("free");
     tree.apply(&first).expect("fresh");
-    let before = tree.export().count();
+    let before = tree.export_nodes().count();
     assert_eq!(tree.apply(&stale), Err(KeyTreeError::Stale));
     assert_eq!(tree.apply(&first), Err(KeyTreeError::Stale));
-    assert_eq!(tree.export().count(), before);
+    assert_eq!(tree.export_nodes().count(), before);
     assert_eq!(
-        tree.plan_join(3, &mut entropy).err(),
+        tree.plan_member_join(3, &mut entropy).err(),
         Some(KeyTreeError::LeafInUse(3))
     );
     assert_eq!(
-        tree.plan_join(MAX_LEAVES, &mut entropy).err(),
+        tree.plan_member_join(MAX_LEAVES, &mut entropy).err(),
         Some(KeyTreeError::NoSuchLeaf(MAX_LEAVES))
     );
     assert_eq!(
-        tree.plan_exclusion(&[4], &mut entropy).err(),
+        tree.plan_member_exclusion(&[4], &mut entropy).err(),
         Some(KeyTreeError::LeafFree(4))
     );
     assert!(
@@ -286,7 +294,7 @@ fn rejects_invalid_requests_and_stale_plans() {
 }
 
 fn export_nodes(tree: &KeyTree) -> Vec<TreeNode> {
-    tree.export()
+    tree.export_nodes()
         .map(|(position, key_id, key)| TreeNode {
             position,
             key_id,
@@ -300,10 +308,10 @@ fn export_round_trips_and_malformed_import_fails() {
     let mut entropy = SeededEntropy::new(12);
     let mut tree = KeyTree::new();
     for leaf in [0, 9, 100] {
-        let change = tree.plan_join(leaf, &mut entropy).expect("free");
+        let change = tree.plan_member_join(leaf, &mut entropy).expect("free");
         tree.apply(&change).expect("fresh");
     }
-    let copy = KeyTree::import(export_nodes(&tree), tree.next_key_id()).expect("a tree");
+    let copy = KeyTree::from_nodes(export_nodes(&tree), tree.next_key_id()).expect("a tree");
     let material = grants::rekey_material();
     let (one, other) = (
         tree.build_registration_keys(9, &material).expect("keys"),
@@ -313,17 +321,17 @@ fn export_round_trips_and_malformed_import_fails() {
 
     let without_parent = export_nodes(&tree).into_iter().skip(1);
     assert_eq!(
-        KeyTree::import(without_parent, tree.next_key_id()).err(),
+        KeyTree::from_nodes(without_parent, tree.next_key_id()).err(),
         Some(KeyTreeError::Malformed)
     );
     assert_eq!(
-        KeyTree::import(export_nodes(&tree), 2).err(),
+        KeyTree::from_nodes(export_nodes(&tree), 2).err(),
         Some(KeyTreeError::Malformed)
     );
     let mut twice = export_nodes(&tree);
     twice.extend(export_nodes(&tree));
     assert_eq!(
-        KeyTree::import(twice, tree.next_key_id()).err(),
+        KeyTree::from_nodes(twice, tree.next_key_id()).err(),
         Some(KeyTreeError::Malformed)
     );
     let outside = TreeNode {
@@ -332,7 +340,7 @@ fn export_round_trips_and_malformed_import_fails() {
         key: Secret::random(32, &mut entropy),
     };
     assert_eq!(
-        KeyTree::import([outside], 2).err(),
+        KeyTree::from_nodes([outside], 2).err(),
         Some(KeyTreeError::Malformed)
     );
 }
@@ -345,7 +353,7 @@ struct TreeMember {
 
 impl TreeMember {
     fn join(tree: &mut KeyTree, leaf: u32, material: &Secret, entropy: &mut SeededEntropy) -> Self {
-        let change = tree.plan_join(leaf, entropy).expect("free");
+        let change = tree.plan_member_join(leaf, entropy).expect("free");
         tree.apply(&change).expect("fresh");
         let keys = tree.build_registration_keys(leaf, material).expect("keys");
         let default_wrap_key = Secret::random(32, entropy);
@@ -381,7 +389,7 @@ proptest! {
         let mut evicted: Vec<TreeMember> = Vec::new();
         for (evict, leaf) in steps {
             if !evict {
-                if !tree.contains(leaf) {
+                if !tree.contains_leaf(leaf) {
                     let member = TreeMember::join(&mut tree, leaf, &material, &mut entropy);
                     members.insert(leaf, member);
                 }
@@ -389,7 +397,7 @@ proptest! {
             }
             let Some(member) = members.remove(&leaf) else { continue };
             evicted.push(member);
-            let change = tree.plan_exclusion(&[leaf], &mut entropy).expect("a member");
+            let change = tree.plan_member_exclusion(&[leaf], &mut entropy).expect("a member");
             tree.apply(&change).expect("fresh");
             let next = Secret::random(68, &mut entropy);
             let keys = tree.build_exclusion_keys(&change, &next).expect("keys");
@@ -406,9 +414,9 @@ proptest! {
             }
             material = next;
         }
-        let nodes = tree.export().count();
+        let nodes = tree.export_nodes().count();
         prop_assert!(nodes <= members.len() * usize::from(TREE_DEPTH));
-        prop_assert_eq!(tree.leaves().count(), members.len());
+        prop_assert_eq!(tree.occupied_leaves().count(), members.len());
         let mut bytes = [0; 1];
         entropy.fill(&mut bytes);
     }

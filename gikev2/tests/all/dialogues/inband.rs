@@ -167,8 +167,10 @@ fn inband_deletes_behave_like_rekey_deletes() {
     assert!(rekey.gsa.is_none() && rekey.data.is_empty());
     assert_eq!(rekey.deletes.data, [grants::DATA_SPI]);
     pair.run_for(Duration::from_millis(100));
-    let exclusion =
-        InbandRekey::Deletes(vec![Delete::all_data_sas(), Delete::exclude_from_group()]);
+    let exclusion = InbandRekey::Deletes(vec![
+        Delete::for_all_data_sas(),
+        Delete::new_member_exclusion(),
+    ]);
     send(&mut pair, ike_sa, &exclusion).expect("sent");
     let rekey = expect_rekey(&mut pair);
     assert!(rekey.deletes.all_data && rekey.deletes.excluded);
@@ -341,7 +343,10 @@ fn keep_ike_sa_deadline_survives_other_exchanges() {
 
     let now = pair.now;
     let group = &parameters.group;
-    assert!(pair.member.leave(now, group, false, &mut pair.entropy));
+    assert!(
+        pair.member
+            .leave_group(now, group, false, &mut pair.entropy)
+    );
     assert!(matches!(pair.run_until_event(), Event::Left));
     pair.run_for(idle);
     assert_eq!(

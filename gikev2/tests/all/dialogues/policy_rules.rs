@@ -78,7 +78,7 @@ fn registration_rekey_sa_requires_exactly_one_gcauth() {
         "invalid Rekey SA policy: the GCAUTH transform is required in registrations and forbidden in rekeys"
     );
     let two = violated_rule(|grant| {
-        let implicit = Transform::implicit_authentication();
+        let implicit = Transform::new_implicit_authentication();
         rekey_policy_mut(grant).transforms.push(implicit);
     });
     assert_eq!(two, DUPLICATE_TRANSFORM_ERROR);
@@ -86,7 +86,7 @@ fn registration_rekey_sa_requires_exactly_one_gcauth() {
 
 #[test]
 fn gcauth_has_algorithm_attribute_only_for_signatures() {
-    let signature = Transform::digital_signature(grants::ED25519);
+    let signature = Transform::new_signature_authentication(grants::ED25519);
     assert_eq!(
         signature.id,
         GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0
@@ -94,7 +94,11 @@ fn gcauth_has_algorithm_attribute_only_for_signatures() {
     assert_eq!(TransformAttributeType::SIGNATURE_ALGORITHM_IDENTIFIER.0, 18);
     assert_eq!(signature.signature_algorithm(), Some(grants::ED25519));
     assert_eq!(signature.attributes.len(), 1);
-    assert!(Transform::implicit_authentication().attributes.is_empty());
+    assert!(
+        Transform::new_implicit_authentication()
+            .attributes
+            .is_empty()
+    );
     let without = rekey_setup_error(|grant| {
         let gcauth = rekey_policy_mut(grant).transforms.last_mut();
         gcauth.expect("GCAUTH").attributes.clear();
@@ -107,7 +111,7 @@ fn rejects_group_with_unsigned_rekeys() {
     let implicit = rekey_setup_error(|grant| {
         let transforms = &mut rekey_policy_mut(grant).transforms;
         transforms.pop();
-        transforms.push(Transform::implicit_authentication());
+        transforms.push(Transform::new_implicit_authentication());
     });
     assert_eq!(
         implicit,
@@ -133,7 +137,7 @@ fn rekey_sa_requires_same_key_wrap_as_ike_sa() {
     });
     assert_eq!(none, KEY_WRAP_ERROR);
     let two = violated_rule(|grant| {
-        let second = Transform::key_wrap(KeyWrapId(1));
+        let second = Transform::new_key_wrap(KeyWrapId(1));
         rekey_policy_mut(grant).transforms.push(second);
     });
     assert_eq!(two, DUPLICATE_TRANSFORM_ERROR);
@@ -141,7 +145,7 @@ fn rekey_sa_requires_same_key_wrap_as_ike_sa() {
     for id in [1, 2, 4] {
         let other = violated_rule(move |grant| {
             let transforms = &mut rekey_policy_mut(grant).transforms;
-            transforms[1] = Transform::key_wrap(KeyWrapId(id));
+            transforms[1] = Transform::new_key_wrap(KeyWrapId(id));
         });
         assert_eq!(other, KEY_WRAP_ERROR);
     }
@@ -149,8 +153,8 @@ fn rekey_sa_requires_same_key_wrap_as_ike_sa() {
 
 #[test]
 fn aead_cipher_requires_absent_or_none_integrity() {
-    let none = || Transform::integrity(IntegrityId(0));
-    let real = || Transform::integrity(IntegrityId(12));
+    let none = || Transform::new_integrity(IntegrityId(0));
+    let real = || Transform::new_integrity(IntegrityId(12));
     assert!(is_accepted(move |grant| {
         rekey_policy_mut(grant).transforms.push(none());
         data_policy_mut(grant).transforms.push(none());

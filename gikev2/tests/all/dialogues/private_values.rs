@@ -130,7 +130,7 @@ fn ignores_private_values_in_third_party_rekeys() {
         if is_getvpn {
             assert_eq!(received_gsa, gsa);
         } else {
-            let policy = received_gsa.data().next().expect("a data SA");
+            let policy = received_gsa.data_sa_policies().next().expect("a data SA");
             assert_eq!(
                 (policy.association, policy.activation_delay_ms),
                 (None, None)

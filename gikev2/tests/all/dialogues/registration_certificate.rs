@@ -39,7 +39,7 @@ fn assert_registers(key_type: KeyType, choice: KeyExchangeChoice) {
     let server = ca.issue(SERVER, key_type, VALID_YEARS, ca.anchors());
     let mut pair = pair_with_key_exchange(choice, member, server);
     let registration = pair.expect_registration();
-    assert_eq!(registration.peer, Identification::fqdn(SERVER));
+    assert_eq!(registration.peer, Identification::from_fqdn(SERVER));
     let request = &pair.open_registrations[0].1;
     let certificate = request
         .certificate
@@ -47,7 +47,7 @@ fn assert_registers(key_type: KeyType, choice: KeyExchangeChoice) {
         .expect("the member's certificate");
     assert_eq!(
         certificate.subject_alt_names(),
-        [Identification::fqdn(MEMBER)]
+        [Identification::from_fqdn(MEMBER)]
     );
 }
 
@@ -202,7 +202,7 @@ fn member_certificate_cannot_impersonate_key_server() {
         let mut member_side = member_config();
         member_side.credentials = Credentials::Certificate(member);
         let mut server_side = server_config();
-        server_side.identity = Identification::fqdn("m-2.member.getvpn");
+        server_side.identity = Identification::from_fqdn("m-2.member.getvpn");
         server_side.certificate = Some(impostor);
         Pair::new(member_side, server_side)
     };
@@ -238,7 +238,7 @@ fn accepts_distinguished_name_identity() {
     member_side.key_server_identities =
         vec![IdentityPattern::new(IdType::DER_ASN1_DN, name.clone())];
     let mut server_side = server_config();
-    server_side.identity = Identification::distinguished_name(&name);
+    server_side.identity = Identification::from_distinguished_name(&name);
     server_side.certificate = Some(server);
     let registration = Pair::new(member_side, server_side).expect_registration();
     assert_eq!(registration.peer.id_type, IdType::DER_ASN1_DN);

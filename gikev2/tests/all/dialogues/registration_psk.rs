@@ -74,7 +74,7 @@ fn wrong_psk_and_unknown_member_get_same_response() {
         ("x", "m-9.member.getvpn"),
     ] {
         let mut member = member_config();
-        member.identity = gikev2::wire::Identification::fqdn(identity);
+        member.identity = gikev2::wire::Identification::from_fqdn(identity);
         member.credentials = gikev2::exchange::authentication::Credentials::PreSharedKey(
             gikev2::Secret::from_slice(key.as_bytes()),
         );

@@ -54,7 +54,7 @@ fn rejects_invalid_group_id_without_registration_event() {
 #[test]
 fn rejects_unlisted_key_server_identity_despite_valid_psk() {
     let mut server = server_config();
-    server.identity = Identification::fqdn("ks-0.somewhere.else");
+    server.identity = Identification::from_fqdn("ks-0.somewhere.else");
     let mut pair = Pair::new(member_config(), server);
     match pair.run_until_event() {
         Event::Failed(InitiatorError::Authentication(error)) => {
@@ -78,7 +78,7 @@ fn unencodable_grant_results_in_registration_failed() {
     let outcome = pair
         .server
         .accept(pair.now, handle, grant, &mut pair.entropy);
-    assert_eq!(outcome, Err(responder::RespondError::Encoding));
+    assert_eq!(outcome, Err(responder::RegistrationResponseError::Encoding));
     assert!(matches!(
         pair.run_until_event(),
         Event::Rejected(RegistrationRejection::RegistrationFailed)

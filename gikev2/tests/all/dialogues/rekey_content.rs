@@ -185,7 +185,7 @@ fn handles_every_kind_of_delete() {
         (named.data, named.all_data, named.excluded),
         (vec![grants::DATA_SPI], false, false)
     );
-    let all = delete(1, &[Delete::all_data_sas()]);
+    let all = delete(1, &[Delete::for_all_data_sas()]);
     assert_eq!(
         (all.data, all.all_data, all.excluded),
         (vec![], true, false)
@@ -196,7 +196,10 @@ fn handles_every_kind_of_delete() {
         (vec![], false, false),
         "an IKE SA delete in a rekey must be ignored"
     );
-    let exclusion = delete(3, &[Delete::all_data_sas(), Delete::exclude_from_group()]);
+    let exclusion = delete(
+        3,
+        &[Delete::for_all_data_sas(), Delete::new_member_exclusion()],
+    );
     assert_eq!(
         (exclusion.data, exclusion.all_data, exclusion.excluded),
         (vec![], true, true)
@@ -258,7 +261,7 @@ fn authenticated_rekey_with_invalid_content_is_not_applied() {
         policy.lifetime_seconds = None;
     }
     if let Some(SaPolicy::Data(policy)) = esn.policies.first_mut() {
-        policy.transforms[1] = Transform::sequence_numbers(gikev2::wire::SequenceNumbersId(1));
+        policy.transforms[1] = Transform::new_sequence_numbers(gikev2::wire::SequenceNumbersId(1));
     }
     let other_key = || gikev2::wire::WrappedKey {
         key_id: 0,
@@ -392,7 +395,7 @@ fn recognizes_announced_spi_after_missed_rekey() {
 fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
     let signer = ed25519_private_key();
     let key = sequential_key(0x55, 68);
-    let exclusion = [Delete::all_data_sas(), Delete::exclude_from_group()];
+    let exclusion = [Delete::for_all_data_sas(), Delete::new_member_exclusion()];
     let messages = [
         example_rekey(5, &signer, NO_FRAGMENTATION).remove(0),
         build_successor_rekey(5, &key, &signer),
@@ -407,10 +410,10 @@ fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
         );
         let mut registration = pair.expect_registration();
         assert!(!receiver.is_newer_than(&registration), "nothing is newer");
-        let before = receiver.position();
+        let before = receiver.rekey_position();
         expect_accepted(&mut receiver, pair.now, &[message]);
         assert!(receiver.is_newer_than(&registration));
-        assert_ne!(receiver.position(), before);
+        assert_ne!(receiver.rekey_position(), before);
         // A registration whose initial Message ID accounts for the rekey is up to date, even for an
         // excluded member, unless the Rekey SA was replaced.
         if let Some(SaPolicy::Rekey(policy)) = registration.gsa.policies.first_mut() {

@@ -229,7 +229,7 @@ fn ignores_retransmissions_while_decision_is_pending() {
     let again = pair
         .server
         .accept(pair.now, handle, grants::default_grant(), &mut pair.entropy);
-    assert_eq!(again, Err(responder::RespondError::Stale));
+    assert_eq!(again, Err(responder::RegistrationResponseError::Stale));
 }
 
 #[test]
@@ -305,7 +305,10 @@ fn the_member_can_delete_probe_leave_and_register_again() {
     assert!(!again.is_initial);
     assert_eq!(again.identity, crate::support::member_identity());
 
-    assert!(pair.member.leave(pair.now, &group, true, &mut pair.entropy));
+    assert!(
+        pair.member
+            .leave_group(pair.now, &group, true, &mut pair.entropy)
+    );
     assert!(matches!(pair.run_until_event(), Event::Left));
     let left = pair.server_events.iter().any(|event| {
         matches!(event, responder::Event::Left { group, reason, .. }
@@ -314,7 +317,7 @@ fn the_member_can_delete_probe_leave_and_register_again() {
     });
     assert!(left);
 
-    assert!(pair.member.delete(pair.now, &mut pair.entropy));
+    assert!(pair.member.delete_ike_sa(pair.now, &mut pair.entropy));
     assert!(matches!(pair.run_until_event(), Event::Deleted));
     pair.run_for(Duration::from_secs(6));
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
@@ -366,7 +369,7 @@ fn childless_authentication_needs_no_group() {
             .any(|event| matches!(event, responder::Event::Authenticated { .. }))
     );
     assert_eq!(
-        pair.member.addresses(),
+        pair.member.socket_addresses(),
         (member_address(), server_address())
     );
     assert!(pair.open_registrations.is_empty());

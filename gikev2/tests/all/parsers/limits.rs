@@ -25,7 +25,9 @@ fn wrapped_key(key_id: u32) -> WrappedKey {
 fn length_overflow_is_an_error() {
     let bytes = vec![0; 70_000];
     assert!(too_long(Payload::VendorId(VendorId(bytes.clone()))));
-    assert!(too_long(Payload::Certificate(Certificate::x509(&bytes))));
+    assert!(too_long(Payload::Certificate(Certificate::from_x509_der(
+        &bytes
+    ))));
     assert!(too_long(Payload::GroupIdentification(
         Identification::from_key_id(&bytes[..=MAX_IDENTIFICATION_LEN])
     )));
@@ -43,7 +45,7 @@ fn length_overflow_is_an_error() {
         protocol: ProtocolId::ESP,
         spis: vec![Spi(256); 70_000],
     })));
-    let proposal = Proposal::new(1, ProtocolId::ESP, vec![Transform::prf(PrfId(5)); 256]);
+    let proposal = Proposal::new(1, ProtocolId::ESP, vec![Transform::new_prf(PrfId(5)); 256]);
     assert!(too_long(Payload::SecurityAssociation(
         SecurityAssociation {
             proposals: vec![proposal],
@@ -101,7 +103,7 @@ fn writer_rejects_unrepresentable_values() {
             unknown: Vec::new(),
         })],
     })));
-    let mut policy = DataSaPolicy::esp(
+    let mut policy = DataSaPolicy::new_esp(
         Spi(256),
         TrafficSelector::from_addresses(AddressRange::ANY_V4),
         TrafficSelector::from_addresses(AddressRange::ANY_V4),
@@ -114,7 +116,7 @@ fn writer_rejects_unrepresentable_values() {
         })
     };
     assert!(invalid(gsa(&policy)), "no transforms");
-    policy.transforms = vec![Transform::prf(PrfId(5))];
+    policy.transforms = vec![Transform::new_prf(PrfId(5))];
     policy.unknown = vec![Attribute::Short {
         attribute_type: 0x8001,
         value: 0,
@@ -156,7 +158,7 @@ fn parsers_enforce_count_limits() {
     assert!(PayloadChain::write(&vec![notify; MAX_PAYLOADS + 1]).is_err());
 
     let proposals = |proposals: usize, transforms: usize| {
-        let transforms = vec![Transform::prf(PrfId(5)); transforms];
+        let transforms = vec![Transform::new_prf(PrfId(5)); transforms];
         PayloadChain::write(&[Payload::SecurityAssociation(SecurityAssociation {
             proposals: vec![Proposal::new(1, ProtocolId::IKE, transforms); proposals],
         })])

@@ -238,7 +238,7 @@ fn signature_range_finds_single_auth_at_any_position() {
         algorithm_identifier: vec![0x30, 5, 6, 3, 0x2b, 0x65, 0x70],
         signature: vec![0xaa; 64],
     });
-    let delete = Payload::Delete(Delete::exclude_from_group());
+    let delete = Payload::Delete(Delete::new_member_exclusion());
     for payloads in [
         vec![auth.clone(), delete.clone()],
         vec![delete.clone(), auth.clone()],

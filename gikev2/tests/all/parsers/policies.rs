@@ -80,7 +80,7 @@ fn validates_attribute_format_and_length() {
         panic!("unknown attributes are skipped: {unknown:?}")
     };
     assert_eq!(
-        gsa.data()
+        gsa.data_sa_policies()
             .map(|policy| policy.unknown.len())
             .collect::<Vec<_>>(),
         [2]

@@ -70,8 +70,11 @@ fn transform() -> impl Strategy<Value = Transform> {
         },
     );
     prop_oneof![
-        Just(Transform::encryption(EncryptionId::AES_GCM_16, Some(256))),
-        bytes(0..80).prop_map(|der| Transform::digital_signature(&der)),
+        Just(Transform::new_encryption(
+            EncryptionId::AES_GCM_16,
+            Some(256)
+        )),
+        bytes(0..80).prop_map(|der| Transform::new_signature_authentication(&der)),
         transform,
     ]
 }
@@ -102,7 +105,7 @@ fn identification() -> impl Strategy<Value = Identification> {
             Ipv6Addr::from(address)
         ))),
         bytes(0..100).prop_map(|data| Identification::new(IdType::FQDN, &data)),
-        bytes(0..300).prop_map(|der| Identification::distinguished_name(&der)),
+        bytes(0..300).prop_map(|der| Identification::from_distinguished_name(&der)),
     ]
 }
 
@@ -357,7 +360,7 @@ pub(crate) fn payload() -> impl Strategy<Value = Payload> {
         identification().prop_map(Payload::IdentificationInitiator),
         identification().prop_map(Payload::IdentificationResponder),
         identification().prop_map(Payload::GroupIdentification),
-        bytes(0..300).prop_map(|der| Payload::Certificate(Certificate::x509(&der))),
+        bytes(0..300).prop_map(|der| Payload::Certificate(Certificate::from_x509_der(&der))),
         bytes(0..60).prop_map(|ca_hashes| Payload::CertificateRequest(CertificateRequest {
             encoding: CertificateEncoding::X509_SIGNATURE,
             ca_hashes,

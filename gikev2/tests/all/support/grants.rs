@@ -38,8 +38,8 @@ pub(crate) fn data_material() -> Secret {
 fn udp_848(address: [u8; 4]) -> TrafficSelector {
     TrafficSelector {
         protocol: 17,
-        ports: PortRange::single(848),
-        addresses: AddressRange::single(IpAddr::V4(Ipv4Addr::from(address))),
+        ports: PortRange::from_port(848),
+        addresses: AddressRange::from_address(IpAddr::V4(Ipv4Addr::from(address))),
     }
 }
 
@@ -47,10 +47,10 @@ fn udp_848(address: [u8; 4]) -> TrafficSelector {
 /// for a registration.
 pub(crate) fn rekey_policy(spi: RekeySpi, algorithm: Option<&[u8]>) -> RekeySaPolicy {
     let mut transforms = vec![
-        Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-        Transform::key_wrap(KeyWrapId::KW_5649_256),
+        Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+        Transform::new_key_wrap(KeyWrapId::KW_5649_256),
     ];
-    transforms.extend(algorithm.map(Transform::digital_signature));
+    transforms.extend(algorithm.map(Transform::new_signature_authentication));
     RekeySaPolicy {
         spi,
         source: udp_848([192, 0, 2, 10]),
@@ -65,13 +65,13 @@ pub(crate) fn rekey_policy(spi: RekeySpi, algorithm: Option<&[u8]>) -> RekeySaPo
 
 /// Returns an ESP policy with AES-GCM-256 that matches all IPv4 traffic.
 pub(crate) fn data_policy(spi: Spi) -> DataSaPolicy {
-    let mut policy = DataSaPolicy::esp(
+    let mut policy = DataSaPolicy::new_esp(
         spi,
         TrafficSelector::from_addresses(AddressRange::ANY_V4),
         TrafficSelector::from_addresses(AddressRange::ANY_V4),
         vec![
-            Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+            Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
         ],
     );
     policy.lifetime_seconds = Some(3600);

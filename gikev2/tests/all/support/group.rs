@@ -75,7 +75,7 @@ pub(crate) fn example_rekey(
 ) -> Vec<Vec<u8>> {
     let mut gsa = new_data_sa(Spi(0xc0ff_ee02));
     if let Some(SaPolicy::Data(policy)) = gsa.policies.first_mut() {
-        policy.destination.addresses = AddressRange::single(IpAddr::from([239, 1, 2, 3]));
+        policy.destination.addresses = AddressRange::from_address(IpAddr::from([239, 1, 2, 3]));
     }
     let key = grants::sequential_key(0xc0, 36);
     let message = RekeyMessage {

@@ -36,13 +36,13 @@ impl IvFormat {
 
     /// Encodes a Sender-ID and a counter as an IV.
     #[inline]
-    pub const fn write(self, sender: SenderId, counter: u64) -> [u8; 8] {
+    pub const fn encode_iv(self, sender: SenderId, counter: u64) -> [u8; 8] {
         ((sender.0 as u64) << self.counter_bits() | counter & self.max_counter()).to_be_bytes()
     }
 
     /// Splits an IV into Sender-ID and counter.
     #[inline]
-    pub const fn read(self, iv: [u8; 8]) -> (SenderId, u64) {
+    pub const fn decode_iv(self, iv: [u8; 8]) -> (SenderId, u64) {
         let iv = u64::from_be_bytes(iv);
         (
             SenderId((iv >> self.counter_bits()) as u32),
@@ -58,9 +58,12 @@ mod tests {
     #[test]
     fn twelve_bit_iv_matches_reference_example() {
         let format = IvFormat::new(12).expect("12 bits");
-        assert_eq!(format.write(SenderId(5), 1), [0x00, 0x50, 0, 0, 0, 0, 0, 1]);
         assert_eq!(
-            format.read([0x00, 0x50, 0, 0, 0, 0, 0, 1]),
+            format.encode_iv(SenderId(5), 1),
+            [0x00, 0x50, 0, 0, 0, 0, 0, 1]
+        );
+        assert_eq!(
+            format.decode_iv([0x00, 0x50, 0, 0, 0, 0, 0, 1]),
             (SenderId(5), 1)
         );
     }
@@ -71,9 +74,9 @@ mod tests {
             let format = IvFormat::new(bits).expect("a width");
             let sender = SenderId((u64::MAX >> (64 - u32::from(bits))) as u32);
             assert!(format.can_encode_sender_id(sender));
-            let iv = format.write(sender, format.max_counter());
+            let iv = format.encode_iv(sender, format.max_counter());
             assert_eq!(iv, [0xff; 8]);
-            assert_eq!(format.read(iv), (sender, format.max_counter()));
+            assert_eq!(format.decode_iv(iv), (sender, format.max_counter()));
             assert!(bits == 32 || !format.can_encode_sender_id(SenderId(sender.0 + 1)));
         }
         assert!(IvFormat::new(0).is_none() && IvFormat::new(33).is_none());

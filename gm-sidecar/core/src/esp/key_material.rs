@@ -87,12 +87,12 @@ impl KeyMaterial {
     }
 
     /// Sets the sequence numbering scheme.
-    pub fn with_numbering(self, numbering: SequenceNumbering) -> Self {
+    pub fn with_sequence_numbering(self, numbering: SequenceNumbering) -> Self {
         Self { numbering, ..self }
     }
 
     /// Returns the sequence numbering scheme.
-    pub fn numbering(&self) -> SequenceNumbering {
+    pub fn sequence_numbering(&self) -> SequenceNumbering {
         self.numbering
     }
 

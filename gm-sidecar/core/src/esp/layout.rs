@@ -13,7 +13,7 @@ const UDP_HEADER_LEN: usize = 8;
 
 /// The ESP packet layout of an SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Layout {
+pub struct EspLayout {
     /// Whether an anti-replay timestamp header precedes the inner packet.
     pub delay_header: bool,
 }
@@ -26,7 +26,7 @@ pub const fn next_header(inner: Family) -> u8 {
     }
 }
 
-impl Layout {
+impl EspLayout {
     /// Returns the offset of the inner packet within the ESP packet.
     #[inline]
     pub const fn inner_offset(self) -> usize {
@@ -82,7 +82,7 @@ mod tests {
         fn max_inner_len_is_exact(
             outer in 576usize..9000, delay_header: bool, v6: bool, raw: bool
         ) {
-            let layout = Layout { delay_header };
+            let layout = EspLayout { delay_header };
             let family = if v6 { Family::V6 } else { Family::V4 };
             let encapsulation = if raw { Encapsulation::Raw } else { Encapsulation::Udp };
             let outer_headers = if v6 { 40 } else { 20 } + if raw { 0 } else { 8 };

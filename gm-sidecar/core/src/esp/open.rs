@@ -37,7 +37,7 @@ impl EspHeader {
         })
     }
 
-    pub fn sequence(&self) -> u32 {
+    pub fn sequence_number(&self) -> u32 {
         let [.., a, b, c, d] = self.aad;
         u32::from_be_bytes([a, b, c, d])
     }
@@ -114,7 +114,7 @@ pub fn open(
     }
     let (inner_protocol, milliseconds) = inner
         .first_chunk()
-        .and_then(timestamp_header::read)
+        .and_then(timestamp_header::parse)
         .ok_or(DropReason::DelayHeader)?;
     if inner_protocol != next_header(family) {
         return Err(DropReason::UnexpectedNextHeader);

@@ -2,7 +2,7 @@
 
 use super::aead::{ICV_LEN, PacketAead};
 use super::iv::IvFormat;
-use super::layout::{ESP_HEADER_LEN, Layout, next_header};
+use super::layout::{ESP_HEADER_LEN, EspLayout, next_header};
 use super::timestamp_header;
 use crate::esp::{SenderId, Spi};
 use crate::ip::Family;
@@ -26,8 +26,8 @@ pub struct Sealer {
 
 impl Sealer {
     /// Returns the ESP packet layout.
-    pub const fn layout(&self) -> Layout {
-        Layout {
+    pub const fn layout(&self) -> EspLayout {
+        EspLayout {
             delay_header: self.pseudotime.is_some(),
         }
     }
@@ -49,7 +49,7 @@ impl Sealer {
             "buffer length must equal the sealed packet length"
         );
         let (header, rest) = packet.split_at_mut(ESP_HEADER_LEN);
-        let iv = self.iv.write(self.sender, counter);
+        let iv = self.iv.encode_iv(self.sender, counter);
         let mut aad = [0; 8];
         aad[..4].copy_from_slice(&self.spi.0.to_be_bytes());
         aad[4..].copy_from_slice(&(counter as u32).to_be_bytes());
@@ -59,7 +59,7 @@ impl Sealer {
         let (text, icv) = rest.split_at_mut(rest.len() - ICV_LEN);
         let mut next = next_header(self.family);
         if let Some(milliseconds) = self.pseudotime {
-            text[..timestamp_header::HEADER_LEN].copy_from_slice(&timestamp_header::write(
+            text[..timestamp_header::HEADER_LEN].copy_from_slice(&timestamp_header::encode(
                 next_header(self.family),
                 milliseconds,
             ));

@@ -17,7 +17,7 @@ const TIMESTAMP_TYPE: u8 = 129;
 
 /// Encodes the anti-replay timestamp header.
 #[inline]
-pub fn write(next_header: u8, milliseconds: u64) -> [u8; HEADER_LEN] {
+pub fn encode(next_header: u8, milliseconds: u64) -> [u8; HEADER_LEN] {
     let t = milliseconds.to_be_bytes();
     [
         next_header,
@@ -38,7 +38,7 @@ pub fn write(next_header: u8, milliseconds: u64) -> [u8; HEADER_LEN] {
 /// Parses the anti-replay timestamp header. Returns the Next Header value and the timestamp, or
 /// `None` if the type or length is wrong.
 #[inline]
-pub fn read(bytes: &[u8; HEADER_LEN]) -> Option<(u8, u64)> {
+pub fn parse(bytes: &[u8; HEADER_LEN]) -> Option<(u8, u64)> {
     let [next_header, TIMESTAMP_TYPE, 0, length, t @ ..] = bytes else {
         return None;
     };
@@ -73,14 +73,14 @@ mod tests {
 
     #[test]
     fn header_matches_wire_format() {
-        let bytes = write(next_header(Family::V4), 0x0102_0304_0506_0708);
+        let bytes = encode(next_header(Family::V4), 0x0102_0304_0506_0708);
         assert_eq!(bytes, [4, 129, 0, 12, 1, 2, 3, 4, 5, 6, 7, 8]);
-        assert_eq!(read(&bytes), Some((4, 0x0102_0304_0506_0708)));
-        assert_eq!(write(next_header(Family::V6), 0)[0], 41);
+        assert_eq!(parse(&bytes), Some((4, 0x0102_0304_0506_0708)));
+        assert_eq!(encode(next_header(Family::V6), 0)[0], 41);
         for (at, wrong) in [(1, 1), (2, 1), (3, 16)] {
             let mut bytes = bytes;
             bytes[at] = wrong;
-            assert_eq!(read(&bytes), None);
+            assert_eq!(parse(&bytes), None);
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crds::feed::{
-    EncodedMessage, JoinRequest, Publisher, Report, Request, Response, Update, encode,
+    EncodedMessage, JoinRequest, Publisher, Request, Response, TrafficReport, Update, encode,
 };
 
 /// A message that a [`Relay`] sends to a member or to the operator.
@@ -48,7 +48,7 @@ impl Relay {
             self.outputs
                 .push(RelayOutput::Operator(Request::Leave(pod)));
         }
-        self.acknowledge();
+        self.acknowledge_applied_updates();
     }
 
     /// Handles a request from a member.
@@ -56,7 +56,7 @@ impl Relay {
         match request {
             Request::Ack => {
                 self.publisher.ack(id);
-                self.acknowledge();
+                self.acknowledge_applied_updates();
             }
             Request::Join(join) => {
                 self.pods.insert(id, join.clone());
@@ -66,7 +66,7 @@ impl Relay {
             Request::Report(report) => {
                 if let Some(pod) = self.pods.get(&id).map(|join| join.pod.clone()) {
                     self.outputs
-                        .push(RelayOutput::Operator(Request::Report(Report {
+                        .push(RelayOutput::Operator(Request::Report(TrafficReport {
                             pod,
                             ..report
                         })));
@@ -107,7 +107,7 @@ impl Relay {
             self.broadcast(&line);
             self.unacknowledged
                 .push_back(self.publisher.last_sequence());
-            self.acknowledge();
+            self.acknowledge_applied_updates();
         }
     }
 
@@ -132,7 +132,7 @@ impl Relay {
             .extend(all.map(|id| RelayOutput::Member(id, line.clone())));
     }
 
-    fn acknowledge(&mut self) {
+    fn acknowledge_applied_updates(&mut self) {
         let applied = self
             .pods
             .keys()

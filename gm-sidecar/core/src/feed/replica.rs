@@ -94,7 +94,7 @@ impl GroupReplica {
     /// Applies a message from the operator and returns the changes, if any. The caller must write
     /// the changes to the kernel, then acknowledge the message.
     pub fn handle_response(&mut self, response: Response, now: Instant) -> Option<ReplicaChanges> {
-        let changes = self.apply(response, now)?;
+        let changes = self.apply_response(response, now)?;
         let items = self.items.as_ref()?;
         for (address, step) in &mut self.own {
             if items.members.contains(address) {
@@ -104,7 +104,7 @@ impl GroupReplica {
         Some(changes)
     }
 
-    fn apply(&mut self, response: Response, now: Instant) -> Option<ReplicaChanges> {
+    fn apply_response(&mut self, response: Response, now: Instant) -> Option<ReplicaChanges> {
         match response {
             Response::Snapshot(items) => {
                 let old = self.items.take().unwrap_or_default();
@@ -152,7 +152,7 @@ impl GroupReplica {
         listed.chain(self.retained.keys()).copied()
     }
 
-    pub fn contains(&self, address: IpAddr) -> bool {
+    pub fn contains_member(&self, address: IpAddr) -> bool {
         let items = self.items.as_ref();
         items.is_some_and(|it| it.members.contains(&address))
             || self.retained.contains_key(&address)
@@ -164,7 +164,7 @@ impl GroupReplica {
         let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
         let known = listed.or(self.own.get(&address)).copied();
         known.or_else(|| {
-            self.contains(address)
+            self.contains_member(address)
                 .then_some(MigrationStep::Bidirectional)
         })
     }
@@ -204,7 +204,7 @@ impl GroupReplica {
     }
 
     /// Removes members that the operator no longer lists, once their grace period has ended.
-    pub fn expire(&mut self, now: Instant) -> ReplicaChanges {
+    pub fn remove_expired_members(&mut self, now: Instant) -> ReplicaChanges {
         let expired = self.retained.extract_if(.., |_, until| *until <= now);
         ReplicaChanges {
             members: expired.map(|(address, _)| address).collect(),
@@ -213,7 +213,7 @@ impl GroupReplica {
     }
 
     /// Returns the time at which [`Self::remove_expired_members`] must next be called.
-    pub fn next_expiry(&self) -> Option<Instant> {
+    pub fn next_member_expiry(&self) -> Option<Instant> {
         self.retained.values().min().copied()
     }
 
@@ -231,7 +231,9 @@ impl GroupReplica {
         };
         self.next_round = Some(now + interval);
         let behind = self.behind.iter().flatten().copied();
-        behind.filter(|address| self.contains(*address)).collect()
+        behind
+            .filter(|address| self.contains_member(*address))
+            .collect()
     }
 
     /// Returns the time at which [`Self::poll_hello_recipients`] must next be called.

@@ -38,11 +38,11 @@ pub struct DnatChange {
 pub struct DnatTable {
     /// This pod's hash seed for choosing an endpoint when a Service has session affinity.
     seed: String,
-    entries: BTreeMap<ServiceFrontend, Entry>,
+    entries: BTreeMap<ServiceFrontend, DnatEntry>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct DnatEntry {
     /// The identifier of the Service port that this DNAT entry belongs to.
     port: String,
     /// The endpoints for new connections. The kernel selects an endpoint by its position in this
@@ -90,7 +90,7 @@ impl DnatTable {
     /// `has_changed` is called with a Service port's identifier. If it returns `true`, that port's
     /// endpoints are recomputed. If several Service ports share an address, protocol and port
     /// number, the first is used.
-    pub fn update(
+    pub fn sync_service_ports(
         &mut self,
         sources: &[&FeedState],
         settings: &SubscriptionSettings,
@@ -122,15 +122,15 @@ impl DnatTable {
             let (mut eligible, serving) = select_endpoints(target, port, frontend, settings);
             if frontend.affinity {
                 eligible = self
-                    .affinity_endpoint(&eligible, old_slots)
+                    .select_affinity_endpoint(&eligible, old_slots)
                     .into_iter()
                     .collect();
             }
-            let slots = assign_slots(old_slots, eligible);
+            let slots = assign_endpoint_indices(old_slots, eligible);
             let lost_flows = old.is_none_or(|old| !old.serving.is_subset(&serving));
             let keep_flows =
                 (target.protocol == ServiceProtocol::Udp && lost_flows).then(|| serving.clone());
-            let entry = Entry {
+            let entry = DnatEntry {
                 port: key.clone(),
                 slots: slots.clone(),
                 serving,
@@ -150,7 +150,7 @@ impl DnatTable {
 
     /// Selects the endpoint for a Service with session affinity. Keeps the current endpoint if it
     /// is still eligible. Otherwise picks a new one by rendezvous hashing.
-    fn affinity_endpoint(
+    fn select_affinity_endpoint(
         &self,
         eligible: &BTreeSet<SocketAddr>,
         current: &[SocketAddr],
@@ -223,7 +223,10 @@ fn select_endpoints(
 
 /// Arranges `endpoints` in a list. Where possible, each endpoint keeps the index that it had in
 /// `old`.
-fn assign_slots(old: &[SocketAddr], mut endpoints: BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+fn assign_endpoint_indices(
+    old: &[SocketAddr],
+    mut endpoints: BTreeSet<SocketAddr>,
+) -> Vec<SocketAddr> {
     let kept: Vec<Option<SocketAddr>> = (0..endpoints.len())
         .map(|index| endpoints.take(old.get(index)?))
         .collect();

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::feed::{Flow, MigrationProblem, Report};
+use crds::feed::{Flow, MigrationProblem, TrafficReport};
 use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
 /// The reporting window for unexpected plaintext between members that should be encrypting, in
@@ -14,13 +14,13 @@ const UNENCRYPTED_REPORT_WINDOW_SECS: u32 = 2;
 /// Counts the probes that each peer has not answered.
 #[derive(Debug, Default)]
 pub struct ProbeTracker {
-    peers: BTreeMap<IpAddr, Peer>,
+    peers: BTreeMap<IpAddr, PeerProbeState>,
     step: MigrationStep,
     rounds: u32,
 }
 
 #[derive(Debug, Default)]
-struct Peer {
+struct PeerProbeState {
     has_responded: bool,
     /// Number of consecutive connectivity probes that this peer has not answered, including the
     /// probe in flight.
@@ -29,7 +29,7 @@ struct Peer {
 
 impl ProbeTracker {
     /// Starts a round of connectivity probes. Counts one more unanswered probe for each given peer.
-    pub fn start_round(&mut self, peers: &BTreeSet<IpAddr>) {
+    pub fn start_probe_round(&mut self, peers: &BTreeSet<IpAddr>) {
         self.peers.retain(|address, _| peers.contains(address));
         for address in peers {
             let peer = self.peers.entry(*address).or_default();
@@ -40,20 +40,20 @@ impl ProbeTracker {
 
     /// Sets the pod's current step in the migration from plaintext to encryption. Resets the probe
     /// round counter if the step changed.
-    pub fn set_step(&mut self, step: MigrationStep) {
+    pub fn set_migration_step(&mut self, step: MigrationStep) {
         if std::mem::replace(&mut self.step, step) != step {
             self.rounds = 0;
         }
     }
 
-    pub fn handle_response(&mut self, address: IpAddr) {
+    pub fn handle_probe_response(&mut self, address: IpAddr) {
         if let Some(peer) = self.peers.get_mut(&address) {
             (peer.has_responded, peer.outstanding) = (true, 0);
         }
     }
 
     /// Adds the probe results to `report`.
-    pub fn add_to_report(&self, report: &mut Report) {
+    pub fn add_to_report(&self, report: &mut TrafficReport) {
         report.probe_rounds = self.rounds;
         for (address, peer) in &self.peers {
             let missed = peer.outstanding.saturating_sub(1);
@@ -72,7 +72,7 @@ impl ProbeTracker {
 /// Members migrate to encryption in steps. `step_for_peer` returns the step that applies to traffic
 /// with a peer, or `None` for a non-member.
 pub fn report_unencrypted_flows(
-    report: &mut Report,
+    report: &mut TrafficReport,
     mut recorded: Vec<(Flow, u32)>,
     step_for_peer: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
@@ -103,9 +103,9 @@ pub fn report_unencrypted_flows(
         },
     );
     recorded.sort_by_key(|(flow, idle)| (flow.reason, flow.direction, *idle));
-    let omitted = recorded.len().saturating_sub(Report::MAX_LIST_LEN);
+    let omitted = recorded.len().saturating_sub(TrafficReport::MAX_LIST_LEN);
     report.omitted_flows = u32::try_from(omitted).unwrap_or(u32::MAX);
-    recorded.truncate(Report::MAX_LIST_LEN);
+    recorded.truncate(TrafficReport::MAX_LIST_LEN);
     recorded.sort_unstable();
     report.flows = recorded;
 }
@@ -140,15 +140,15 @@ mod tests {
             (true, Some(1)),
             (true, None),
         ] {
-            let mut report = Report::default();
-            probes.start_round(&[PEER].into());
+            let mut report = TrafficReport::default();
+            probes.start_probe_round(&[PEER].into());
             probes.add_to_report(&mut report);
             assert_eq!(
                 report.problems.pop(),
                 expected.map(|it| (PEER, MigrationProblem::Unanswered(it)))
             );
             if answers {
-                probes.handle_response(PEER);
+                probes.handle_probe_response(PEER);
             }
         }
     }
@@ -163,7 +163,7 @@ mod tests {
             (&[(Migrating, 9)], Some(InboundOptional), &[], 0),
             (&[(Migrating, 0)], Some(InboundOptional), &[Migrating], 1),
         ] {
-            let mut report = Report::default();
+            let mut report = TrafficReport::default();
             let flows = recorded
                 .iter()
                 .map(|(reason, idle)| (flow(*reason, 80), *idle));
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_full_report_keeps_outsiders_and_fits_into_a_request() {
-        let mut report = Report::default();
+        let mut report = TrafficReport::default();
         let flows = (60_000..60_099).map(|port| (flow(Exception, port), 1000));
         report_unencrypted_flows(
             &mut report,
@@ -194,7 +194,7 @@ mod tests {
             port: u16::MAX,
             service: (PEER, u16::MAX).into(),
         };
-        report.problems = vec![(PEER, problem); Report::MAX_LIST_LEN];
+        report.problems = vec![(PEER, problem); TrafficReport::MAX_LIST_LEN];
         assert!((encode(&Request::Report(report)).len() as u64) < MAX_REQUEST_BYTES);
     }
 }

@@ -1,7 +1,7 @@
 //! The 5-tuple that identifies a flow. Used to look up policy and to batch packets of the same
 //! flow.
 
-use super::header::{Fragment, Header};
+use super::header::{FragmentKind, Header};
 use crate::ip::Family;
 use std::net::IpAddr;
 
@@ -38,7 +38,7 @@ impl Flow {
             destination: address_to_u128(header.destination),
             ports: header.ports.unwrap_or_default(),
             has_ports: header.ports.is_some(),
-            later_fragment: header.fragment == Fragment::Later,
+            later_fragment: header.fragment == FragmentKind::Later,
             protocol: header.protocol,
             family: header.family,
         }

@@ -7,7 +7,7 @@ use super::checksum;
 use super::header::{Header, IPV4_HEADER_LEN, MalformedPacket};
 
 const MORE_FRAGMENTS: u16 = 0x2000;
-const OFFSET_MASK: u16 = 0x1fff;
+const FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
 /// The "copied" flag of an IPv4 option type: the option is repeated in every fragment.
 const OPTION_COPIED: u8 = 0x80;
 
@@ -54,14 +54,14 @@ impl<'a> Fragments<'a> {
     }
 
     /// Returns the number of fragments, which is 1 if the packet fits the MTU.
-    pub fn count(&self) -> usize {
+    pub fn fragment_count(&self) -> usize {
         let payload = self.packet.len() - self.header_length;
         1 + payload
             .saturating_sub(self.first_payload)
             .div_ceil(self.later_payload)
     }
 
-    fn payload(&self, index: usize) -> std::ops::Range<usize> {
+    fn payload_range(&self, index: usize) -> std::ops::Range<usize> {
         let end = self.packet.len();
         let start = match index {
             0 => self.header_length,
@@ -76,8 +76,8 @@ impl<'a> Fragments<'a> {
     }
 
     /// Returns the length in bytes of fragment `index` (zero-based).
-    pub fn length(&self, index: usize) -> usize {
-        self.payload(index).len()
+    pub fn fragment_length(&self, index: usize) -> usize {
+        self.payload_range(index).len()
             + if index == 0 {
                 self.header_length
             } else {
@@ -89,10 +89,10 @@ impl<'a> Fragments<'a> {
     ///
     /// # Panics
     /// Panics unless `out` is exactly [`Self::fragment_length`] bytes long.
-    pub fn write(&self, index: usize, out: &mut [u8]) {
+    pub fn write_fragment(&self, index: usize, out: &mut [u8]) {
         assert_eq!(
             out.len(),
-            self.length(index),
+            self.fragment_length(index),
             "buffer length must equal the fragment length"
         );
         let header = if index == 0 {
@@ -100,7 +100,7 @@ impl<'a> Fragments<'a> {
         } else {
             &self.later_header[..self.later_header_length]
         };
-        let range = self.payload(index);
+        let range = self.payload_range(index);
         let length = out.len() as u16;
         let (head, payload) = out.split_at_mut(header.len());
         head.copy_from_slice(header);
@@ -109,14 +109,14 @@ impl<'a> Fragments<'a> {
         // Add the original packet's fragment offset, because that packet may already be a fragment.
         // For the same reason, copy its More Fragments flag to the last fragment.
         let flags_and_offset = u16::from_be_bytes([self.packet[6], self.packet[7]]);
-        let offset =
-            (flags_and_offset & OFFSET_MASK) + ((range.start - self.header_length) / 8) as u16;
+        let offset = (flags_and_offset & FRAGMENT_OFFSET_MASK)
+            + ((range.start - self.header_length) / 8) as u16;
         let more = if range.end < self.packet.len() {
             MORE_FRAGMENTS
         } else {
             flags_and_offset & MORE_FRAGMENTS
         };
-        head[6..8].copy_from_slice(&(offset & OFFSET_MASK | more).to_be_bytes());
+        head[6..8].copy_from_slice(&(offset & FRAGMENT_OFFSET_MASK | more).to_be_bytes());
         head[10..12].fill(0);
         let sum = checksum::finish(checksum::sum(head));
         head[10..12].copy_from_slice(&sum);
@@ -180,9 +180,9 @@ mod tests {
             );
             assert!(more, "nothing follows the last fragment");
             let flags_and_offset = u16::from_be_bytes([fragment[6], fragment[7]]);
-            let base = *first.get_or_insert(flags_and_offset & OFFSET_MASK);
+            let base = *first.get_or_insert(flags_and_offset & FRAGMENT_OFFSET_MASK);
             assert_eq!(
-                usize::from((flags_and_offset & OFFSET_MASK) - base) * 8,
+                usize::from((flags_and_offset & FRAGMENT_OFFSET_MASK) - base) * 8,
                 payload.len()
             );
             payload.extend(&fragment[header.header_length..]);
@@ -194,10 +194,10 @@ mod tests {
     fn fragment_packet(packet: &[u8], mtu: usize) -> Vec<Vec<u8>> {
         let header = Header::parse(packet).expect("well formed");
         let fragments = Fragments::new(packet, &header, mtu).expect("packet can be fragmented");
-        (0..fragments.count())
+        (0..fragments.fragment_count())
             .map(|index| {
-                let mut out = vec![0; fragments.length(index)];
-                fragments.write(index, &mut out);
+                let mut out = vec![0; fragments.fragment_length(index)];
+                fragments.write_fragment(index, &mut out);
                 out
             })
             .collect()

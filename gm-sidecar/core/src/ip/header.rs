@@ -23,7 +23,7 @@ pub struct Header {
     /// Packet length in bytes according to the IP header.
     pub total_length: usize,
     /// Whether the packet is unfragmented, a first fragment or a later fragment.
-    pub fragment: Fragment,
+    pub fragment: FragmentKind,
     /// The IPv4 Don't Fragment (DF) flag. Always `true` for IPv6.
     pub dont_fragment: bool,
     /// Source and destination port, if present in the packet.
@@ -32,7 +32,7 @@ pub struct Header {
 
 /// Whether a packet is a fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fragment {
+pub enum FragmentKind {
     Whole,
     /// The first fragment, which contains the upper-layer header.
     First,
@@ -76,11 +76,16 @@ pub(crate) fn read_u16(packet: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
 }
 
-fn parse_ports(protocol: u8, fragment: Fragment, packet: &[u8], at: usize) -> Option<(u16, u16)> {
+fn parse_ports(
+    protocol: u8,
+    fragment: FragmentKind,
+    packet: &[u8],
+    at: usize,
+) -> Option<(u16, u16)> {
     const DCCP: u8 = 33;
     const UDP_LITE: u8 = 136;
     match (fragment, protocol) {
-        (Fragment::Later, _) => None,
+        (FragmentKind::Later, _) => None,
         (_, protocol::TCP | protocol::UDP | DCCP | protocol::SCTP | UDP_LITE) => {
             Some((read_u16(packet, at)?, read_u16(packet, at.checked_add(2)?)?))
         }
@@ -101,9 +106,9 @@ fn parse_v4(packet: &[u8]) -> Result<Header, MalformedPacket> {
     let packet = &packet[..total_length];
     let flags = u16::from_be_bytes([fixed[6], fixed[7]]);
     let fragment = match (flags & 0x1fff, flags & 0x2000) {
-        (0, 0) => Fragment::Whole,
-        (0, _) => Fragment::First,
-        _ => Fragment::Later,
+        (0, 0) => FragmentKind::Whole,
+        (0, _) => FragmentKind::First,
+        _ => FragmentKind::Later,
     };
     let protocol = fixed[9];
     Ok(Header {
@@ -132,9 +137,9 @@ fn parse_v6(packet: &[u8]) -> Result<Header, MalformedPacket> {
     let packet = packet.get(..total_length).ok_or(MalformedPacket)?;
     let mut protocol = fixed[6];
     let mut at = IPV6_HEADER_LEN;
-    let mut fragment = Fragment::Whole;
+    let mut fragment = FragmentKind::Whole;
     let mut extensions = 0;
-    while fragment != Fragment::Later {
+    while fragment != FragmentKind::Later {
         let length = match protocol {
             NEXT_HEADER_HOP_BY_HOP | NEXT_HEADER_ROUTING | NEXT_HEADER_DESTINATION_OPTIONS => {
                 8 + 8 * usize::from(*packet.get(at + 1).ok_or(MalformedPacket)?)
@@ -143,8 +148,8 @@ fn parse_v6(packet: &[u8]) -> Result<Header, MalformedPacket> {
                 let offset = read_u16(packet, at + 2).ok_or(MalformedPacket)?;
                 fragment = match (offset & 0xfff8, offset & 1) {
                     (0, 0) => fragment,
-                    (0, _) => Fragment::First,
-                    _ => Fragment::Later,
+                    (0, _) => FragmentKind::First,
+                    _ => FragmentKind::Later,
                 };
                 8
             }
@@ -205,7 +210,7 @@ mod tests {
         let mut packet = v4(&[0; 12]);
         packet[6..8].copy_from_slice(&[0x00, 0x10]);
         let header = Header::parse(&packet).expect("well formed");
-        assert_eq!((header.fragment, header.ports), (Fragment::Later, None));
+        assert_eq!((header.fragment, header.ports), (FragmentKind::Later, None));
     }
 
     #[test]
@@ -217,7 +222,7 @@ mod tests {
         packet.extend([0, 53, 0, 54, 0, 8, 0, 0]);
         let header = Header::parse(&packet).expect("well formed");
         assert_eq!(header.protocol, protocol::UDP);
-        assert_eq!(header.fragment, Fragment::First);
+        assert_eq!(header.fragment, FragmentKind::First);
         assert_eq!(header.header_length, 56);
         assert_eq!(header.traffic_class, 0xb8);
         assert_eq!(header.ports, Some((53, 54)));

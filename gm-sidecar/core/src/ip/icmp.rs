@@ -2,7 +2,7 @@
 //! RFC 4443 §3.2).
 
 use super::checksum;
-use super::header::{Fragment, Header, IPV4_HEADER_LEN, IPV6_HEADER_LEN};
+use super::header::{FragmentKind, Header, IPV4_HEADER_LEN, IPV6_HEADER_LEN};
 use super::protocol;
 use crate::ip::Family;
 
@@ -31,7 +31,7 @@ pub fn write_packet_too_big(
         (protocol::ICMPV6, Some(kind)) => kind & 0x80 == 0,
         _ => false,
     };
-    if is_error || header.fragment == Fragment::Later {
+    if is_error || header.fragment == FragmentKind::Later {
         return None;
     }
     match header.family {

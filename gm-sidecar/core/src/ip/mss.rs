@@ -1,11 +1,11 @@
 //! TCP MSS clamping, so that segments fit the MTU after encryption.
 
 use super::checksum;
-use super::header::{Fragment, Header};
+use super::header::{FragmentKind, Header};
 use super::protocol;
 use crate::ip::Family;
 
-const SYN: u8 = 0x02;
+const TCP_SYN: u8 = 0x02;
 const OPTION_END: u8 = 0;
 const OPTION_NOP: u8 = 1;
 const OPTION_MSS: u8 = 2;
@@ -28,8 +28,8 @@ const MIN_MSS: u16 = 536;
 /// copies aligned payloads faster. Returns whether the packet changed.
 ///
 /// Updates the TCP checksum. The checksum must not be partial (offloaded).
-pub fn clamp(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
-    if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
+pub fn clamp_mss(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
+    if header.protocol != protocol::TCP || header.fragment != FragmentKind::Whole {
         return false;
     }
     let network = match header.family {
@@ -45,7 +45,7 @@ pub fn clamp(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
     let Some(&[.., offset, flags]) = transport.first_chunk::<14>() else {
         return false;
     };
-    if flags & SYN == 0 {
+    if flags & TCP_SYN == 0 {
         return false;
     }
     let end = (usize::from(offset >> 4) * 4).min(transport.len());
@@ -106,7 +106,7 @@ mod tests {
         packet.extend([0x30, 0x39, 0, 80, 0, 0, 0, 1, 0, 0, 0, 0]);
         packet.extend([
             (((20 + options.len()) / 4) << 4) as u8,
-            SYN,
+            TCP_SYN,
             0xff,
             0xff,
             0,
@@ -131,7 +131,7 @@ mod tests {
     fn clamp_options(options: &[u8], mtu: usize) -> (bool, Vec<u8>) {
         let mut packet = syn(options);
         let header = Header::parse(&packet).expect("well formed");
-        let changed = clamp(&mut packet, &header, mtu);
+        let changed = clamp_mss(&mut packet, &header, mtu);
         assert!(has_valid_checksum(&packet));
         (changed, packet[40..].to_vec())
     }
@@ -181,6 +181,6 @@ mod tests {
         let mut packet = syn(&[2, 4, 0x05, 0xb4]);
         packet[33] = 0x10;
         let header = Header::parse(&packet).expect("well formed");
-        assert!(!clamp(&mut packet, &header, 1420));
+        assert!(!clamp_mss(&mut packet, &header, 1420));
     }
 }

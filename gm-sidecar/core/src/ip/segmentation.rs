@@ -3,9 +3,9 @@
 //! Each segment is written directly into the caller's encryption buffer, so it is copied only once.
 
 use super::checksum;
-use super::header::{Fragment, Header, MalformedPacket};
+use super::header::{FragmentKind, Header, MalformedPacket};
 use super::protocol;
-use super::virtio::{Segmentation, VirtioHeader};
+use super::virtio::{GsoType, VirtioHeader};
 use crate::ip::Family;
 
 const TCP_HEADER_LEN: usize = 20;
@@ -39,10 +39,10 @@ impl<'a> Segments<'a> {
     ) -> Result<Self, MalformedPacket> {
         let transport = header.header_length;
         let (tcp, family) = match virtio.segmentation {
-            Segmentation::TcpV4 => (true, Family::V4),
-            Segmentation::TcpV6 => (true, Family::V6),
-            Segmentation::Udp => (false, header.family),
-            Segmentation::None => return Err(MalformedPacket),
+            GsoType::TcpV4 => (true, Family::V4),
+            GsoType::TcpV6 => (true, Family::V6),
+            GsoType::Udp => (false, header.family),
+            GsoType::None => return Err(MalformedPacket),
         };
         let expected = if tcp { protocol::TCP } else { protocol::UDP };
         if family != header.family
@@ -84,12 +84,12 @@ impl<'a> Segments<'a> {
     /// Returns `None` for other protocols, fragments and signed segments (RFC 2385, RFC 5925). Also
     /// returns `None` if the checksum is bad, because recomputing it would hide the corruption.
     pub fn from_oversized_tcp(packet: &'a [u8], header: &Header, mtu: usize) -> Option<Self> {
-        if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
+        if header.protocol != protocol::TCP || header.fragment != FragmentKind::Whole {
             return None;
         }
         let segmentation = match header.family {
-            Family::V4 => Segmentation::TcpV4,
-            Family::V6 => Segmentation::TcpV6,
+            Family::V4 => GsoType::TcpV4,
+            Family::V6 => GsoType::TcpV6,
         };
         let virtio = VirtioHeader {
             segmentation,
@@ -109,12 +109,12 @@ impl<'a> Segments<'a> {
     }
 
     /// Returns the number of segments, which is at least 1.
-    pub fn count(&self) -> usize {
+    pub fn segment_count(&self) -> usize {
         (self.packet.len() - self.headers).div_ceil(self.payload_per_segment)
     }
 
     /// Returns the length in bytes of segment `index` (zero-based).
-    pub fn length(&self, index: usize) -> usize {
+    pub fn segment_length(&self, index: usize) -> usize {
         let payload = self.packet.len() - self.headers;
         let before = (index * self.payload_per_segment).min(payload);
         self.headers + self.payload_per_segment.min(payload - before)
@@ -125,8 +125,8 @@ impl<'a> Segments<'a> {
     /// # Panics
     /// Panics unless `out` is exactly [`Self::segment_length`] bytes long.
     #[inline]
-    pub fn write(&self, index: usize, out: &mut [u8]) {
-        let length = self.length(index);
+    pub fn write_segment(&self, index: usize, out: &mut [u8]) {
+        let length = self.segment_length(index);
         assert_eq!(
             out.len(),
             length,

@@ -12,7 +12,7 @@ const GSO_ECN: u8 = 0x80;
 
 /// The GSO type of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Segmentation {
+pub enum GsoType {
     None,
     /// TCP over IPv4.
     TcpV4,
@@ -26,7 +26,7 @@ pub enum Segmentation {
 pub struct VirtioHeader {
     /// Whether the transport checksum is partial and must be completed.
     pub needs_checksum: bool,
-    pub segmentation: Segmentation,
+    pub segmentation: GsoType,
     /// Header length of a GSO packet in bytes. This is only a hint: the packet's own headers are
     /// authoritative.
     pub header_length: u16,
@@ -42,7 +42,7 @@ impl VirtioHeader {
     /// The header for a non-GSO packet with a complete checksum.
     pub const NO_OFFLOAD: Self = Self {
         needs_checksum: false,
-        segmentation: Segmentation::None,
+        segmentation: GsoType::None,
         header_length: 0,
         segment_size: 0,
         checksum_start: 0,
@@ -55,10 +55,10 @@ impl VirtioHeader {
         Some(Self {
             needs_checksum: bytes[0] & NEEDS_CHECKSUM != 0,
             segmentation: match bytes[1] & !GSO_ECN {
-                0 => Segmentation::None,
-                1 => Segmentation::TcpV4,
-                4 => Segmentation::TcpV6,
-                5 => Segmentation::Udp,
+                0 => GsoType::None,
+                1 => GsoType::TcpV4,
+                4 => GsoType::TcpV6,
+                5 => GsoType::Udp,
                 _ => return None,
             },
             header_length: word(2),
@@ -69,16 +69,16 @@ impl VirtioHeader {
     }
 
     /// Serializes the header.
-    pub fn write(&self) -> [u8; HEADER_LEN] {
+    pub fn encode(&self) -> [u8; HEADER_LEN] {
         let [h0, h1] = self.header_length.to_ne_bytes();
         let [s0, s1] = self.segment_size.to_ne_bytes();
         let [c0, c1] = self.checksum_start.to_ne_bytes();
         let [o0, o1] = self.checksum_offset.to_ne_bytes();
         let segmentation = match self.segmentation {
-            Segmentation::None => 0,
-            Segmentation::TcpV4 => 1,
-            Segmentation::TcpV6 => 4,
-            Segmentation::Udp => 5,
+            GsoType::None => 0,
+            GsoType::TcpV4 => 1,
+            GsoType::TcpV6 => 4,
+            GsoType::Udp => 5,
         };
         [
             if self.needs_checksum {
@@ -107,13 +107,13 @@ mod tests {
     fn header_round_trips() {
         let header = VirtioHeader {
             needs_checksum: true,
-            segmentation: Segmentation::TcpV6,
+            segmentation: GsoType::TcpV6,
             header_length: 72,
             segment_size: 1348,
             checksum_start: 40,
             checksum_offset: 16,
         };
-        assert_eq!(VirtioHeader::parse(&header.write()), Some(header));
+        assert_eq!(VirtioHeader::parse(&header.encode()), Some(header));
         assert_eq!(
             VirtioHeader::parse(&[0; HEADER_LEN]),
             Some(VirtioHeader::NO_OFFLOAD)

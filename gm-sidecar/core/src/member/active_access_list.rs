@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use crate::ip::Family;
 use crate::member::pseudotime::ClockCorrection;
-use crate::member::traffic_plan::{FlowAction, Origin, PlanEntry};
+use crate::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use crate::spd::{Action, Rule, Selector};
 
 /// Grace period after switching to a new access list. During this time, packets that match the old
 /// list are still accepted. This covers the members' clock error of up to half a second.
-const SWITCHOVER_GRACE: Duration = Duration::from_secs(1);
+const SWITCHOVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum time that a new access list waits for its keys to become active. This is also a group's
 /// maximum activation delay.
@@ -32,7 +32,7 @@ const MAX_TRANSITION_RULES: usize = 1024;
 /// The currently active access list of one group.
 #[derive(Debug, Default)]
 pub(super) struct ActiveAccessList {
-    entries: Vec<ListEntry>,
+    entries: Vec<AccessListEntry>,
     /// Flows that this member decrypts but does not encrypt. During an access list change, peers
     /// may use a list that encrypts these flows.
     ///
@@ -42,14 +42,14 @@ pub(super) struct ActiveAccessList {
     /// The access list that peers may be using during a policy change. This is the new list until
     /// this member switches, and the old list afterwards.
     pub(super) transition_rules: Option<Vec<Rule>>,
-    transition: Option<Transition>,
+    transition: Option<AccessListTransition>,
     /// Deadline for the next call to [`ActiveAccessList::update`]. This is when the new access list
     /// takes effect, or when the old list's grace period ends.
     pub(super) due: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Transition {
+struct AccessListTransition {
     /// The scheduled time for switching to the new access list. The switch is postponed until the
     /// list's keys are active.
     at: Instant,
@@ -60,7 +60,7 @@ struct Transition {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct ListEntry {
+struct AccessListEntry {
     rule: Rule,
     /// Whether to accept both encrypted and plaintext packets. True while the old and new access
     /// lists disagree on encrypting this flow.
@@ -72,7 +72,7 @@ impl ActiveAccessList {
     ///
     /// Rules refer to SAs by number. `renumbered` lists the numbers that change, as `(old, new)`
     /// pairs.
-    pub(super) fn schedule_switch(&mut self, at: Instant, renumbered: &[(u16, u16)]) {
+    pub(super) fn schedule_switchover(&mut self, at: Instant, renumbered: &[(u16, u16)]) {
         let mut old_rules = self.rules();
         for rule in &mut old_rules {
             if let Action::Protect { association } = &mut rule.action
@@ -81,7 +81,7 @@ impl ActiveAccessList {
                 *association = *new;
             }
         }
-        self.transition = Some(Transition {
+        self.transition = Some(AccessListTransition {
             at,
             old_rules,
             immediate: false,
@@ -93,7 +93,7 @@ impl ActiveAccessList {
     /// This member stops sending plaintext for flows that now require encryption. It accepts
     /// plaintext for those flows until the peers have switched.
     pub(super) fn switch_immediately(&mut self, at: Instant) {
-        self.transition = Some(Transition {
+        self.transition = Some(AccessListTransition {
             at,
             old_rules: self.rules(),
             immediate: true,
@@ -124,7 +124,7 @@ impl ActiveAccessList {
                 .filter_map(first_use)
                 .filter(|since| *since <= transition.at + MAX_KEY_ACTIVATION_WAIT)
                 .fold(transition.at, Instant::max);
-            let ends = starts + SWITCHOVER_GRACE;
+            let ends = starts + SWITCHOVER_GRACE_PERIOD;
             if now < ends {
                 let (ours, other, due) = if now < starts && !transition.immediate {
                     (transition.old_rules.as_slice(), announced, starts)
@@ -143,7 +143,7 @@ impl ActiveAccessList {
         }
         self.entries = announced
             .iter()
-            .map(|rule| ListEntry {
+            .map(|rule| AccessListEntry {
                 rule: rule.clone(),
                 accepts_both: false,
             })
@@ -174,9 +174,9 @@ impl ActiveAccessList {
         group_id: u32,
         outbound: bool,
         inbound: bool,
-    ) -> impl Iterator<Item = PlanEntry> {
-        self.entries.iter().map(move |entry| PlanEntry {
-            origin: Origin::Group(group_id),
+    ) -> impl Iterator<Item = KernelPolicyEntry> {
+        self.entries.iter().map(move |entry| KernelPolicyEntry {
+            origin: RuleOrigin::Group(group_id),
             treatment: match entry.rule.action {
                 Action::Clear if entry.accepts_both => SEND_PLAINTEXT_ACCEPT_BOTH,
                 Action::Clear => FlowAction::Plaintext,
@@ -200,12 +200,12 @@ const SEND_PLAINTEXT_ACCEPT_BOTH: FlowAction = FlowAction::Protect {
 ///
 /// Returns two lists. The first has the rules of `ours`, split and marked wherever `other` differs
 /// in what it encrypts. The second has the flows that `other` encrypts and `ours` does not cover.
-fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>) {
+fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
-    let reverse = reverse_rules(other);
+    let reverse = build_return_traffic_rules(other);
     let mut entries = Vec::new();
     for rule in ours {
-        let entry = |selector, other_encrypts| ListEntry {
+        let entry = |selector, other_encrypts| AccessListEntry {
             rule: Rule {
                 selector,
                 action: rule.action,
@@ -252,7 +252,7 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Sel
 
 /// Returns the firewall's implicit rules for return traffic. Each is an existing rule with source
 /// and destination swapped. Skips directions that already have an explicit rule.
-fn reverse_rules(rules: &[Rule]) -> Vec<Rule> {
+fn build_return_traffic_rules(rules: &[Rule]) -> Vec<Rule> {
     rules
         .iter()
         .map(|rule| Rule {

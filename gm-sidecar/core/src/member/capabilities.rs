@@ -6,11 +6,11 @@ use gikev2::wire::{EncryptionId, KeyWrapId, Proposal, ProtocolId, SequenceNumber
 /// Returns the proposals to advertise to third-party key servers (SAg payload). The list includes
 /// extra transforms that getvpn key servers never select.
 pub(super) fn third_party_proposals() -> Vec<Proposal> {
-    let mut proposals = proposals();
+    let mut proposals = supported_proposals();
     for proposal in &mut proposals {
         proposal.transforms.push(match proposal.protocol {
-            ProtocolId::ESP => Transform::sequence_numbers(SequenceNumbersId::SEQUENTIAL_32),
-            _ => Transform::encryption(EncryptionId::CHACHA20_POLY1305, None),
+            ProtocolId::ESP => Transform::new_sequence_numbers(SequenceNumbersId::SEQUENTIAL_32),
+            _ => Transform::new_encryption(EncryptionId::CHACHA20_POLY1305, None),
         });
     }
     proposals
@@ -18,26 +18,24 @@ pub(super) fn third_party_proposals() -> Vec<Proposal> {
 
 /// Returns the ESP and Rekey SA algorithms that this member supports (SAg payload). Both proposals
 /// have the same number, because any ESP choice works with any Rekey SA choice.
-pub(super) fn proposals() -> Vec<Proposal> {
-    let aes_256 = Transform::encryption(EncryptionId::AES_GCM_16, Some(256));
-    let aes_128 = Transform::encryption(EncryptionId::AES_GCM_16, Some(128));
-    let chacha = Transform::encryption(EncryptionId::CHACHA20_POLY1305, None);
+pub(super) fn supported_proposals() -> Vec<Proposal> {
+    let aes_256 = Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256));
+    let aes_128 = Transform::new_encryption(EncryptionId::AES_GCM_16, Some(128));
+    let chacha = Transform::new_encryption(EncryptionId::CHACHA20_POLY1305, None);
     let esp = vec![
         aes_256.clone(),
         aes_128.clone(),
         chacha,
-        Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+        Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ];
     let mut rekey = vec![
         aes_256,
         aes_128,
-        Transform::key_wrap(KeyWrapId::KW_5649_256),
+        Transform::new_key_wrap(KeyWrapId::KW_5649_256),
     ];
-    rekey.extend(
-        SignatureAlgorithm::ALL
-            .iter()
-            .map(|algorithm| Transform::digital_signature(algorithm.algorithm_identifier())),
-    );
+    rekey.extend(SignatureAlgorithm::ALL.iter().map(|algorithm| {
+        Transform::new_signature_authentication(algorithm.algorithm_identifier())
+    }));
     vec![
         Proposal::new(1, ProtocolId::ESP, esp),
         Proposal::new(1, ProtocolId::GIKE_UPDATE, rekey),

@@ -6,7 +6,7 @@
 //! several seconds, the local pseudotime is wrong. The member then re-registers to reset it.
 
 /// Threshold for reporting clock skew. Packets must be rejected in this many one-second intervals.
-const MIN_SKEWED_SAMPLES: u8 = 3;
+const MIN_SAMPLES_TO_REPORT_SKEW: u8 = 3;
 
 /// Minimum interval between pseudotime queries, in one-second samples. Without this limit, one
 /// sender with a wrong clock would make all members query constantly.
@@ -14,7 +14,7 @@ const QUERY_COOLDOWN_SAMPLES: u8 = 60;
 
 /// The extent of pseudotime skew, as inferred from rejected packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Skew {
+pub(super) enum ClockSkew {
     None,
     /// The local pseudotime differs from that of at least one sender.
     Minority,
@@ -36,7 +36,7 @@ pub(super) struct SkewDetector {
 
 impl SkewDetector {
     /// Returns whether the rate limit allows a pseudotime query now. If so, starts the cooldown.
-    pub(super) fn try_start_query(&mut self) -> bool {
+    pub(super) fn try_start_time_query(&mut self) -> bool {
         let allowed = self.cooldown == 0;
         if allowed {
             self.cooldown = QUERY_COOLDOWN_SAMPLES;
@@ -48,7 +48,7 @@ impl SkewDetector {
     ///
     /// `rejected` is the number of packets that failed the time-based anti-replay check. The
     /// detector starts over after it reports skew.
-    pub(super) fn sample(&mut self, rejected: u64, accepted: u64) -> Skew {
+    pub(super) fn record_sample(&mut self, rejected: u64, accepted: u64) -> ClockSkew {
         let (newly_rejected, newly_accepted) = (
             rejected.saturating_sub(self.rejected),
             accepted.saturating_sub(self.accepted),
@@ -63,16 +63,16 @@ impl SkewDetector {
         } else if newly_accepted > 0 {
             self.majority_streak = 0;
         }
-        let is_majority = self.majority_streak >= MIN_SKEWED_SAMPLES;
-        if !is_majority && (self.skewed_samples < MIN_SKEWED_SAMPLES || self.cooldown > 0) {
-            return Skew::None;
+        let is_majority = self.majority_streak >= MIN_SAMPLES_TO_REPORT_SKEW;
+        if !is_majority && (self.skewed_samples < MIN_SAMPLES_TO_REPORT_SKEW || self.cooldown > 0) {
+            return ClockSkew::None;
         }
         (self.skewed_samples, self.cooldown) = (0, QUERY_COOLDOWN_SAMPLES);
         if is_majority {
             self.majority_streak = 0;
-            return Skew::Majority;
+            return ClockSkew::Majority;
         }
-        Skew::Minority
+        ClockSkew::Minority
     }
 }
 
@@ -83,28 +83,28 @@ mod tests {
     #[test]
     fn reports_majority_skew_after_three_samples() {
         let mut detector = SkewDetector::default();
-        assert_eq!(detector.sample(5, 0), Skew::None);
-        assert_eq!(detector.sample(9, 1), Skew::None);
-        assert_eq!(detector.sample(12, 1), Skew::Majority);
+        assert_eq!(detector.record_sample(5, 0), ClockSkew::None);
+        assert_eq!(detector.record_sample(9, 1), ClockSkew::None);
+        assert_eq!(detector.record_sample(12, 1), ClockSkew::Majority);
         // Detection restarts after a report.
-        assert_eq!(detector.sample(15, 1), Skew::None);
+        assert_eq!(detector.record_sample(15, 1), ClockSkew::None);
     }
 
     #[test]
     fn minority_skew_is_rate_limited_and_idle_samples_are_ignored() {
         let mut detector = SkewDetector::default();
-        let samples = (1..=130).map(|second| detector.sample(second, second * 3));
+        let samples = (1..=130).map(|second| detector.record_sample(second, second * 3));
         let reported: Vec<usize> = samples
             .enumerate()
-            .filter(|(_, skew)| *skew != Skew::None)
-            .inspect(|(_, skew)| assert_eq!(*skew, Skew::Minority))
+            .filter(|(_, skew)| *skew != ClockSkew::None)
+            .inspect(|(_, skew)| assert_eq!(*skew, ClockSkew::Minority))
             .map(|(index, _)| index)
             .collect();
         assert_eq!(reported, [2, 62, 122]);
         let mut detector = SkewDetector::default();
-        assert_eq!(detector.sample(1, 0), Skew::None);
-        assert_eq!(detector.sample(1, 0), Skew::None);
-        assert_eq!(detector.sample(2, 0), Skew::None);
-        assert_eq!(detector.sample(3, 0), Skew::Majority);
+        assert_eq!(detector.record_sample(1, 0), ClockSkew::None);
+        assert_eq!(detector.record_sample(1, 0), ClockSkew::None);
+        assert_eq!(detector.record_sample(2, 0), ClockSkew::None);
+        assert_eq!(detector.record_sample(3, 0), ClockSkew::Majority);
     }
 }

@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_range_splits_into_the_fewest_networks() {
         let networks: Vec<String> = range("10.0.0.1", "10.0.0.6")
-            .networks()
+            .cidr_prefixes()
             .iter()
             .map(ToString::to_string)
             .collect();
@@ -127,7 +127,7 @@ mod tests {
             networks,
             ["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/31", "10.0.0.6/32"]
         );
-        assert_eq!(Family::V6.address_range().networks().len(), 1);
+        assert_eq!(Family::V6.address_range().cidr_prefixes().len(), 1);
     }
 
     #[test]

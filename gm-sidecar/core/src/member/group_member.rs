@@ -13,11 +13,11 @@ use gikev2::wire::ExchangeType;
 use gikev2::{Entropy, Transmit};
 
 use super::GroupReport;
-use super::clock_skew::{Skew, SkewDetector};
+use super::clock_skew::{ClockSkew, SkewDetector};
 use super::event::MemberEvent;
 use super::membership::Membership;
 use super::settings::GroupSettings;
-use super::traffic_plan::{FlowAction, Origin, PlanEntry, TrafficPlan};
+use super::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 use crate::data_plane::DataPlane;
 use crate::esp::Spi;
 use crate::spd::Selector;
@@ -201,7 +201,8 @@ impl GroupMember {
             _ => ExchangeType::GSA_REKEY.0,
         };
         if exchange == Some(&rekey) {
-            let owns = |membership: &Membership| membership.owns_rekey(local, remote, datagram);
+            let owns =
+                |membership: &Membership| membership.has_sa_for_rekey(local, remote, datagram);
             let recipients = match self.memberships.iter().position(owns) {
                 Some(owner) => &mut self.memberships[owner..=owner],
                 // Pass the rekey to all memberships, because its SPI matches no current Rekey SA. A
@@ -245,7 +246,7 @@ impl GroupMember {
             // uses a retired key, which has two possible causes. Either the sender missed a rekey,
             // or the key servers and newly registered members have a slow clock. The query lets the
             // key servers detect a slow clock.
-            if self.skew.try_start_query() {
+            if self.skew.try_start_time_query() {
                 for membership in &mut self.memberships {
                     membership.resync_pseudotime(now, entropy);
                 }
@@ -269,10 +270,10 @@ impl GroupMember {
     /// The restored IV counters may already have been used with the same keys. The member therefore
     /// stops using all keys and re-registers with each group to get fresh Sender-IDs. Protected
     /// traffic never falls back to plaintext.
-    pub fn handle_clone(&mut self, now: Instant) {
+    pub fn handle_vm_clone(&mut self, now: Instant) {
         self.leave_messages.clear();
         for membership in &mut self.memberships {
-            membership.handle_clone(now);
+            membership.handle_vm_clone(now);
         }
     }
 
@@ -299,13 +300,13 @@ impl GroupMember {
         accepted: u64,
         entropy: &mut dyn Entropy,
     ) {
-        let skew = self.skew.sample(rejected, accepted);
-        if skew == Skew::None {
+        let skew = self.skew.record_sample(rejected, accepted);
+        if skew == ClockSkew::None {
             return;
         }
         for membership in &mut self.memberships {
             membership.resync_pseudotime(now, entropy);
-            if skew == Skew::Majority {
+            if skew == ClockSkew::Majority {
                 membership.handle_time_skew(now, entropy);
             }
         }
@@ -333,10 +334,10 @@ impl GroupMember {
     }
 
     /// Returns whether any group's keys or policy changed since the last call.
-    pub fn take_changed(&mut self) -> bool {
+    pub fn take_changed_flag(&mut self) -> bool {
         let mut changed = std::mem::take(&mut self.changed);
         for membership in &mut self.memberships {
-            changed |= membership.take_changed();
+            changed |= membership.take_changed_flag();
         }
         changed
     }
@@ -362,11 +363,11 @@ impl GroupMember {
     }
 
     /// Returns the merged policy that the firewall and routes must enforce.
-    pub fn traffic_plan(&self) -> TrafficPlan {
+    pub fn build_traffic_plan(&self) -> TrafficPlan {
         let all = || self.memberships.iter();
         let bypass = all().flat_map(|membership| &membership.settings.bypass);
-        let local = bypass.map(|selector| PlanEntry {
-            origin: Origin::Local,
+        let local = bypass.map(|selector| KernelPolicyEntry {
+            origin: RuleOrigin::Local,
             treatment: FlowAction::Plaintext,
             selector: selector.clone(),
         });
@@ -375,7 +376,7 @@ impl GroupMember {
         let open =
             all().filter(|membership| !membership.is_failing_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.inbound_only);
-        let entries = local.chain(open.flat_map(Membership::traffic_plan_entries));
+        let entries = local.chain(open.flat_map(Membership::kernel_policy_entries));
         TrafficPlan {
             closed: self.is_failing_closed(),
             exposed: self.is_failing_open(),
@@ -391,7 +392,7 @@ impl GroupMember {
     }
 
     /// Returns the merged policy and SAs for the packet path.
-    pub fn data_plane(&self) -> DataPlane {
+    pub fn build_data_plane(&self) -> DataPlane {
         let mut plane = DataPlane::default();
         for (group, membership) in self.memberships.iter().enumerate() {
             let bypass = &membership.settings.bypass;
@@ -403,7 +404,7 @@ impl GroupMember {
             plane.groups.push(policy);
             plane
                 .associations
-                .extend(membership.keys.associations(group));
+                .extend(membership.keys.build_security_associations(group));
         }
         plane
     }

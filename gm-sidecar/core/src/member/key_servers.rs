@@ -46,7 +46,7 @@ impl KeyServerList {
     /// list.
     ///
     /// `responded` indicates whether the key server that just failed sent any response.
-    pub(super) fn advance(&mut self, responded: bool) -> bool {
+    pub(super) fn advance_to_next_server(&mut self, responded: bool) -> bool {
         self.unresponsive
             .extend(self.current().filter(|_| !responded));
         self.position += 1;
@@ -79,14 +79,14 @@ mod tests {
             .to_vec();
         let mut list = KeyServerList::new(servers.clone());
         assert_eq!(list.current(), Some(servers[0]));
-        assert!(list.advance(true));
+        assert!(list.advance_to_next_server(true));
         assert_eq!(list.current(), Some(servers[1]));
-        assert!(!list.advance(true));
+        assert!(!list.advance_to_next_server(true));
         assert_eq!(
             (list.current(), list.failed_round_count()),
             (Some(servers[0]), 1)
         );
-        list.advance(true);
+        list.advance_to_next_server(true);
         list.reset();
         assert_eq!(
             (list.current(), list.failed_round_count()),
@@ -103,7 +103,7 @@ mod tests {
         let mut round = |responses: [bool; 4]| {
             responses.map(|responded| {
                 let tried = list.current().expect("a key server");
-                list.advance(responded);
+                list.advance_to_next_server(responded);
                 servers.iter().position(|server| *server == tried)
             })
         };

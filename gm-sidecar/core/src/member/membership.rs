@@ -51,7 +51,7 @@ use super::policy::GroupPolicy;
 use super::pseudotime::PseudotimeEstimate;
 use super::settings::GroupSettings;
 use super::traffic_keys::{TrafficKeys, compute_soft_expiry};
-use super::traffic_plan::PlanEntry;
+use super::traffic_plan::KernelPolicyEntry;
 use crate::data_plane;
 use crate::esp::Spi;
 
@@ -108,7 +108,7 @@ pub struct Membership {
     position_at_attempt: Option<RekeyPosition>,
     could_send: bool,
     changed: bool,
-    statistics: Statistics,
+    statistics: MembershipStatistics,
     transmits: VecDeque<Transmit>,
     events: VecDeque<MemberEventKind>,
 }
@@ -129,7 +129,7 @@ struct RegistrationInfo {
 impl RegistrationInfo {
     /// Returns the `(local, remote)` addresses to use when sending to `key_server` without an IKE
     /// SA.
-    fn endpoints_for(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
+    fn local_and_remote_addresses(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
         if self.local.port() == NAT_TRAVERSAL_PORT {
             key_server.set_port(NAT_TRAVERSAL_PORT);
         }
@@ -138,7 +138,7 @@ impl RegistrationInfo {
 }
 
 #[derive(Default)]
-struct Statistics {
+struct MembershipStatistics {
     registrations: u64,
     failed_attempts: u64,
     rekeys_accepted: u64,
@@ -194,7 +194,7 @@ impl Membership {
             position_at_attempt: None,
             could_send: false,
             changed: true,
-            statistics: Statistics::default(),
+            statistics: MembershipStatistics::default(),
             transmits: VecDeque::new(),
             events: VecDeque::new(),
             settings,
@@ -251,7 +251,7 @@ impl Membership {
         if let Some(session) = &mut self.session {
             session.initiator.handle_timeout(now, entropy);
         }
-        self.drain_session(now, entropy);
+        self.process_initiator_output(now, entropy);
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
         }
@@ -271,7 +271,7 @@ impl Membership {
                 self.check_soft_limits(now);
             }
             if self.next_attempt.is_some_and(|(at, _)| at <= now) {
-                self.start_attempt(now, entropy);
+                self.start_registration_attempt(now, entropy);
             }
         }
     }
@@ -320,7 +320,7 @@ impl Membership {
     }
 
     /// Returns whether keys or policy changed since the last call.
-    pub fn take_changed(&mut self) -> bool {
+    pub fn take_changed_flag(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
 
@@ -354,8 +354,8 @@ impl Membership {
             .session
             .as_mut()
             .and_then(Session::gikev2_initiator_mut);
-        let sent = ike_sa.is_some_and(|ike_sa| ike_sa.leave(now, &group, false, entropy));
-        self.drain_session(now, entropy);
+        let sent = ike_sa.is_some_and(|ike_sa| ike_sa.leave_group(now, &group, false, entropy));
+        self.process_initiator_output(now, entropy);
         sent
     }
 
@@ -368,7 +368,7 @@ impl Membership {
     pub fn data_plane_group(&self) -> data_plane::Group {
         data_plane::Group {
             group_id: self.settings.group_id,
-            direction: self.policy.direction(self.settings.direction),
+            direction: self.policy.effective_direction(self.settings.direction),
             rules: self.list.rules(),
             transition_rules: self.list.transition_rules.clone(),
             pseudotime: self.pseudotime.get(),
@@ -376,9 +376,9 @@ impl Membership {
     }
 
     /// Returns the group's access list as entries for the kernel to enforce.
-    pub(super) fn traffic_plan_entries(&self) -> impl Iterator<Item = PlanEntry> {
+    pub(super) fn kernel_policy_entries(&self) -> impl Iterator<Item = KernelPolicyEntry> {
         let direction = self.settings.direction;
-        let encrypts = self.policy.direction(direction) == data_plane::Direction::Both;
+        let encrypts = self.policy.effective_direction(direction) == data_plane::Direction::Both;
         let rejects_plaintext = self.policy.rejects_plaintext(direction);
         self.list
             .kernel_policy_entries(self.group_id(), encrypts, rejects_plaintext)
@@ -397,7 +397,9 @@ impl Membership {
 
     /// Updates the multicast rekey address from the Rekey SA policy in `gsa`.
     fn update_rekey_multicast_address(&mut self, gsa: &GroupSecurityAssociation) {
-        let Some(policy) = gsa.rekey() else { return };
+        let Some(policy) = gsa.rekey_sa_policy() else {
+            return;
+        };
         let destination = &policy.destination;
         let address = destination.addresses.start();
         let single = address == destination.addresses.end();

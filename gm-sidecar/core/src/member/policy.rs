@@ -40,12 +40,12 @@ pub(super) struct GroupPolicy {
 impl GroupPolicy {
     /// Builds a new policy from a registration's GSA payload. Keeps only the existing SA numbering
     /// (`implicit_associations`), because the installed keys use those numbers.
-    pub(super) fn rebuild(&self, gsa: &GroupSecurityAssociation) -> Self {
+    pub(super) fn rebuild_from_gsa(&self, gsa: &GroupSecurityAssociation) -> Self {
         let mut policy = Self {
             implicit_associations: self.implicit_associations.clone(),
             ..Self::default()
         };
-        policy.update(gsa);
+        policy.merge_gsa(gsa);
         policy
     }
 
@@ -53,7 +53,7 @@ impl GroupPolicy {
     ///
     /// There is one exception. If the group has no access list, omitted activation and deactivation
     /// delays are reset.
-    pub(super) fn update(&mut self, gsa: &GroupSecurityAssociation) {
+    pub(super) fn merge_gsa(&mut self, gsa: &GroupSecurityAssociation) {
         self.assign_association_numbers(gsa);
         let group_wide = gsa.group_wide.as_ref();
         let list = group_wide.and_then(|policy| policy.access_list.as_ref());
@@ -65,7 +65,7 @@ impl GroupPolicy {
                     && it.selector == Selector::from_address_ranges(marker, marker)
             };
             self.accepts_unencrypted = self.rules.extract_if(.., is_marker).count() > 0;
-            ensure_hello_port_protected(&mut self.rules);
+            ensure_peer_announcements_encrypted(&mut self.rules);
             self.has_access_list = true;
         } else if !self.has_access_list {
             self.add_rules_from_selectors(gsa);
@@ -96,7 +96,7 @@ impl GroupPolicy {
     }
 
     fn assign_association_numbers(&mut self, gsa: &GroupSecurityAssociation) {
-        for policy in gsa.data() {
+        for policy in gsa.data_sa_policies() {
             let selectors = (policy.source, policy.destination);
             if policy.association.is_none() && !self.implicit_associations.contains(&selectors) {
                 self.implicit_associations.push(selectors);
@@ -126,7 +126,7 @@ impl GroupPolicy {
     ///
     /// The number comes from a getvpn-specific attribute. Without that attribute, SAs with equal
     /// selectors get the same number in every message.
-    pub(super) fn numbered_sa_policies<'a>(
+    pub(super) fn sa_policies_with_numbers<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,
     ) -> Vec<(u16, &'a DataSaPolicy)> {
@@ -138,7 +138,7 @@ impl GroupPolicy {
                 .position(|known| *known == selectors);
             u16::try_from(index.unwrap_or(usize::MAX)).unwrap_or(u16::MAX)
         };
-        gsa.data()
+        gsa.data_sa_policies()
             .map(|policy| (policy.association.unwrap_or_else(|| number(policy)), policy))
             .collect()
     }
@@ -146,7 +146,7 @@ impl GroupPolicy {
     /// Adds a protect rule for the selectors of each data SA. Without a rule, the SA's traffic
     /// would leave unencrypted.
     fn add_rules_from_selectors(&mut self, gsa: &GroupSecurityAssociation) {
-        for (association, policy) in self.numbered_sa_policies(gsa) {
+        for (association, policy) in self.sa_policies_with_numbers(gsa) {
             let protocol = match (policy.source.protocol, policy.destination.protocol) {
                 (0, destination) => destination,
                 (source, _) => source,
@@ -169,7 +169,7 @@ impl GroupPolicy {
 
     /// Returns the directions in which this member uses the group's SAs. Combines the member's
     /// setting with the group's receive-only flag.
-    pub(super) fn direction(&self, direction: MemberDirection) -> Direction {
+    pub(super) fn effective_direction(&self, direction: MemberDirection) -> Direction {
         match direction {
             MemberDirection::Inherit if self.receive_only => Direction::ReceiveOnly,
             MemberDirection::InboundOnly => Direction::ReceiveOnly,
@@ -181,7 +181,7 @@ impl GroupPolicy {
 
     /// Returns whether this member rejects plaintext packets of protected flows.
     pub(super) fn rejects_plaintext(&self, direction: MemberDirection) -> bool {
-        self.direction(direction) == Direction::Both
+        self.effective_direction(direction) == Direction::Both
             && direction != MemberDirection::InboundOptional
             && !(direction == MemberDirection::Inherit && self.accepts_unencrypted)
     }
@@ -191,7 +191,7 @@ impl GroupPolicy {
 ///
 /// Rules refer to SAs by an association number. The key server assigns a new number whenever an SA
 /// parameter changes.
-pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16, u16)> {
+pub(super) fn find_renumbered_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16, u16)> {
     let number = |rule: &Rule| match rule.action {
         Action::Protect { association } => Some(association),
         Action::Clear => None,
@@ -224,7 +224,7 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
 ///
 /// This applies to each address family that has a member-to-member rule, regardless of that rule's
 /// ports.
-fn ensure_hello_port_protected(rules: &mut Vec<Rule>) {
+fn ensure_peer_announcements_encrypted(rules: &mut Vec<Rule>) {
     for family in [Family::V4, Family::V6] {
         let mut of_family = rules.iter().filter(|it| it.selector.family() == family);
         let is_first = |it: &Rule| it.selector.is_between_members() || it.action == Action::Clear;
@@ -298,9 +298,9 @@ mod tests {
             addresses: AddressRange::ANY_V4,
         };
         let protects = |source, destination| {
-            let policy = DataSaPolicy::esp(Spi(0x1700), source, destination, Vec::new());
+            let policy = DataSaPolicy::new_esp(Spi(0x1700), source, destination, Vec::new());
             let mut group = GroupPolicy::default();
-            group.update(&GroupSecurityAssociation {
+            group.merge_gsa(&GroupSecurityAssociation {
                 policies: vec![SaPolicy::Data(policy)],
                 group_wide: None,
             });

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use crate::data_plane::Pseudotime;
 
 /// Maximum message age that counts as normal network delay.
-const MAX_TRANSIT_DELAY: Duration = Duration::from_millis(250);
+const MAX_NORMAL_NETWORK_DELAY: Duration = Duration::from_millis(250);
 
 /// Timeout for a pseudotime query. A slower response is too imprecise to use.
 pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl PseudotimeEstimate {
 
     /// Moves the local pseudotime forward to a rekey's timestamp if the timestamp is later. Returns
     /// the estimated age of the rekey.
-    pub(super) fn advance(&mut self, now: Instant, milliseconds: u64) -> Duration {
+    pub(super) fn advance_to_timestamp(&mut self, now: Instant, milliseconds: u64) -> Duration {
         let ours = self.current.map(|estimate| estimate.milliseconds_at(now));
         match ours.and_then(|ours| ours.checked_sub(milliseconds)) {
             Some(behind) => Duration::from_millis(behind),
@@ -80,7 +80,7 @@ impl PseudotimeEstimate {
 
     /// Corrects the local pseudotime with a key server's response. `sent_at` is the time at which
     /// the query was sent. Returns `None` if no correction was made.
-    pub(super) fn correct(
+    pub(super) fn apply_time_response(
         &mut self,
         sent_at: Instant,
         now: Instant,
@@ -106,8 +106,8 @@ impl PseudotimeEstimate {
 }
 
 /// Returns whether a message's apparent `age` is large enough to warrant a pseudotime query.
-pub(super) fn exceeds_transit_delay(age: Duration) -> bool {
-    age > MAX_TRANSIT_DELAY
+pub(super) fn exceeds_normal_network_delay(age: Duration) -> bool {
+    age > MAX_NORMAL_NETWORK_DELAY
 }
 
 #[cfg(test)]
@@ -122,12 +122,15 @@ mod tests {
     fn rekey_only_advances_estimate_and_returns_age() {
         let start = Instant::now();
         let mut estimate = PseudotimeEstimate::default();
-        assert_eq!(estimate.advance(start, 5_000), Duration::ZERO);
+        assert_eq!(estimate.advance_to_timestamp(start, 5_000), Duration::ZERO);
         let later = start + Duration::from_secs(10);
         // The estimate has reached 15,000 ms.
-        assert_eq!(estimate.advance(later, 12_000), Duration::from_secs(3));
+        assert_eq!(
+            estimate.advance_to_timestamp(later, 12_000),
+            Duration::from_secs(3)
+        );
         assert_eq!(estimate_at(&estimate, later), Some(15_000));
-        assert_eq!(estimate.advance(later, 15_500), Duration::ZERO);
+        assert_eq!(estimate.advance_to_timestamp(later, 15_500), Duration::ZERO);
         assert_eq!(estimate_at(&estimate, later), Some(15_500));
         estimate.set(later, 100);
         assert_eq!(estimate_at(&estimate, later), Some(100));
@@ -139,16 +142,22 @@ mod tests {
         let after = |milliseconds: u64| start + Duration::from_millis(milliseconds);
         let mut estimate = PseudotimeEstimate::default();
         estimate.set(start, 20_000);
-        let early = estimate.correct(start, after(100), 15_050);
+        let early = estimate.apply_time_response(start, after(100), 15_050);
         assert_eq!(early, Some(ClockCorrection::Later(Duration::from_secs(5))));
         assert_eq!(estimate_at(&estimate, after(100)), Some(15_100));
-        let late = estimate.correct(after(100), after(200), 18_000);
+        let late = estimate.apply_time_response(after(100), after(200), 18_000);
         let by = Duration::from_millis(2_850);
         assert_eq!(late, Some(ClockCorrection::Earlier(by)));
         assert_eq!(estimate_at(&estimate, after(200)), Some(18_050));
-        assert_eq!(estimate.correct(after(200), after(1_201), 10_000), None);
+        assert_eq!(
+            estimate.apply_time_response(after(200), after(1_201), 10_000),
+            None
+        );
         // An error within half the round-trip time needs no correction.
-        assert_eq!(estimate.correct(after(200), after(400), 18_100), None);
+        assert_eq!(
+            estimate.apply_time_response(after(200), after(400), 18_100),
+            None
+        );
         assert_eq!(estimate_at(&estimate, after(200)), Some(18_050));
     }
 }

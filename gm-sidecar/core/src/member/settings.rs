@@ -120,7 +120,7 @@ impl GroupSettings {
     }
 
     /// Returns whether `identity` is acceptable for the key server at `address`.
-    pub(super) fn trusts(&self, address: SocketAddr, identity: &Identification) -> bool {
+    pub(super) fn trusts_key_server(&self, address: SocketAddr, identity: &Identification) -> bool {
         match &self.protocol {
             Protocol::GIkev2 => {
                 let mut patterns = self.key_server_identities.iter();
@@ -130,7 +130,7 @@ impl GroupSettings {
                 // With a pre-shared key, accept any IP address as the identity, because a key
                 // server behind NAT presents its private address. The pre-shared key already
                 // authenticates the key server.
-                (identity.is_address() && self.gdoi_certificate.is_none())
+                (identity.is_ip_address() && self.gdoi_certificate.is_none())
                     || gdoi::phase1::identity_matches_address(identity, address.ip())
                     || names.key_servers.contains(identity)
             }

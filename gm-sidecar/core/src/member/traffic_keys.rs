@@ -21,7 +21,7 @@ pub(super) use self::key_validation::{
 
 use super::pseudotime::ClockCorrection;
 use super::{KeyPhase, TrafficKeyReport};
-use crate::data_plane::{AntiReplay, SecurityAssociation};
+use crate::data_plane::{AntiReplaySettings, SecurityAssociation};
 use crate::esp::{Algorithm, Encapsulation, KeyMaterial, SenderId, SequenceNumbering, Spi};
 use crate::ip::Family;
 
@@ -66,7 +66,7 @@ struct TrafficKey {
     family: Family,
     algorithm: Algorithm,
     secret: Secret,
-    anti_replay: AntiReplay,
+    anti_replay: AntiReplaySettings,
     numbering: SequenceNumbering,
     encapsulation: Encapsulation,
     /// Whether this SA is retired when a newer SA covers the same traffic.
@@ -116,7 +116,7 @@ impl TrafficKey {
     }
 
     /// Schedules the key's deletion for `at`, unless an earlier deletion is already scheduled.
-    fn delete(&mut self, at: Instant) {
+    fn schedule_deletion(&mut self, at: Instant) {
         self.deleted = Some(self.deleted.map_or(at, |earlier| earlier.min(at)));
     }
 
@@ -127,7 +127,7 @@ impl TrafficKey {
     }
 
     /// Returns `false` if the key is retired, or if it will be deleted before it activates.
-    fn will_be_used(&self) -> bool {
+    fn will_be_used_for_sending(&self) -> bool {
         self.retired.is_none() && self.deleted.is_none_or(|at| self.activate_at < at)
     }
 }
@@ -142,7 +142,7 @@ impl TrafficKeys {
 
     /// Returns whether a received SA has already expired on this member and been replaced by an
     /// active SA.
-    pub(super) fn is_superseded(&self, candidate: &CandidateKey, now: Instant) -> bool {
+    pub(super) fn is_already_replaced(&self, candidate: &CandidateKey, now: Instant) -> bool {
         let CandidateKey(old) = candidate;
         let succeeds = |key: &TrafficKey| {
             old.replaceable
@@ -200,9 +200,9 @@ impl TrafficKeys {
 
     /// Schedules the deletion of each SA whose SPI satisfies the predicate. An SA that expires
     /// earlier is not affected.
-    pub(super) fn delete(&mut self, at: Instant, matches: impl Fn(Spi) -> bool) {
+    pub(super) fn schedule_deletion(&mut self, at: Instant, matches: impl Fn(Spi) -> bool) {
         for key in self.keys.iter_mut().filter(|key| matches(key.spi)) {
-            key.delete(at);
+            key.schedule_deletion(at);
         }
     }
 
@@ -233,7 +233,7 @@ impl TrafficKeys {
                 key.retired = Some(now);
             }
             let delete_at = grace.map_or(now, |grace| first.map_or(now, |at| at.max(now)) + grace);
-            key.delete(delete_at);
+            key.schedule_deletion(delete_at);
         }
     }
 
@@ -265,7 +265,7 @@ impl TrafficKeys {
     /// Sorts the keys and recomputes `stop_sending_at` and `delete_at` for each. Call after every
     /// change to the keys.
     pub(super) fn update_schedule(&mut self, deactivation_delay: Option<Duration>) {
-        self.retire_superseded(deactivation_delay.unwrap_or_default());
+        self.retire_superseded_keys(deactivation_delay.unwrap_or_default());
         // Among keys with the same activation time, treat the key that expires last as the newest.
         self.keys.sort_by_key(|key| {
             (
@@ -281,7 +281,7 @@ impl TrafficKeys {
             let successor = tail
                 .iter()
                 .take_while(|next| next.association_and_family() == key.association_and_family())
-                .find(|next| next.will_be_used());
+                .find(|next| next.will_be_used_for_sending());
             let delay = deactivation_delay.filter(|_| key.replaceable);
             let replaced = successor.and_then(|next| Some(next.activate_at + delay?));
             let ends = [replaced, key.deleted].into_iter().flatten();
@@ -302,7 +302,7 @@ impl TrafficKeys {
     }
 
     /// Returns whether any key uses time-based anti-replay.
-    pub(super) fn uses_time_window(&self) -> bool {
+    pub(super) fn uses_time_based_anti_replay(&self) -> bool {
         let mut keys = self.keys.iter();
         keys.any(|key| key.anti_replay.time_window.is_some())
     }
@@ -395,7 +395,10 @@ impl TrafficKeys {
 
     /// Builds the SAs for the data plane. Per-sender replay windows are disabled if the Sender-ID
     /// length is unknown.
-    pub(super) fn associations(&self, group: usize) -> Vec<Arc<SecurityAssociation>> {
+    pub(super) fn build_security_associations(
+        &self,
+        group: usize,
+    ) -> Vec<Arc<SecurityAssociation>> {
         self.keys
             .iter()
             .filter_map(|key| {
@@ -409,7 +412,7 @@ impl TrafficKeys {
                     group,
                     association: key.association,
                     family: key.family,
-                    key: material.with_numbering(key.numbering),
+                    key: material.with_sequence_numbering(key.numbering),
                     sender_id_bits: bits.unwrap_or(8),
                     sender_ids: match bits {
                         Some(_) => ids.clone(),

@@ -23,7 +23,7 @@ pub enum FlowAction {
 
 /// The source of an entry in the merged access list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum RuleOrigin {
     /// The member's local bypass list. Its selectors describe outbound packets. For inbound
     /// packets, source and destination are swapped.
     Local,
@@ -33,8 +33,8 @@ pub enum Origin {
 
 /// An entry in the merged access list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlanEntry {
-    pub origin: Origin,
+pub struct KernelPolicyEntry {
+    pub origin: RuleOrigin,
     pub treatment: FlowAction,
     pub selector: Selector,
 }
@@ -52,7 +52,7 @@ pub struct TrafficPlan {
     /// the outbound direction.
     pub allow_plaintext: Vec<Selector>,
     /// The merged access list: local bypass entries, then each group's list. The first match wins.
-    pub entries: Vec<PlanEntry>,
+    pub entries: Vec<KernelPolicyEntry>,
     /// Additional flows for which inbound ESP must be accepted. They are not in `entries`, but
     /// peers might encrypt them while the access list is changing. This field does not affect
     /// whether plaintext is allowed.
@@ -64,7 +64,7 @@ impl TrafficPlan {
     ///
     /// If `closed` is set, the policy drops everything except `allow_plaintext`. Otherwise it drops
     /// nothing.
-    pub fn before_registration(closed: bool, allow_plaintext: Vec<Selector>) -> Self {
+    pub fn for_unregistered_member(closed: bool, allow_plaintext: Vec<Selector>) -> Self {
         Self {
             closed,
             exposed: !closed,
@@ -95,7 +95,7 @@ impl TrafficPlan {
     }
 
     /// Returns whether switching to `next` could turn a currently encrypted flow into plaintext.
-    pub fn may_encrypt_more_than(&self, next: &Self) -> bool {
+    pub fn could_lose_encryption_in(&self, next: &Self) -> bool {
         let no_longer_protected = |flow: &Selector| {
             !next
                 .outbound_selectors(true)
@@ -125,7 +125,7 @@ impl TrafficPlan {
     pub fn member_to_member_group_ids(&self) -> impl Iterator<Item = u32> {
         let entries = self.entries.iter();
         entries.filter_map(|entry| match entry.origin {
-            Origin::Group(number) if entry.selector.is_between_members() => Some(number),
+            RuleOrigin::Group(number) if entry.selector.is_between_members() => Some(number),
             _ => None,
         })
     }

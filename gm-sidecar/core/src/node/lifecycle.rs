@@ -10,13 +10,13 @@ const TERMINATION_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The state of one supervised member.
 #[derive(Debug, Default)]
-pub struct Lifecycle {
-    process: Process,
+pub struct ProcessLifecycle {
+    process: ProcessState,
     mode: SupervisionState,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Process {
+enum ProcessState {
     #[default]
     NotStarted,
     Running {
@@ -65,23 +65,23 @@ pub enum StopAction {
     Done,
 }
 
-impl Lifecycle {
+impl ProcessLifecycle {
     /// Returns the next step in keeping the member running.
     pub fn poll_start(&self, now: Instant) -> StartAction {
         match self.process {
             _ if self.is_restart_disabled() => StartAction::Done,
-            Process::Running { .. } => StartAction::Done,
-            Process::Exited { restart_at } if now < restart_at => {
+            ProcessState::Running { .. } => StartAction::Done,
+            ProcessState::Exited { restart_at } if now < restart_at => {
                 StartAction::Backoff(restart_at.duration_since(now))
             }
-            Process::NotStarted | Process::Exited { .. } => StartAction::Spawn,
+            ProcessState::NotStarted | ProcessState::Exited { .. } => StartAction::Spawn,
         }
     }
 
     /// Disables restarts and returns the next action for stopping the process.
     pub fn poll_stop(&mut self, now: Instant) -> StopAction {
         self.disable_restarts();
-        let Process::Running { pid } = self.process else {
+        let ProcessState::Running { pid } = self.process else {
             return StopAction::Done;
         };
         match self.mode {
@@ -102,12 +102,12 @@ impl Lifecycle {
 
     /// Records that a process was spawned.
     pub fn handle_spawn(&mut self, pid: i32) {
-        self.process = Process::Running { pid };
+        self.process = ProcessState::Running { pid };
     }
 
     /// Records that the process was reaped or could not be spawned.
     pub fn handle_exit(&mut self, now: Instant) {
-        self.process = Process::Exited {
+        self.process = ProcessState::Exited {
             restart_at: now + RESTART_BACKOFF,
         };
     }
@@ -127,7 +127,7 @@ impl Lifecycle {
 
     /// Returns whether `pid` is the running process of this member.
     pub fn has_pid(&self, pid: i32) -> bool {
-        self.process == Process::Running { pid }
+        self.process == ProcessState::Running { pid }
     }
 }
 
@@ -135,8 +135,8 @@ impl Lifecycle {
 mod tests {
     use super::*;
 
-    fn running() -> (Lifecycle, Instant) {
-        let (mut member, now) = (Lifecycle::default(), Instant::now());
+    fn running() -> (ProcessLifecycle, Instant) {
+        let (mut member, now) = (ProcessLifecycle::default(), Instant::now());
         assert_eq!(member.poll_start(now), StartAction::Spawn);
         member.handle_spawn(7);
         (member, now)
@@ -201,7 +201,7 @@ mod tests {
     fn removal_cancels_a_pending_start_or_restart() {
         let (mut exited, now) = running();
         exited.handle_exit(now);
-        for mut member in [Lifecycle::default(), exited] {
+        for mut member in [ProcessLifecycle::default(), exited] {
             assert_eq!(member.poll_stop(now), StopAction::Done);
             assert_eq!(member.poll_start(now + RESTART_BACKOFF), StartAction::Done);
         }

@@ -13,14 +13,14 @@ const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// State of a rolling restart, in which a new node agent replaces all member processes. `M` is a
 /// handle to a member process.
 #[derive(Debug)]
-pub struct Takeover<M> {
+pub struct RollingRestart<M> {
     /// Deadline for all restarted members to receive their keys. This is `None` if no previous node
     /// agent is running. Members then start all at once.
     deadline: Option<Instant>,
     started: Vec<M>,
 }
 
-impl<M> Takeover<M> {
+impl<M> RollingRestart<M> {
     /// Starts taking over from the old node agent. Set `has_predecessor` if the old agent is still
     /// running its member processes.
     pub fn new(now: Instant, has_predecessor: bool) -> Self {
@@ -38,7 +38,7 @@ impl<M> Takeover<M> {
     }
 
     /// Records that a member was started.
-    pub fn handle_start(&mut self, member: M) {
+    pub fn record_started_member(&mut self, member: M) {
         self.started.push(member);
     }
 
@@ -56,16 +56,16 @@ mod tests {
     #[test]
     fn running_members_are_replaced_four_at_a_time_within_one_deadline() {
         let now = Instant::now();
-        let mut takeover = Takeover::new(now, true);
+        let mut takeover = RollingRestart::new(now, true);
         for member in 0..4 {
             assert_eq!(takeover.member_to_wait_for(now), None);
-            takeover.handle_start(member);
+            takeover.record_started_member(member);
         }
         assert_eq!(
             takeover.member_to_wait_for(now),
             Some((&0, now + MEMBER_START_TIMEOUT))
         );
-        takeover.handle_start(4);
+        takeover.record_started_member(4);
         let deadline = now + KEY_WAIT_TIMEOUT;
         assert_eq!(takeover.member_to_wait_for(deadline), Some((&1, deadline)));
         assert_eq!(takeover.finish(), Some((vec![0, 1, 2, 3, 4], deadline)));
@@ -74,9 +74,9 @@ mod tests {
     #[test]
     fn without_a_predecessor_all_members_start_at_once() {
         let now = Instant::now();
-        let mut takeover = Takeover::new(now, false);
+        let mut takeover = RollingRestart::new(now, false);
         for member in 0..10 {
-            takeover.handle_start(member);
+            takeover.record_started_member(member);
             assert_eq!(takeover.member_to_wait_for(now), None);
         }
         assert_eq!(takeover.finish(), None);

@@ -7,10 +7,10 @@
 use super::Route;
 
 /// Maximum number of packets in a batch. This is the kernel's limit for UDP GSO.
-pub const MAX_SEGMENTS: usize = 64;
+pub const MAX_GSO_SEGMENTS: usize = 64;
 /// Maximum size in bytes of a GSO batch with several packets. This is the largest UDP payload over
 /// IPv4.
-const MAX_BURST_LEN: usize = 65_507;
+const MAX_BATCH_LEN: usize = 65_507;
 /// Buffer size of a GSO batch. It must fit the largest IP packet.
 const BUFFER_LEN: usize = 65_535;
 /// Maximum number of packets to process before all GSO batches are flushed. Without a limit, a
@@ -18,9 +18,9 @@ const BUFFER_LEN: usize = 65_535;
 /// window.
 const MAX_PACKETS_BETWEEN_FLUSHES: usize = 512;
 /// Maximum number of GSO batches that are being filled at the same time.
-const MAX_BURSTS: usize = 8;
+const MAX_OPEN_BATCHES: usize = 8;
 
-pub(super) struct Burst {
+pub(super) struct GsoBatch {
     bytes: Box<[u8]>,
     length: usize,
     segment: usize,
@@ -32,7 +32,7 @@ pub(super) struct Burst {
     inner_bytes: u64,
 }
 
-impl Burst {
+impl GsoBatch {
     fn new() -> Self {
         Self {
             bytes: vec![0; BUFFER_LEN].into_boxed_slice(),
@@ -48,8 +48,8 @@ impl Burst {
     fn can_append(&self, length: usize) -> bool {
         !self.closed
             && length <= self.segment
-            && self.count < MAX_SEGMENTS
-            && self.length + length <= MAX_BURST_LEN
+            && self.count < MAX_GSO_SEGMENTS
+            && self.length + length <= MAX_BATCH_LEN
     }
 
     /// Returns the route that all packets in this batch share, or `None` if the batch is empty.
@@ -66,7 +66,7 @@ impl Burst {
         self.segment
     }
 
-    pub(super) fn count(&self) -> u64 {
+    pub(super) fn packet_count(&self) -> u64 {
         self.count as u64
     }
 
@@ -85,7 +85,7 @@ impl Burst {
     }
 
     /// Reserves space for one more packet and returns that space for the caller to fill.
-    pub(super) fn append_slot(&mut self, length: usize, inner: usize) -> &mut [u8] {
+    pub(super) fn reserve_packet_space(&mut self, length: usize, inner: usize) -> &mut [u8] {
         if self.count == 0 {
             self.segment = length;
         }
@@ -102,8 +102,8 @@ impl Burst {
     }
 }
 
-pub(super) struct BurstPool {
-    bursts: Vec<Burst>,
+pub(super) struct GsoBatchPool {
+    batches: Vec<GsoBatch>,
     /// Index into `batches` of the most recently used GSO batch. Most packets are added to this
     /// batch.
     recent: usize,
@@ -113,10 +113,10 @@ pub(super) struct BurstPool {
     packets_since_flush: usize,
 }
 
-impl BurstPool {
+impl GsoBatchPool {
     pub(super) fn new() -> Self {
         Self {
-            bursts: vec![Burst::new()],
+            batches: vec![GsoBatch::new()],
             recent: 0,
             oldest: 0,
             packets_since_flush: 0,
@@ -125,54 +125,58 @@ impl BurstPool {
 
     /// Returns a GSO batch for this route with room for `length` more bytes. Calls `send` if a
     /// batch must be flushed first.
-    pub(super) fn acquire_burst(
+    pub(super) fn acquire_batch(
         &mut self,
         route: &Route,
         length: usize,
-        mut send: impl FnMut(&mut Burst),
-    ) -> &mut Burst {
+        mut send: impl FnMut(&mut GsoBatch),
+    ) -> &mut GsoBatch {
         if self.packets_since_flush >= MAX_PACKETS_BETWEEN_FLUSHES {
             self.flush(&mut send);
         }
         self.packets_since_flush += 1;
-        let index = self.select_burst(route, &mut send);
+        let index = self.select_batch(route, &mut send);
         self.recent = index;
-        let burst = &mut self.bursts[index];
-        if burst.route.is_some() && !burst.can_append(length) {
-            send(burst);
-            burst.clear();
+        let batch = &mut self.batches[index];
+        if batch.route.is_some() && !batch.can_append(length) {
+            send(batch);
+            batch.clear();
         }
-        burst.route = Some(*route);
-        burst
+        batch.route = Some(*route);
+        batch
     }
 
-    fn select_burst(&mut self, route: &Route, send: &mut impl FnMut(&mut Burst)) -> usize {
-        let has_route = |burst: &Burst| burst.route.as_ref() == Some(route);
-        if self.bursts.get(self.recent).is_some_and(has_route) {
+    fn select_batch(&mut self, route: &Route, send: &mut impl FnMut(&mut GsoBatch)) -> usize {
+        let has_route = |batch: &GsoBatch| batch.route.as_ref() == Some(route);
+        if self.batches.get(self.recent).is_some_and(has_route) {
             return self.recent;
         }
-        if let Some(index) = self.bursts.iter().position(has_route) {
+        if let Some(index) = self.batches.iter().position(has_route) {
             return index;
         }
-        if let Some(index) = self.bursts.iter().position(|burst| burst.route.is_none()) {
+        if let Some(index) = self.batches.iter().position(|batch| batch.route.is_none()) {
             return index;
         }
-        if self.bursts.len() < MAX_BURSTS {
-            self.bursts.push(Burst::new());
-            return self.bursts.len() - 1;
+        if self.batches.len() < MAX_OPEN_BATCHES {
+            self.batches.push(GsoBatch::new());
+            return self.batches.len() - 1;
         }
         let index = self.oldest;
-        self.oldest = (self.oldest + 1) % self.bursts.len();
-        send(&mut self.bursts[index]);
-        self.bursts[index].clear();
+        self.oldest = (self.oldest + 1) % self.batches.len();
+        send(&mut self.batches[index]);
+        self.batches[index].clear();
         index
     }
 
     /// Sends and clears every non-empty GSO batch.
-    pub(super) fn flush(&mut self, mut send: impl FnMut(&mut Burst)) {
-        for burst in self.bursts.iter_mut().filter(|burst| burst.route.is_some()) {
-            send(burst);
-            burst.clear();
+    pub(super) fn flush(&mut self, mut send: impl FnMut(&mut GsoBatch)) {
+        for batch in self
+            .batches
+            .iter_mut()
+            .filter(|batch| batch.route.is_some())
+        {
+            send(batch);
+            batch.clear();
         }
         self.oldest = 0;
         self.packets_since_flush = 0;

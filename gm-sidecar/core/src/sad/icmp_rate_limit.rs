@@ -32,7 +32,7 @@ impl IcmpRateLimiter {
 
     /// Sends a rate-limited ICMP "packet too big" error to the source of `packet`. `mtu` is the
     /// maximum packet size before encryption.
-    pub(super) fn send_too_big(
+    pub(super) fn send_packet_too_big(
         &mut self,
         packet: &[u8],
         header: &Header,

@@ -9,7 +9,7 @@ use super::{
     InstalledDataPlane, InstalledSa, OuterHeader, QueueCount, ReplayWindows, TrafficCounters,
 };
 use crate::drop_reason::DropReason;
-use crate::drop_sources::{Offence, Offender};
+use crate::drop_sources::{DropSource, InboundDropReason};
 use crate::esp::open::{EspHeader, open};
 use crate::esp::timestamp_header;
 use crate::esp::{SenderId, SequenceNumbering, Spi};
@@ -26,7 +26,7 @@ pub struct RejectedPacket {
     pub spi: Option<Spi>,
     /// The packet's sender, if the packet was authentic but failed an anti-replay check.
     /// Identifying the sender is rate-limited, so this is often `None` during a replay flood.
-    pub offender: Option<Offender>,
+    pub offender: Option<DropSource>,
 }
 
 /// The receiving half of the packet path; owned by one thread.
@@ -36,14 +36,14 @@ pub struct Inbound {
     verdicts: FlowCache<(u16, Verdict)>,
     /// Whether to accept multicast inner packets inside unicast ESP packets.
     unicast_copies: bool,
-    pending_totals: Option<PendingTotals>,
+    pending_totals: Option<UnflushedTrafficTotals>,
     attribution_limiter: ReplayDecryptionLimiter,
     /// The sender of the current packet, if the packet failed an anti-replay check.
-    offender: Option<Offender>,
+    offender: Option<DropSource>,
 }
 
 /// Traffic accepted on one SA but not yet added to its shared counters.
-struct PendingTotals {
+struct UnflushedTrafficTotals {
     counters: Arc<TrafficCounters>,
     packets: u64,
     bytes: u64,
@@ -103,7 +103,7 @@ impl Inbound {
             }
             _ => {
                 self.flush_counters();
-                self.pending_totals = Some(PendingTotals {
+                self.pending_totals = Some(UnflushedTrafficTotals {
                     counters: Arc::clone(&sa.counters),
                     packets: 1,
                     bytes,
@@ -128,7 +128,7 @@ impl Inbound {
                 offender: None,
             });
         };
-        self.open(installed, now, outer, &esp_header, packet)
+        self.decrypt_and_validate(installed, now, outer, &esp_header, packet)
             .map_err(|reason| RejectedPacket {
                 reason,
                 spi: Some(esp_header.spi),
@@ -136,7 +136,7 @@ impl Inbound {
             })
     }
 
-    fn open(
+    fn decrypt_and_validate(
         &mut self,
         installed: &InstalledDataPlane,
         now: Instant,
@@ -145,13 +145,13 @@ impl Inbound {
         packet: &mut [u8],
     ) -> Result<Range<usize>, DropReason> {
         let sa = find_sa(installed, outer, esp_header.spi)?;
-        if !sa.can_open_at(now) {
+        if !sa.can_decrypt_at(now) {
             return Err(DropReason::SecurityAssociationExpired);
         }
         if sa.encapsulation != outer.encapsulation {
             return Err(DropReason::WrongEncapsulation);
         }
-        let (sender, counter) = sa.iv.read(esp_header.iv);
+        let (sender, counter) = sa.iv.decode_iv(esp_header.iv);
         if sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
         }
@@ -159,12 +159,12 @@ impl Inbound {
         // sequence numbers continue across Sender-ID changes.
         let (window_sender, number) = match sa.numbering {
             SequenceNumbering::PerSender => (sender, counter),
-            SequenceNumbering::Sequential => (SenderId(0), esp_header.sequence().into()),
+            SequenceNumbering::Sequential => (SenderId(0), esp_header.sequence_number().into()),
         };
         let mut replay = sa
             .anti_replay
             .sender_window
-            .then(|| self.windows.table_for(window_sender));
+            .then(|| self.windows.lock_table_for_sender(window_sender));
         let suspect = || SuspectedReplay {
             installed,
             sa,
@@ -173,7 +173,7 @@ impl Inbound {
             now,
         };
         if let Some(replay) = &mut replay
-            && !replay.check(sa.windows, window_sender, number)
+            && !replay.check_replay(sa.windows, window_sender, number)
         {
             if self.attribution_limiter.try_acquire(now) {
                 self.offender = suspect().identify_sender(esp_header, packet);
@@ -196,11 +196,11 @@ impl Inbound {
                 .ok_or(DropReason::NoPseudotime)?;
             if !timestamp_header::is_within_time_window(sent, ours, window) {
                 let offence = if sent < ours {
-                    Offence::TooOld
+                    InboundDropReason::TooOld
                 } else {
-                    Offence::TooNew
+                    InboundDropReason::TooNew
                 };
-                self.offender = Some(suspect().to_offender(packet, &opened, offence));
+                self.offender = Some(suspect().build_drop_record(packet, &opened, offence));
                 return Err(DropReason::OutsideTimeWindow);
             }
         }
@@ -278,8 +278,10 @@ fn find_sa<'i>(
             let list = installed.access_list();
             let of_family = || several.iter().filter(|sa| sa.family == family);
             of_family()
-                .find(|sa| list.protects_addresses(family, source, destination, sa.group))
-                .or_else(|| of_family().find(|sa| list.has_member_rule(family, sa.group)))
+                .find(|sa| {
+                    list.has_encrypt_rule_for_addresses(family, source, destination, sa.group)
+                })
+                .or_else(|| of_family().find(|sa| list.has_member_to_member_rule(family, sa.group)))
                 .ok_or(DropReason::UnknownSpi)
         }
     }

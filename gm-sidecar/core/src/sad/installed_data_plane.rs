@@ -5,10 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::{CounterRegistry, ReplaySaId, SenderCounter, TrafficCounters};
-use crate::data_plane::{AntiReplay, DataPlane, Direction, Pseudotime, SecurityAssociation};
+use crate::data_plane::{
+    AntiReplaySettings, DataPlane, Direction, Pseudotime, SecurityAssociation,
+};
 use crate::esp::iv::IvFormat;
 use crate::esp::{
-    AeadProvider, Encapsulation, Layout, PacketAead, SenderId, SequenceNumbering, Spi,
+    AeadProvider, Encapsulation, EspLayout, PacketAead, SenderId, SequenceNumbering, Spi,
 };
 use crate::ip::Family;
 use crate::ip::flow::Flow;
@@ -59,7 +61,7 @@ pub struct InstalledSa {
     /// each queue. Empty if the member does not send with this SA.
     pub senders: Vec<(SenderId, Arc<SenderCounter>)>,
     pub counters: Arc<TrafficCounters>,
-    pub anti_replay: AntiReplay,
+    pub anti_replay: AntiReplaySettings,
     /// The ESP sequence numbering scheme.
     pub numbering: SequenceNumbering,
     /// The lookup key for this SA's replay windows.
@@ -98,7 +100,7 @@ impl InstalledSa {
             .map(|&sender| {
                 (
                     sender,
-                    registry.sender_counter(key, sender, iv, sa.key.numbering()),
+                    registry.sender_counter(key, sender, iv, sa.key.sequence_numbering()),
                 )
             })
             .collect();
@@ -118,7 +120,7 @@ impl InstalledSa {
             senders,
             counters: registry.traffic_counters(key),
             anti_replay: sa.anti_replay,
-            numbering: sa.key.numbering(),
+            numbering: sa.key.sequence_numbering(),
             windows: ReplaySaId::new(sa.spi, key),
             encapsulation: sa.encapsulation,
             byte_limit: sa.byte_limit.unwrap_or(u64::MAX),
@@ -136,8 +138,8 @@ impl InstalledSa {
     }
 
     /// Returns the SA's ESP packet layout.
-    pub fn layout(&self) -> Layout {
-        Layout {
+    pub fn layout(&self) -> EspLayout {
+        EspLayout {
             delay_header: self.anti_replay.time_window.is_some(),
         }
     }
@@ -152,13 +154,13 @@ impl InstalledSa {
 
     /// Returns whether the SA may be used for sending at `now`.
     #[inline]
-    pub fn can_seal_at(&self, now: Instant) -> bool {
+    pub fn can_encrypt_at(&self, now: Instant) -> bool {
         self.activate_at <= now && now < self.stop_sending_at && now < self.delete_at
     }
 
     /// Returns whether the SA may be used for receiving at `now`.
     #[inline]
-    pub fn can_open_at(&self, now: Instant) -> bool {
+    pub fn can_decrypt_at(&self, now: Instant) -> bool {
         now < self.delete_at
     }
 }
@@ -183,7 +185,7 @@ pub struct InstalledDataPlane {
     ///
     /// Entries are sorted by group, SA number and address family. Among equal entries, the latest
     /// activation comes first.
-    sealing: Vec<(OutboundSaLookupKey, usize)>,
+    outbound_sas: Vec<(OutboundSaLookupKey, usize)>,
     link_mtu: u16,
     inner_mtu: u16,
 }
@@ -199,7 +201,7 @@ impl InstalledDataPlane {
             transition_lists: Vec::new(),
             groups: Vec::new(),
             by_spi: Vec::new(),
-            sealing: Vec::new(),
+            outbound_sas: Vec::new(),
             link_mtu,
             inner_mtu: smallest_inner_mtu(link_mtu),
         }
@@ -282,7 +284,7 @@ impl InstalledDataPlane {
                 })
                 .collect(),
             by_spi,
-            sealing,
+            outbound_sas: sealing,
             link_mtu,
             inner_mtu,
         })
@@ -304,7 +306,7 @@ impl InstalledDataPlane {
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
-            ours => self.transition_verdicts(flow).next().unwrap_or(ours),
+            ours => self.lookup_in_transition_lists(flow).next().unwrap_or(ours),
         }
     }
 
@@ -315,13 +317,13 @@ impl InstalledDataPlane {
             group: sa.group,
             association: sa.association,
         };
-        self.transition_verdicts(flow)
+        self.lookup_in_transition_lists(flow)
             .any(|verdict| verdict == expected)
     }
 
     /// Looks up a flow in each access list that is being phased in or out. Returns only the
     /// verdicts that require encryption.
-    fn transition_verdicts(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
+    fn lookup_in_transition_lists(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
         self.transition_lists
             .iter()
             .filter_map(|&(group, ref list)| match list.lookup_in_group(flow, 0) {
@@ -333,7 +335,7 @@ impl InstalledDataPlane {
     }
 
     /// Returns all SAs, sorted by SPI.
-    pub fn associations(&self) -> &[InstalledSa] {
+    pub fn security_associations(&self) -> &[InstalledSa] {
         &self.by_spi
     }
 
@@ -358,10 +360,10 @@ impl InstalledDataPlane {
     }
 
     /// Returns whether an SA with this ID is installed.
-    pub(super) fn contains_sa(&self, owner: ReplaySaId) -> bool {
-        self.find_by_spi(owner.spi())
+    pub(super) fn contains_sa(&self, sa_id: ReplaySaId) -> bool {
+        self.find_by_spi(sa_id.spi())
             .iter()
-            .any(|sa| sa.windows == owner)
+            .any(|sa| sa.windows == sa_id)
     }
 
     /// Returns whether this member may send in the group at index `group`.
@@ -397,25 +399,25 @@ impl InstalledDataPlane {
         now: Instant,
     ) -> Option<&InstalledSa> {
         let key = (group, association, family);
-        let from = self.sealing.partition_point(|(other, _)| *other < key);
-        self.sealing[from..]
+        let from = self.outbound_sas.partition_point(|(other, _)| *other < key);
+        self.outbound_sas[from..]
             .iter()
             .take_while(|(other, _)| *other == key)
             .filter_map(|(_, at)| self.by_spi.get(*at))
-            .find(|sa| sa.can_seal_at(now))
+            .find(|sa| sa.can_encrypt_at(now))
     }
 }
 
 /// Returns the inner MTU for the worst-case overhead: IPv6, UDP encapsulation and a pseudotime
 /// header.
 fn smallest_inner_mtu(link_mtu: u16) -> u16 {
-    let layout = Layout { delay_header: true };
+    let layout = EspLayout { delay_header: true };
     max_inner_len(link_mtu, layout, Family::V6, Encapsulation::Udp)
 }
 
 fn max_inner_len(
     link_mtu: u16,
-    layout: Layout,
+    layout: EspLayout,
     family: Family,
     encapsulation: Encapsulation,
 ) -> u16 {

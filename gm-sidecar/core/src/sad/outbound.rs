@@ -7,9 +7,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::gso_batch::BurstPool;
+use super::gso_batch::GsoBatchPool;
 use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
-use super::pmtu_black_hole::{BlackHoleDetector, LARGE_PACKET_THRESHOLD, Segment, SegmentAction};
+use super::pmtu_black_hole::{
+    BlackHoleDetector, LARGE_PACKET_THRESHOLD, SegmentAction, TcpSequenceRange,
+};
 use super::pmtu_probes::PmtuProbes;
 use super::send_stats::SendStats;
 use super::{InstalledDataPlane, InstalledSa, PacketSink, Route, SenderCounter};
@@ -18,10 +20,10 @@ use crate::esp::seal::Sealer;
 use crate::ip::Family;
 use crate::ip::flow::Flow;
 use crate::ip::fragment::Fragments;
-use crate::ip::header::{Fragment, Header};
+use crate::ip::header::{FragmentKind, Header};
 use crate::ip::membership_report::is_membership_report;
 use crate::ip::segmentation::{Segments, complete_checksum};
-use crate::ip::virtio::{self, Segmentation, VirtioHeader};
+use crate::ip::virtio::{self, GsoType, VirtioHeader};
 use crate::ip::{mss, protocol};
 use crate::spd::{FlowCache, Verdict};
 
@@ -41,7 +43,7 @@ pub enum OutboundOutcome {
 
 /// The sending half of the packet path; owned by one thread.
 pub struct Outbound {
-    bursts: BurstPool,
+    batches: GsoBatchPool,
     verdicts: FlowCache<Verdict>,
     source_ports: u32,
     queue: usize,
@@ -81,7 +83,7 @@ impl Outbound {
     /// `source_ports` is the number of UDP source ports used for load balancing.
     pub fn new(drops: Arc<DropCounters>, source_ports: u32) -> Self {
         Self {
-            bursts: BurstPool::new(),
+            batches: GsoBatchPool::new(),
             verdicts: FlowCache::new(),
             source_ports: source_ports.max(1),
             queue: 0,
@@ -100,7 +102,7 @@ impl Outbound {
     }
 
     /// Returns the number of packets and inner bytes sent since the last call.
-    pub fn take_totals(&mut self) -> (u64, u64) {
+    pub fn take_sent_totals(&mut self) -> (u64, u64) {
         (
             std::mem::take(&mut self.stats.sent_packets),
             std::mem::take(&mut self.stats.sent_bytes),
@@ -109,7 +111,7 @@ impl Outbound {
 
     /// Records `mtu` as the outer path MTU to `destination`.
     pub fn learn_path_mtu(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
-        self.stats.paths.learn(destination, mtu, now);
+        self.stats.paths.record_path_mtu(destination, mtu, now);
     }
 
     /// Processes one read from the TUN device: a virtio header followed by a packet. May modify the
@@ -122,7 +124,7 @@ impl Outbound {
         read: &mut [u8],
         sink: &mut dyn PacketSink,
     ) -> OutboundOutcome {
-        match self.seal(installed, now, read, sink) {
+        match self.seal_tun_packet(installed, now, read, sink) {
             Ok(packets) => OutboundOutcome::Sealed(packets),
             Err(DropReason::NoPolicy) if is_igmp_or_mld(read) => OutboundOutcome::Ignored,
             Err(reason) => {
@@ -134,10 +136,11 @@ impl Outbound {
 
     /// Sends all queued ESP packets.
     pub fn flush(&mut self, now: Instant, sink: &mut dyn PacketSink) {
-        self.bursts.flush(|burst| self.stats.send(burst, now, sink));
+        self.batches
+            .flush(|batch| self.stats.send(batch, now, sink));
     }
 
-    fn seal(
+    fn seal_tun_packet(
         &mut self,
         installed: &InstalledDataPlane,
         now: Instant,
@@ -153,13 +156,14 @@ impl Outbound {
         if header.total_length != packet.len() {
             return Err(malformed);
         }
-        let mut context = self.classify(installed, now, &header)?;
-        if virtio.segmentation == Segmentation::None {
+        let mut context = self.build_seal_context(installed, now, &header)?;
+        if virtio.segmentation == GsoType::None {
             complete_checksum(packet, &virtio).map_err(|_| malformed)?;
-            mss::clamp(packet, &header, context.inner_mtu);
+            mss::clamp_mss(packet, &header, context.inner_mtu);
             if header.protocol == protocol::TCP
                 && packet.len() > LARGE_PACKET_THRESHOLD
-                && let Some(probe_size) = self.check_black_hole(&mut context, now, packet, &header)
+                && let Some(probe_size) =
+                    self.detect_pmtu_black_hole(&mut context, now, packet, &header)
                 && let Some(segments) = Segments::from_oversized_tcp(packet, &header, probe_size)
             {
                 return self.seal_segments(&context, now, sink, &segments);
@@ -169,23 +173,23 @@ impl Outbound {
         let is_large_tcp = header.protocol == protocol::TCP
             && usize::from(virtio.segment_size) > LARGE_PACKET_THRESHOLD;
         let probe_size = if is_large_tcp {
-            self.check_black_hole(&mut context, now, packet, &header)
+            self.detect_pmtu_black_hole(&mut context, now, packet, &header)
         } else {
             None
         };
         let mtu = probe_size.unwrap_or(context.inner_mtu);
         let segments = Segments::new(packet, &header, &virtio, mtu).map_err(|_| malformed)?;
-        if segments.length(0) <= mtu {
+        if segments.segment_length(0) <= mtu {
             return self.seal_segments(&context, now, sink, &segments);
         }
         // Split the UDP GSO packet and process each datagram separately, because the datagrams
         // exceed the path MTU.
         let mut datagram = std::mem::take(&mut self.datagram);
-        let sealed = (0..segments.count()).try_fold(0, |sum, index| {
+        let sealed = (0..segments.segment_count()).try_fold(0, |sum, index| {
             let datagram = datagram
-                .get_mut(..segments.length(index))
+                .get_mut(..segments.segment_length(index))
                 .ok_or(malformed)?;
-            segments.write(index, datagram);
+            segments.write_segment(index, datagram);
             let header = Header::parse(datagram).map_err(|_| malformed)?;
             Ok(sum + self.seal_non_gso_packet(&context, now, datagram, &header, sink)?)
         });
@@ -196,15 +200,15 @@ impl Outbound {
     /// Runs path MTU black hole detection on a TCP packet. If the packet should be split, returns
     /// the maximum size of each resulting inner packet.
     #[inline]
-    fn check_black_hole(
+    fn detect_pmtu_black_hole(
         &mut self,
         context: &mut SealContext<'_>,
         now: Instant,
         packet: &[u8],
         header: &Header,
     ) -> Option<usize> {
-        let segment = Segment::parse(packet, header)?;
-        match self.black_holes.observe(
+        let segment = TcpSequenceRange::parse(packet, header)?;
+        match self.black_holes.track_tcp_segment(
             context.flow,
             segment,
             (header.family, context.outer_mtu),
@@ -222,7 +226,7 @@ impl Outbound {
     }
 
     /// Looks up the policy, SA and route for a packet, or returns the reason to drop it.
-    fn classify<'a>(
+    fn build_seal_context<'a>(
         &mut self,
         installed: &'a InstalledDataPlane,
         now: Instant,
@@ -257,7 +261,7 @@ impl Outbound {
             ),
             None => None,
         };
-        if header.fragment != Fragment::Whole {
+        if header.fragment != FragmentKind::Whole {
             // Ignore the ports when hashing fragments. Only the first fragment has ports, but all
             // should take the same path.
             flow.ports = (0, 0);
@@ -329,7 +333,7 @@ impl Outbound {
             if header.dont_fragment && !is_within_ipv6_min_mtu(packet, header) {
                 let mtu = context.inner_mtu;
                 self.icmp_errors
-                    .send_too_big(packet, header, mtu, now, sink);
+                    .send_packet_too_big(packet, header, mtu, now, sink);
             }
             return self.seal_segments(context, now, sink, &segments);
         }
@@ -351,7 +355,7 @@ impl Outbound {
         if header.dont_fragment {
             let mtu = context.inner_mtu;
             self.icmp_errors
-                .send_too_big(packet, header, mtu, now, sink);
+                .send_packet_too_big(packet, header, mtu, now, sink);
             return Err(DropReason::TooBig);
         }
         // Fragment before encrypting, so that each fragment is authenticated separately
@@ -362,10 +366,10 @@ impl Outbound {
             context,
             now,
             sink,
-            fragments.count(),
-            |index| fragments.length(index),
+            fragments.fragment_count(),
+            |index| fragments.fragment_length(index),
             |index, out| {
-                fragments.write(index, out);
+                fragments.write_fragment(index, out);
             },
         )
     }
@@ -382,10 +386,10 @@ impl Outbound {
             context,
             now,
             sink,
-            segments.count(),
-            |index| segments.length(index),
+            segments.segment_count(),
+            |index| segments.segment_length(index),
             |index, out| {
-                segments.write(index, out);
+                segments.write_segment(index, out);
             },
         )
     }
@@ -413,10 +417,10 @@ impl Outbound {
         for (index, counter) in counters.enumerate() {
             let inner = length(index);
             let sealed = layout.sealed_length(inner);
-            let burst = self.bursts.acquire_burst(&context.route, sealed, |burst| {
-                self.stats.send(burst, now, sink)
+            let batch = self.batches.acquire_batch(&context.route, sealed, |batch| {
+                self.stats.send(batch, now, sink)
             });
-            let slot = burst.append_slot(sealed, inner);
+            let slot = batch.reserve_packet_space(sealed, inner);
             write(index, &mut slot[layout.inner_offset()..][..inner]);
             context.sealer.seal(&*context.sa.aead, counter, inner, slot);
             bytes += inner as u64;

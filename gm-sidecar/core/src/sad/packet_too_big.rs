@@ -16,7 +16,7 @@ use crate::esp::Encapsulation;
 use crate::esp::Spi;
 use crate::ip::Family;
 use crate::ip::flow::address_to_u128;
-use crate::ip::header::{Fragment, Header, IPV4_HEADER_LEN, IPV6_HEADER_LEN, read_u16};
+use crate::ip::header::{FragmentKind, Header, IPV4_HEADER_LEN, IPV6_HEADER_LEN, read_u16};
 use crate::ip::{checksum, protocol};
 
 const ICMP_HEADER_LEN: usize = 8;
@@ -45,18 +45,24 @@ impl IcmpPacketTooBig {
         let header = Header::parse(packet).ok()?;
         let body = packet.get(header.header_length..header.total_length)?;
         let (kind, quoted) = body.split_first_chunk::<ICMP_HEADER_LEN>()?;
-        if header.fragment != Fragment::Whole {
+        if header.fragment != FragmentKind::Whole {
             return None;
         }
         let (pseudo, quote, mtu) = match (header.family, header.protocol, kind) {
-            (Family::V4, protocol::ICMP, &[3, 4, .., high, low]) => {
-                (0, parse_quote_v4(quoted)?, u16::from_be_bytes([high, low]))
-            }
+            (Family::V4, protocol::ICMP, &[3, 4, .., high, low]) => (
+                0,
+                parse_quoted_ipv4_packet(quoted)?,
+                u16::from_be_bytes([high, low]),
+            ),
             (Family::V6, protocol::ICMPV6, &[2, 0, _, _, a, b, c, d]) => {
                 let addresses = packet.get(8..IPV6_HEADER_LEN)?;
                 let pseudo = checksum::pseudo_header_sum(addresses, protocol::ICMPV6, body.len());
                 let mtu = u32::from_be_bytes([a, b, c, d]);
-                (pseudo, parse_quote_v6(quoted)?, u16::try_from(mtu).ok()?)
+                (
+                    pseudo,
+                    parse_quoted_ipv6_packet(quoted)?,
+                    u16::try_from(mtu).ok()?,
+                )
             }
             _ => return None,
         };
@@ -94,13 +100,20 @@ impl IcmpPacketTooBig {
             address_to_u128(self.destination),
         );
         installed.find_by_spi(self.spi).iter().any(|sa| {
-            let ours = |iv| sa.senders.iter().any(|(own, _)| *own == sa.iv.read(iv).0);
+            let ours = |iv| {
+                sa.senders
+                    .iter()
+                    .any(|(own, _)| *own == sa.iv.decode_iv(iv).0)
+            };
             sa.family == family
                 && sa.encapsulation == self.encapsulation
                 && self.iv.map_or(!sa.senders.is_empty(), ours)
-                && installed
-                    .access_list()
-                    .protects_addresses(family, source, destination, sa.group)
+                && installed.access_list().has_encrypt_rule_for_addresses(
+                    family,
+                    source,
+                    destination,
+                    sa.group,
+                )
         })
     }
 }
@@ -115,7 +128,7 @@ struct QuotedPacket<'a> {
     payload: &'a [u8],
 }
 
-fn parse_quote_v4(packet: &[u8]) -> Option<QuotedPacket<'_>> {
+fn parse_quoted_ipv4_packet(packet: &[u8]) -> Option<QuotedPacket<'_>> {
     let fixed: &[u8; IPV4_HEADER_LEN] = packet.first_chunk()?;
     let later_fragment = read_u16(packet, 6)? & 0x1fff != 0;
     if fixed[0] >> 4 != 4 || later_fragment {
@@ -131,7 +144,7 @@ fn parse_quote_v4(packet: &[u8]) -> Option<QuotedPacket<'_>> {
     })
 }
 
-fn parse_quote_v6(packet: &[u8]) -> Option<QuotedPacket<'_>> {
+fn parse_quoted_ipv6_packet(packet: &[u8]) -> Option<QuotedPacket<'_>> {
     let (fixed, payload) = packet.split_first_chunk::<IPV6_HEADER_LEN>()?;
     if fixed[0] >> 4 != 6 {
         return None;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::ip::flow::address_to_u128;
 
 /// Maximum number of cached destinations.
-const MAX_PATHS: usize = 64;
+const MAX_CACHED_DESTINATIONS: usize = 64;
 /// Time after which a cached path MTU expires, because the MTU may have increased (RFC 1191 §6.3).
 const ENTRY_LIFETIME: Duration = Duration::from_secs(600);
 /// Smallest IPv4 path MTU that is cached. It exceeds the RFC 791 minimum to leave room for an inner
@@ -23,7 +23,7 @@ pub struct PathMtuCache {
 impl PathMtuCache {
     /// Records the path MTU to `destination`, evicting the oldest entry if the cache is full. An
     /// entry can only be lowered, so an increase takes effect after the entry expires.
-    pub fn learn(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
+    pub fn record_path_mtu(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
         let mtu = mtu.max(match destination {
             IpAddr::V4(_) => MIN_MTU_V4,
             IpAddr::V6(_) => MIN_MTU_V6,
@@ -34,7 +34,7 @@ impl PathMtuCache {
         }
         self.paths
             .retain(|(known, _, until)| *known != destination && *until > now);
-        if self.paths.len() >= MAX_PATHS {
+        if self.paths.len() >= MAX_CACHED_DESTINATIONS {
             self.paths.remove(0);
         }
         self.paths.push((destination, mtu, now + ENTRY_LIFETIME));
@@ -66,14 +66,14 @@ mod tests {
         let mut paths = PathMtuCache::default();
         let now = Instant::now();
         let get = |paths: &PathMtuCache, last, at| paths.get(address_to_u128(host(last)), at);
-        paths.learn(host(7), 1300, now);
+        paths.record_path_mtu(host(7), 1300, now);
         assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME / 2), Some(1300));
         assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME), None);
         assert_eq!(get(&paths, 8, now), None);
         for last in 100..250 {
-            paths.learn(host(last), 1400, now);
+            paths.record_path_mtu(host(last), 1400, now);
         }
-        assert_eq!(paths.paths.len(), MAX_PATHS);
+        assert_eq!(paths.paths.len(), MAX_CACHED_DESTINATIONS);
         assert_eq!(
             (get(&paths, 7, now), get(&paths, 249, now)),
             (None, Some(1400))
@@ -86,12 +86,12 @@ mod tests {
         let now = Instant::now();
         let v6 = IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, 1]);
         for (destination, floor) in [(host(7), MIN_MTU_V4), (v6, MIN_MTU_V6)] {
-            paths.learn(destination, 1300, now);
-            paths.learn(destination, 1400, now);
+            paths.record_path_mtu(destination, 1300, now);
+            paths.record_path_mtu(destination, 1400, now);
             assert_eq!(paths.get(address_to_u128(destination), now), Some(1300));
-            paths.learn(destination, 100, now);
+            paths.record_path_mtu(destination, 100, now);
             assert_eq!(paths.get(address_to_u128(destination), now), Some(floor));
-            paths.learn(destination, 1400, now + ENTRY_LIFETIME);
+            paths.record_path_mtu(destination, 1400, now + ENTRY_LIFETIME);
             let later = now + ENTRY_LIFETIME;
             assert_eq!(paths.get(address_to_u128(destination), later), Some(1400));
         }

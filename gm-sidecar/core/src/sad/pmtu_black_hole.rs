@@ -12,24 +12,24 @@
 use std::time::{Duration, Instant};
 
 use crate::ip::Family;
-use crate::ip::header::{Fragment, Header};
+use crate::ip::header::{FragmentKind, Header};
 
 /// Size in bytes below which path MTU black hole detection ignores a packet or TCP payload. Every
 /// path is assumed to carry this size.
 pub(super) const LARGE_PACKET_THRESHOLD: usize = 1100;
 /// Path MTUs to try, in order, when TCP keeps retransmitting a large segment. The first value
 /// leaves room for a 1280-byte inner IPv6 packet.
-const PROBE_SIZES: [u16; 3] = [1376, 1280, 576];
+const PMTU_PROBE_SIZES: [u16; 3] = [1376, 1280, 576];
 /// Smallest probe size for IPv6 (RFC 8200 §5).
 const IPV6_MIN_MTU: u16 = 1280;
 /// Number of slots in the flow table. A power of two.
-const FLOW_SLOTS: usize = 128;
+const FLOW_TABLE_SIZE: usize = 128;
 /// Minimum TCP retransmission timeout (RTO). Earlier retransmissions are ignored, because they
 /// repair isolated losses and do not indicate an MTU problem.
 const MIN_RTO: Duration = Duration::from_millis(20);
 /// Minimum time that a retransmitting TCP flow stays in the flow table. After that, a hash
 /// collision can evict it.
-const SLOT_HOLD_TIME: Duration = Duration::from_secs(4);
+const FLOW_EVICTION_DELAY: Duration = Duration::from_secs(4);
 
 /// The black hole detector's decision for a TCP segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,14 +43,14 @@ pub(super) enum SegmentAction {
 
 /// The TCP sequence number range of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Segment {
+pub(super) struct TcpSequenceRange {
     /// Sequence number of the first payload byte.
     pub(super) start: u32,
     /// Sequence number following the last payload byte.
     pub(super) end: u32,
 }
 
-impl Segment {
+impl TcpSequenceRange {
     /// Parses the sequence number range of a TCP packet. Returns `None` if the packet is a fragment
     /// or truncated.
     #[inline]
@@ -59,7 +59,7 @@ impl Segment {
         let headers = header.header_length + usize::from(transport[12] >> 4) * 4;
         let bytes = header.total_length.checked_sub(headers)?;
         let start = u32::from_be_bytes([transport[4], transport[5], transport[6], transport[7]]);
-        (header.fragment == Fragment::Whole).then(|| Self {
+        (header.fragment == FragmentKind::Whole).then(|| Self {
             start,
             end: start.wrapping_add(bytes as u32),
         })
@@ -87,25 +87,25 @@ struct TrackedFlow {
     observed_rto: Duration,
 }
 
-pub(super) struct BlackHoleDetector(Box<[Option<TrackedFlow>; FLOW_SLOTS]>);
+pub(super) struct BlackHoleDetector(Box<[Option<TrackedFlow>; FLOW_TABLE_SIZE]>);
 
 impl BlackHoleDetector {
     pub(super) fn new() -> Self {
-        Self(Box::new([None; FLOW_SLOTS]))
+        Self(Box::new([None; FLOW_TABLE_SIZE]))
     }
 
     /// Records a large TCP segment and decides whether to split it or lower the path MTU.
     ///
     /// `flow` is the flow's hash. `path` holds the address family and the current path MTU.
     #[inline]
-    pub(super) fn observe(
+    pub(super) fn track_tcp_segment(
         &mut self,
         flow: u64,
-        segment: Segment,
+        segment: TcpSequenceRange,
         path: (Family, u16),
         now: Instant,
     ) -> SegmentAction {
-        let slot = &mut self.0[flow as usize % FLOW_SLOTS];
+        let slot = &mut self.0[flow as usize % FLOW_TABLE_SIZE];
         match slot {
             Some(tracked) if tracked.flow == flow && tracked.next == segment.start => {
                 tracked.next = segment.end;
@@ -113,24 +113,24 @@ impl BlackHoleDetector {
                 tracked.last_sent = now;
                 SegmentAction::SendWhole
             }
-            _ => observe_slow_path(slot, flow, segment, path, now),
+            _ => track_tcp_segment_slow_path(slot, flow, segment, path, now),
         }
     }
 }
 
 /// Updates the path MTU black hole detector for a new TCP flow, a sequence gap or a retransmission.
 #[cold]
-fn observe_slow_path(
+fn track_tcp_segment_slow_path(
     slot: &mut Option<TrackedFlow>,
     flow: u64,
-    segment: Segment,
+    segment: TcpSequenceRange,
     path: (Family, u16),
     now: Instant,
 ) -> SegmentAction {
     let Some(tracked) = slot.as_mut().filter(|tracked| tracked.flow == flow) else {
         let is_kept = |tracked: &TrackedFlow| {
             tracked.retransmissions > 0
-                && now.saturating_duration_since(tracked.last_sent) < SLOT_HOLD_TIME
+                && now.saturating_duration_since(tracked.last_sent) < FLOW_EVICTION_DELAY
         };
         if !slot.as_ref().is_some_and(is_kept) {
             *slot = Some(TrackedFlow {
@@ -197,7 +197,7 @@ fn next_probe_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
     };
     let below = if tried == 0 { outer } else { tried };
     let fits = |size: &u16| *size < below && *size >= min_size;
-    PROBE_SIZES.into_iter().find(fits).unwrap_or(0)
+    PMTU_PROBE_SIZES.into_iter().find(fits).unwrap_or(0)
 }
 
 /// Returns whether the first TCP sequence number precedes the second, allowing for wraparound
@@ -236,11 +236,11 @@ mod tests {
             self.now += Duration::from_millis(after);
             // Start just before the sequence numbers wrap around.
             let start = (number * SIZE).wrapping_sub(3 * SIZE);
-            let segment = Segment {
+            let segment = TcpSequenceRange {
                 start,
                 end: start.wrapping_add(SIZE),
             };
-            self.stalls.observe(7, segment, PATH, self.now)
+            self.stalls.track_tcp_segment(7, segment, PATH, self.now)
         }
     }
 
@@ -319,10 +319,12 @@ mod tests {
             );
         }
         sender.send(200, 990);
-        let other = Segment { start: 0, end: 1 };
-        let flow = 7 + FLOW_SLOTS as u64;
+        let other = TcpSequenceRange { start: 0, end: 1 };
+        let flow = 7 + FLOW_TABLE_SIZE as u64;
         assert_eq!(
-            sender.stalls.observe(flow, other, PATH, sender.now),
+            sender
+                .stalls
+                .track_tcp_segment(flow, other, PATH, sender.now),
             SegmentAction::SendWhole
         );
         assert_eq!(sender.send(400, 990), SegmentAction::Split(1376));

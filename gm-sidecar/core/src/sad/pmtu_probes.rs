@@ -15,14 +15,14 @@ use crate::ip::flow::address_to_u128;
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Size of the hash table that stores each destination's last probe time. Must be a power of two.
 /// If two active destinations share a slot, all their packets are sent as path MTU probes.
-const DESTINATION_SLOTS: usize = 64;
+const PROBE_TABLE_SIZE: usize = 64;
 
 /// The time of the last path MTU probe for each destination.
-pub(super) struct PmtuProbes(Box<[Option<(u128, Instant)>; DESTINATION_SLOTS]>);
+pub(super) struct PmtuProbes(Box<[Option<(u128, Instant)>; PROBE_TABLE_SIZE]>);
 
 impl PmtuProbes {
     pub(super) fn new() -> Self {
-        Self(Box::new([None; DESTINATION_SLOTS]))
+        Self(Box::new([None; PROBE_TABLE_SIZE]))
     }
 
     /// Returns whether it is time to probe the path MTU to `destination`. If so, restarts that
@@ -34,7 +34,7 @@ impl PmtuProbes {
             return false;
         }
         let number = address_to_u128(destination);
-        let slot = &mut self.0[number as usize % DESTINATION_SLOTS];
+        let slot = &mut self.0[number as usize % PROBE_TABLE_SIZE];
         let recently_probed = slot.is_some_and(|(known, since)| {
             known == number && now.saturating_duration_since(since) < PROBE_INTERVAL
         });

@@ -11,16 +11,16 @@ use std::collections::BTreeMap;
 use crate::esp::KeyFingerprint;
 use crate::esp::{SenderId, Spi};
 
-const RING_WORDS: usize = 64;
+const BITMAP_WORD_COUNT: usize = 64;
 const WORD_BITS: u64 = 64;
 /// Size of the replay window in packets. It is one word smaller than the bitmap, because the window
 /// advances by clearing whole words (RFC 6479).
-pub(super) const WINDOW_SIZE: u64 = (RING_WORDS as u64 - 1) * WORD_BITS;
+pub(super) const WINDOW_SIZE: u64 = (BITMAP_WORD_COUNT as u64 - 1) * WORD_BITS;
 
 /// The replay window of one sender on one SA.
 #[derive(Debug, Clone)]
 pub struct SenderWindow {
-    ring: [u64; RING_WORDS],
+    ring: [u64; BITMAP_WORD_COUNT],
     highest: u64,
     started: bool,
     accepted: u64,
@@ -30,7 +30,7 @@ pub struct SenderWindow {
 impl SenderWindow {
     const fn new() -> Self {
         Self {
-            ring: [0; RING_WORDS],
+            ring: [0; BITMAP_WORD_COUNT],
             highest: 0,
             started: false,
             accepted: 0,
@@ -52,14 +52,14 @@ impl SenderWindow {
 
     fn bit_position(counter: u64) -> (usize, u64) {
         (
-            (counter / WORD_BITS) as usize % RING_WORDS,
+            (counter / WORD_BITS) as usize % BITMAP_WORD_COUNT,
             1 << (counter % WORD_BITS),
         )
     }
 
     /// Returns whether `counter` is neither a duplicate nor older than the window.
     #[inline]
-    pub fn is_new(&self, counter: u64) -> bool {
+    pub fn passes_replay_check(&self, counter: u64) -> bool {
         if !self.started || counter > self.highest {
             return true;
         }
@@ -71,7 +71,7 @@ impl SenderWindow {
     /// duplicate or too old.
     #[inline]
     pub fn accept(&mut self, counter: u64) -> bool {
-        if !self.is_new(counter) {
+        if !self.passes_replay_check(counter) {
             self.replayed += 1;
             return false;
         }
@@ -80,9 +80,9 @@ impl SenderWindow {
             self.highest = counter;
         } else if counter > self.highest {
             let from = self.highest / WORD_BITS;
-            let steps = (counter / WORD_BITS - from).min(RING_WORDS as u64);
+            let steps = (counter / WORD_BITS - from).min(BITMAP_WORD_COUNT as u64);
             for step in 1..=steps {
-                self.ring[(from + step) as usize % RING_WORDS] = 0;
+                self.ring[(from + step) as usize % BITMAP_WORD_COUNT] = 0;
             }
             self.highest = counter;
         }
@@ -118,7 +118,7 @@ impl From<Spi> for ReplaySaId {
     }
 }
 
-struct Entry {
+struct ReplayTableEntry {
     key: (ReplaySaId, SenderId),
     used: bool,
     window: SenderWindow,
@@ -126,7 +126,7 @@ struct Entry {
 
 pub struct ReplayTable {
     indices: BTreeMap<(ReplaySaId, SenderId), usize>,
-    entries: Vec<Entry>,
+    entries: Vec<ReplayTableEntry>,
     capacity: usize,
     clock_hand: usize,
     /// Index into `entries` of the most recently used replay window. Consecutive packets often need
@@ -139,7 +139,7 @@ impl ReplayTable {
     /// Maximum memory per replay window, in bytes. This includes the window's `BTreeMap` entry,
     /// assuming that the map's nodes are half full.
     pub const BYTES_PER_WINDOW: usize =
-        size_of::<Entry>() + 3 * size_of::<((ReplaySaId, SenderId), usize)>();
+        size_of::<ReplayTableEntry>() + 3 * size_of::<((ReplaySaId, SenderId), usize)>();
 
     /// Creates an empty table. `capacity` is the maximum number of replay windows and is raised to
     /// at least 1. Each window needs up to [`Self::BYTES_PER_WINDOW`].
@@ -164,13 +164,18 @@ impl ReplayTable {
     /// Returns whether `counter` passes the replay check, without advancing the window. Used before
     /// decryption. Counts a replay on failure.
     #[inline]
-    pub fn check(&mut self, sa: impl Into<ReplaySaId>, sender: SenderId, counter: u64) -> bool {
+    pub fn check_replay(
+        &mut self,
+        sa: impl Into<ReplaySaId>,
+        sender: SenderId,
+        counter: u64,
+    ) -> bool {
         let Some(index) = self.find((sa.into(), sender)) else {
             return true;
         };
         self.recent = index;
         self.entries.get_mut(index).is_none_or(|entry| {
-            let new = entry.window.is_new(counter);
+            let new = entry.window.passes_replay_check(counter);
             entry.window.replayed += u64::from(!new);
             new
         })
@@ -192,7 +197,7 @@ impl ReplayTable {
     }
 
     fn insert(&mut self, key: (ReplaySaId, SenderId)) -> usize {
-        let fresh = Entry {
+        let fresh = ReplayTableEntry {
             key,
             used: true,
             window: SenderWindow::new(),
@@ -231,7 +236,7 @@ impl ReplayTable {
     }
 
     /// Returns the current number of windows.
-    pub fn count(&self) -> usize {
+    pub fn window_count(&self) -> usize {
         self.entries.len()
     }
 
@@ -309,7 +314,7 @@ mod tests {
             for step in steps {
                 at = at.saturating_add_signed(step);
                 let expected = model.accept(at);
-                prop_assert_eq!(window.is_new(at), expected, "counter {}", at);
+                prop_assert_eq!(window.passes_replay_check(at), expected, "counter {}", at);
                 prop_assert_eq!(window.accept(at), expected, "counter {}", at);
             }
         }
@@ -320,7 +325,7 @@ mod tests {
         let mut table = ReplayTable::new(8);
         for sender in 0..4 {
             assert!(table.accept(Spi(1), SenderId(sender), 7));
-            assert!(!table.check(Spi(1), SenderId(sender), 7));
+            assert!(!table.check_replay(Spi(1), SenderId(sender), 7));
         }
         assert!(table.accept(Spi(2), SenderId(0), 7));
         assert_eq!(
@@ -344,7 +349,7 @@ mod tests {
         assert!(!table.accept(Spi(1), SenderId(1), 1));
         assert!(table.accept(Spi(1), SenderId(4), 1));
         assert!(!table.accept(Spi(1), SenderId(1), 1), "still remembered");
-        assert_eq!((table.eviction_count(), table.count()), (2, 3));
+        assert_eq!((table.eviction_count(), table.window_count()), (2, 3));
     }
 
     #[test]
@@ -358,7 +363,7 @@ mod tests {
             table.iter().map(|(spi, ..)| spi).collect::<Vec<_>>(),
             [Spi(1), Spi(3)]
         );
-        assert!(!table.check(Spi(3), SenderId(0), 1));
-        assert!(table.check(Spi(2), SenderId(0), 1));
+        assert!(!table.check_replay(Spi(3), SenderId(0), 1));
+        assert!(table.check_replay(Spi(2), SenderId(0), 1));
     }
 }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use super::{InstalledDataPlane, InstalledSa, OuterHeader};
-use crate::drop_sources::{Offence, Offender};
+use crate::drop_sources::{DropSource, InboundDropReason};
 use crate::esp::SenderId;
 use crate::esp::open::{EspHeader, OpenedPacket, open};
 use crate::ip::header::Header;
@@ -33,7 +33,7 @@ impl SuspectedReplay<'_> {
         &self,
         esp_header: &EspHeader,
         packet: &mut [u8],
-    ) -> Option<Offender> {
+    ) -> Option<DropSource> {
         let sa = self.sa;
         let delay_header = sa.layout().delay_header;
         let opened = open(
@@ -44,27 +44,27 @@ impl SuspectedReplay<'_> {
             delay_header,
             packet,
         );
-        Some(self.to_offender(packet, &opened.ok()?, Offence::Replayed))
+        Some(self.build_drop_record(packet, &opened.ok()?, InboundDropReason::Replayed))
     }
 
     /// Builds a record that identifies the sender of a decrypted but rejected packet. Prefers the
     /// inner source address, because the outer address is not authenticated.
     #[cold]
-    pub(super) fn to_offender(
+    pub(super) fn build_drop_record(
         &self,
         packet: &[u8],
         opened: &OpenedPacket,
-        offence: Offence,
-    ) -> Offender {
+        offence: InboundDropReason,
+    ) -> DropSource {
         let inner = packet.get(opened.inner.clone()).map(Header::parse);
-        Offender {
+        DropSource {
             group_id: self.installed.group_id(self.sa.group),
             source: match inner {
                 Some(Ok(header)) => header.source,
                 _ => self.outer.source,
             },
             sender_id: Some(self.sender),
-            offence,
+            reason: offence,
             packets: 1,
             last_seen: self.now,
         }

@@ -38,7 +38,7 @@ impl QueueCount {
 
 /// Occupancy of the replay window tables.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WindowUsage {
+pub struct ReplayWindowUsage {
     /// Current number of anti-replay windows.
     pub kept: usize,
     /// Number of anti-replay windows evicted since startup.
@@ -65,13 +65,13 @@ impl ReplayWindows {
 
     /// Locks and returns the replay table for this Sender-ID.
     #[inline]
-    pub(super) fn table_for(&self, sender: SenderId) -> MutexGuard<'_, ReplayTable> {
-        self.table(self.queues.queue_for_sender(sender))
+    pub(super) fn lock_table_for_sender(&self, sender: SenderId) -> MutexGuard<'_, ReplayTable> {
+        self.lock_table(self.queues.queue_for_sender(sender))
     }
 
     /// Prunes one queue's replay windows. A window is removed if `keep` returns `false` for its SA.
     pub(super) fn retain(&self, queue: usize, keep: impl FnMut(ReplaySaId) -> bool) {
-        self.table(queue).retain(keep);
+        self.lock_table(queue).retain(keep);
     }
 
     /// Applies a function to every anti-replay window and collects the results. Briefly blocks the
@@ -79,7 +79,7 @@ impl ReplayWindows {
     pub fn map<T>(&self, read: impl Fn(Spi, SenderId, &SenderWindow) -> T) -> Vec<T> {
         let mut all = Vec::new();
         for queue in 0..self.tables.len() {
-            let table = self.table(queue);
+            let table = self.lock_table(queue);
             all.extend(
                 table
                     .iter()
@@ -90,17 +90,17 @@ impl ReplayWindows {
     }
 
     /// Returns the current and evicted replay window counts, summed over all queues.
-    pub fn usage(&self) -> WindowUsage {
-        let mut usage = WindowUsage::default();
+    pub fn usage(&self) -> ReplayWindowUsage {
+        let mut usage = ReplayWindowUsage::default();
         for queue in 0..self.tables.len() {
-            let table = self.table(queue);
-            usage.kept += table.count();
+            let table = self.lock_table(queue);
+            usage.kept += table.window_count();
             usage.evicted += table.eviction_count();
         }
         usage
     }
 
-    fn table(&self, queue: usize) -> MutexGuard<'_, ReplayTable> {
+    fn lock_table(&self, queue: usize) -> MutexGuard<'_, ReplayTable> {
         // Lock the queue's replay table, which always exists. Ignore lock poisoning, so that one
         // thread's panic does not spread.
         self.tables[queue]
@@ -117,20 +117,20 @@ mod tests {
     fn threads_share_one_window_per_sender() {
         let windows = ReplayWindows::new(64, QueueCount::new(4).expect("a power of two"));
         for sender in 0..8 {
-            assert!(
-                windows
-                    .table_for(SenderId(sender))
-                    .accept(Spi(1), SenderId(sender), 7)
-            );
+            assert!(windows.lock_table_for_sender(SenderId(sender)).accept(
+                Spi(1),
+                SenderId(sender),
+                7
+            ));
         }
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for sender in 0..8 {
-                    assert!(!windows.table_for(SenderId(sender)).check(
-                        Spi(1),
-                        SenderId(sender),
-                        7
-                    ));
+                    assert!(
+                        !windows
+                            .lock_table_for_sender(SenderId(sender))
+                            .check_replay(Spi(1), SenderId(sender), 7)
+                    );
                 }
             });
         });
@@ -145,10 +145,14 @@ mod tests {
     fn usage_sums_evictions_across_queues() {
         let windows = ReplayWindows::new(4, QueueCount::new(2).expect("a power of two"));
         for sender in (0..8).map(SenderId) {
-            assert!(windows.table_for(sender).accept(Spi(1), sender, 7));
+            assert!(
+                windows
+                    .lock_table_for_sender(sender)
+                    .accept(Spi(1), sender, 7)
+            );
         }
         let (kept, evicted) = (4, 4);
-        assert_eq!(windows.usage(), WindowUsage { kept, evicted });
+        assert_eq!(windows.usage(), ReplayWindowUsage { kept, evicted });
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl SenderCounter {
     }
 
     /// Returns the number of unused counter values.
-    pub fn remaining(&self) -> u64 {
+    pub fn remaining_ivs(&self) -> u64 {
         self.last.saturating_sub(self.next.load(Ordering::Relaxed))
     }
 }
@@ -164,7 +164,7 @@ mod tests {
         for count in [1, 2, usize::MAX] {
             assert_eq!(counter.reserve(count), Err(IvCounterExhausted));
         }
-        assert_eq!(counter.remaining(), 0);
+        assert_eq!(counter.remaining_ivs(), 0);
     }
 
     #[test]

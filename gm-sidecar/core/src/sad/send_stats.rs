@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::gso_batch::Burst;
+use super::gso_batch::GsoBatch;
 use super::{PacketSink, PathMtuCache, SendOutcome};
 use crate::drop_reason::{DropCounters, DropReason};
 
@@ -26,17 +26,17 @@ impl SendStats {
     }
 
     /// Sends a batch of ESP packets and updates the counters.
-    pub(super) fn send(&mut self, burst: &mut Burst, now: Instant, sink: &mut dyn PacketSink) {
-        let Some(route) = burst.route() else { return };
-        match sink.send(route, burst.bytes(), burst.segment_size()) {
+    pub(super) fn send(&mut self, batch: &mut GsoBatch, now: Instant, sink: &mut dyn PacketSink) {
+        let Some(route) = batch.route() else { return };
+        match sink.send(route, batch.bytes(), batch.segment_size()) {
             SendOutcome::Sent => {
-                self.sent_packets += burst.count();
-                self.sent_bytes += burst.inner_bytes();
+                self.sent_packets += batch.packet_count();
+                self.sent_bytes += batch.inner_bytes();
             }
-            SendOutcome::Failed => self.drops.add(DropReason::SendFailed, burst.count()),
+            SendOutcome::Failed => self.drops.add(DropReason::SendFailed, batch.packet_count()),
             SendOutcome::TooBig(mtu) => {
-                self.drops.add(DropReason::TooBig, burst.count());
-                self.paths.learn(route.destination, mtu, now);
+                self.drops.add(DropReason::TooBig, batch.packet_count());
+                self.paths.record_path_mtu(route.destination, mtu, now);
             }
         }
     }

@@ -54,7 +54,7 @@ fn registration_provides_rules_keys_sender_id_and_rekey_address() {
             && world.protects(FIRST_HOST)
             && !world.protects(OTHER_HOST)
     );
-    let sa = &world.member.data_plane().associations[0];
+    let sa = &world.member.build_data_plane().associations[0];
     assert_eq!(
         (sa.spi.0, sa.encapsulation),
         (TEK.0, esp::Encapsulation::Raw)
@@ -260,7 +260,7 @@ fn blocks_traffic_of_unsupported_tek_even_when_failing_open() {
                 status.last_error.expect("a cause").contains(expected_cause),
                 "{expected_cause}"
             );
-            let plan = world.member.traffic_plan();
+            let plan = world.member.build_traffic_plan();
             match mode {
                 FailureMode::FailOpen => {
                     assert!(world.protects(FIRST_HOST) && world.protects(OTHER_HOST))

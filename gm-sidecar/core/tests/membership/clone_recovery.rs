@@ -18,12 +18,12 @@ fn clone_blocks_traffic_until_it_has_new_sender_id() {
     world.run_for(Duration::from_secs(10));
     let before = world.status().sender_id;
     world.set_servers_up(false);
-    world.member.handle_clone(world.now);
+    world.member.handle_vm_clone(world.now);
     assert!(world.spis().is_empty(), "keys are discarded immediately");
     world.run_for(Duration::from_secs(10));
     assert!(world.spis().is_empty());
     assert!(!world.member.is_failing_open());
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(!plan.entries.is_empty(), "the policy stays active");
     world.set_servers_up(true);
     world.run_until_registered();

@@ -105,7 +105,7 @@ impl Group {
             spi,
             activation,
             end: activation + lifetime,
-            encryption: Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
+            encryption: Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
             numbers: SequenceNumbersId::UNSPECIFIED_32,
             key: spi.to_be_bytes()[3],
             association: 1,
@@ -282,11 +282,11 @@ impl Group {
 
     fn rekey_policy(&self, now: Instant, registration: bool) -> RekeySaPolicy {
         let mut transforms = vec![
-            Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
-            Transform::key_wrap(KeyWrapId::KW_5649_256),
+            Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+            Transform::new_key_wrap(KeyWrapId::KW_5649_256),
         ];
         let algorithm = self.signer.algorithm().algorithm_identifier();
-        transforms.extend(registration.then(|| Transform::digital_signature(algorithm)));
+        transforms.extend(registration.then(|| Transform::new_signature_authentication(algorithm)));
         RekeySaPolicy {
             spi: self.rekey_spi(),
             source: udp_848([172, 20, 0, 2]),
@@ -350,8 +350,8 @@ fn range(network: [u8; 4], prefix: u8) -> AddressRange {
 fn udp_848(address: [u8; 4]) -> TrafficSelector {
     TrafficSelector {
         protocol: 17,
-        ports: PortRange::single(848),
-        addresses: AddressRange::single(IpAddr::V4(Ipv4Addr::from(address))),
+        ports: PortRange::from_port(848),
+        addresses: AddressRange::from_address(IpAddr::V4(Ipv4Addr::from(address))),
     }
 }
 
@@ -362,9 +362,9 @@ fn data_policy(tek: &Tek, now: Instant) -> DataSaPolicy {
     let flows = TrafficSelector::from_addresses(range);
     let transforms = vec![
         tek.encryption.clone(),
-        Transform::sequence_numbers(tek.numbers),
+        Transform::new_sequence_numbers(tek.numbers),
     ];
-    let mut policy = DataSaPolicy::esp(Spi(tek.spi), flows, flows, transforms);
+    let mut policy = DataSaPolicy::new_esp(Spi(tek.spi), flows, flows, transforms);
     policy.lifetime_seconds = Some(seconds_between(now, tek.end));
     let delay = tek.activation.saturating_duration_since(now).as_millis();
     policy.activation_delay_ms = u32::try_from(delay).ok();

@@ -87,7 +87,10 @@ fn an_inband_rekey_that_cannot_be_used_leads_to_a_registration() {
 #[test]
 fn an_exclusion_over_the_ike_sa_leads_to_a_registration() {
     let mut world = registered_world(true);
-    let out = InbandRekey::Deletes(vec![Delete::all_data_sas(), Delete::exclude_from_group()]);
+    let out = InbandRekey::Deletes(vec![
+        Delete::for_all_data_sas(),
+        Delete::new_member_exclusion(),
+    ]);
     world.rekey_inband(&out);
     assert!(world.has_event(|event| *event == MemberEventKind::Excluded));
     world.run_until_registered();

@@ -18,7 +18,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 fn sa(world: &World, spi: u32) -> Arc<SecurityAssociation> {
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let found = plane.associations.into_iter().find(|sa| sa.spi.0 == spi);
     found.unwrap_or_else(|| panic!("SA {spi:#x} is not installed"))
 }
@@ -224,7 +224,7 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
         .expect("registers again");
     assert!(due <= 3.0, "{due:?}");
     assert!(sa(&world, 0x1700).delete_at <= excluded_at + seconds(3));
-    assert!(!world.member.traffic_plan().closed);
+    assert!(!world.member.build_traffic_plan().closed);
     // The key server replaces its TEKs before the member re-registers.
     world.groups[0].teks.clear();
     let now = world.now;
@@ -239,13 +239,13 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
 #[test]
 fn rejected_member_reports_reason_and_keeps_its_keys() {
     let mut world = World::registered(1);
-    assert!(world.member.take_changed());
+    assert!(world.member.take_changed_flag());
     world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
     let now = world.now;
     world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_for(seconds(5));
     assert!(
-        world.member.take_changed(),
+        world.member.take_changed_flag(),
         "the rejection is reported as a change"
     );
     let status = world.status();
@@ -321,7 +321,7 @@ fn traffic_stays_blocked_after_all_keys_expire() {
     world.run_for(seconds(30));
     assert!(world.spis().is_empty());
     assert!(world.has_event(|event| *event == MemberEventKind::KeysExpired));
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(!plan.closed);
     assert_eq!(
         plan.entries.len(),
@@ -371,7 +371,8 @@ fn rekey_with_unsupported_cipher_triggers_registration_and_keeps_keys() {
     let mut world = World::registered(1);
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(1), seconds(3600));
-    world.groups[0].teks[1].encryption = Transform::encryption(EncryptionId::AES_CBC, Some(256));
+    world.groups[0].teks[1].encryption =
+        Transform::new_encryption(EncryptionId::AES_CBC, Some(256));
     let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert_eq!(world.spis(), [0x1700]);

@@ -13,7 +13,7 @@ const TIME_STEP: Duration = Duration::from_millis(100);
 
 /// Returns the SPIs of the keys that the member can currently send with.
 fn outbound_spis(world: &World) -> Vec<u32> {
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let active = plane.associations.iter().filter(|sa| {
         sa.activate_at <= world.now && world.now < sa.stop_sending_at && !sa.sender_ids.is_empty()
     });
@@ -37,7 +37,7 @@ fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     world.run_for(Duration::from_secs(60));
     let (epoch, group) = (world.now, &mut world.groups[0]);
     let extra = RekeyOptions {
-        deletes: vec![Delete::exclude_from_group()],
+        deletes: vec![Delete::new_member_exclusion()],
         ..RekeyOptions::default()
     };
     let datagrams = group.rekey(epoch, &[], &extra);

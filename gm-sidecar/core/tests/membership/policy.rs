@@ -11,7 +11,7 @@ use gikev2::wire::{
 use gm_core::data_plane::Direction;
 use gm_core::esp::SenderId;
 use gm_core::member::MemberEventKind;
-use gm_core::member::traffic_plan::{FlowAction, Origin};
+use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::{Action, AddressRange, Selector};
 
 use super::group::{RekeyOptions, deny, permit};
@@ -21,8 +21,8 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-pub(crate) fn treatments(world: &World) -> Vec<(Origin, FlowAction)> {
-    let plan = world.member.traffic_plan();
+pub(crate) fn treatments(world: &World) -> Vec<(RuleOrigin, FlowAction)> {
+    let plan = world.member.build_traffic_plan();
     plan.entries
         .iter()
         .map(|entry| (entry.origin, entry.treatment))
@@ -52,13 +52,13 @@ fn local_bypass_comes_first_then_each_groups_list_in_order() {
     assert_eq!(
         treatments(&world),
         [
-            (Origin::Local, FlowAction::Plaintext),
-            (Origin::Group(7), FlowAction::Plaintext),
-            (Origin::Group(7), PROTECT_BOTH),
-            (Origin::Group(8), PROTECT_BOTH),
+            (RuleOrigin::Local, FlowAction::Plaintext),
+            (RuleOrigin::Group(7), FlowAction::Plaintext),
+            (RuleOrigin::Group(7), PROTECT_BOTH),
+            (RuleOrigin::Group(8), PROTECT_BOTH),
         ]
     );
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     assert_eq!(plane.local_bypass.len(), 1);
     assert_eq!(plane.groups.len(), 2);
     let groups: Vec<usize> = plane.associations.iter().map(|sa| sa.group).collect();
@@ -73,10 +73,10 @@ fn only_local_bypass_remains_after_fresh_registration_is_rejected() {
     own.bypass = vec![Selector::from_address_ranges(network, network)];
     let mut world = World::with_settings(vec![own], 1);
     world.run_until_registered();
-    let local = (Origin::Local, FlowAction::Plaintext);
+    let local = (RuleOrigin::Local, FlowAction::Plaintext);
     assert_eq!(
         treatments(&world),
-        [local, (Origin::Group(7), PROTECT_BOTH)]
+        [local, (RuleOrigin::Group(7), PROTECT_BOTH)]
     );
 
     world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
@@ -108,7 +108,7 @@ fn fails_closed_until_registered_with_all_groups() {
     world.groups.remove(1);
     world.run_for(seconds(5));
     assert_eq!(world.spis(), [0x1700]);
-    assert!(world.member.traffic_plan().closed);
+    assert!(world.member.build_traffic_plan().closed);
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::RegistrationFailed { cause, .. } if cause.contains("does not know this group"))));
 }
@@ -158,13 +158,13 @@ fn directions_follow_the_group_unless_the_member_overrides_them() {
         world.groups[0].direction = group;
         world.run_until_registered();
         assert_eq!(
-            world.member.data_plane().groups[0].direction,
+            world.member.build_data_plane().groups[0].direction,
             sends,
             "{member:?}"
         );
         assert_eq!(
             treatments(&world),
-            [(Origin::Group(7), treatment)],
+            [(RuleOrigin::Group(7), treatment)],
             "{member:?}"
         );
     }
@@ -175,8 +175,11 @@ fn a_rekey_can_change_list_and_direction() {
     let mut world = World::new(1);
     world.groups[0].direction = WireDirection::ReceiveOnly;
     world.run_until_registered();
-    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_NEITHER)]);
-    assert!(world.member.take_changed());
+    assert_eq!(
+        treatments(&world),
+        [(RuleOrigin::Group(7), PROTECT_NEITHER)]
+    );
+    assert!(world.member.take_changed_flag());
     world.groups[0].direction = WireDirection::Both;
     world.groups[0]
         .access_list
@@ -186,21 +189,21 @@ fn a_rekey_can_change_list_and_direction() {
     world.groups[0].add_tek(0x2000, now + seconds(1), seconds(3600));
     let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
-    assert!(world.member.take_changed());
+    assert!(world.member.take_changed_flag());
     // Other members may still encrypt the flow that the new list exempts.
     assert_eq!(
         treatments(&world),
         [
-            (Origin::Group(7), PROTECT_NEITHER),
-            (Origin::Group(7), PROTECT_BOTH)
+            (RuleOrigin::Group(7), PROTECT_NEITHER),
+            (RuleOrigin::Group(7), PROTECT_BOTH)
         ]
     );
     world.run_for(seconds(2));
     assert_eq!(
         treatments(&world),
         [
-            (Origin::Group(7), FlowAction::Plaintext),
-            (Origin::Group(7), PROTECT_BOTH)
+            (RuleOrigin::Group(7), FlowAction::Plaintext),
+            (RuleOrigin::Group(7), PROTECT_BOTH)
         ]
     );
 }
@@ -218,20 +221,20 @@ fn newly_protected_flow_stays_plaintext_until_its_key_activates() {
     let datagrams = group.rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
 
-    let group = Origin::Group(7);
+    let group = RuleOrigin::Group(7);
     world.run_for(seconds(3));
     assert_eq!(treatments(&world), [(group, PROTECT_BOTH)]);
-    assert_eq!(world.member.data_plane().groups[0].rules.len(), 1);
-    let plan = world.member.traffic_plan();
+    assert_eq!(world.member.build_data_plane().groups[0].rules.len(), 1);
+    let plan = world.member.build_traffic_plan();
     assert_eq!(
         plan.protected_selectors().count(),
         2,
         "other members may switch earlier"
     );
-    world.member.take_changed();
+    world.member.take_changed_flag();
     world.run_for(Duration::from_millis(1_500));
     assert!(
-        world.member.take_changed(),
+        world.member.take_changed_flag(),
         "a timer triggers the switchover"
     );
     let sent_encrypted = FlowAction::Protect {
@@ -254,7 +257,7 @@ fn first_registration_blocks_plaintext_before_keys_activate() {
     let mut world = World::new(1);
     world.groups[0].teks[0].activation = world.now + seconds(30);
     world.run_until_registered();
-    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH)]);
+    assert_eq!(treatments(&world), [(RuleOrigin::Group(7), PROTECT_BOTH)]);
 }
 
 #[test]
@@ -274,7 +277,7 @@ fn changed_association_uses_old_key_until_new_key_activates() {
     };
     let datagrams = group.rekey(now, &[0x2000], &extra);
     world.deliver_rekey(&datagrams);
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     assert_eq!(
         plane.groups[0].rules[0].action,
         Action::Protect { association: 2 }
@@ -300,7 +303,7 @@ fn registration_during_policy_change_keeps_old_key_until_switchover() {
     group.access_list.entries[0].action = AccessAction::Permit { association: 2 };
     world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let [old, new] = &plane.associations[..] else {
         panic!("two SAs");
     };
@@ -328,7 +331,7 @@ fn old_epoch_key_keeps_its_original_sender_id() {
     world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     let sealing = |world: &World| -> Vec<_> {
-        let plane = world.member.data_plane();
+        let plane = world.member.build_data_plane();
         let sas = plane.associations.iter();
         sas.map(|sa| (sa.spi.0, sa.sender_id_bits, sa.sender_ids.clone()))
             .collect()
@@ -358,7 +361,7 @@ fn access_list_switches_on_time_despite_fast_clock() {
     group.add_tek(0x2000, now + seconds(1000), seconds(3600));
     let datagrams = group.rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
-    let first = |world: &World| world.member.data_plane().groups[0].rules[0].action;
+    let first = |world: &World| world.member.build_data_plane().groups[0].rules[0].action;
     world.run_for(seconds(4));
     assert_eq!(first(&world), Action::Protect { association: 1 });
     world.run_for(Duration::from_millis(1_500));
@@ -368,10 +371,11 @@ fn access_list_switches_on_time_despite_fast_clock() {
 #[test]
 fn unsupported_cipher_is_reported_and_not_retried_soon() {
     let mut world = World::new(1);
-    world.groups[0].teks[0].encryption = Transform::encryption(EncryptionId::AES_CBC, Some(256));
+    world.groups[0].teks[0].encryption =
+        Transform::new_encryption(EncryptionId::AES_CBC, Some(256));
     world.run_for(seconds(3));
     assert!(world.spis().is_empty());
-    assert!(world.member.traffic_plan().closed);
+    assert!(world.member.build_traffic_plan().closed);
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::PolicyUnusable { cause } if cause.contains("not supported"))));
     assert_eq!(world.attempts.len(), 1, "the member must not retry yet");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gm_core::data_plane::AntiReplay;
+use gm_core::data_plane::AntiReplaySettings;
 use gm_core::member::MemberEventKind;
 
 use super::group::RekeyOptions;
@@ -197,7 +197,7 @@ fn anti_replay_settings_are_per_sa() {
     assert_eq!(shown, [(1, Some(5_000)), (2, None)]);
     let listed: Vec<_> = world
         .member
-        .data_plane()
+        .build_data_plane()
         .associations
         .iter()
         .map(|key| (key.association, key.anti_replay))
@@ -205,8 +205,8 @@ fn anti_replay_settings_are_per_sa() {
     assert_eq!(
         listed,
         [
-            (1, AntiReplay::with_time_window(seconds(5))),
-            (2, AntiReplay::COUNTER_BASED)
+            (1, AntiReplaySettings::with_time_window(seconds(5))),
+            (2, AntiReplaySettings::COUNTER_BASED)
         ]
     );
 }

@@ -13,7 +13,7 @@ use gikev2::initiator::NatTraversal;
 use gikev2::wire::{IdType, Identification};
 use gm_core::data_plane::Direction;
 use gm_core::ip::Family;
-use gm_core::member::traffic_plan::Origin;
+use gm_core::member::traffic_plan::RuleOrigin;
 use gm_core::member::{GroupSettings, MemberEventKind, ReconfigureOutcome, RegistrationReason};
 use gm_core::spd::Selector;
 
@@ -56,7 +56,7 @@ fn reconfigure_with(
 #[test]
 fn bypass_and_direction_changes_apply_without_registration() {
     let mut world = World::registered(1);
-    world.member.take_changed();
+    world.member.take_changed_flag();
     let attempts = world.attempts.len();
     let mut new = settings(7, 1);
     new.bypass = vec![flow()];
@@ -65,11 +65,11 @@ fn bypass_and_direction_changes_apply_without_registration() {
         reconfigure_with(&mut world, vec![new], vec![flow()]),
         ReconfigureOutcome::default()
     );
-    assert!(world.member.take_changed());
-    let plan = world.member.traffic_plan();
+    assert!(world.member.take_changed_flag());
+    let plan = world.member.build_traffic_plan();
     assert_eq!(plan.entries[0].selector, flow());
     assert_eq!(plan.allow_plaintext, [flow()]);
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     assert_eq!(plane.local_bypass, [flow()]);
     assert_eq!(plane.groups[0].direction, Direction::ReceiveOnly);
     assert_eq!(world.spis(), [0x1700], "the key is still there");
@@ -80,12 +80,12 @@ fn bypass_and_direction_changes_apply_without_registration() {
 #[test]
 fn the_same_settings_again_change_nothing() {
     let mut world = World::registered(1);
-    world.member.take_changed();
+    world.member.take_changed_flag();
     assert_eq!(
         reconfigure(&mut world, vec![settings(7, 1)]),
         ReconfigureOutcome::default()
     );
-    assert!(!world.member.take_changed());
+    assert!(!world.member.take_changed_flag());
 }
 
 // GET VPN row 148
@@ -180,7 +180,7 @@ fn new_nat_traversal_mode_applies_to_next_registration() {
 fn identity_change_triggers_registration_and_keeps_keys() {
     let mut world = World::registered(1);
     let mut new = settings(7, 1);
-    new.identity = Identification::fqdn("renamed.member.getvpn");
+    new.identity = Identification::from_fqdn("renamed.member.getvpn");
     let result = reconfigure(&mut world, vec![new]);
     assert_eq!(result.registering, [7]);
     let attempts = world.attempts.len();
@@ -214,7 +214,7 @@ fn adding_group_at_runtime_does_not_block_traffic() {
     let mut world = World::registered_with_spare_group(1, 8);
     let result = reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     assert_eq!(result.added, [8]);
-    assert!(world.member.take_changed());
+    assert!(world.member.take_changed_flag());
     assert!(
         !world.member.is_failing_closed(),
         "traffic of group 7 continues"
@@ -239,16 +239,16 @@ fn a_group_added_later_is_exposed_until_a_key_server_admits_the_member() {
     world.set_servers_up(false);
     reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     world.run_for(seconds(30));
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(plan.exposed && !plan.closed);
     // Once the first group fails closed, all traffic is blocked.
     let now = world.now;
     world.member.memberships_mut()[0].force_reregistration(now, true);
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(plan.closed && !plan.exposed);
     world.set_servers_up(true);
     world.run_for(seconds(300));
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(!plan.exposed && !plan.closed);
 }
 
@@ -273,18 +273,18 @@ fn removing_group_leaves_it_and_deletes_its_keys() {
     world.run_for(seconds(2));
     let result = reconfigure(&mut world, vec![with_own_list()]);
     assert_eq!(result.removed, [7]);
-    assert!(world.member.take_changed());
+    assert!(world.member.take_changed_flag());
     assert_eq!(world.spis(), [0x1800]);
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     assert_eq!(
         plane.associations[0].group, 0,
         "group indices are renumbered"
     );
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     let origins: Vec<_> = plan.entries.iter().map(|entry| entry.origin).collect();
     assert_eq!(
         origins,
-        [Origin::Local, Origin::Group(8)],
+        [RuleOrigin::Local, RuleOrigin::Group(8)],
         "group 7's rules are removed and the local bypass remains"
     );
     world.run_for(seconds(1));
@@ -318,7 +318,7 @@ fn only_changed_key_servers_reset_backoff() {
 #[test]
 fn recreated_group_replaces_keys_and_keeps_rules() {
     let mut world = World::registered(1);
-    let rules = world.member.traffic_plan();
+    let rules = world.member.build_traffic_plan();
     let now = world.now;
     world.groups[0].teks.clear();
     world.groups[0].add_tek(0x2000, now, seconds(3600));
@@ -330,7 +330,7 @@ fn recreated_group_replaces_keys_and_keeps_rules() {
     );
     world.run_until_registered();
     assert_eq!(world.spis(), [0x2000]);
-    assert_eq!(world.member.traffic_plan(), rules);
+    assert_eq!(world.member.build_traffic_plan(), rules);
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn old_keys_expire_soon_if_recreated_group_rejects_member() {
     world.member.memberships_mut()[0].handle_group_recreated(now);
     world.run_for(seconds(31));
     assert!(world.spis().is_empty());
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert_eq!(
         plan.entries.len(),
         1,

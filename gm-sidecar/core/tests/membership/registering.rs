@@ -22,10 +22,10 @@ fn seconds(count: u64) -> Duration {
 #[test]
 fn fails_closed_until_registered() {
     let mut world = World::new(1);
-    assert!(world.member.traffic_plan().closed);
+    assert!(world.member.build_traffic_plan().closed);
     assert!(world.spis().is_empty());
     world.run_until_registered();
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(!plan.closed);
     assert_eq!(plan.entries.len(), 1);
     assert_eq!(world.spis(), [0x1700]);
@@ -51,13 +51,13 @@ fn a_member_that_fails_open_is_exposed_until_a_key_server_admits_it() {
     );
     world.set_servers_up(false);
     world.run_for(seconds(30));
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(plan.exposed && !plan.closed && plan.entries.is_empty());
     world.set_servers_up(true);
     world.run_until_registered();
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(!plan.exposed && !plan.closed);
-    assert!(!World::new(1).member.traffic_plan().exposed);
+    assert!(!World::new(1).member.build_traffic_plan().exposed);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn failed_rounds_back_off() {
     let mean = capped.iter().sum::<Duration>() / capped.len() as u32;
     assert!(mean > seconds(30), "{gaps:?}");
     assert!(gaps.iter().all(|gap| *gap < seconds(150)), "{gaps:?}");
-    assert!(world.member.traffic_plan().closed, "still closed");
+    assert!(world.member.build_traffic_plan().closed, "still closed");
     world.set_servers_up(true);
     world.run_until_registered();
 }
@@ -127,7 +127,7 @@ fn wrong_psk_is_reported_with_cause() {
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::RegistrationFailed { cause, .. } if cause.contains("identity"))));
     assert!(world.spis().is_empty());
-    assert!(world.member.traffic_plan().closed);
+    assert!(world.member.build_traffic_plan().closed);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn fails_over_when_key_server_is_not_ready() {
 #[test]
 fn failed_reregistration_keeps_keys_and_policy() {
     let mut world = World::registered(1);
-    let plan = world.member.traffic_plan();
+    let plan = world.member.build_traffic_plan();
     assert!(!plan.closed && !plan.exposed);
     let encrypted = FlowAction::Protect {
         outbound: true,
@@ -167,7 +167,7 @@ fn failed_reregistration_keeps_keys_and_policy() {
     world.run_for(seconds(120));
     assert!(world.has_event(|event| matches!(event, MemberEventKind::RegistrationFailed { .. })));
     assert_eq!(world.spis(), [0x1700]);
-    assert_eq!(world.member.traffic_plan(), plan);
+    assert_eq!(world.member.build_traffic_plan(), plan);
 }
 
 // GET VPN row 160
@@ -176,16 +176,16 @@ fn fresh_registration_clears_state_and_fails_closed() {
     let mut world = World::registered(1);
     world.set_servers_up(false);
     world.member.memberships_mut()[0].force_reregistration(world.now, true);
-    assert!(world.member.traffic_plan().closed);
+    assert!(world.member.build_traffic_plan().closed);
     assert!(world.spis().is_empty());
     world.run_for(seconds(120));
     assert!(
-        world.member.traffic_plan().closed,
+        world.member.build_traffic_plan().closed,
         "the member still fails closed"
     );
     world.set_servers_up(true);
     world.run_until_registered();
-    assert!(!world.member.traffic_plan().closed);
+    assert!(!world.member.build_traffic_plan().closed);
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn every_registration_grants_new_sender_id() {
     world.member.memberships_mut()[0].handle_sender_id_exhausted(world.now, &[Spi(0x1700)]);
     world.run_until_registered();
     assert_eq!(world.status().sender_id, Some(1));
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     assert!(
         plane
             .associations

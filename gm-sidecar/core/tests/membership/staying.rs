@@ -29,7 +29,7 @@ fn sender_id_is_kept_across_rekeys() {
         let datagrams = world.groups[0].rekey(world.now, &[spi], &RekeyOptions::default());
         world.deliver_rekey(&datagrams);
         world.run_for(seconds(5));
-        let plane = world.member.data_plane();
+        let plane = world.member.build_data_plane();
         let sa = plane.associations.iter().find(|sa| sa.spi.0 == spi);
         assert_eq!(sa.expect("the new SA").sender_ids, [SenderId(0)]);
     }
@@ -235,7 +235,7 @@ fn address_change_triggers_registration_and_keeps_keys() {
     let observe = |world: &mut World, address: SocketAddr| {
         let now = world.now;
         let membership = &mut world.member.memberships_mut()[0];
-        membership.handle_local_address(now, address.ip(), &mut world.entropy);
+        membership.reregister_if_address_changed(now, address.ip(), &mut world.entropy);
     };
     let requested = |world: &World| {
         let is_address_change = |event: &&MemberEventKind| {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use gikev2::responder::InbandRekey;
 use gikev2::wire::{Delete, EncryptionId, ProtocolId, SequenceNumbersId, Spi, Transform};
-use gm_core::data_plane::AntiReplay;
+use gm_core::data_plane::AntiReplaySettings;
 use gm_core::esp::Encapsulation;
 use gm_core::esp::SequenceNumbering;
-use gm_core::member::traffic_plan::{FlowAction, Origin};
+use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::Action;
 
 use super::group::RekeyOptions;
@@ -39,14 +39,14 @@ fn add_key_for(world: &mut World, spi: u32, network: [u8; 4]) {
 
 /// Returns each key's SPI and the source network of the rule that uses its association.
 fn networks_by_spi(world: &World) -> Vec<(u32, String)> {
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let flows = |association| {
         let mut rules = plane.groups[0].rules.iter();
         rules.find(|rule| rule.action == Action::Protect { association })
     };
     let keys = plane.associations.iter().map(|sa| {
         let flows =
-            flows(sa.association).map(|rule| rule.selector.source.networks()[0].to_string());
+            flows(sa.association).map(|rule| rule.selector.source.cidr_prefixes()[0].to_string());
         (sa.spi.0, flows.unwrap_or_default())
     });
     let mut keys: Vec<_> = keys.collect();
@@ -57,13 +57,19 @@ fn networks_by_spi(world: &World) -> Vec<(u32, String)> {
 #[test]
 fn rekey_adds_protected_flow_without_access_list() {
     let mut world = registered_world();
-    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 2]);
+    assert_eq!(
+        treatments(&world),
+        [(RuleOrigin::Group(7), PROTECT_BOTH); 2]
+    );
     add_key_for(&mut world, 0x2000, [10, 3, 0, 0]);
     let now = world.now;
     let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(2));
-    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 3]);
+    assert_eq!(
+        treatments(&world),
+        [(RuleOrigin::Group(7), PROTECT_BOTH); 3]
+    );
     let all = [
         (0x1700, "10.1.0.0/16"),
         (0x1800, "10.2.0.0/16"),
@@ -105,7 +111,7 @@ fn new_flow_is_blocked_until_its_first_key_activates() {
     let now = world.now;
     let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
-    let group = Origin::Group(7);
+    let group = RuleOrigin::Group(7);
     // Inbound plaintext is accepted for a while, because other members may not have received the
     // rekey yet.
     let outbound_only = FlowAction::Protect {
@@ -130,7 +136,7 @@ fn defaults_to_raw_esp_without_private_attribute() {
         let mut world = World::new(1);
         world.groups[0].third_party = third_party;
         world.run_until_registered();
-        let plane = world.member.data_plane();
+        let plane = world.member.build_data_plane();
         assert_eq!(plane.associations[0].encapsulation, expected);
     }
 }
@@ -171,7 +177,7 @@ fn blocks_traffic_of_unsupported_policy() {
         add_key_for(&mut world, 0x2000, [10, 3, 0, 0]);
         let now = world.now;
         world.groups[0].teks[2].encryption =
-            Transform::encryption(EncryptionId::AES_CBC, Some(256));
+            Transform::new_encryption(EncryptionId::AES_CBC, Some(256));
         if by_rekey {
             let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
             world.deliver_rekey(&datagrams);
@@ -179,14 +185,20 @@ fn blocks_traffic_of_unsupported_policy() {
             world.member.memberships_mut()[0].force_reregistration(now, false);
         }
         world.run_for(seconds(2));
-        assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 3]);
+        assert_eq!(
+            treatments(&world),
+            [(RuleOrigin::Group(7), PROTECT_BOTH); 3]
+        );
         assert_eq!(world.spis(), [0x1700, 0x1800]);
         // A supported policy replaces the rejected policy and unblocks the flow.
         world.groups[0].teks.pop();
         world.member.memberships_mut()[0].force_reregistration(world.now, false);
         world.run_until_registered();
         world.run_for(seconds(2));
-        assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 2]);
+        assert_eq!(
+            treatments(&world),
+            [(RuleOrigin::Group(7), PROTECT_BOTH); 2]
+        );
     }
 }
 
@@ -198,20 +210,24 @@ fn replay_window_applies_only_to_single_sender_sa() {
     world.groups[0].add_tek(0x1800, now, seconds(3600));
     world.groups[0].teks[1].numbers = SequenceNumbersId::SEQUENTIAL_32;
     world.run_until_registered();
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let sas = plane.associations.iter();
     let counted: Vec<_> = sas
-        .map(|sa| (sa.spi.0, sa.key.numbering(), sa.anti_replay))
+        .map(|sa| (sa.spi.0, sa.key.sequence_numbering(), sa.anti_replay))
         .collect();
     // The multi-sender SA has no replay window, because its senders may use IVs in any order.
     assert_eq!(
         counted,
         [
-            (0x1700, SequenceNumbering::PerSender, AntiReplay::NONE),
+            (
+                0x1700,
+                SequenceNumbering::PerSender,
+                AntiReplaySettings::NONE
+            ),
             (
                 0x1800,
                 SequenceNumbering::Sequential,
-                AntiReplay::COUNTER_BASED
+                AntiReplaySettings::COUNTER_BASED
             )
         ]
     );
@@ -236,7 +252,7 @@ fn omitted_activation_delay_is_zero() {
     group.add_tek(0x2000, now, seconds(3600));
     let datagrams = group.rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let new = plane.associations.iter().find(|sa| sa.spi.0 == 0x2000);
     assert!(new.expect("the new SA").activate_at <= now);
 }
@@ -247,10 +263,10 @@ fn keys_without_a_lifetime_are_used_until_the_key_server_deletes_them() {
     let group = &mut world.groups[0];
     (group.third_party, group.has_rekey_sa) = (true, false);
     world.run_until_registered();
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let a_month = seconds(30 * 24 * 3600);
     assert!(plane.associations[0].stop_sending_at > world.now + a_month);
-    world.rekey_inband(&InbandRekey::Deletes(vec![Delete::all_data_sas()]));
+    world.rekey_inband(&InbandRekey::Deletes(vec![Delete::for_all_data_sas()]));
     world.run_for(seconds(3));
     assert!(world.spis().is_empty());
 }

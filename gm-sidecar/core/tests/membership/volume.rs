@@ -52,7 +52,7 @@ fn early_switch_flags(world: &World) -> Vec<bool> {
 }
 
 fn key_schedule(world: &World, spi: u32) -> (Instant, Instant, Instant) {
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     let sa = plane.associations.iter().find(|sa| sa.spi.0 == spi);
     let sa = sa.expect("the SA is there");
     (sa.activate_at, sa.stop_sending_at, sa.delete_at)
@@ -119,7 +119,7 @@ fn without_staged_tek_exhaustion_is_reported_and_limit_applies() {
     observe(&mut world, 930, 930_000);
     assert_eq!(early_switch_flags(&world), [false]);
     assert_eq!(world.reported_spis, [vec![], vec![ACTIVE_SPI]]);
-    let plane = world.member.data_plane();
+    let plane = world.member.build_data_plane();
     assert_eq!(plane.associations[0].byte_limit, Some(1_024_000));
 }
 

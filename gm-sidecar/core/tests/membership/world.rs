@@ -113,7 +113,7 @@ pub(crate) fn settings(group_id: u32, servers: u8) -> GroupSettings {
         group_id,
         protocol: Protocol::GIkev2,
         key_servers: (0..servers).map(server_address).collect(),
-        identity: Identification::fqdn(MEMBER),
+        identity: Identification::from_fqdn(MEMBER),
         key_server_identities: vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
         credentials: Credentials::PreSharedKey(Secret::from_slice(KEY)),
         proposals: IkeProposal::DEFAULT.to_vec(),
@@ -148,9 +148,9 @@ impl World {
         let servers = (0..servers)
             .map(|index| {
                 let name = format!("ks-{index}.keyserver.getvpn");
-                let mut config = responder::Config::new(Identification::fqdn(&name));
+                let mut config = responder::Config::new(Identification::from_fqdn(&name));
                 config.pre_shared_keys = Some(Box::new(SinglePsk {
-                    identity: Identification::fqdn(MEMBER),
+                    identity: Identification::from_fqdn(MEMBER),
                     key: Secret::from_slice(KEY),
                 }));
                 Server {
@@ -236,7 +236,7 @@ impl World {
 
     /// Returns the SPIs of all SAs in the data plane.
     pub(crate) fn spis(&self) -> Vec<u32> {
-        let plane = self.member.data_plane();
+        let plane = self.member.build_data_plane();
         plane.associations.iter().map(|sa| sa.spi.0).collect()
     }
 
@@ -313,7 +313,12 @@ impl World {
             while let Some((index, remote)) = self.member.poll_connect() {
                 self.attempts.push((self.now, remote));
                 let membership = &mut self.member.memberships_mut()[index];
-                membership.handle_connect(self.now, self.own_address, remote, &mut self.entropy);
+                membership.connect_to_key_server(
+                    self.now,
+                    self.own_address,
+                    remote,
+                    &mut self.entropy,
+                );
             }
             while let Some(MemberEvent { kind, .. }) = self.member.poll_event() {
                 self.events.push(kind);

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use gm_core::esp::Encapsulation;
-use gm_core::ip::coalesce::next_run;
+use gm_core::ip::coalesce::coalesce_next_run;
 use gm_core::ip::virtio;
 use gm_core::sad::{OutboundOutcome, OuterHeader};
 use proptest::prelude::*;
@@ -28,7 +28,7 @@ proptest! {
         truncate_by in prop_oneof![Just(0usize), 0usize..100],
     ) {
         let (virtio, packet) = gso_packet(&plan, size);
-        let mut read = virtio.write().to_vec();
+        let mut read = virtio.encode().to_vec();
         read.extend(packet);
         for (at, byte) in mutations {
             let at = at % read.len();
@@ -74,7 +74,7 @@ proptest! {
             ranges.push(buffer.len()..buffer.len() + packet.len());
             buffer.extend(packet);
         }
-        let run = next_run(&buffer, &ranges, TCP_AND_UDP);
+        let run = coalesce_next_run(&buffer, &ranges, TCP_AND_UDP);
         prop_assert!(run.packets >= 1 && run.packets <= ranges.len());
         prop_assert!(run.headers().len() >= virtio::HEADER_LEN);
         prop_assert!(ranges[..run.packets].iter().all(|range| range.len() >= run.skip));

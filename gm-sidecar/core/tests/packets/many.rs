@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
-use gm_core::data_plane::{AntiReplay, Group};
+use gm_core::data_plane::{AntiReplaySettings, Group};
 use gm_core::esp::AeadProvider;
 use gm_core::esp::open::{EspHeader, open};
 use gm_core::esp::{Algorithm, KeyMaterial, Spi};
@@ -149,7 +149,7 @@ fn ten_thousand_senders_share_one_sa_with_one_window_each() {
         );
     }
     // The receiver still has only one SA per IP version.
-    assert_eq!(receiver.installed.associations().len(), 2);
+    assert_eq!(receiver.installed.security_associations().len(), 2);
     let mut used = windows.map(|spi, _, _| spi);
     assert_eq!(used.len(), SENDERS as usize);
     used.dedup();
@@ -194,8 +194,9 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
 #[test]
 fn packet_timestamp_follows_pseudotime() {
     let mut member = Member::new(1, Instant::now());
-    member
-        .reinstall_sas(|sa| sa.anti_replay = AntiReplay::with_time_window(Duration::from_secs(5)));
+    member.reinstall_sas(|sa| {
+        sa.anti_replay = AntiReplaySettings::with_time_window(Duration::from_secs(5))
+    });
     let sa = Arc::clone(&member.plane.associations[0]);
     let mut stamps = Vec::new();
     for after in [0, 1, 250, 1_000, 60_000] {

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
-use gm_core::data_plane::{AntiReplay, Pseudotime};
-use gm_core::drop_sources::{Offence, Offender};
+use gm_core::data_plane::{AntiReplaySettings, Pseudotime};
+use gm_core::drop_sources::{DropSource, InboundDropReason};
 use gm_core::esp::SenderId;
 use gm_core::sad::OuterHeader;
 
@@ -23,7 +23,7 @@ fn expect_rejection(
     receiver: &mut Member,
     outer: &OuterHeader,
     packet: &[u8],
-) -> (DropReason, Option<(Offence, SenderId)>) {
+) -> (DropReason, Option<(InboundDropReason, SenderId)>) {
     let mut packet = packet.to_vec();
     let rejected = receiver
         .inbound
@@ -31,16 +31,16 @@ fn expect_rejection(
         .expect_err("the packet is rejected");
     let reported = rejected.offender.map(|offender| {
         let sender_id = offender.sender_id.expect("an ESP offender has a Sender-ID");
-        let expected = Offender {
+        let expected = DropSource {
             group_id: 1,
             source: V4.0.into(),
             sender_id: Some(sender_id),
-            offence: offender.offence,
+            reason: offender.reason,
             packets: 1,
             last_seen: receiver.now,
         };
         assert_eq!(offender, expected);
-        (offender.offence, sender_id)
+        (offender.reason, sender_id)
     });
     (rejected.reason, reported)
 }
@@ -58,7 +58,10 @@ fn replay_is_attributed_to_inner_source_despite_spoofed_outer_source() {
     for outer in [outer, forged] {
         assert_eq!(
             expect_rejection(&mut receiver, &outer, &packet),
-            (DropReason::Replayed, Some((Offence::Replayed, SenderId(5))))
+            (
+                DropReason::Replayed,
+                Some((InboundDropReason::Replayed, SenderId(5)))
+            )
         );
     }
 }
@@ -67,14 +70,18 @@ fn replay_is_attributed_to_inner_source_despite_spoofed_outer_source() {
 fn time_window_violation_reports_sender_and_direction() {
     let now = Instant::now();
     let window = Duration::from_secs(5);
-    for (milliseconds, offence) in [(994_999, Offence::TooOld), (1_005_001, Offence::TooNew)] {
+    for (milliseconds, offence) in [
+        (994_999, InboundDropReason::TooOld),
+        (1_005_001, InboundDropReason::TooNew),
+    ] {
         let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
         sender.plane.groups[0].pseudotime = Some(Pseudotime {
             at: now,
             milliseconds,
         });
         for member in [&mut sender, &mut receiver] {
-            member.reinstall_sas(|sa| sa.anti_replay = AntiReplay::with_time_window(window));
+            member
+                .reinstall_sas(|sa| sa.anti_replay = AntiReplaySettings::with_time_window(window));
         }
         let (outer, packet) = sealed_by(&mut sender);
         assert_eq!(

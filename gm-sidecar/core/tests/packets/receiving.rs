@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
-use gm_core::data_plane::{AntiReplay, Group, Pseudotime, SecurityAssociation};
+use gm_core::data_plane::{AntiReplaySettings, Group, Pseudotime, SecurityAssociation};
 use gm_core::esp::AeadProvider;
 use gm_core::esp::Encapsulation;
 use gm_core::esp::aead::ICV_LEN;
@@ -100,8 +100,8 @@ fn a_forged_packet_does_not_move_the_window() {
 fn three_senders_on_one_key_do_not_disturb_each_other() {
     let now = Instant::now();
     for protection in [
-        AntiReplay::with_time_window(Duration::from_secs(5)),
-        AntiReplay::COUNTER_BASED,
+        AntiReplaySettings::with_time_window(Duration::from_secs(5)),
+        AntiReplaySettings::COUNTER_BASED,
     ] {
         let member = |sender| {
             let mut member = Member::new(sender, now);
@@ -142,7 +142,7 @@ fn time_window_bounds_are_inclusive() {
             sender: Member::new(1, start),
             receiver: Member::new(2, start),
         };
-        let protection = AntiReplay {
+        let protection = AntiReplaySettings {
             time_window: Some(window),
             sender_window: false,
         };
@@ -165,7 +165,7 @@ fn time_window_bounds_are_inclusive() {
 #[test]
 fn rejects_captured_packet_after_time_window() {
     let mut pair = MemberPair::with_sa_settings(|sa| {
-        sa.anti_replay = AntiReplay {
+        sa.anti_replay = AntiReplaySettings {
             time_window: Some(Duration::from_secs(5)),
             sender_window: false,
         };
@@ -190,9 +190,9 @@ fn pseudotime_header_presence_must_match_sa() {
         let mut pair = MemberPair::new();
         let protection = |on| {
             if on {
-                AntiReplay::with_time_window(Duration::from_secs(5))
+                AntiReplaySettings::with_time_window(Duration::from_secs(5))
             } else {
-                AntiReplay::COUNTER_BASED
+                AntiReplaySettings::COUNTER_BASED
             }
         };
         pair.sender
@@ -462,7 +462,7 @@ fn sequential_numbers_continue_across_sender_ids() {
         let key = KeyMaterial::new(Algorithm::Aes256Gcm, &[sa.spi.0 as u8; 36]);
         sa.key = key
             .expect("36 bytes")
-            .with_numbering(SequenceNumbering::Sequential);
+            .with_sequence_numbering(SequenceNumbering::Sequential);
     };
     receiver.reinstall_sas(sequential);
     let mut sent = Vec::new();
@@ -491,7 +491,7 @@ fn forge(receiver: &Member, text: &[u8]) -> (OuterHeader, Vec<u8>) {
     packet.extend(
         gm_core::esp::iv::IvFormat::new(24)
             .expect("24 bits")
-            .write(SenderId(5), 1),
+            .encode_iv(SenderId(5), 1),
     );
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(&sa.key.salt());

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
-use gm_core::data_plane::{AntiReplay, Direction};
+use gm_core::data_plane::{AntiReplaySettings, Direction};
 use gm_core::ip::Family;
 use gm_core::ip::virtio::VirtioHeader;
-use gm_core::sad::{MAX_SEGMENTS, OutboundOutcome};
+use gm_core::sad::{MAX_GSO_SEGMENTS, OutboundOutcome};
 use gm_core::spd::{Action, Rule};
 
 use super::packet::{PacketSpec, V4};
@@ -83,7 +83,7 @@ fn burst_respects_segment_and_size_limits() {
             OutboundOutcome::Sealed(count)
         );
         for (_, burst, segment) in &member.wire.bursts {
-            assert!(burst.len() <= 65_507 && burst.len().div_ceil(*segment) <= MAX_SEGMENTS);
+            assert!(burst.len() <= 65_507 && burst.len().div_ceil(*segment) <= MAX_GSO_SEGMENTS);
         }
         assert_eq!(member.wire.packets().len(), count);
     }
@@ -103,7 +103,7 @@ fn interleaved_destinations_are_batched_in_order() {
             .build();
             packet[19] = 2 + host;
             sent.push(packet.clone());
-            let mut read = VirtioHeader::NO_OFFLOAD.write().to_vec();
+            let mut read = VirtioHeader::NO_OFFLOAD.encode().to_vec();
             read.extend(packet);
             member.outbound.process_packet(
                 &member.installed,
@@ -137,7 +137,7 @@ fn interleaved_destinations_are_batched_in_order() {
         }
         .build();
         packet[19] = 2 + at % 6;
-        let mut read = VirtioHeader::NO_OFFLOAD.write().to_vec();
+        let mut read = VirtioHeader::NO_OFFLOAD.encode().to_vec();
         read.extend(packet);
         member
             .outbound
@@ -168,7 +168,7 @@ fn pending_packet_is_flushed_during_bulk_transfer() {
     for (virtio, packet) in std::iter::once((VirtioHeader::NO_OFFLOAD, single))
         .chain(std::iter::repeat_n((virtio, bulk), 60))
     {
-        let mut read = virtio.write().to_vec();
+        let mut read = virtio.encode().to_vec();
         read.extend(packet);
         member
             .outbound
@@ -290,7 +290,7 @@ fn drops_have_specific_reasons() {
         &|member| {
             member.plane.groups[0].pseudotime = None;
             member.reinstall_sas(|sa| {
-                sa.anti_replay = AntiReplay::with_time_window(Duration::from_secs(1))
+                sa.anti_replay = AntiReplaySettings::with_time_window(Duration::from_secs(1))
             });
         },
         DropReason::NoPseudotime,
@@ -340,7 +340,7 @@ fn exhausted_counter_drops_packets() {
     let sa = member.installed.outbound_sa(0, 1, Family::V4, member.now);
     let (_, counter) = sa.expect("an SA").sender_for_queue(0).expect("a Sender-ID");
     counter
-        .reserve(usize::try_from(counter.remaining()).expect("64 bits") - 2)
+        .reserve(usize::try_from(counter.remaining_ivs()).expect("64 bits") - 2)
         .expect("counter is not exhausted");
     let packet = PacketSpec::default().build();
     assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));

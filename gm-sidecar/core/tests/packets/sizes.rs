@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gm_core::DropReason;
-use gm_core::data_plane::AntiReplay;
+use gm_core::data_plane::AntiReplaySettings;
 use gm_core::esp::Encapsulation;
 use gm_core::sad::{InstalledDataPlane, OutboundOutcome, SendOutcome};
 
@@ -15,10 +15,10 @@ use super::world::LINK_MTU;
 #[test]
 fn fragments_before_sealing_unless_df_is_set() {
     for (encapsulation, protection) in [
-        (Encapsulation::Udp, AntiReplay::COUNTER_BASED),
+        (Encapsulation::Udp, AntiReplaySettings::COUNTER_BASED),
         (
             Encapsulation::Raw,
-            AntiReplay::with_time_window(Duration::from_secs(5)),
+            AntiReplaySettings::with_time_window(Duration::from_secs(5)),
         ),
     ] {
         let mut member = member();

@@ -31,7 +31,7 @@ fn select(translations: &mut DnatTable, frontend: &Frontend, ports: &[u16]) -> O
         left_to_node: vec![IpAddr::from(CLUSTER_IP)],
         ..SubscriptionSettings::default()
     };
-    translations.update(&[&items], &settings, |_| true);
+    translations.sync_service_ports(&[&items], &settings, |_| true);
     let (_, endpoints) = translations.iter().next()?;
     Some(endpoints.iter().map(SocketAddr::port).collect())
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gm_core::data_plane::{
-    AntiReplay, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
+    AntiReplaySettings, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
 };
 use gm_core::drop_reason::{DropCounters, DropReason};
 use gm_core::esp::Encapsulation;
@@ -111,7 +111,7 @@ pub(crate) fn association(
         activate_at: now,
         stop_sending_at: now + hour,
         delete_at: now + hour,
-        anti_replay: AntiReplay::COUNTER_BASED,
+        anti_replay: AntiReplaySettings::COUNTER_BASED,
         encapsulation: Encapsulation::Udp,
     }
 }
@@ -188,7 +188,7 @@ impl Member {
 
     /// Processes a packet as if read from the TUN device, then flushes.
     pub(crate) fn seal_with(&mut self, virtio: VirtioHeader, packet: &[u8]) -> OutboundOutcome {
-        let mut read = virtio.write().to_vec();
+        let mut read = virtio.encode().to_vec();
         read.extend_from_slice(packet);
         let outcome =
             self.outbound

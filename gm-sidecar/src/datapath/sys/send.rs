@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::RawFd;
 
 use gm_core::ip::header::IPV4_HEADER_LEN;
-use gm_core::sad::MAX_SEGMENTS;
+use gm_core::sad::MAX_GSO_SEGMENTS;
 
 use super::{CMSG_BUFFER_LEN, CmsgBuffer, check_syscall_size};
 
@@ -70,7 +70,7 @@ pub(in crate::datapath) fn send_without_gso(
     socket: RawFd,
     to: SocketAddr,
     options: &SendOptions,
-    burst: &[u8],
+    batch: &[u8],
     segment_size: usize,
 ) -> io::Result<()> {
     let address = socket2::SockAddr::from(to);
@@ -78,8 +78,8 @@ pub(in crate::datapath) fn send_without_gso(
         segment_size: None,
         ..*options
     });
-    for chunk in burst.chunks(segment_size.max(1) * MAX_SEGMENTS) {
-        let mut iovs = [to_iovec(&[]); MAX_SEGMENTS];
+    for chunk in batch.chunks(segment_size.max(1) * MAX_GSO_SEGMENTS) {
+        let mut iovs = [to_iovec(&[]); MAX_GSO_SEGMENTS];
         let count = chunk.len().div_ceil(segment_size.max(1));
         let mut messages = zeroed_messages();
         for ((message, iov), packet) in messages
@@ -105,14 +105,14 @@ pub(in crate::datapath) fn send_without_gso(
 pub(in crate::datapath) fn send_frames(
     socket: RawFd,
     to: &libc::sockaddr_ll,
-    burst: &[u8],
+    batch: &[u8],
     segment_size: usize,
     header: impl Fn(usize) -> [u8; IPV4_HEADER_LEN],
 ) -> usize {
     let mut sent_bytes = 0;
-    for chunk in burst.chunks(segment_size.max(1) * MAX_SEGMENTS) {
-        let mut headers = [[0; IPV4_HEADER_LEN]; MAX_SEGMENTS];
-        let mut iovs = [[to_iovec(&[]); 2]; MAX_SEGMENTS];
+    for chunk in batch.chunks(segment_size.max(1) * MAX_GSO_SEGMENTS) {
+        let mut headers = [[0; IPV4_HEADER_LEN]; MAX_GSO_SEGMENTS];
+        let mut iovs = [[to_iovec(&[]); 2]; MAX_GSO_SEGMENTS];
         let count = chunk.len().div_ceil(segment_size.max(1));
         let mut messages = zeroed_messages();
         for (((message, iovs), head), packet) in messages
@@ -140,7 +140,7 @@ pub(in crate::datapath) fn send_frames(
     sent_bytes
 }
 
-fn zeroed_messages() -> [libc::mmsghdr; MAX_SEGMENTS] {
+fn zeroed_messages() -> [libc::mmsghdr; MAX_GSO_SEGMENTS] {
     // SAFETY: all-zero bytes are valid for `mmsghdr`.
     unsafe { zeroed() }
 }

@@ -16,7 +16,8 @@ use crate::network::NetworkError;
 use crate::network::egress_map::{EgressMap, EgressRoute};
 use crate::network::interface_address::local_address;
 use crate::network::routing_plan::{
-    HostNetwork, MAIN_TABLE, NextHop, Route, RouteKind, is_link_local, subtract_protected_subnets,
+    HostNetwork, MAIN_TABLE_ID, NextHop, Route, RouteKind, is_link_local,
+    subtract_protected_subnets,
 };
 
 impl RtnetlinkClient {
@@ -38,9 +39,9 @@ impl RtnetlinkClient {
             |known: Vec<(u32, IpAddr)>| known.into_iter().map(|(_, address)| address).collect();
         let (mut egress_routes, mut ours) = (Vec::<EgressRoute>::new(), 0);
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            for route in self.routes(family).await? {
+            for route in self.list_routes(family).await? {
                 ours += usize::from(route.header.protocol == ROUTE_PROTOCOL);
-                if table_of(&route) == MAIN_TABLE {
+                if table_of(&route) == MAIN_TABLE_ID {
                     egress_routes.extend(classify_route(&route, &indices));
                 }
             }
@@ -71,9 +72,9 @@ impl RtnetlinkClient {
     pub(in crate::network) async fn main_routes(&self) -> Result<Vec<Route>, NetworkError> {
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let all = self.routes(family).await?;
-            let main = all.iter().filter(|route| table_of(route) == MAIN_TABLE);
-            routes.extend(main.filter_map(convert_route));
+            let all = self.list_routes(family).await?;
+            let main = all.iter().filter(|route| table_of(route) == MAIN_TABLE_ID);
+            routes.extend(main.filter_map(parse_route_message));
         }
         routes.sort_by_key(|(metric, _)| *metric);
         Ok(routes.into_iter().map(|(_, route)| route).collect())
@@ -162,7 +163,7 @@ fn classify_route(route: &RouteMessage, protected: &[u32]) -> Option<EgressRoute
 
 /// Converts a netlink route message to `(metric, route)`. Anything other than a simple unicast
 /// route with one next hop becomes a `throw` route.
-fn convert_route(route: &RouteMessage) -> Option<(u32, Route)> {
+fn parse_route_message(route: &RouteMessage) -> Option<(u32, Route)> {
     let destination = destination_of(route).filter(|it| !is_link_local(it.addr()))?;
     let (mut device, mut gateway, mut mtu, mut preferred_source) = (None, None, None, None);
     let (mut metric, mut is_simple) = (0, route.header.kind == RouteType::Unicast);
@@ -191,7 +192,7 @@ fn convert_route(route: &RouteMessage) -> Option<(u32, Route)> {
         None => RouteKind::Throw,
     };
     let route = Route {
-        table: MAIN_TABLE,
+        table: MAIN_TABLE_ID,
         destination,
         kind,
         preferred_source,

@@ -8,9 +8,9 @@ use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
 
-use super::{RtnetlinkClient, collect_dump, convert_netlink_result, errno, to_network_error};
+use super::{RtnetlinkClient, check_netlink_result, collect_dump, extract_errno, to_network_error};
 use crate::network::NetworkError;
-use crate::network::link_attributes::{kind, name};
+use crate::network::link_attributes::{link_kind, link_name};
 
 /// Attribute IDs for per-device IPv4 sysctls (`linux/if_link.h`, `linux/ip.h`).
 const IFLA_INET_CONF: u16 = 1;
@@ -62,17 +62,17 @@ impl RtnetlinkClient {
     /// Returns whether at least two interfaces are up, not counting loopback and the TUN device.
     /// Only such a host can forward packets.
     pub(in crate::network) async fn is_multihomed(&self, tun: &str) -> Result<bool, NetworkError> {
-        let links = self.links().await?;
+        let links = self.list_links().await?;
         let is_external = |link: &&LinkMessage| {
             let flags = link.header.flags;
             flags.contains(LinkFlags::Up)
                 && !flags.contains(LinkFlags::Loopback)
-                && name(link) != Some(tun)
+                && link_name(link) != Some(tun)
         };
         Ok(links.iter().filter(is_external).nth(1).is_some())
     }
 
-    pub(in crate::network) async fn links(&self) -> Result<Vec<LinkMessage>, NetworkError> {
+    pub(in crate::network) async fn list_links(&self) -> Result<Vec<LinkMessage>, NetworkError> {
         collect_dump(self.handle.link().get().execute(), "show interfaces").await
     }
 
@@ -81,7 +81,7 @@ impl RtnetlinkClient {
         let mut links = std::pin::pin!(request.execute());
         match links.next().await {
             Some(Ok(link)) => Ok(link),
-            Some(Err(error)) if errno(&error) != Some(ENODEV) => Err(to_network_error(
+            Some(Err(error)) if extract_errno(&error) != Some(ENODEV) => Err(to_network_error(
                 format!("show interface {interface}"),
                 &error,
             )),
@@ -95,11 +95,11 @@ impl RtnetlinkClient {
         let message = LinkUnspec::new_with_index(device).up().build();
         let result = self.handle.link().set(message).execute().await;
         if let Err(error) = &result
-            && errno(error) == Some(ENODEV)
+            && extract_errno(error) == Some(ENODEV)
         {
             return Ok(false);
         }
-        convert_netlink_result(result, &[], || format!("bring up device {device}")).map(|()| true)
+        check_netlink_result(result, &[], || format!("bring up device {device}")).map(|()| true)
     }
 
     /// Sets the device's maximum GSO size, in bytes.
@@ -111,7 +111,7 @@ impl RtnetlinkClient {
         let mut message = LinkUnspec::new_with_index(device).build();
         message.attributes.push(LinkAttribute::GsoMaxSize(bytes));
         let result = self.handle.link().set(message).execute().await;
-        convert_netlink_result(result, &[], || {
+        check_netlink_result(result, &[], || {
             format!("limit segmentation offload of device {device}")
         })
     }
@@ -132,7 +132,7 @@ impl RtnetlinkClient {
         let af_spec = LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![settings])]);
         message.attributes.push(af_spec);
         let result = self.handle.link().set(message).execute().await;
-        convert_netlink_result(result, &[], || {
+        check_netlink_result(result, &[], || {
             format!("relax the reverse-path check of device {device}")
         })
     }
@@ -144,11 +144,11 @@ impl RtnetlinkClient {
             Err(NetworkError::NoInterface(_)) => return Ok(()),
             Err(error) => return Err(error),
         };
-        if kind(&link) != Some(&InfoKind::Tun) {
+        if link_kind(&link) != Some(&InfoKind::Tun) {
             return Ok(());
         }
         let deleted = self.handle.link().del(link.header.index).execute().await;
-        convert_netlink_result(deleted, &[ENODEV, ENOENT], || {
+        check_netlink_result(deleted, &[ENODEV, ENOENT], || {
             format!("delete device {name}")
         })
     }

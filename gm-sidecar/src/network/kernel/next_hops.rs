@@ -8,7 +8,7 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use super::routing::table_of;
 use super::{RtnetlinkClient, to_ip_address};
 use crate::network::NetworkError;
-use crate::network::routing_plan::{MAIN_TABLE, is_link_local};
+use crate::network::routing_plan::{MAIN_TABLE_ID, is_link_local};
 
 impl RtnetlinkClient {
     /// Returns the distinct next-hop addresses in the main routing table. Omits link-local
@@ -16,8 +16,10 @@ impl RtnetlinkClient {
     pub(in crate::network) async fn next_hops(&self) -> Result<Vec<IpAddr>, NetworkError> {
         let mut found = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let routes = self.routes(family).await?;
-            let main = routes.iter().filter(|route| table_of(route) == MAIN_TABLE);
+            let routes = self.list_routes(family).await?;
+            let main = routes
+                .iter()
+                .filter(|route| table_of(route) == MAIN_TABLE_ID);
             found.extend(main.flat_map(gateway_addresses));
         }
         found.retain(|address| !is_link_local(*address));

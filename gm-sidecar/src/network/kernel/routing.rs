@@ -14,11 +14,11 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, Rule
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
 use super::{
-    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, convert_netlink_result,
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, check_netlink_result, collect_dump,
     to_ip_address,
 };
 use crate::network::NetworkError;
-use crate::network::routing_plan::{Route, RouteKind, Rule};
+use crate::network::routing_plan::{Route, RouteKind, RoutingRule};
 
 /// Preference of the rule for the main table.
 const MAIN_RULE_PREFERENCE: u32 = 32_766;
@@ -29,23 +29,23 @@ const FALLBACK_METRIC: u32 = 9000;
 impl RtnetlinkClient {
     pub(in crate::network) async fn add_rule(
         &self,
-        rule: &Rule,
+        rule: &RoutingRule,
         preference: u32,
     ) -> Result<(), NetworkError> {
         let mut request = self.handle.rule().add();
         *request.message_mut() = build_rule_message(rule, preference);
-        convert_netlink_result(request.execute().await, &[EEXIST, EAFNOSUPPORT], || {
+        check_netlink_result(request.execute().await, &[EEXIST, EAFNOSUPPORT], || {
             format!("add routing rule {preference}")
         })
     }
 
     pub(in crate::network) async fn delete_rule(
         &self,
-        rule: &Rule,
+        rule: &RoutingRule,
         preference: u32,
     ) -> Result<(), NetworkError> {
         let request = self.handle.rule().del(build_rule_message(rule, preference));
-        convert_netlink_result(request.execute().await, &[ENOENT, EAFNOSUPPORT], || {
+        check_netlink_result(request.execute().await, &[ENOENT, EAFNOSUPPORT], || {
             format!("delete routing rule {preference}")
         })
     }
@@ -62,7 +62,7 @@ impl RtnetlinkClient {
             .replace();
         let (destination, table) = (route.destination, route.table);
         let action = || format!("add a route to {destination} in table {table}");
-        convert_netlink_result(request.execute().await, &[EAFNOSUPPORT], action)
+        check_netlink_result(request.execute().await, &[EAFNOSUPPORT], action)
     }
 
     pub(in crate::network) async fn delete_route(
@@ -74,7 +74,7 @@ impl RtnetlinkClient {
         let (destination, table) = (route.destination, route.table);
         let action = || format!("delete the route to {destination} in table {table}");
         let deleted = request.execute().await;
-        convert_netlink_result(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
+        check_netlink_result(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
     }
 
     /// Removes all rules and routes that carry the member's routing protocol number. Also flushes
@@ -98,7 +98,7 @@ impl RtnetlinkClient {
         preferences: &Range<u32>,
         routes: &[Route],
     ) -> Result<(), NetworkError> {
-        self.remove_rules(|rule| !has_preference(rule, preferences))
+        self.remove_rules(|rule| !has_preference_in_range(rule, preferences))
             .await?;
         self.remove_routes(|found| {
             let (table, destination) = (table_of(found), destination_of(found));
@@ -116,10 +116,15 @@ impl RtnetlinkClient {
     ) -> Result<(), NetworkError> {
         // Delete the rules in reverse order. The first rules must stay longest, because they route
         // the member's own packets around the TUN device.
-        let rules = self.rules().await?.into_iter().rev().filter(is_ours);
+        let rules = self
+            .list_rules()
+            .await?
+            .into_iter()
+            .rev()
+            .filter(is_getvpn_rule);
         for rule in rules.filter(should_remove) {
             let deleted = self.handle.rule().del(rule).execute().await;
-            convert_netlink_result(deleted, &[ENOENT], || "delete a routing rule".to_owned())?;
+            check_netlink_result(deleted, &[ENOENT], || "delete a routing rule".to_owned())?;
         }
         Ok(())
     }
@@ -130,13 +135,13 @@ impl RtnetlinkClient {
     ) -> Result<(), NetworkError> {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             for route in self
-                .routes(family)
+                .list_routes(family)
                 .await?
                 .into_iter()
                 .filter(&should_remove)
             {
                 let deleted = self.handle.route().del(route).execute().await;
-                convert_netlink_result(deleted, &[ESRCH, ENODEV], || "delete a route".to_owned())?;
+                check_netlink_result(deleted, &[ESRCH, ENODEV], || "delete a route".to_owned())?;
             }
         }
         Ok(())
@@ -148,13 +153,19 @@ impl RtnetlinkClient {
         &self,
         preference: u32,
     ) -> Result<(usize, bool), NetworkError> {
-        let (ours, others): (Vec<_>, Vec<_>) = self.rules().await?.into_iter().partition(is_ours);
+        let (ours, others): (Vec<_>, Vec<_>) = self
+            .list_rules()
+            .await?
+            .into_iter()
+            .partition(is_getvpn_rule);
         let later = preference..MAIN_RULE_PREFERENCE;
-        let has_later = others.iter().any(|rule| has_preference(rule, &later));
+        let has_later = others
+            .iter()
+            .any(|rule| has_preference_in_range(rule, &later));
         Ok((ours.len(), has_later))
     }
 
-    async fn rules(&self) -> Result<Vec<RuleMessage>, NetworkError> {
+    async fn list_rules(&self) -> Result<Vec<RuleMessage>, NetworkError> {
         let mut rules = Vec::new();
         for version in [IpVersion::V4, IpVersion::V6] {
             rules.extend(
@@ -164,7 +175,7 @@ impl RtnetlinkClient {
         Ok(rules)
     }
 
-    pub(super) async fn routes(
+    pub(super) async fn list_routes(
         &self,
         family: AddressFamily,
     ) -> Result<Vec<RouteMessage>, NetworkError> {
@@ -179,18 +190,18 @@ impl RtnetlinkClient {
 }
 
 /// Returns whether getvpn installed `rule`, based on the rule's `protocol` attribute.
-fn is_ours(rule: &RuleMessage) -> bool {
+fn is_getvpn_rule(rule: &RuleMessage) -> bool {
     rule.attributes
         .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
 }
 
-fn has_preference(rule: &RuleMessage, range: &Range<u32>) -> bool {
+fn has_preference_in_range(rule: &RuleMessage, range: &Range<u32>) -> bool {
     rule.attributes.iter().any(
         |attribute| matches!(attribute, RuleAttribute::Priority(number) if range.contains(number)),
     )
 }
 
-fn build_rule_message(rule: &Rule, preference: u32) -> RuleMessage {
+fn build_rule_message(rule: &RoutingRule, preference: u32) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = match rule.family {
         Family::V4 => AddressFamily::Inet,

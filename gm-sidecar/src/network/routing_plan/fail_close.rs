@@ -11,7 +11,7 @@ use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
 use super::{
-    HostNetwork, MAIN_TABLE, Route, RouteKind, RoutingParams, RoutingPlan, Rule,
+    HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
     build_acl_entry_rules, default_route_prefix, source_prefixes_to_match,
 };
 
@@ -20,7 +20,7 @@ use super::{
 /// When an application joins a multicast group, the kernel picks the interface by a route lookup. A
 /// temporary fail-close route could leave the membership on the wrong interface. IPv6 is
 /// unaffected, because the kernel consults its own IPv6 multicast routes first.
-const IPV4_MULTICAST: &str = "224.0.0.0/4";
+const IPV4_MULTICAST_PREFIX: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
     /// Adds a fallback `prohibit` route for each route into the TUN device.
@@ -46,28 +46,28 @@ pub(super) fn build_rules(
     host: &HostNetwork,
     family: Family,
     match_source: bool,
-) -> Vec<Rule> {
+) -> Vec<RoutingRule> {
     let closed = networks_to_block(host, family);
     if closed.is_empty() {
         return Vec::new();
     }
     let plaintext = plan.allow_plaintext.iter();
-    let mut rules: Vec<Rule> = plaintext
+    let mut rules: Vec<RoutingRule> = plaintext
         .filter(|selector| selector.family() == family)
         .flat_map(|selector| {
             build_acl_entry_rules(
                 selector,
-                MAIN_TABLE,
+                MAIN_TABLE_ID,
                 &source_prefixes_to_match(selector, host, match_source),
             )
         })
         .collect();
-    let to = |network: IpNet, table| Rule {
+    let to = |network: IpNet, table| RoutingRule {
         destination: (network.prefix_len() != 0).then_some(network),
-        ..Rule::new(family, table)
+        ..RoutingRule::new(family, table)
     };
-    if let (Family::V4, Ok(multicast)) = (family, IPV4_MULTICAST.parse()) {
-        rules.push(to(multicast, MAIN_TABLE));
+    if let (Family::V4, Ok(multicast)) = (family, IPV4_MULTICAST_PREFIX.parse()) {
+        rules.push(to(multicast, MAIN_TABLE_ID));
     }
     rules.extend(closed.into_iter().map(|network| to(network, params.table)));
     rules
@@ -100,7 +100,7 @@ fn networks_to_block(host: &HostNetwork, family: Family) -> Vec<IpNet> {
     if host.has_later_rules {
         return Vec::new();
     }
-    let prefixes = host.egress.classify(default_route_prefix(family));
+    let prefixes = host.egress.classify_subnets(default_route_prefix(family));
     prefixes
         .filter(|(_, unprotected)| !unprotected)
         .map(|(network, _)| network)

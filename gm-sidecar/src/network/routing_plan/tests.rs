@@ -1,6 +1,6 @@
 use super::*;
 use crate::network::egress_map::EgressRoute;
-use gm_core::member::traffic_plan::{FlowAction, Origin, PlanEntry};
+use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use gm_core::spd::AddressRange;
 
 const PROTECT: FlowAction = FlowAction::Protect {
@@ -28,8 +28,8 @@ fn plan(entries: &[(FlowAction, &str, &str)]) -> TrafficPlan {
         allow_plaintext: Vec::new(),
         entries: entries
             .iter()
-            .map(|(treatment, source, destination)| PlanEntry {
-                origin: Origin::Group(1),
+            .map(|(treatment, source, destination)| KernelPolicyEntry {
+                origin: RuleOrigin::Group(1),
                 treatment: *treatment,
                 selector: Selector::from_address_ranges(
                     AddressRange::from_network(network(source)),
@@ -177,7 +177,7 @@ fn gateway_intercepts_esp_for_hosts_behind_it() {
         &params(),
         &host,
     );
-    let by_interface = |rule: &&Rule| rule.input_interface.as_deref() == Some("eth0");
+    let by_interface = |rule: &&RoutingRule| rule.input_interface.as_deref() == Some("eth0");
     let transit: Vec<_> = routing
         .rules
         .iter()
@@ -189,9 +189,9 @@ fn gateway_intercepts_esp_for_hosts_behind_it() {
         transit,
         [
             (Some(17), port, 7849),
-            (Some(17), port, MAIN_TABLE),
+            (Some(17), port, MAIN_TABLE_ID),
             (Some(50), None, 7849),
-            (Some(50), None, MAIN_TABLE),
+            (Some(50), None, MAIN_TABLE_ID),
         ]
     );
     let intercepted: Vec<(IpNet, RouteKind)> = routing
@@ -236,7 +236,7 @@ fn routes_ipv6_multicast_to_tun_in_local_table() {
             .collect::<Vec<_>>(),
         [
             (7848, RouteKind::Tunnel),
-            (LOCAL_TABLE, RouteKind::TunnelMulticast)
+            (LOCAL_TABLE_ID, RouteKind::TunnelMulticast)
         ]
     );
 }

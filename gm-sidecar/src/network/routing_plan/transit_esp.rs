@@ -6,7 +6,9 @@ use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::TrafficPlan;
 use ipnet::IpNet;
 
-use super::{HostNetwork, MAIN_TABLE, Route, RouteKind, RoutingParams, RoutingPlan, Rule};
+use super::{
+    HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
+};
 
 /// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
@@ -17,7 +19,7 @@ pub(super) fn build_rules(
     params: &RoutingParams,
     host: &HostNetwork,
     family: Family,
-) -> Vec<Rule> {
+) -> Vec<RoutingRule> {
     let is_needed = plan.closed || !protected_destinations(plan, family).is_empty();
     if !is_needed || !host.forwarding_families.contains(&family) {
         return Vec::new();
@@ -25,15 +27,15 @@ pub(super) fn build_rules(
     let encapsulations = [(UDP, Some(ESP_IN_UDP_PORT)), (ESP, None)];
     // First look up the table that intercepts ESP for hosts behind this gateway. Route all other
     // ESP through the main table, so that it is not encrypted twice.
-    let tables = [params.transit_table(), MAIN_TABLE];
+    let tables = [params.transit_table_id(), MAIN_TABLE_ID];
     let mut rules = Vec::new();
     for interface in &params.interfaces {
         for (protocol, port) in encapsulations {
-            rules.extend(tables.map(|table| Rule {
+            rules.extend(tables.map(|table| RoutingRule {
                 input_interface: Some(interface.clone()),
                 protocol: Some(protocol),
                 destination_ports: port.map(|port| (port, port)),
-                ..Rule::new(family, table)
+                ..RoutingRule::new(family, table)
             }));
         }
     }
@@ -49,11 +51,11 @@ pub(super) fn add_routes(
 ) {
     for &family in &host.forwarding_families {
         for network in protected_destinations(plan, family) {
-            let parts = host.egress.classify(network);
+            let parts = host.egress.classify_subnets(network);
             desired
                 .routes
                 .extend(parts.map(|(destination, behind)| Route {
-                    table: params.transit_table(),
+                    table: params.transit_table_id(),
                     destination,
                     kind: if behind {
                         RouteKind::Local
@@ -71,7 +73,7 @@ fn protected_destinations(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
         .protected_selectors()
         .map(|selector| selector.destination)
         .filter(|range| Family::from_address(range.start()) == family)
-        .flat_map(|range| range.networks())
+        .flat_map(|range| range.cidr_prefixes())
         .collect();
     networks.sort_unstable();
     networks.dedup();

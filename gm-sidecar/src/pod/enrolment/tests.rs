@@ -66,7 +66,7 @@ fn enrolment(home: &Path) -> Enrolment {
     Enrolment::new(
         pod_env,
         operator,
-        Tables::default(),
+        NftablesTables::default(),
         LatestReport::default(),
     )
     .expect("a key")
@@ -163,7 +163,7 @@ async fn rate_limits_requests_after_immediate_empty_response() {
     let mut enrolment = enrolment(directory.path());
     enrolment.renew_at = Some(runtime::clock::now() + Duration::from_secs(3600));
     let (updates, _feed) = mpsc::channel(1);
-    let follower = tokio::spawn(enrolment.watch(updates));
+    let follower = tokio::spawn(enrolment.watch_config(updates));
     let first = requests.recv().await.expect("first request");
     let second = requests.recv().await.expect("second request");
     follower.abort();

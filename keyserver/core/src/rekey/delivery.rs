@@ -19,7 +19,7 @@ use crds::policy::{RekeyPolicy, RekeyTransport};
 use crate::state::group::Group;
 use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
-use queue::{DeliveryStep, RecipientQueue};
+use queue::{DeliveryAction, RecipientQueue};
 
 /// Interval between batches of unicast rekey messages. Each acknowledgement frees a slot in the
 /// current batch.
@@ -65,7 +65,7 @@ enum DeliveryMode {
 
 impl RekeyDelivery {
     /// Starts delivering a rekey.
-    pub fn begin(&mut self, now: Instant, sent: &SentRekey, group: &Group) {
+    pub fn start_delivery(&mut self, now: Instant, sent: &SentRekey, group: &Group) {
         if self.rekeys.iter().any(|rekey| rekey.number == sent.number) {
             return;
         }
@@ -203,7 +203,7 @@ impl RekeyDelivery {
             }
             !is_finished
         });
-        self.due = self.next_due(now);
+        self.due = self.next_transmission_time(now);
         finished
     }
 
@@ -249,16 +249,16 @@ impl RekeyDelivery {
                 removed.push(id);
                 continue;
             };
-            match queue.next_step(id, member.acknowledges, attempts) {
-                DeliveryStep::GiveUp => {
+            match queue.next_delivery_action(id, member.acknowledges, attempts) {
+                DeliveryAction::GiveUp => {
                     if member.acknowledges {
                         rekey.unacknowledged.push(id);
                     }
                     queue.remove(id);
                     removed.push(id);
                 }
-                DeliveryStep::Transmit { .. } if self.sent_in_batch >= policy.batch_size => break,
-                DeliveryStep::Transmit { fast_retransmit } => {
+                DeliveryAction::Transmit { .. } if self.sent_in_batch >= policy.batch_size => break,
+                DeliveryAction::Transmit { fast_retransmit } => {
                     self.sent_in_batch += 1;
                     let timeout = acknowledgement_timeout(policy);
                     queue.record_sent(now, id, fast_retransmit, member.acknowledges, timeout);
@@ -285,7 +285,7 @@ impl RekeyDelivery {
         }
     }
 
-    fn next_due(&self, now: Instant) -> Option<Instant> {
+    fn next_transmission_time(&self, now: Instant) -> Option<Instant> {
         // Compute when the next batch of unicast rekeys may start. Overdue transmissions wait until
         // then.
         let next_batch = self
@@ -294,7 +294,7 @@ impl RekeyDelivery {
             .max(now);
         let due_time = |rekey: &PendingRekey| match &rekey.mode {
             DeliveryMode::Multicast { due, .. } => Some(*due),
-            DeliveryMode::Unicast(queue) => queue.next_due(now, next_batch),
+            DeliveryMode::Unicast(queue) => queue.next_transmission_time(now, next_batch),
         };
         self.rekeys.iter().filter_map(due_time).min()
     }

@@ -38,13 +38,13 @@ const EVICTION_ACTIVATION_DELAY_MS: u64 = 1_000;
 
 /// Activation delay for new traffic keys when all members must re-register. It covers registration
 /// jitter and one retry. Members use the old keys in the meantime.
-const EPOCH_ACTIVATION_DELAY_MS: u64 = 10_000;
+const REREGISTRATION_ACTIVATION_DELAY_MS: u64 = 10_000;
 
 /// Maximum number of LKH keys that one rekey message replaces.
 ///
 /// Each new key is sent in up to four wrapped copies of 52 bytes. A payload holds at most 65,535
 /// bytes.
-const MAX_REPLACED_KEYS: usize = 300;
+const MAX_LKH_KEYS_PER_REKEY: usize = 300;
 
 /// A requested change to a group's keys or policy.
 #[derive(Clone, Debug, PartialEq)]
@@ -103,7 +103,7 @@ pub struct RekeyPlanner<'a> {
 
 impl RekeyPlanner<'_> {
     /// Builds the rekey command for a key change. Returns `None` if the rekey is no longer needed.
-    pub fn plan(
+    pub fn build_rekey(
         &self,
         change: &KeyChange,
         entropy: &mut dyn Entropy,
@@ -139,11 +139,12 @@ impl RekeyPlanner<'_> {
             let mut datagrams = Vec::new();
             if !group.policy.registration.is_gdoi_only() {
                 let message_id = reset.unwrap_or(current_sa.next_message_id);
-                datagrams = message::build(self, group, &associations, &rekey, message_id)?;
+                datagrams =
+                    message::build_gsa_rekey(self, group, &associations, &rekey, message_id)?;
             }
             let force_reregistration = *change == KeyChange::RotateKekAndResetGdoi;
             let sequence = reset.unwrap_or(current_sa.next_message_id.saturating_add(1));
-            let push = gdoi::build(
+            let push = gdoi::build_groupkey_push(
                 self,
                 group,
                 &associations,
@@ -204,7 +205,7 @@ impl RekeyDraft<'_> {
             KeyChange::Scheduled(RekeyTask::Establish) => {
                 self.rekey.rekey_sa = Some(self.new_rekey_sa());
                 self.add_new_associations()?;
-                self.start_key_chains(0, |_| true)?;
+                self.generate_initial_traffic_keys(0, |_| true)?;
             }
             KeyChange::Scheduled(RekeyTask::TrafficKeys) => {
                 self.replenish_traffic_keys()?;
@@ -213,7 +214,7 @@ impl RekeyDraft<'_> {
             }
             KeyChange::Scheduled(RekeyTask::TrafficKeyVolume) => {
                 self.activate_staged_keys(|chain| {
-                    schedule::is_volume_exhausted(group, chain, time)
+                    schedule::needs_volume_rekey(group, chain, time)
                 })?;
                 self.retire_superseded_keys();
                 let rekey = &self.rekey;
@@ -228,7 +229,7 @@ impl RekeyDraft<'_> {
                 let member_time =
                     time.plus_millis(u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX));
                 self.activate_staged_keys(|chain| {
-                    let mut staged = chain.into_iter().flat_map(|it| it.staged_keys(time));
+                    let mut staged = chain.into_iter().flat_map(|it| it.upcoming_keys(time));
                     staged.any(|key| key.activates <= member_time)
                 })?;
             }
@@ -239,9 +240,8 @@ impl RekeyDraft<'_> {
                 let needs_new_kek = self.policy.registration.gdoi.is_some();
                 self.rekey.rekey_sa = needs_new_kek.then(|| self.new_rekey_sa());
             }
-            KeyChange::Scheduled(RekeyTask::Epoch) => {
-                self.begin_epoch(self.epoch_activation_delay_ms())?
-            }
+            KeyChange::Scheduled(RekeyTask::Epoch) => self
+                .replace_keys_and_force_reregistration(self.reregistration_activation_delay_ms())?,
             KeyChange::Reset { skip_spis } => {
                 if *skip_spis {
                     self.skip_spis();
@@ -249,7 +249,9 @@ impl RekeyDraft<'_> {
                 // Delay key activation even if no members are registered. The state may come from
                 // an old snapshot that omits running members.
                 let reset_ms = u64::try_from(COLD_START_ACTIVATION_DELAY.as_millis());
-                self.begin_epoch(delay_ms.max(reset_ms.unwrap_or(u64::MAX)))?;
+                self.replace_keys_and_force_reregistration(
+                    delay_ms.max(reset_ms.unwrap_or(u64::MAX)),
+                )?;
             }
             KeyChange::Scheduled(RekeyTask::EvictionTrafficKeys) => {
                 self.replace_traffic_keys(delay_ms.min(EVICTION_ACTIVATION_DELAY_MS))?
@@ -273,7 +275,7 @@ impl RekeyDraft<'_> {
                 self.replace_rekey_sa(&excluded)?;
             }
             KeyChange::Policy(new) if **new == group.policy => return Ok(false),
-            KeyChange::Policy(_) => self.change_policy()?,
+            KeyChange::Policy(_) => self.apply_policy_change()?,
         }
         Ok(true)
     }
@@ -283,7 +285,11 @@ impl RekeyDraft<'_> {
         let previous = self.group.rekey_sa.as_ref();
         NewRekeySa {
             spi: RekeySaSpi::random(self.entropy),
-            keying_material: keying_material::generate(self.policy, previous, self.entropy),
+            keying_material: keying_material::generate_for_rekey_sa(
+                self.policy,
+                previous,
+                self.entropy,
+            ),
             ends: self.time.plus_millis(lifetime_ms),
             excluded: Vec::new(),
             tree: None,
@@ -301,7 +307,7 @@ impl RekeyDraft<'_> {
         let change = plan_tree_exclusion(
             tree,
             &excluded_leaves,
-            group.members.departed_leaves(),
+            group.members.former_member_leaves(),
             self.entropy,
         )?;
         sa.tree = change.as_ref().map(TreeUpdate::from);
@@ -319,27 +325,27 @@ impl RekeyDraft<'_> {
     /// SA.
     fn replace_traffic_keys(&mut self, activation_delay_ms: u64) -> Result<(), PlanError> {
         self.retire_keys(self.group.associations.keys());
-        self.start_key_chains(activation_delay_ms, |_| true)
+        self.generate_initial_traffic_keys(activation_delay_ms, |_| true)
     }
 
     /// Replaces all keys and makes all members re-register. The new traffic keys activate after
     /// `delay_ms`.
-    fn begin_epoch(&mut self, delay_ms: u64) -> Result<(), PlanError> {
+    fn replace_keys_and_force_reregistration(&mut self, delay_ms: u64) -> Result<(), PlanError> {
         self.rekey.adopts_signing_key = self.group.next_signing_key.is_some();
         self.rekey.rekey_sa = Some(self.new_rekey_sa());
         self.add_new_associations()?;
-        self.start_key_chains(delay_ms, |_| true)
+        self.generate_initial_traffic_keys(delay_ms, |_| true)
     }
 
-    fn epoch_activation_delay_ms(&self) -> u64 {
+    fn reregistration_activation_delay_ms(&self) -> u64 {
         // Skip the activation delay for an empty group, because no member uses the old keys.
-        match self.group.members.count_in_epoch(self.group.epoch) {
+        match self.group.members.count_members_in_epoch(self.group.epoch) {
             0 => 0,
-            _ => EPOCH_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
+            _ => REREGISTRATION_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
         }
     }
 
-    fn change_policy(&mut self) -> Result<(), PlanError> {
+    fn apply_policy_change(&mut self) -> Result<(), PlanError> {
         let (old, new) = (&self.group.policy, self.policy);
         self.rekey.policy = Some(Box::new(new.clone()));
         // Replace all keys and make all members re-register if any of these changed:
@@ -352,12 +358,15 @@ impl RekeyDraft<'_> {
             || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
         {
             self.rekey.reason = RekeyReason::Epoch;
-            return self.begin_epoch(self.epoch_activation_delay_ms());
+            return self
+                .replace_keys_and_force_reregistration(self.reregistration_activation_delay_ms());
         }
         self.add_new_associations()?;
         let added = self.rekey.new_associations.iter();
         let added: Vec<u16> = added.map(|new| new.number).collect();
-        self.start_key_chains(new.activation_delay_ms.into(), |it| added.contains(&it))?;
+        self.generate_initial_traffic_keys(new.activation_delay_ms.into(), |it| {
+            added.contains(&it)
+        })?;
         let associations = self.group.security_associations_after_rekey(&self.rekey);
         let removed = associations.chains().filter(|(it, ..)| it.removed);
         self.retire_keys(removed.flat_map(|(.., chain)| chain.keys()));
@@ -379,7 +388,7 @@ impl RekeyDraft<'_> {
             if self
                 .group
                 .associations
-                .find_compatible(association)
+                .find_compatible_sa(association)
                 .is_none()
             {
                 highest = highest.checked_add(1).ok_or(PlanError::NumbersExhausted)?;
@@ -407,13 +416,13 @@ impl RekeyDraft<'_> {
     /// Schedules `keys` for deletion after the deactivation delay. Skips keys that are already
     /// retired.
     fn retire_keys<'k>(&mut self, keys: impl Iterator<Item = &'k TrafficKey>) {
-        let deletion = self.time_after(self.policy.deactivation_delay_ms);
+        let deletion = self.time_after_delay(self.policy.deactivation_delay_ms);
         for key in keys.filter(|key| key.retired.is_none()) {
             self.rekey.retired.push((key.spi, deletion));
         }
     }
 
-    fn time_after(&self, delay_ms: u32) -> LogTime {
+    fn time_after_delay(&self, delay_ms: u32) -> LogTime {
         self.time.plus_millis(delay_ms.into())
     }
 }
@@ -441,8 +450,8 @@ fn plan_tree_exclusion(
         if leaves.is_empty() {
             return Ok(None);
         }
-        let change = tree.plan_exclusion(&leaves, entropy)?;
-        if change.created.len() <= MAX_REPLACED_KEYS || count == 0 {
+        let change = tree.plan_member_exclusion(&leaves, entropy)?;
+        if change.created.len() <= MAX_LKH_KEYS_PER_REKEY || count == 0 {
             return Ok(Some(change));
         }
         count /= 2;

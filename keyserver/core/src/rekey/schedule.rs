@@ -74,7 +74,7 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
             .required_key_chains()
             .map(|slot| slot.chain)
     };
-    if chains().any(|chain| is_volume_exhausted(group, chain, time)) {
+    if chains().any(|chain| needs_volume_rekey(group, chain, time)) {
         return Some((now, RekeyTask::TrafficKeyVolume));
     }
     let traffic = chains().map(|chain| {
@@ -108,7 +108,7 @@ fn next_signing_key_step(group: &Group) -> Option<(LogTime, RekeyTask)> {
 
 /// Returns whether the current traffic key is close to its data volume limit and must be replaced
 /// early.
-pub(super) fn is_volume_exhausted(group: &Group, chain: Option<&KeyChain>, time: LogTime) -> bool {
+pub(super) fn needs_volume_rekey(group: &Group, chain: Option<&KeyChain>, time: LogTime) -> bool {
     let delay_ms = u64::from(group.policy.activation_delay_ms);
     chain.is_some_and(|chain| chain.is_near_volume_limit(time, delay_ms))
 }
@@ -121,7 +121,7 @@ pub(super) fn successor_activation_time(group: &GroupPolicy, expires_at: LogTime
 
 /// Returns how far ahead of its activation a traffic key is sent, in milliseconds. Used only if key
 /// pre-staging is disabled (`prestaged_keys` is zero).
-fn lead_time_ms(group: &GroupPolicy) -> u64 {
+fn rekey_lead_time_ms(group: &GroupPolicy) -> u64 {
     u64::from(group.rekey.lead_time_seconds)
         .saturating_mul(1_000)
         .max(u64::from(group.activation_delay_ms))
@@ -140,7 +140,7 @@ pub(super) fn next_key_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -
     };
     let prestaged = usize::from(group.prestaged_keys);
     match prestaged.checked_sub(1) {
-        None => successor_activation_time(group, last.ends).minus_millis(lead_time_ms(group)),
+        None => successor_activation_time(group, last.ends).minus_millis(rekey_lead_time_ms(group)),
         Some(_) => live
             .len()
             .checked_sub(prestaged)

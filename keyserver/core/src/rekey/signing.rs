@@ -8,7 +8,7 @@ use crate::secret::SecretBytes;
 use crate::state::signing_key::SigningKey;
 
 /// Converts a policy's signature algorithm to the `gikev2` type.
-const fn wire_algorithm(algorithm: SignatureAlgorithm) -> WireAlgorithm {
+const fn to_wire_signature_algorithm(algorithm: SignatureAlgorithm) -> WireAlgorithm {
     match algorithm {
         SignatureAlgorithm::RsaPss3072 => WireAlgorithm::RsaPssSha256,
         SignatureAlgorithm::Ed25519 => WireAlgorithm::Ed25519,
@@ -17,7 +17,9 @@ const fn wire_algorithm(algorithm: SignatureAlgorithm) -> WireAlgorithm {
 
 /// Returns the DER AlgorithmIdentifier for signatures with `algorithm`.
 pub fn algorithm_identifier(algorithm: SignatureAlgorithm) -> Vec<u8> {
-    wire_algorithm(algorithm).algorithm_identifier().to_vec()
+    to_wire_signature_algorithm(algorithm)
+        .algorithm_identifier()
+        .to_vec()
 }
 
 /// Loads a group's signing key. Fails with [`PlanError::SigningKey`] if the key does not match its
@@ -28,7 +30,7 @@ pub fn load_private_key(key: &SigningKey) -> Result<PrivateKey, PlanError> {
 
 /// Returns the public key of a PKCS#8 private key as a DER SubjectPublicKeyInfo. Fails with
 /// [`PlanError::SigningKey`] if the key cannot sign with `algorithm`.
-pub fn public_key(
+pub fn derive_public_key(
     private_key: &SecretBytes,
     algorithm: SignatureAlgorithm,
 ) -> Result<Vec<u8>, PlanError> {
@@ -42,6 +44,6 @@ fn parse_private_key(
     algorithm: SignatureAlgorithm,
 ) -> Result<PrivateKey, PlanError> {
     let key = PrivateKey::from_pkcs8(pkcs8.as_bytes()).ok();
-    key.filter(|key| key.algorithm() == wire_algorithm(algorithm))
+    key.filter(|key| key.algorithm() == to_wire_signature_algorithm(algorithm))
         .ok_or(PlanError::SigningKey)
 }

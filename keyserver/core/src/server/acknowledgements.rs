@@ -59,12 +59,13 @@ impl KeyServer {
         let identity = MemberIdentity::new(&acknowledgement.identity, None);
         let found = self.state.groups().iter().find_map(|(group_id, group)| {
             let sent = group.sent.undelivered_rekeys().find(|sent| {
-                gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
+                gdoi_policy::derive_kek_spi(sent.message.spi) == acknowledgement.spi
                     && sent.matches_gdoi_sequence_number(acknowledgement.sequence)
             })?;
             // Verify with both the current and the previous KEK. A rekey that replaces the KEK is
             // acknowledged with the previous KEK.
-            let mut keks = keying_material::gdoi_keks(&group.rekey_sa.as_ref()?.keying_material);
+            let mut keks =
+                keying_material::extract_gdoi_keks(&group.rekey_sa.as_ref()?.keying_material);
             let authentic = keks.any(|bytes| {
                 let kek = gikev2::Secret::from_slice(bytes);
                 gdoi::push::Kek::new(acknowledgement.spi, &kek)
@@ -93,7 +94,7 @@ impl KeyServer {
             return;
         }
         self.acknowledged_at
-            .insert(registration_id, self.unix_clock.read(now));
+            .insert(registration_id, self.unix_clock.unix_ms_at(now));
         let sent = self.find_sent_rekey(group_id, number);
         self.audit.push_back(AuditEvent::Acknowledged {
             group: self.group_name(group_id),

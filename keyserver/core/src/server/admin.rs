@@ -22,7 +22,7 @@ use crate::state::signing_key::algorithm_name;
 
 /// An ID that matches an admin request with its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AdminTicket(u64);
+pub struct AdminRequestId(u64);
 
 /// A change requested by an administrator. In all variants, `group` is the group name.
 #[derive(Clone, Debug, PartialEq)]
@@ -158,29 +158,29 @@ impl AdminError {
 #[derive(Debug, Default)]
 pub(super) struct AdminRequests {
     last_ticket: u64,
-    pending: BTreeMap<AdminTicket, Option<CommandKey>>,
-    responses: VecDeque<(AdminTicket, Result<AdminResponse, AdminError>)>,
+    pending: BTreeMap<AdminRequestId, Option<CommandKey>>,
+    responses: VecDeque<(AdminRequestId, Result<AdminResponse, AdminError>)>,
 }
 
 impl AdminRequests {
-    fn add_pending_request(&mut self, key: Option<CommandKey>) -> AdminTicket {
+    fn add_pending_request(&mut self, key: Option<CommandKey>) -> AdminRequestId {
         self.last_ticket += 1;
-        let ticket = AdminTicket(self.last_ticket);
+        let ticket = AdminRequestId(self.last_ticket);
         self.pending.insert(ticket, key);
         ticket
     }
 
     /// Queues the response to an admin request that needs no Raft commit. Returns the ID under
     /// which the response is polled.
-    fn respond_immediately(&mut self, response: AdminResponse) -> AdminTicket {
+    fn respond_immediately(&mut self, response: AdminResponse) -> AdminRequestId {
         let ticket = self.add_pending_request(None);
-        self.respond(ticket, Ok(response));
+        self.queue_response(ticket, Ok(response));
         ticket
     }
 
-    pub(super) fn respond(
+    pub(super) fn queue_response(
         &mut self,
-        ticket: AdminTicket,
+        ticket: AdminRequestId,
         response: Result<AdminResponse, AdminError>,
     ) {
         if self.pending.remove(&ticket).is_some() {
@@ -210,10 +210,10 @@ impl AdminRequests {
             | Outcome::Rekeyed { .. }
             | Outcome::SenderIdsSetAside { .. } => Ok(AdminResponse::Done),
         };
-        self.respond(ticket, response);
+        self.queue_response(ticket, response);
     }
 
-    pub(super) fn fail_all(&mut self, error: &AdminError) {
+    pub(super) fn fail_pending_requests(&mut self, error: &AdminError) {
         let tickets = std::mem::take(&mut self.pending).into_keys();
         let failed = tickets.map(|ticket| (ticket, Err(error.clone())));
         self.responses.extend(failed);
@@ -225,12 +225,12 @@ impl KeyServer {
     /// response with the same ID.
     ///
     /// Fails with [`AdminError`] if the request can be rejected immediately.
-    pub fn handle_admin(
+    pub fn handle_admin_request(
         &mut self,
         now: Instant,
         request: AdminRequest,
         entropy: &mut dyn Entropy,
-    ) -> Result<AdminTicket, AdminError> {
+    ) -> Result<AdminRequestId, AdminError> {
         match self.role {
             Role::Primary => {}
             Role::Secondary { .. } => return Err(AdminError::NotPrimary),
@@ -240,7 +240,7 @@ impl KeyServer {
             AdminRequest::PutGroup(policy) => self.put_group(now, policy.into_inner(), entropy),
             AdminRequest::DeleteGroup { group } => {
                 let (group_id, _) = self.find_group(&group)?;
-                self.propose_for_admin(now, Action::DeleteGroup { group_id }, entropy)
+                self.propose_admin_action(now, Action::DeleteGroup { group_id }, entropy)
             }
             AdminRequest::Rekey {
                 group,
@@ -252,7 +252,7 @@ impl KeyServer {
                     return Err(AdminError::NoKeys(group));
                 }
                 if key_encryption_key {
-                    self.queue_change(group_id, KeyChange::RotateKek, None);
+                    self.queue_key_change(group_id, KeyChange::RotateKek, None);
                 }
                 self.queue_admin_change(group_id, KeyChange::Trigger { replace })
             }
@@ -261,7 +261,7 @@ impl KeyServer {
                 let registered = state.members.find_by_name(&member);
                 let identity = registered
                     .map(|found| found.identity.clone())
-                    .or_else(|| MemberIdentity::parse_exact(&member))
+                    .or_else(|| MemberIdentity::from_lossless_string(&member))
                     .ok_or(AdminError::MemberNotFound { group, member })?;
                 if state.members.evicted_identities().contains(&identity) {
                     return Ok(self
@@ -295,7 +295,7 @@ impl KeyServer {
                     .find(|identity| identity.matches_name(&member))
                     .cloned()
                     .ok_or(AdminError::NotEvicted { group, member })?;
-                self.propose_for_admin(now, Action::Admit { group_id, identity }, entropy)
+                self.propose_admin_action(now, Action::Admit { group_id, identity }, entropy)
             }
             AdminRequest::Departed {
                 group,
@@ -313,7 +313,7 @@ impl KeyServer {
                 let (_, state) = self.find_group(&group)?;
                 let action =
                     build_set_signing_key_action(&state.policy, label, private_key, overwrite)?;
-                self.propose_for_admin(now, action, entropy)
+                self.propose_admin_action(now, action, entropy)
             }
         };
         self.run_pending_work(now, entropy);
@@ -326,7 +326,7 @@ impl KeyServer {
     /// Fails with [`AdminError::SigningKey`] if the key does not match the group's algorithm. Fails
     /// with [`AdminError::NotPrimary`] if this key server has lost leadership. The new primary then
     /// requests another key.
-    pub fn handle_signing_key(
+    pub fn handle_generated_signing_key(
         &mut self,
         now: Instant,
         group_id: u32,
@@ -342,12 +342,14 @@ impl KeyServer {
             .group(group_id)
             .ok_or_else(|| AdminError::GroupNotFound(group_id.to_string()))?;
         let action = build_set_signing_key_action(&group.policy, label, private_key, false)?;
-        self.propose(now, action, entropy);
+        self.propose_action(now, action, entropy);
         Ok(())
     }
 
     /// Returns the next response to an admin request.
-    pub fn poll_admin(&mut self) -> Option<(AdminTicket, Result<AdminResponse, AdminError>)> {
+    pub fn poll_admin_response(
+        &mut self,
+    ) -> Option<(AdminRequestId, Result<AdminResponse, AdminError>)> {
         self.admin_requests.responses.pop_front()
     }
 
@@ -356,29 +358,29 @@ impl KeyServer {
         now: Instant,
         policy: GroupPolicy,
         entropy: &mut dyn Entropy,
-    ) -> AdminTicket {
+    ) -> AdminRequestId {
         let known = self.state.group(policy.group_id);
         match known.filter(|group| group.policy.name == policy.name && group.rekey_sa.is_some()) {
             Some(_) => {
                 self.queue_admin_change(policy.group_id, KeyChange::Policy(Box::new(policy)))
             }
-            None => self.propose_for_admin(now, Action::PutGroup(Box::new(policy)), entropy),
+            None => self.propose_admin_action(now, Action::PutGroup(Box::new(policy)), entropy),
         }
     }
 
-    fn queue_admin_change(&mut self, group_id: u32, change: KeyChange) -> AdminTicket {
+    fn queue_admin_change(&mut self, group_id: u32, change: KeyChange) -> AdminRequestId {
         let ticket = self.admin_requests.add_pending_request(None);
-        self.queue_change(group_id, change, Some(ticket));
+        self.queue_key_change(group_id, change, Some(ticket));
         ticket
     }
 
-    fn propose_for_admin(
+    fn propose_admin_action(
         &mut self,
         now: Instant,
         action: Action,
         entropy: &mut dyn Entropy,
-    ) -> AdminTicket {
-        let key = self.propose(now, action, entropy);
+    ) -> AdminRequestId {
+        let key = self.propose_action(now, action, entropy);
         self.admin_requests.add_pending_request(Some(key))
     }
 
@@ -396,7 +398,7 @@ fn build_set_signing_key_action(
     overwrite: bool,
 ) -> Result<Action, AdminError> {
     let algorithm = policy.rekey.signature;
-    let public_key = signing::public_key(&private_key, algorithm)
+    let public_key = signing::derive_public_key(&private_key, algorithm)
         .map_err(|_| AdminError::SigningKey(algorithm_name(algorithm)))?;
     Ok(Action::SetSigningKey(SetSigningKey {
         group_id: policy.group_id,

@@ -3,7 +3,7 @@
 //!
 //! A member's group is only known after authentication. Until then, the responder accepts the IKE
 //! proposals of all groups and enforces the lowest of their limits.
-//! [`crate::registration::authorise`] then checks each registration against its own group.
+//! [`crate::registration::authorise_gikev2`] then checks each registration against its own group.
 
 use crds::policy::RegistrationPolicy;
 use gikev2::responder::AdmissionSettings;
@@ -15,10 +15,10 @@ use crate::state::State;
 impl KeyServer {
     /// Updates the admission settings of the IKE and GDOI responders from the active group
     /// policies.
-    pub(super) fn update_admission(&mut self) {
+    pub(super) fn update_admission_settings(&mut self) {
         let admission = merge_admission_settings(&self.state);
         if let Some(gdoi) = &mut self.gdoi {
-            gdoi.responder.set_limits(gdoi_limits(&admission));
+            gdoi.responder.set_limits(derive_gdoi_limits(&admission));
         }
         self.responder.set_admission_settings(admission);
     }
@@ -26,7 +26,7 @@ impl KeyServer {
 
 /// Derives the GDOI responder's limits from the IKE admission settings. GDOI and G-IKEv2
 /// registrations are counted separately.
-fn gdoi_limits(admission: &AdmissionSettings) -> gdoi::responder::Limits {
+fn derive_gdoi_limits(admission: &AdmissionSettings) -> gdoi::responder::Limits {
     let defaults = gdoi::responder::Limits::default();
     let scale = |capacity: usize| capacity * usize::from(admission.threshold_percent) / 100;
     gdoi::responder::Limits {

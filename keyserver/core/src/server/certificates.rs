@@ -16,7 +16,7 @@ use crate::state::State;
 use crate::state::command::{ExcludedMember, RegisterParams};
 
 /// Grace period after a certificate expires, to allow for clock skew and registrations in progress.
-const EXPIRY_GRACE_MS: u64 = 10_000;
+const CERTIFICATE_EXPIRY_GRACE_MS: u64 = 10_000;
 /// Minimum time between two removals of expired members. Certificates that expire in between are
 /// batched into one key change.
 const MIN_REMOVAL_INTERVAL: Duration = Duration::from_secs(60);
@@ -78,10 +78,10 @@ impl CertificateExpiries {
 
 impl KeyServer {
     /// Returns the time of the next check for expired member certificates.
-    pub(super) fn next_certificate_check(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_certificate_check_time(&self, now: Instant) -> Option<Instant> {
         let (expiry_ms, ..) = self.certificate_expiries.upcoming.first()?;
-        let remaining_ms = expiry_ms.saturating_add(EXPIRY_GRACE_MS);
-        let remaining_ms = remaining_ms.saturating_sub(self.unix_clock.read(now));
+        let remaining_ms = expiry_ms.saturating_add(CERTIFICATE_EXPIRY_GRACE_MS);
+        let remaining_ms = remaining_ms.saturating_sub(self.unix_clock.unix_ms_at(now));
         let due = now + Duration::from_millis(remaining_ms);
         let not_before = self.certificate_expiries.not_before;
         Some(not_before.map_or(due, |at| at.max(due)))
@@ -89,10 +89,16 @@ impl KeyServer {
 
     /// Proposes the removal of members whose certificate has expired. Runs on the primary.
     pub(super) fn remove_expired_members(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if self.next_certificate_check(now).is_none_or(|due| due > now) {
+        if self
+            .next_certificate_check_time(now)
+            .is_none_or(|due| due > now)
+        {
             return;
         }
-        let cutoff_ms = self.unix_clock.read(now).saturating_sub(EXPIRY_GRACE_MS);
+        let cutoff_ms = self
+            .unix_clock
+            .unix_ms_at(now)
+            .saturating_sub(CERTIFICATE_EXPIRY_GRACE_MS);
         let expiries = &mut self.certificate_expiries;
         let unexpired = expiries
             .upcoming
@@ -140,7 +146,7 @@ impl KeyServer {
             KeyChange::RotateKek
         };
         for change in [kek_change, KeyChange::Trigger { replace: true }] {
-            self.queue_change(group_id, change, None);
+            self.queue_key_change(group_id, change, None);
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::state::command::{Action, Command};
 
 impl KeyServer {
     /// Encodes a snapshot of the replicated state. The result contains secret keys.
-    pub fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
+    pub fn encode_snapshot(&self) -> Result<Vec<u8>, CodecError> {
         self.state.encode()
     }
 
@@ -30,19 +30,19 @@ impl KeyServer {
         self.state = State::decode(snapshot)?;
         self.applied_index = index;
         let (time, unix_ms) = (self.state.time(), self.state.last_command_unix_ms());
-        self.clock = LogClock::new(now, self.unix_clock.read(now), time, unix_ms);
+        self.clock = LogClock::new(now, self.unix_clock.unix_ms_at(now), time, unix_ms);
         if self.role != Role::NoQuorum {
             // Tell the clock that replay of the Raft log has finished. This key server already has
             // a Raft role, so all further commands are new.
             self.clock.handle_primary_change();
         }
-        self.update_admission();
+        self.update_admission_settings();
         self.work.clear();
         self.timers.request_full_scan();
         for reservation in self.degraded.discard_reservations() {
             self.proposals.withdraw(&reservation);
         }
-        if self.accepts_commands() {
+        if self.accepts_forwarded_commands() {
             self.resume_deliveries(now);
         }
         Ok(())
@@ -65,10 +65,10 @@ impl KeyServer {
             command.action,
             Action::PutGroup(_) | Action::DeleteGroup { .. } | Action::Rekey(_)
         ) {
-            self.update_admission();
+            self.update_admission_settings();
         }
         if let Some(group_id) = command.action.group_id() {
-            self.timers.set(group_id, Some(now));
+            self.timers.set_deadline(group_id, Some(now));
         }
         self.applied_index = index;
         if command.has_timestamp() {
@@ -96,7 +96,7 @@ impl KeyServer {
     fn update_clock_from_command(&mut self, now: Instant, command: &Command) {
         self.applied_at = now;
         if command.proposer == self.endpoint.name {
-            let age = self.clock.read(now).millis_since(command.time);
+            let age = self.clock.time_at(now).millis_since(command.time);
             let created_at = now.checked_sub(Duration::from_millis(age));
             self.last_own_command_at = self
                 .last_own_command_at
@@ -106,7 +106,7 @@ impl KeyServer {
         // from other key servers may have old timestamps.
         let from_primary = matches!(&self.role, Role::Secondary { primary: Some(primary) }
             if *primary == command.proposer);
-        let age_ms = self.unix_clock.read(now).checked_sub(command.unix_ms);
+        let age_ms = self.unix_clock.unix_ms_at(now).checked_sub(command.unix_ms);
         self.clock
             .update_from_command(now, self.state.time(), from_primary, age_ms);
         self.last_proposer = (!self.clock.is_starting()).then(|| command.proposer.clone());
@@ -138,7 +138,11 @@ impl KeyServer {
                     if first_apply {
                         let (time, rate_limiter) =
                             (self.state.time(), &mut self.registrations.rate_limiter);
-                        rate_limiter.record(time, register.group_id, &register.identity);
+                        rate_limiter.record_registration(
+                            time,
+                            register.group_id,
+                            &register.identity,
+                        );
                         let expiries = &mut self.certificate_expiries;
                         expiries.track_registration(&self.role, register, *registration_id);
                     }
@@ -150,16 +154,16 @@ impl KeyServer {
                     }
                 }
                 self.complete_registration(now, &command.key, outcome, entropy);
-                self.handle_change_outcome(register.group_id, &command.key, outcome);
+                self.handle_key_change_outcome(register.group_id, &command.key, outcome);
             }
             Action::Rekey(rekey) => {
                 if matches!(outcome, Outcome::Rekeyed { .. }) {
-                    self.clock_resyncs.clear(rekey.group_id);
+                    self.clock_resyncs.cancel_resync(rekey.group_id);
                 }
                 if first_apply {
                     self.handle_committed_rekey(now, rekey, outcome, excluded);
                 }
-                self.handle_change_outcome(rekey.group_id, &command.key, outcome);
+                self.handle_key_change_outcome(rekey.group_id, &command.key, outcome);
             }
             Action::RemoveMembers {
                 group_id,
@@ -185,11 +189,11 @@ impl KeyServer {
                     .handle_command_applied(&command.key, outcome);
             }
             Action::SetSenderIdsAside { group_id, .. } => {
-                self.handle_reservation_outcome(*group_id, &command.key, outcome);
+                self.handle_sender_id_reservation_outcome(*group_id, &command.key, outcome);
             }
             Action::DeleteGroup { group_id } => {
-                self.clock_resyncs.clear(*group_id);
-                self.abandon_changes(*group_id);
+                self.clock_resyncs.cancel_resync(*group_id);
+                self.cancel_key_changes(*group_id);
                 self.degraded.remove_group(*group_id);
                 self.admin_requests
                     .handle_command_applied(&command.key, outcome);

@@ -115,7 +115,7 @@ impl KeyServer {
             datagrams: sent.message.datagrams.len(),
             evicted,
         });
-        if self.role != Role::Primary || self.is_reset_pending(rekey.group_id) {
+        if self.role != Role::Primary || self.is_key_reset_pending(rekey.group_id) {
             return;
         }
         let mut exclusion_notices = Vec::new();
@@ -168,7 +168,10 @@ impl KeyServer {
 
     /// Sends all rekey messages and retransmissions that are due.
     pub(super) fn deliver_rekeys(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let busy = self.work.iter().filter(|(_, work)| !work.is_idle());
+        let busy = self
+            .work
+            .iter()
+            .filter(|(_, work)| !work.is_delivery_idle());
         let groups: Vec<u32> = busy.map(|(group_id, _)| *group_id).collect();
         for group_id in groups {
             let Some(group) = self.state.group(group_id) else {
@@ -184,7 +187,7 @@ impl KeyServer {
                 self.transmits.extend(held.exclusion_notices);
                 let sent = group.sent.get(held.number);
                 if let Some(sent) = sent.filter(|sent| !sent.delivered) {
-                    work.delivery.begin(now, sent, group);
+                    work.delivery.start_delivery(now, sent, group);
                 }
             }
             let mut delivery = std::mem::take(&mut work.delivery);
@@ -197,7 +200,7 @@ impl KeyServer {
                 work.delivery = delivery;
             }
             if !finished.is_empty() {
-                self.timers.set(group_id, Some(now));
+                self.timers.set_deadline(group_id, Some(now));
             }
             for report in finished {
                 if self.find_sent_rekey(group_id, report.number).is_some() {
@@ -206,7 +209,7 @@ impl KeyServer {
                         number: report.number,
                         silent: report.unacknowledged,
                     };
-                    self.propose(now, action, entropy);
+                    self.propose_action(now, action, entropy);
                 }
             }
         }
@@ -328,7 +331,7 @@ impl KeyServer {
                 let mut addressed = group.members.iter().filter(|it| sent.has_recipient(it));
                 work.all_acknowledged = all_have_keys
                     && unicast
-                    && work.is_idle()
+                    && work.is_delivery_idle()
                     && addressed.all(|it| it.acknowledges);
             }
         }

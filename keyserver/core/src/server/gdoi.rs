@@ -49,7 +49,7 @@ struct PolicyOffer {
 impl KeyServer {
     /// Enables GDOI with the given pre-shared keys. Applies only to groups whose policy allows
     /// GDOI. A later call replaces the keys.
-    pub fn serve_gdoi(&mut self, keys: Box<dyn PreSharedKeys>) {
+    pub fn enable_gdoi(&mut self, keys: Box<dyn PreSharedKeys>) {
         if let Some(gdoi) = &mut self.gdoi {
             return gdoi.responder.set_pre_shared_keys(keys);
         }
@@ -58,7 +58,7 @@ impl KeyServer {
             offered: BTreeMap::new(),
             accepted: BTreeMap::new(),
         });
-        self.update_admission();
+        self.update_admission_settings();
     }
 
     /// Enables GDOI certificate authentication with the given certificate and CAs, or disables it
@@ -94,7 +94,7 @@ impl KeyServer {
             return true;
         }
         gdoi.responder
-            .set_unix_time(self.unix_clock.read(now) / 1_000);
+            .set_unix_time(self.unix_clock.unix_ms_at(now) / 1_000);
         gdoi.responder
             .handle_datagram(now, local, remote, datagram, entropy);
         self.handle_gdoi_events(now, entropy);
@@ -160,8 +160,10 @@ impl KeyServer {
             if self.role == Role::NoQuorum {
                 return Err(RejectionCause::NoQuorum);
             }
-            let payloads =
-                gdoi_policy::build_registration_payloads(group, self.outgoing_timestamp(now));
+            let payloads = gdoi_policy::build_registration_payloads(
+                group,
+                self.outgoing_message_timestamp(now),
+            );
             let payloads = payloads.ok_or(RejectionCause::NoKeys)?;
             Ok((group_id, group.generation, payloads))
         };
@@ -241,7 +243,7 @@ impl KeyServer {
             tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),
             key_server: self.endpoint.name.clone(),
         };
-        let key = self.propose(now, Action::Register(Box::new(register)), entropy);
+        let key = self.propose_action(now, Action::Register(Box::new(register)), entropy);
         if let Some(gdoi) = &mut self.gdoi {
             gdoi.accepted.insert(key, (handle, offer));
         }
@@ -319,7 +321,9 @@ impl KeyServer {
             _ => None,
         };
         if let Some(gdoi) = &mut self.gdoi {
-            let _stale = gdoi.responder.reject(handle, notification, entropy);
+            let _stale = gdoi
+                .responder
+                .reject_registration(handle, notification, entropy);
         }
         self.audit.push_back(AuditEvent::RegistrationDenied {
             group: self.requested_group_name(&request.group),

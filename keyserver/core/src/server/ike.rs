@@ -21,7 +21,7 @@ use crate::state::key_tree::REGISTRATION_ENTROPY_LEN;
 use crate::state::spi::DataSpi;
 
 /// Maximum time for a registration to be committed. Shorter than the IKE responder's own timeout.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
+const REGISTRATION_COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum time that a registration waits for its group to exist and have keys. The first members
 /// may start before their group is created.
@@ -148,7 +148,7 @@ impl KeyServer {
                 let pending = PendingRegistration {
                     peer,
                     group_id,
-                    deadline: now + COMMIT_TIMEOUT,
+                    deadline: now + REGISTRATION_COMMIT_TIMEOUT,
                 };
                 self.registrations.uncommitted.insert(key, pending);
             }
@@ -179,7 +179,7 @@ impl KeyServer {
     ) -> Result<Option<(CommandKey, u32)>, RejectionCause> {
         let (handle, identity) = (peer.handle, &peer.identity);
         let (group_id, group) = self.find_requested_group(&request.group)?;
-        registration::authorise(group, identity, request)?;
+        registration::authorise_gikev2(group, identity, request)?;
         self.check_registration_rate(now, group_id, identity)?;
         if self.role == Role::NoQuorum {
             self.register_without_quorum(now, handle, group_id, identity, request, entropy)?;
@@ -205,7 +205,7 @@ impl KeyServer {
             tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),
             key_server: self.endpoint.name.clone(),
         };
-        let key = self.propose(now, Action::Register(Box::new(register)), entropy);
+        let key = self.propose_action(now, Action::Register(Box::new(register)), entropy);
         Ok(Some((key, group_id)))
     }
 
@@ -248,7 +248,10 @@ impl KeyServer {
             return self.complete_gdoi_registration(key, outcome, entropy);
         };
         let (peer, group_id) = (pending.peer, pending.group_id);
-        let (group, time) = (self.group_name(group_id), self.outgoing_timestamp(now));
+        let (group, time) = (
+            self.group_name(group_id),
+            self.outgoing_message_timestamp(now),
+        );
         let granted =
             registration::registration_id_from_outcome(outcome).and_then(|registration_id| {
                 let group = self.state.group(group_id);

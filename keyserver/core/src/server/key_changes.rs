@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
-use super::admin::{AdminError, AdminResponse, AdminTicket};
+use super::admin::{AdminError, AdminRequestId, AdminResponse};
 use super::raft_proposals::ProposalQueue;
 use super::replication_wait::ReplicationQueue;
 use super::{KeyServer, Role};
@@ -23,7 +23,7 @@ use crate::state::group::Group;
 /// sent once the delivery finishes or times out.
 const EVICTION_KEK_DELIVERY_TIMEOUT_MS: u64 = 500;
 /// Retry delay after the key server fails to build a rekey.
-pub(super) const PLAN_RETRY_DELAY: Duration = Duration::from_secs(5);
+pub(super) const REKEY_BUILD_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for generating a rekey signing key. After this timeout, the key server requests a key
 /// again.
 const SIGNING_KEY_GENERATION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,8 +32,8 @@ const SIGNING_KEY_GENERATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// rebuilds this from the replicated state.
 #[derive(Debug, Default)]
 pub(super) struct GroupRekeyProgress {
-    queued: VecDeque<QueuedChange>,
-    in_flight: Option<InFlightChange>,
+    queued: VecDeque<QueuedKeyChange>,
+    in_flight: Option<InFlightKeyChange>,
     /// Rekeys whose delivery waits for replication to the other key servers.
     pub(super) awaiting_replication: ReplicationQueue,
     pub(super) delivery: RekeyDelivery,
@@ -55,20 +55,20 @@ pub(super) struct GroupRekeyProgress {
 
 /// A queued key change. Includes the admin request ID if an administrator requested the change.
 #[derive(Debug, Clone)]
-struct QueuedChange {
+struct QueuedKeyChange {
     change: KeyChange,
-    ticket: Option<AdminTicket>,
+    ticket: Option<AdminRequestId>,
 }
 
 #[derive(Debug)]
-struct InFlightChange {
+struct InFlightKeyChange {
     key: CommandKey,
-    request: Option<QueuedChange>,
+    request: Option<QueuedKeyChange>,
 }
 
 impl GroupRekeyProgress {
     /// Returns whether every rekey has been delivered or abandoned.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(super) fn is_delivery_idle(&self) -> bool {
         self.awaiting_replication.is_empty() && self.delivery.is_idle()
     }
 
@@ -93,35 +93,35 @@ impl GroupRekeyProgress {
 
 impl KeyServer {
     /// Queues a key change. `ticket` identifies the admin request to respond to, if any.
-    pub(super) fn queue_change(
+    pub(super) fn queue_key_change(
         &mut self,
         group_id: u32,
         change: KeyChange,
-        ticket: Option<AdminTicket>,
+        ticket: Option<AdminRequestId>,
     ) {
         self.timers.request_full_scan();
         let work = self.work.entry(group_id).or_default();
-        work.queued.push_back(QueuedChange { change, ticket });
+        work.queued.push_back(QueuedKeyChange { change, ticket });
     }
 
     /// Starts the next queued or scheduled key change for each of the given groups. Skips groups
     /// that already have a change in flight.
-    pub(super) fn start_changes(
+    pub(super) fn start_due_rekeys(
         &mut self,
         now: Instant,
         groups: &[u32],
         entropy: &mut dyn Entropy,
     ) {
         for group_id in groups {
-            self.start_change(now, *group_id, entropy);
-            self.timers.set(
+            self.start_next_rekey(now, *group_id, entropy);
+            self.timers.set_deadline(
                 *group_id,
                 self.next_key_change_or_resync_time(now, *group_id),
             );
         }
     }
 
-    fn start_change(&mut self, now: Instant, group_id: u32, entropy: &mut dyn Entropy) {
+    fn start_next_rekey(&mut self, now: Instant, group_id: u32, entropy: &mut dyn Entropy) {
         let work = self.work.entry(group_id).or_default();
         if work.has_change_in_flight(&self.proposals) {
             return;
@@ -143,7 +143,10 @@ impl KeyServer {
         }
         let scheduled = self.next_key_change_time(now, group_id);
         let ahead = self.clock_resyncs.max_skew(group_id).unwrap_or_default();
-        let change = match (&request, schedule::next_task(group, self.clock.read(now))) {
+        let change = match (
+            &request,
+            schedule::next_task(group, self.clock.time_at(now)),
+        ) {
             (Some(request), _) => request.change.clone(),
             (None, _) if scheduled.is_none_or(|due| due > now) => KeyChange::ResyncTime { ahead },
             (None, Some((_, RekeyTask::GenerateSigningKey))) => {
@@ -164,9 +167,9 @@ impl KeyServer {
         if let KeyChange::Evict { identity, .. } = &change
             && group.members.find_by_identity(identity).is_none()
         {
-            let key = self.register_placeholder(now, group_id, identity.clone(), entropy);
+            let key = self.register_placeholder_member(now, group_id, identity.clone(), entropy);
             self.work.entry(group_id).or_default().in_flight =
-                Some(InFlightChange { key, request });
+                Some(InFlightKeyChange { key, request });
             return;
         }
         self.build_and_propose_rekey(now, group_id, &change, request, entropy);
@@ -179,7 +182,7 @@ impl KeyServer {
         RekeyPlanner {
             state: &self.state,
             group_id,
-            time: self.outgoing_timestamp(now),
+            time: self.outgoing_message_timestamp(now),
             fragment_size: self.endpoint.fragment_size,
             all_acknowledged: work.is_some_and(|work| work.all_acknowledged),
             all_have_access_list: work
@@ -193,28 +196,30 @@ impl KeyServer {
         now: Instant,
         group_id: u32,
         change: &KeyChange,
-        request: Option<QueuedChange>,
+        request: Option<QueuedKeyChange>,
         entropy: &mut dyn Entropy,
     ) {
         match self
             .create_rekey_planner(now, group_id)
-            .plan(change, entropy)
+            .build_rekey(change, entropy)
         {
             Ok(Some(rekey)) => {
-                let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);
+                let key = self.propose_action(now, Action::Rekey(Box::new(rekey)), entropy);
                 self.work.entry(group_id).or_default().in_flight =
-                    Some(InFlightChange { key, request });
+                    Some(InFlightKeyChange { key, request });
             }
             Ok(None) => {
                 if let Some(ticket) = request.and_then(|request| request.ticket) {
-                    self.admin_requests.respond(ticket, Ok(AdminResponse::Done));
+                    self.admin_requests
+                        .queue_response(ticket, Ok(AdminResponse::Done));
                 }
             }
             Err(error) => {
-                self.work.entry(group_id).or_default().retry_at = Some(now + PLAN_RETRY_DELAY);
+                self.work.entry(group_id).or_default().retry_at =
+                    Some(now + REKEY_BUILD_RETRY_DELAY);
                 if let Some(ticket) = request.and_then(|request| request.ticket) {
                     self.admin_requests
-                        .respond(ticket, Err(AdminError::Plan(error.to_string())));
+                        .queue_response(ticket, Err(AdminError::Plan(error.to_string())));
                 }
                 self.audit.push_back(AuditEvent::PlanFailed {
                     group: self.group_name(group_id),
@@ -247,11 +252,11 @@ impl KeyServer {
         if work.is_some_and(|work| work.has_change_in_flight(&self.proposals)) {
             return None;
         }
-        let (due, task) = schedule::next_task(group, self.clock.read(now))?;
+        let (due, task) = schedule::next_task(group, self.clock.time_at(now))?;
         let mut due = self.clock.local_instant_for(now, due);
         if let Some(work) = work {
             if task == RekeyTask::EvictionTrafficKeys
-                && !work.is_idle()
+                && !work.is_delivery_idle()
                 && let Some(sent) = group.sent.last()
             {
                 let deadline = sent.committed.plus_millis(EVICTION_KEK_DELIVERY_TIMEOUT_MS);
@@ -279,7 +284,7 @@ impl KeyServer {
     }
 
     /// Drops the pending changes of a deleted group and fails their admin requests.
-    pub(super) fn abandon_changes(&mut self, group_id: u32) {
+    pub(super) fn cancel_key_changes(&mut self, group_id: u32) {
         let Some(work) = self.work.remove(&group_id) else {
             return;
         };
@@ -287,13 +292,13 @@ impl KeyServer {
         let request = work.queued.into_iter().chain(in_flight);
         for ticket in request.filter_map(|request| request.ticket) {
             let error = AdminError::Rejected(CommandError::GroupNotFound);
-            self.admin_requests.respond(ticket, Err(error));
+            self.admin_requests.queue_response(ticket, Err(error));
         }
     }
 
     /// Handles the Raft outcome of a key change. Either queues the change again or responds to the
     /// administrator who requested it.
-    pub(super) fn handle_change_outcome(
+    pub(super) fn handle_key_change_outcome(
         &mut self,
         group_id: u32,
         key: &CommandKey,
@@ -331,7 +336,7 @@ impl KeyServer {
             Outcome::Refused(error) => Err(AdminError::Rejected(*error)),
         };
         if let Some(ticket) = request.ticket {
-            self.admin_requests.respond(ticket, response);
+            self.admin_requests.queue_response(ticket, response);
         }
     }
 }

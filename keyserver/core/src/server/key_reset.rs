@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
-use super::key_changes::PLAN_RETRY_DELAY;
+use super::key_changes::REKEY_BUILD_RETRY_DELAY;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::log_time::LogTime;
@@ -65,12 +65,12 @@ impl KeyServer {
 
     /// Returns whether this key server is the primary and accepts commands forwarded by
     /// secondaries.
-    pub fn accepts_commands(&self) -> bool {
+    pub fn accepts_forwarded_commands(&self) -> bool {
         self.role == Role::Primary && self.reset.is_none()
     }
 
     /// Returns whether a key reset is in progress and has not yet replaced this group's keys.
-    pub(super) fn is_reset_pending(&self, group_id: u32) -> bool {
+    pub(super) fn is_key_reset_pending(&self, group_id: u32) -> bool {
         let reset = self.reset.as_ref();
         reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
     }
@@ -82,7 +82,7 @@ impl KeyServer {
     pub(super) fn request_state_confirmation(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
-            && !self.proposals.has_tick()
+            && !self.proposals.has_pending_heartbeat_command()
         {
             // Use a zero timestamp, because the local clock may not be synchronised yet. Zero does
             // not advance the cluster-wide time.
@@ -115,10 +115,10 @@ impl KeyServer {
                 return self.timers.request_full_scan();
             }
         };
-        let in_flight = action.map(|action| self.propose(now, action, entropy));
+        let in_flight = action.map(|action| self.propose_action(now, action, entropy));
         if let Some(reset) = &mut self.reset {
             reset.in_flight = in_flight;
-            reset.retry_at = in_flight.is_none().then(|| now + PLAN_RETRY_DELAY);
+            reset.retry_at = in_flight.is_none().then(|| now + REKEY_BUILD_RETRY_DELAY);
         }
     }
 
@@ -132,7 +132,7 @@ impl KeyServer {
         let change = KeyChange::Reset { skip_spis };
         match self
             .create_rekey_planner(now, group_id)
-            .plan(&change, entropy)
+            .build_rekey(&change, entropy)
         {
             Ok(rekey) => rekey.map(|rekey| Action::Rekey(Box::new(rekey))),
             Err(error) => {

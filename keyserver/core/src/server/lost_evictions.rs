@@ -54,7 +54,7 @@ impl KeyServer {
 
     /// Queues evictions to reapply once this key server's state is up to date. Evictions that are
     /// already in the replicated state are skipped.
-    pub fn restore_evictions(&mut self, evictions: Vec<Eviction>) {
+    pub fn queue_lost_evictions(&mut self, evictions: Vec<Eviction>) {
         self.lost_evictions.pending = evictions;
     }
 
@@ -91,7 +91,7 @@ impl KeyServer {
             return;
         };
         if state.members.find_by_identity(&identity).is_none() {
-            let key = self.register_placeholder(now, group_id, identity, entropy);
+            let key = self.register_placeholder_member(now, group_id, identity, entropy);
             self.lost_evictions.in_flight = Some(key);
             return;
         }
@@ -100,11 +100,11 @@ impl KeyServer {
         let change = KeyChange::Evict { identity, others };
         match self
             .create_rekey_planner(now, group_id)
-            .plan(&change, entropy)
+            .build_rekey(&change, entropy)
         {
             Ok(None) => {}
             Ok(Some(rekey)) => {
-                let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);
+                let key = self.propose_action(now, Action::Rekey(Box::new(rekey)), entropy);
                 self.lost_evictions.in_flight = Some(key);
                 self.audit.push_back(AuditEvent::EvictionReapplied {
                     group,

@@ -19,7 +19,8 @@ use crate::state::key_tree::REGISTRATION_ENTROPY_LEN;
 
 /// Dummy member address, used when an identity is registered only in order to evict it. Nothing is
 /// sent to this address.
-const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+const PLACEHOLDER_MEMBER_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 impl KeyServer {
     /// Builds the admin API response to an eviction request when the member is already evicted.
@@ -36,7 +37,7 @@ impl KeyServer {
     ///
     /// A failover may interrupt the eviction. The placeholder never acknowledges rekeys, so it is
     /// then removed as unresponsive.
-    pub(super) fn register_placeholder(
+    pub(super) fn register_placeholder_member(
         &mut self,
         now: Instant,
         group_id: u32,
@@ -48,8 +49,8 @@ impl KeyServer {
             identity,
             other_names: Vec::new(),
             sender_ids: 0,
-            local: PLACEHOLDER_ADDRESS,
-            remote: PLACEHOLDER_ADDRESS,
+            local: PLACEHOLDER_MEMBER_ADDRESS,
+            remote: PLACEHOLDER_MEMBER_ADDRESS,
             acknowledges: true,
             acknowledgement_key: SecretBytes::random(32, entropy),
             fragmentation: true,
@@ -57,6 +58,6 @@ impl KeyServer {
             tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),
             key_server: self.endpoint.name.clone(),
         };
-        self.propose(now, Action::Register(Box::new(register)), entropy)
+        self.propose_action(now, Action::Register(Box::new(register)), entropy)
     }
 }

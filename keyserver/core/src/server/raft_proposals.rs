@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use gikev2::Entropy;
 
 use super::{KeyServer, Role};
-use crate::log_time::{LogTime, TICK_INTERVAL};
+use crate::log_time::{LogTime, TICK_COMMAND_INTERVAL};
 use crate::state::command::{Action, Command, CommandKey};
 
 /// Time to wait for an outcome before a command is proposed again.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a command is proposed again after a reported failure.
-const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(200);
+const FAILED_PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A command to submit to Raft, with its idempotency key.
 #[derive(Clone, Debug, PartialEq)]
@@ -75,7 +75,7 @@ impl ProposalQueue {
         self.pending.contains_key(key)
     }
 
-    pub(super) fn has_tick(&self) -> bool {
+    pub(super) fn has_pending_heartbeat_command(&self) -> bool {
         self.pending
             .values()
             .any(|pending| matches!(pending.command.action, Action::Tick))
@@ -83,14 +83,14 @@ impl ProposalQueue {
 
     pub(super) fn mark_failed(&mut self, now: Instant, key: &CommandKey) {
         if let Some(pending) = self.pending.get_mut(key) {
-            pending.retry_at = now + FAILURE_RETRY_DELAY;
+            pending.retry_at = now + FAILED_PROPOSAL_RETRY_DELAY;
         }
     }
 
     pub(super) fn retry_all(&mut self, now: Instant) {
-        self.pending
-            .values_mut()
-            .for_each(|pending| pending.retry_at = pending.retry_at.min(now + FAILURE_RETRY_DELAY));
+        self.pending.values_mut().for_each(|pending| {
+            pending.retry_at = pending.retry_at.min(now + FAILED_PROPOSAL_RETRY_DELAY)
+        });
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
@@ -162,7 +162,7 @@ impl KeyServer {
                 self.proposals.poll(None, is_tick)
             }
             (Role::Secondary { .. }, _) => {
-                let time = self.clock.read_as_secondary(self.applied_at);
+                let time = self.clock.time_on_secondary_at(self.applied_at);
                 self.proposals.poll(Some(time), |_| true)
             }
             (Role::Primary | Role::NoQuorum, _) => self.proposals.poll(None, |_| true),
@@ -175,19 +175,21 @@ impl KeyServer {
     /// Does nothing if one of this primary's own commands was applied within `TICK_INTERVAL`.
     /// Commands from secondaries do not synchronise clocks.
     pub(super) fn propose_tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if now >= self.last_own_command_at + TICK_INTERVAL && !self.proposals.has_tick() {
-            self.propose(now, Action::Tick, entropy);
+        if now >= self.last_own_command_at + TICK_COMMAND_INTERVAL
+            && !self.proposals.has_pending_heartbeat_command()
+        {
+            self.propose_action(now, Action::Tick, entropy);
         }
     }
 
     /// Proposes an action and returns the command's idempotency key.
-    pub(super) fn propose(
+    pub(super) fn propose_action(
         &mut self,
         now: Instant,
         action: Action,
         entropy: &mut dyn Entropy,
     ) -> CommandKey {
-        self.propose_with_timestamp(now, self.outgoing_timestamp(now), action, entropy)
+        self.propose_with_timestamp(now, self.outgoing_message_timestamp(now), action, entropy)
     }
 
     /// Proposes an action to Raft with an explicit timestamp. `time` is this key server's estimate
@@ -205,7 +207,7 @@ impl KeyServer {
         let command = Command {
             key,
             time,
-            unix_ms: self.unix_clock.read(now),
+            unix_ms: self.unix_clock.unix_ms_at(now),
             proposer: self.endpoint.name.clone(),
             action,
         };
@@ -225,7 +227,7 @@ impl KeyServer {
             group_id,
             registration_ids,
         };
-        self.propose(now, action, entropy)
+        self.propose_action(now, action, entropy)
     }
 }
 
@@ -265,6 +267,9 @@ mod tests {
         proposals.push(now, command(1));
         let key = proposals.poll(None, |_| true).expect("proposed").key;
         proposals.mark_failed(now, &key);
-        assert_eq!(proposals.poll_timeout(), Some(now + FAILURE_RETRY_DELAY));
+        assert_eq!(
+            proposals.poll_timeout(),
+            Some(now + FAILED_PROPOSAL_RETRY_DELAY)
+        );
     }
 }

@@ -18,7 +18,7 @@ use crate::log_time::LogTime;
 
 /// Number of registrations that a member may make in a burst. This allows for a process that
 /// crashes and restarts.
-const BURST_SIZE: u64 = 10;
+const REGISTRATION_BURST_SIZE: u64 = 10;
 /// Refill interval of the token bucket, in milliseconds. Each refill allows one more registration.
 const REFILL_INTERVAL_MS: u64 = 5_000;
 
@@ -33,19 +33,24 @@ pub(super) struct RegistrationRateLimiter {
 
 impl RegistrationRateLimiter {
     /// Returns whether a member may register at `time`.
-    fn allows(&self, time: LogTime, group_id: u32, identity: &MemberIdentity) -> bool {
+    fn allows_registration(&self, time: LogTime, group_id: u32, identity: &MemberIdentity) -> bool {
         let full_at = self.full_at.get(&(group_id, identity.clone()));
         full_at.is_none_or(|full_at| {
-            full_at.millis_since(time) <= (BURST_SIZE - 1) * REFILL_INTERVAL_MS
+            full_at.millis_since(time) <= (REGISTRATION_BURST_SIZE - 1) * REFILL_INTERVAL_MS
         })
     }
 
     /// Records a registration made at `time`. Concurrent registrations can exceed the burst size,
     /// in which case the member waits longer afterwards.
-    pub(super) fn record(&mut self, time: LogTime, group_id: u32, identity: &MemberIdentity) {
+    pub(super) fn record_registration(
+        &mut self,
+        time: LogTime,
+        group_id: u32,
+        identity: &MemberIdentity,
+    ) {
         if time >= self.next_sweep {
             self.full_at.retain(|_, full_at| *full_at > time);
-            self.next_sweep = time.plus_millis(BURST_SIZE * REFILL_INTERVAL_MS);
+            self.next_sweep = time.plus_millis(REGISTRATION_BURST_SIZE * REFILL_INTERVAL_MS);
         }
         let member = (group_id, identity.clone());
         let full_at = self.full_at.entry(member).or_insert(time);
@@ -62,7 +67,7 @@ impl KeyServer {
         identity: &MemberIdentity,
     ) -> Result<(), RejectionCause> {
         let limiter = &self.registrations.rate_limiter;
-        if limiter.allows(self.outgoing_timestamp(now), group_id, identity) {
+        if limiter.allows_registration(self.outgoing_message_timestamp(now), group_id, identity) {
             Ok(())
         } else {
             Err(RejectionCause::RateLimited)
@@ -77,7 +82,7 @@ mod tests {
     use super::*;
 
     fn member(name: &str) -> MemberIdentity {
-        MemberIdentity::new(&Identification::fqdn(name), None)
+        MemberIdentity::new(&Identification::from_fqdn(name), None)
     }
 
     /// Registers a member repeatedly at `time` and returns how many registrations the limiter
@@ -89,8 +94,8 @@ mod tests {
         name: &str,
     ) -> u64 {
         let mut count = 0;
-        while limiter.allows(time, group_id, &member(name)) {
-            limiter.record(time, group_id, &member(name));
+        while limiter.allows_registration(time, group_id, &member(name)) {
+            limiter.record_registration(time, group_id, &member(name));
             count += 1;
         }
         count
@@ -131,7 +136,7 @@ mod tests {
             LogTime::from_millis(1_000),
         );
         for _ in 0..20 {
-            limiter.record(start, 7, &member("m-1"));
+            limiter.record_registration(start, 7, &member("m-1"));
         }
         assert_eq!(
             count_allowed(&mut limiter, start.plus_millis(54_999), 7, "m-1"),

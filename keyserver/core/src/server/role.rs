@@ -5,7 +5,7 @@ use std::time::Instant;
 use gikev2::Entropy;
 
 use super::{AdminError, KeyServer, Role};
-use crate::log_time::TICK_INTERVAL;
+use crate::log_time::TICK_COMMAND_INTERVAL;
 use crate::state::command::Action;
 
 impl KeyServer {
@@ -42,13 +42,14 @@ impl KeyServer {
             primary: Some(primary),
         } = &self.role
             && self.last_proposer.as_ref() == Some(primary)
-            && now.saturating_duration_since(self.applied_at) < TICK_INTERVAL
+            && now.saturating_duration_since(self.applied_at) < TICK_COMMAND_INTERVAL
         {
             self.clock.sync_to_primary(now);
         }
         if was_primary {
             self.work.clear();
-            self.admin_requests.fail_all(&AdminError::OutcomeUnknown);
+            self.admin_requests
+                .fail_pending_requests(&AdminError::OutcomeUnknown);
             // Drop the pending commands that only the primary (Raft leader) may propose. The next
             // primary makes its own decisions. Retrying after a long outage could apply an outdated
             // rekey or delete a recreated group.
@@ -61,7 +62,7 @@ impl KeyServer {
                 self.resume_deliveries(now);
                 // Propose a heartbeat command immediately, so that the other key servers can
                 // synchronise their clocks.
-                self.propose(now, Action::Tick, entropy);
+                self.propose_action(now, Action::Tick, entropy);
             }
             Role::Secondary { .. } => {}
             Role::NoQuorum => self.reject_uncommitted_registrations(now, entropy),

@@ -35,7 +35,7 @@ impl KeyServer {
     /// Returns the status of the group called `name`.
     pub fn group_status(&self, now: Instant, name: &str) -> Option<GroupStatus> {
         let (group_id, group) = self.state.group_by_name(name)?;
-        let time = self.clock.read(now);
+        let time = self.clock.time_at(now);
         let next = schedule::next_task(group, time);
         let proposals = group.policy.registration.proposals.iter();
         Some(GroupStatus {
@@ -45,7 +45,7 @@ impl KeyServer {
             generation: group.generation,
             policy_revision: group.policy_revision,
             proposals: proposals.map(ToString::to_string).collect(),
-            traffic_keys: traffic_key_statuses(group, time),
+            traffic_keys: build_traffic_key_statuses(group, time),
             rekey_sa: group.rekey_sa.as_ref().map(|sa| RekeySaStatus {
                 spi: sa.spi.to_string(),
                 next_message_id: sa.next_message_id,
@@ -58,7 +58,7 @@ impl KeyServer {
                 .filter(|(due, _)| *due != LogTime::ZERO)
                 .map_or(0, |(due, _)| time.millis_since(due)),
             next_rekey_reason: next.map(|(_, task)| task.as_str().to_owned()),
-            last_rekey: self.last_rekey(group_id, group),
+            last_rekey: self.build_last_rekey_status(group_id, group),
             rekeys: rekey_counts(group),
             members: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
             sender_ids_used: group.sender_ids.allocated_count(),
@@ -66,12 +66,22 @@ impl KeyServer {
                 .sender_ids
                 .unreserved_capacity(group.policy.sender_id_bits),
             sender_ids_set_aside: self.degraded.sender_ids_left(group_id, group.epoch),
-            members_without_quorum: u32::try_from(self.degraded.member_count(group_id))
-                .unwrap_or(u32::MAX),
+            members_without_quorum: u32::try_from(
+                self.degraded
+                    .count_members_registered_without_quorum(group_id),
+            )
+            .unwrap_or(u32::MAX),
             pseudotime_ms: group.pseudotime_ms(time),
-            signing_key: group.signing_key.as_ref().map(signing_key_status),
-            next_signing_key: group.next_signing_key.as_ref().map(signing_key_status),
-            gdoi: group.policy.registration.gdoi.map(|_| gdoi_status(group)),
+            signing_key: group.signing_key.as_ref().map(build_signing_key_status),
+            next_signing_key: group
+                .next_signing_key
+                .as_ref()
+                .map(build_signing_key_status),
+            gdoi: group
+                .policy
+                .registration
+                .gdoi
+                .map(|_| build_gdoi_status(group)),
         })
     }
 
@@ -104,7 +114,7 @@ impl KeyServer {
         let (_, group) = self.state.group_by_name(name)?;
         let identity = |identity: &MemberIdentity| EvictedIdentity {
             identity: identity.to_string(),
-            exact: identity.to_exact_string(),
+            exact: identity.to_lossless_string(),
         };
         Some(
             group
@@ -134,7 +144,10 @@ impl KeyServer {
 
     /// Returns the hop limit and interface for a multicast address, if a group sends its rekeys to
     /// that address.
-    pub fn multicast_route(&self, destination: std::net::IpAddr) -> Option<(u8, Option<&str>)> {
+    pub fn find_multicast_options(
+        &self,
+        destination: std::net::IpAddr,
+    ) -> Option<(u8, Option<&str>)> {
         let groups = self.state.groups().values();
         let mut transports = groups.flat_map(|group| {
             let in_flight = group.sent.undelivered_rekeys().map(|sent| &sent.transport);
@@ -151,7 +164,7 @@ impl KeyServer {
         })
     }
 
-    fn last_rekey(&self, group_id: u32, group: &Group) -> Option<LastRekeyStatus> {
+    fn build_last_rekey_status(&self, group_id: u32, group: &Group) -> Option<LastRekeyStatus> {
         let sent = group.sent.last()?;
         let acknowledged_so_far = self
             .work
@@ -174,7 +187,7 @@ impl KeyServer {
     }
 }
 
-fn gdoi_status(group: &Group) -> GdoiStatus {
+fn build_gdoi_status(group: &Group) -> GdoiStatus {
     let members = group.members.iter().filter(|member| member.uses_gdoi());
     let losses = group.policy.gdoi_losses().into_iter();
     GdoiStatus {
@@ -212,7 +225,7 @@ fn member_activity(group: &Group, member: &Member) -> MemberActivity {
     }
 }
 
-fn traffic_key_statuses(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
+fn build_traffic_key_statuses(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
     let mut rows = Vec::new();
     for (association, family, chain) in group.associations.chains() {
         let current = chain.active_key(time).map(|key| key.number);
@@ -252,7 +265,7 @@ fn rekey_counts(group: &Group) -> RekeyCounts {
     }
 }
 
-fn signing_key_status(key: &SigningKey) -> SigningKeyStatus {
+fn build_signing_key_status(key: &SigningKey) -> SigningKeyStatus {
     SigningKeyStatus {
         label: key.label.clone(),
         algorithm: algorithm_name(key.algorithm).to_owned(),

@@ -43,7 +43,7 @@ impl UnixClock {
         Self { read_at, unix_ms }
     }
 
-    pub(super) fn read(&self, now: Instant) -> u64 {
+    pub(super) fn unix_ms_at(&self, now: Instant) -> u64 {
         let elapsed = now.saturating_duration_since(self.read_at).as_millis();
         self.unix_ms
             .saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
@@ -70,7 +70,7 @@ impl PendingPseudotimeResyncs {
 
     /// Cancels a group's pending pseudotime resynchronisation, for example after a rekey has been
     /// committed.
-    pub(super) fn clear(&mut self, group_id: u32) {
+    pub(super) fn cancel_resync(&mut self, group_id: u32) {
         self.0.remove(&group_id);
     }
 }
@@ -78,15 +78,15 @@ impl PendingPseudotimeResyncs {
 impl KeyServer {
     /// Returns this key server's estimate of the cluster-wide clock, which is replicated through
     /// the Raft log.
-    pub fn log_time(&self, now: Instant) -> LogTime {
-        self.clock.read(now)
+    pub fn cluster_time(&self, now: Instant) -> LogTime {
+        self.clock.time_at(now)
     }
 
     /// Returns the cluster-wide time to use in Raft commands and in messages to members.
-    pub(super) fn outgoing_timestamp(&self, now: Instant) -> LogTime {
+    pub(super) fn outgoing_message_timestamp(&self, now: Instant) -> LogTime {
         match self.role {
-            Role::Primary => self.clock.read(now),
-            Role::Secondary { .. } | Role::NoQuorum => self.clock.read_as_secondary(now),
+            Role::Primary => self.clock.time_at(now),
+            Role::Secondary { .. } | Role::NoQuorum => self.clock.time_on_secondary_at(now),
         }
     }
 
@@ -99,7 +99,7 @@ impl KeyServer {
     /// anti-replay clocks (pseudotime).
     ///
     /// The pseudotime itself does not jump, because the wall clock can be set to any value.
-    pub fn handle_suspension(&mut self, now: Instant, gap: Duration, entropy: &mut dyn Entropy) {
+    pub fn handle_clock_jump(&mut self, now: Instant, gap: Duration, entropy: &mut dyn Entropy) {
         if gap < CLOCK_SKEW_THRESHOLD {
             return;
         }
@@ -114,7 +114,7 @@ impl KeyServer {
 
     /// Responds to a member's pseudotime query. The query may also ask whether the member is still
     /// registered. Returns `false` for any other datagram.
-    pub(super) fn handle_time_query(
+    pub(super) fn handle_pseudotime_query(
         &mut self,
         now: Instant,
         local: SocketAddr,
@@ -136,7 +136,7 @@ impl KeyServer {
         if !can_respond {
             return true;
         }
-        let time = self.outgoing_timestamp(now);
+        let time = self.outgoing_message_timestamp(now);
         let requester = self.state.groups().iter().find_map(|(group_id, group)| {
             let member = group.members.get(query.registration_id)?;
             let key = member.acknowledgement_key.to_secret();
@@ -174,7 +174,7 @@ impl KeyServer {
             && !recently_rekeyed
             && self.clock_resyncs.schedule_resync(group_id, ahead)
         {
-            self.timers.set(group_id, Some(now));
+            self.timers.set_deadline(group_id, Some(now));
             self.audit.push_back(AuditEvent::MemberAhead {
                 group: group.policy.name.clone(),
                 registration_id: query.registration_id,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use crate::log_time::TICK_INTERVAL;
+use crate::log_time::TICK_COMMAND_INTERVAL;
 use crate::state::State;
 
 /// The time at which each group is next checked for pending work. Not replicated.
@@ -24,7 +24,7 @@ impl GroupTimers {
     }
 
     /// Sets a group's timer to `due`, replacing any previous value. `None` cancels the timer.
-    pub(super) fn set(&mut self, group_id: u32, due: Option<Instant>) {
+    pub(super) fn set_deadline(&mut self, group_id: u32, due: Option<Instant>) {
         let previous = match due {
             Some(due) => self.due.insert(group_id, due),
             None => self.due.remove(&group_id),
@@ -40,7 +40,7 @@ impl GroupTimers {
     pub(super) fn take_due_groups(&mut self, now: Instant, state: &State) -> Vec<u32> {
         if self.next_full_scan.is_none_or(|scan_at| scan_at <= now) {
             *self = Self {
-                next_full_scan: Some(now + TICK_INTERVAL),
+                next_full_scan: Some(now + TICK_COMMAND_INTERVAL),
                 ..Self::default()
             };
             return state.groups().keys().copied().collect();
@@ -49,7 +49,7 @@ impl GroupTimers {
         while let Some((due, group_id)) = self.by_deadline.first().copied()
             && due <= now
         {
-            self.set(group_id, None);
+            self.set_deadline(group_id, None);
             groups.push(group_id);
         }
         groups

@@ -49,7 +49,7 @@ const RESERVED_SENDER_IDS_PER_MEMBER: u32 = 16;
 /// Number of Sender-IDs to reserve for a small group.
 const SMALL_GROUP_RESERVED_SENDER_IDS: u32 = 256;
 /// Divisor that limits one Sender-ID reservation to 1/256 of the group's Sender-ID space.
-const RESERVATION_CAPACITY_DIVISOR: u64 = 256;
+const SENDER_ID_RESERVATION_LIMIT_DIVISOR: u64 = 256;
 /// Minimum number of Sender-IDs in a reservation. If a group's Sender-ID space is too small for
 /// this minimum, nothing is reserved.
 const MIN_RESERVED_SENDER_IDS: u32 = 16;
@@ -138,7 +138,7 @@ impl DegradedMode {
 
     /// Returns the number of group members that registered without a quorum and have not
     /// re-registered.
-    pub(super) fn member_count(&self, group_id: u32) -> usize {
+    pub(super) fn count_members_registered_without_quorum(&self, group_id: u32) -> usize {
         let entries = self.members.values();
         let in_group = entries.filter(|entry| entry.groups.contains(&group_id));
         let identities: BTreeSet<_> = in_group.map(|entry| &entry.identity).collect();
@@ -147,7 +147,12 @@ impl DegradedMode {
 
     /// Records a registration attempt. Returns whether the same member was rejected within
     /// `REGISTRATION_RETRY_WINDOW`.
-    fn record_attempt(&mut self, now: Instant, group_id: u32, identity: &MemberIdentity) -> bool {
+    fn record_registration_attempt(
+        &mut self,
+        now: Instant,
+        group_id: u32,
+        identity: &MemberIdentity,
+    ) -> bool {
         self.rejected_at
             .retain(|_, at| now.saturating_duration_since(*at) < REGISTRATION_RETRY_WINDOW);
         let member = (group_id, identity.clone());
@@ -241,7 +246,11 @@ impl KeyServer {
                 && let Some(count) =
                     sender_ids_to_reserve(group, self.degraded.blocks.get(&group_id))
             {
-                let key = self.propose(now, Action::SetSenderIdsAside { group_id, count }, entropy);
+                let key = self.propose_action(
+                    now,
+                    Action::SetSenderIdsAside { group_id, count },
+                    entropy,
+                );
                 self.degraded.pending_reservations.insert(group_id, key);
             }
         }
@@ -249,7 +258,7 @@ impl KeyServer {
 
     /// Stores the result of a Sender-ID reservation. Ignores reservations made by other key
     /// servers.
-    pub(super) fn handle_reservation_outcome(
+    pub(super) fn handle_sender_id_reservation_outcome(
         &mut self,
         group_id: u32,
         key: &CommandKey,
@@ -291,9 +300,11 @@ impl KeyServer {
         request: &RegistrationRequest,
         entropy: &mut dyn Entropy,
     ) -> Result<(), RejectionCause> {
-        let time = self.outgoing_timestamp(now);
+        let time = self.outgoing_message_timestamp(now);
         let ike_sa = handle.ike_sa();
-        let is_retry = self.degraded.record_attempt(now, group_id, identity);
+        let is_retry = self
+            .degraded
+            .record_registration_attempt(now, group_id, identity);
         let known = self.degraded.members.get(&ike_sa);
         let group = self
             .state
@@ -308,7 +319,7 @@ impl KeyServer {
             || !is_retry
             || group.policy.registration.without_quorum == WithoutQuorum::Refuse
             || known.is_some_and(|entry| entry.groups.contains(&group_id))
-            || !has_current_keys(group, time)
+            || !all_sas_have_active_key(group, time)
         {
             return Err(RejectionCause::NoQuorum);
         }
@@ -322,7 +333,7 @@ impl KeyServer {
         let group = group.policy.name.clone();
         self.registrations
             .rate_limiter
-            .record(time, group_id, identity);
+            .record_registration(time, group_id, identity);
         // Track the registration only if the response was sent. Sending fails if the member has
         // abandoned the exchange. The allocated Sender-IDs are not reused in that case.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
@@ -351,7 +362,8 @@ fn sender_ids_to_reserve(group: &Group, block: Option<&SenderIdBlock>) -> Option
         return None;
     }
     let capacity = SenderIdAllocator::capacity(group.policy.sender_id_bits);
-    let max_count = u32::try_from(capacity / RESERVATION_CAPACITY_DIVISOR).unwrap_or(u32::MAX);
+    let max_count =
+        u32::try_from(capacity / SENDER_ID_RESERVATION_LIMIT_DIVISOR).unwrap_or(u32::MAX);
     let members = u32::try_from(group.members.len()).unwrap_or(u32::MAX);
     let desired = members
         .saturating_mul(RESERVED_SENDER_IDS_PER_MEMBER)
@@ -365,7 +377,7 @@ fn sender_ids_to_reserve(group: &Group, block: Option<&SenderIdBlock>) -> Option
 }
 
 /// Returns whether every active security association has a usable key at `time`.
-fn has_current_keys(group: &Group, time: LogTime) -> bool {
+fn all_sas_have_active_key(group: &Group, time: LogTime) -> bool {
     group
         .associations
         .chains()

@@ -59,10 +59,11 @@ impl Command {
     /// Decodes the output of [`Self::encode`]. Fails with [`CodecError`] if the format version
     /// differs or the data is corrupt.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let (mut command, rest) = crate::snapshot::decode_prefix::<Self>(FORMAT_VERSION, bytes)?;
+        let (mut command, rest) =
+            crate::snapshot::decode_with_remainder::<Self>(FORMAT_VERSION, bytes)?;
         match command.action.policy_mut() {
             Some(policy) => policy.registration.gdoi = crate::snapshot::decode_extension(rest)?,
-            None => crate::snapshot::ensure_consumed(rest)?,
+            None => crate::snapshot::ensure_no_trailing_bytes(rest)?,
         }
         Ok(command)
     }

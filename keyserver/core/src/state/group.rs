@@ -60,7 +60,7 @@ pub struct Group {
 }
 
 /// Inputs for applying a Raft command to a group: timestamps and the next registration ID.
-pub(super) struct ApplyContext {
+pub(super) struct CommandContext {
     pub(super) time: LogTime,
     /// The command's timestamp, according to its proposer's clock.
     pub(super) proposed_at: LogTime,
@@ -115,7 +115,7 @@ impl Group {
 
     /// Returns the members whose registration is still valid. Skips members that have yet to
     /// re-register after a group-wide reset.
-    pub fn current_members(&self) -> impl Iterator<Item = &Member> {
+    pub fn members_with_valid_registration(&self) -> impl Iterator<Item = &Member> {
         self.members
             .iter()
             .filter(|member| member.epoch == self.epoch)
@@ -183,7 +183,7 @@ impl Group {
 
     /// Removes expired traffic keys and returns the next expiry time.
     pub(super) fn remove_expired_keys(&mut self, time: LogTime) -> LogTime {
-        self.associations.prune(time);
+        self.associations.remove_expired_keys(time);
         let expiries = self.associations.keys().map(TrafficKey::expires_at);
         expiries.min().unwrap_or(LogTime::NEVER)
     }

@@ -31,7 +31,7 @@ impl RecentOutcomes {
         }
     }
 
-    pub(super) fn prune(&mut self, time: LogTime) {
+    pub(super) fn remove_expired_outcomes(&mut self, time: LogTime) {
         let is_expired = |(at, _): &mut (LogTime, _)| time.millis_since(*at) > OUTCOME_RETENTION_MS;
         while let Some((_, key)) = self.order.pop_front_if(is_expired) {
             self.outcomes.remove(&key);

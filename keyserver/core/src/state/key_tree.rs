@@ -5,14 +5,15 @@
 
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{
-    KEY_LENGTH, KeyTree, KeyTreeError, MAX_LEAVES, TREE_DEPTH, TreeChange, TreeNode, TreePosition,
+    KeyTree, KeyTreeError, MAX_LEAVES, TREE_DEPTH, TREE_KEY_LENGTH, TreeChange, TreeNode,
+    TreePosition,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::secret::SecretBytes;
 
 /// Maximum number of random bytes that a registration needs: one key per tree level.
-pub const REGISTRATION_ENTROPY_LEN: usize = TREE_DEPTH as usize * KEY_LENGTH;
+pub const REGISTRATION_ENTROPY_LEN: usize = TREE_DEPTH as usize * TREE_KEY_LENGTH;
 
 /// The serialisable form of a key tree node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -65,7 +66,7 @@ impl TreeUpdate {
     }
 
     /// Converts this key tree update to the `gikev2` crate's `TreeChange`.
-    pub(crate) fn to_change(&self) -> TreeChange {
+    pub(crate) fn to_tree_change(&self) -> TreeChange {
         TreeChange {
             expected_next_key_id: self.planned_from,
             next_key_id: self.next_key_id,
@@ -110,22 +111,26 @@ impl GroupKeyTree {
     /// Clones the key tree, for use while building a rekey. This does not fail in practice, because
     /// it only exports and reimports the nodes.
     pub fn try_clone_tree(&self) -> Result<KeyTree, KeyTreeError> {
-        let nodes = self.tree.export().map(|(position, key_id, key)| TreeNode {
-            position,
-            key_id,
-            key: key.clone_secret(),
-        });
-        KeyTree::import(nodes, self.tree.next_key_id())
+        let nodes = self
+            .tree
+            .export_nodes()
+            .map(|(position, key_id, key)| TreeNode {
+                position,
+                key_id,
+                key: key.clone_secret(),
+            });
+        KeyTree::from_nodes(nodes, self.tree.next_key_id())
     }
 
     /// Assigns a free leaf to a member, with keys taken from `entropy`. Returns the leaf, or `None`
     /// if the tree is full.
     pub(crate) fn add_member(&mut self, entropy: &SecretBytes) -> Option<u32> {
-        let leaf = (self.free_leaf_hint..MAX_LEAVES).find(|leaf| !self.tree.contains(*leaf))?;
+        let leaf =
+            (self.free_leaf_hint..MAX_LEAVES).find(|leaf| !self.tree.contains_leaf(*leaf))?;
         self.free_leaf_hint = leaf;
         let change = self
             .tree
-            .plan_join(leaf, &mut CommandEntropy::new(entropy)?)
+            .plan_member_join(leaf, &mut CommandEntropy::new(entropy)?)
             .ok()?;
         self.tree.apply(&change).ok()?;
         Some(leaf)
@@ -134,12 +139,12 @@ impl GroupKeyTree {
     /// Replaces the leaf key of a member that re-registers. The new key comes from `entropy`. The
     /// keys of the ancestor nodes are kept, because the member already knows them.
     pub(crate) fn replace_leaf_key(&mut self, leaf: u32, entropy: &SecretBytes) -> Option<()> {
-        let position = TreePosition::leaf(leaf);
-        if !self.tree.contains(leaf) {
+        let position = TreePosition::from_leaf_index(leaf);
+        if !self.tree.contains_leaf(leaf) {
             return None;
         }
         let key_id = self.tree.next_key_id();
-        let mut key = vec![0; KEY_LENGTH];
+        let mut key = vec![0; TREE_KEY_LENGTH];
         CommandEntropy::new(entropy)?.fill(&mut key);
         let change = TreeChange {
             expected_next_key_id: key_id,
@@ -156,7 +161,7 @@ impl GroupKeyTree {
 
     /// Applies an update to the key tree.
     pub(crate) fn apply(&mut self, update: &TreeUpdate) -> Result<(), KeyTreeError> {
-        self.tree.apply(&update.to_change())?;
+        self.tree.apply(&update.to_tree_change())?;
         self.free_leaf_hint = update.removed_leaves().fold(self.free_leaf_hint, u32::min);
         Ok(())
     }
@@ -178,7 +183,7 @@ impl std::fmt::Debug for GroupKeyTree {
         write!(
             formatter,
             "GroupKeyTree({} leaves)",
-            self.tree.leaves().count()
+            self.tree.occupied_leaves().count()
         )
     }
 }
@@ -186,7 +191,7 @@ impl std::fmt::Debug for GroupKeyTree {
 impl PartialEq for GroupKeyTree {
     fn eq(&self, other: &Self) -> bool {
         self.tree.next_key_id() == other.tree.next_key_id()
-            && self.tree.export().eq(other.tree.export())
+            && self.tree.export_nodes().eq(other.tree.export_nodes())
     }
 }
 
@@ -194,7 +199,7 @@ impl Serialize for GroupKeyTree {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let nodes: Vec<_> = self
             .tree
-            .export()
+            .export_nodes()
             .map(|(position, key_id, key)| StoredNode {
                 level: position.level,
                 index: position.index,
@@ -209,7 +214,7 @@ impl Serialize for GroupKeyTree {
 impl<'de> Deserialize<'de> for GroupKeyTree {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (next_key_id, nodes) = <(u32, Vec<StoredNode>)>::deserialize(deserializer)?;
-        KeyTree::import(nodes.iter().map(StoredNode::to_node), next_key_id)
+        KeyTree::from_nodes(nodes.iter().map(StoredNode::to_node), next_key_id)
             .map(|tree| Self {
                 tree,
                 free_leaf_hint: 0,

@@ -122,7 +122,7 @@ impl Membership {
 
     /// Returns how many members registered in the given epoch. A new epoch starts whenever all
     /// members are forced to re-register.
-    pub fn count_in_epoch(&self, epoch: u64) -> u32 {
+    pub fn count_members_in_epoch(&self, epoch: u64) -> u32 {
         self.tally.by_epoch.get(&epoch).copied().unwrap_or(0)
     }
 
@@ -171,7 +171,7 @@ impl Membership {
     }
 
     /// Returns the key tree leaf nodes that are still allocated to former members.
-    pub fn departed_leaves(&self) -> &BTreeSet<u32> {
+    pub fn former_member_leaves(&self) -> &BTreeSet<u32> {
         &self.departed
     }
 
@@ -218,14 +218,14 @@ impl Membership {
 
     /// Releases key tree leaf nodes of former members. Call this after replacing the keys that
     /// those members knew.
-    pub(super) fn free_leaves(&mut self, leaves: impl Iterator<Item = u32>) {
+    pub(super) fn release_key_tree_leaves(&mut self, leaves: impl Iterator<Item = u32>) {
         for leaf in leaves {
             self.departed.remove(&leaf);
         }
     }
 
     /// Forgets the leaf nodes of all former members. Call this when the key tree is replaced.
-    pub(super) fn clear_departed_leaves(&mut self) {
+    pub(super) fn clear_former_member_leaves(&mut self) {
         self.departed.clear();
     }
 

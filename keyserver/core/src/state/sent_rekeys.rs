@@ -89,7 +89,7 @@ impl SentRekeys {
     }
 
     /// Returns the sequence number for the next rekey.
-    pub(super) fn next_number(&self) -> u64 {
+    pub(super) fn next_sequence_number(&self) -> u64 {
         self.numbered.saturating_add(1)
     }
 

@@ -61,14 +61,14 @@ impl KeyChain {
 
     /// Returns the keys that activate after `time`. Skips keys that are scheduled for early
     /// deletion.
-    pub fn staged_keys(&self, time: LogTime) -> impl Iterator<Item = &TrafficKey> {
+    pub fn upcoming_keys(&self, time: LogTime) -> impl Iterator<Item = &TrafficKey> {
         self.keys
             .iter()
             .filter(move |key| key.activates > time && key.retired.is_none())
     }
 
     /// Returns the newest key that is not scheduled for early deletion.
-    pub fn last(&self) -> Option<&TrafficKey> {
+    pub fn newest_key(&self) -> Option<&TrafficKey> {
         self.keys.iter().rev().find(|key| key.retired.is_none())
     }
 
@@ -133,13 +133,13 @@ pub(crate) fn permit_rules(
 }
 
 /// Returns the IP versions for which a security association encrypts traffic.
-fn encrypted_families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item = u8> + '_ {
+fn protected_ip_versions(policy: &SecurityAssociationPolicy) -> impl Iterator<Item = u8> + '_ {
     let encrypts = |family: &u8| permit_rules(policy, *family).next().is_some();
     [4, 6].into_iter().filter(encrypts)
 }
 
 /// An active SA, one IP version, and the traffic keys for that combination.
-pub(crate) struct KeyChainSlot<'a> {
+pub(crate) struct RequiredKeyChain<'a> {
     pub(crate) association: &'a GroupSa,
     pub(crate) family: u8,
     /// The key chain, or `None` if no key has been created yet.
@@ -165,7 +165,7 @@ impl GroupSaTable {
 
     /// Finds the active SA that matches `policy`, ignoring the lifetimes and the position in the
     /// access list. Such an SA can keep its keys.
-    pub fn find_compatible(&self, policy: &SecurityAssociationPolicy) -> Option<&GroupSa> {
+    pub fn find_compatible_sa(&self, policy: &SecurityAssociationPolicy) -> Option<&GroupSa> {
         self.iter_active()
             .find(|association| association.is_compatible_with(policy))
     }
@@ -186,9 +186,9 @@ impl GroupSaTable {
     }
 
     /// Returns the key chains that the active policy requires: one per SA and encrypted IP version.
-    pub(crate) fn required_key_chains(&self) -> impl Iterator<Item = KeyChainSlot<'_>> {
+    pub(crate) fn required_key_chains(&self) -> impl Iterator<Item = RequiredKeyChain<'_>> {
         self.iter_active().flat_map(|association| {
-            encrypted_families(&association.policy).map(move |family| KeyChainSlot {
+            protected_ip_versions(&association.policy).map(move |family| RequiredKeyChain {
                 association,
                 family,
                 chain: association.chains.get(&family),
@@ -215,7 +215,7 @@ impl GroupSaTable {
             .by_number
             .get_mut(&number)
             .filter(|association| !association.removed)?;
-        encrypted_families(&association.policy)
+        protected_ip_versions(&association.policy)
             .any(|other| other == family)
             .then(|| association.chains.entry(family).or_default())
     }
@@ -252,7 +252,7 @@ impl GroupSaTable {
     }
 
     /// Drops expired keys, and drops removed SAs that have no keys left.
-    pub(super) fn prune(&mut self, time: LogTime) {
+    pub(super) fn remove_expired_keys(&mut self, time: LogTime) {
         for chain in self.chains_mut() {
             chain.keys.retain(|key| key.expires_at() > time);
         }
@@ -262,7 +262,7 @@ impl GroupSaTable {
 
     /// Drops all traffic keys, so that they are no longer distributed. Called when all members must
     /// re-register.
-    pub(super) fn drop_keys(&mut self) {
+    pub(super) fn remove_all_traffic_keys(&mut self) {
         self.chains_mut().for_each(|chain| chain.keys.clear());
     }
 }

@@ -25,7 +25,7 @@ fn policy() -> GroupPolicy {
 /// Registers a synthetic member whose certificate expires after `seconds`.
 fn register_with_certificate(world: &mut World, number: u32, name: &str, seconds: u64) {
     let not_after = i64::try_from(world.unix_ms() / 1_000 + seconds).expect("a date");
-    let identity = MemberIdentity::new(&Identification::fqdn(name), None);
+    let identity = MemberIdentity::new(&Identification::from_fqdn(name), None);
     let other_names = vec![MemberIdentity::from_certificate_expiry(not_after)];
     let outcome = register_as(world, number, identity, other_names);
     assert!(matches!(outcome, Outcome::Registered { .. }));
@@ -83,7 +83,7 @@ fn expired_member_is_notified_and_excluded_without_traffic_loss() {
     assert_eq!(expired.collect::<Vec<_>>(), ["FQDN:late"]);
     let group = world.primary().state().group(GROUP_ID).expect("the group");
     assert!(
-        group.members.departed_leaves().is_empty(),
+        group.members.former_member_leaves().is_empty(),
         "the expired member's key tree leaf should be freed"
     );
     assert!(group.members.evicted_identities().is_empty());

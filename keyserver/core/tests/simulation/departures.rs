@@ -23,7 +23,7 @@ fn report_departed(world: &mut World, registration_id: u64) {
 /// Returns the number of departed members that know keys that are still in use.
 fn departed_count(world: &mut World) -> usize {
     let group = world.primary().state().group(GROUP_ID).expect("the group");
-    group.members.departed_leaves().len()
+    group.members.former_member_leaves().len()
 }
 
 #[test]

@@ -243,7 +243,7 @@ fn an_eviction_waits_for_the_first_keys_of_a_group() {
         member: "FQDN:m-1.member.getvpn".to_owned(),
     };
     let leader = &mut world.nodes[0].server;
-    let result = leader.handle_admin(now, request, &mut world.entropy);
+    let result = leader.handle_admin_request(now, request, &mut world.entropy);
     result.expect("the eviction is queued until the group has keys");
     world.generates_signing_keys = true;
     world.advance(Duration::from_secs(125));

@@ -126,16 +126,16 @@ fn former_primary_drops_uncommitted_admin_request() {
     let (now, request) = (world.now, AdminRequest::DeleteGroup { group });
     let ticket = world.nodes[0]
         .server
-        .handle_admin(now, request, &mut world.entropy)
+        .handle_admin_request(now, request, &mut world.entropy)
         .expect("node 0 is the primary");
     world.settle();
-    assert_eq!(world.nodes[0].server.poll_admin(), None);
+    assert_eq!(world.nodes[0].server.poll_admin_response(), None);
     world.commit_budget = usize::MAX;
     world.elect(Some(1));
     // The former primary cannot know whether the change was committed, so the administrator must
     // check.
     assert_eq!(
-        world.nodes[0].server.poll_admin(),
+        world.nodes[0].server.poll_admin_response(),
         Some((ticket, Err(AdminError::OutcomeUnknown)))
     );
     world.advance(Duration::from_secs(30));

@@ -355,7 +355,7 @@ fn leaving_member_is_removed_from_member_table() {
     let member = world.members.values_mut().next().expect("a member");
     let initiator = member.initiator.as_mut().expect("just registered");
     let group = Identification::from_group_id(crate::world::GROUP_ID);
-    assert!(initiator.leave(now, &group, false, &mut world.entropy));
+    assert!(initiator.leave_group(now, &group, false, &mut world.entropy));
     world.advance(seconds(1));
     let rows = world.primary().members(GROUP).expect("the group");
     let names: Vec<_> = rows.iter().map(|row| row.identity.as_str()).collect();

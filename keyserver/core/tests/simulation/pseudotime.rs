@@ -110,7 +110,7 @@ fn a_primary_whose_machine_was_suspended_replaces_all_keys() {
         let epoch = world.status().epoch;
         let server = &mut world.nodes[0].server;
         for gap in [Duration::from_millis(gap_ms), Duration::ZERO] {
-            server.handle_suspension(world.now, gap, &mut world.entropy);
+            server.handle_clock_jump(world.now, gap, &mut world.entropy);
         }
         world.advance(Duration::from_secs(10));
         assert_eq!(world.rekeys().len() - before, resets, "after {gap_ms} ms");
@@ -122,7 +122,7 @@ fn a_primary_whose_machine_was_suspended_replaces_all_keys() {
 fn suspended_secondary_confirms_its_state_without_rekey() {
     let (mut world, before) = idle_group(3);
     let server = &mut world.nodes[1].server;
-    server.handle_suspension(world.now, Duration::from_secs(15), &mut world.entropy);
+    server.handle_clock_jump(world.now, Duration::from_secs(15), &mut world.entropy);
     assert!(!server.is_state_up_to_date());
     world.advance(Duration::from_secs(5));
     assert!(world.nodes[1].server.is_state_up_to_date());

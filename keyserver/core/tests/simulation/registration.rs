@@ -125,15 +125,20 @@ fn member_without_group_cipher_gets_no_proposal_chosen() {
             Proposal::new(
                 1,
                 ProtocolId::GIKE_UPDATE,
-                vec![Transform::key_wrap(KeyWrapId::KW_5649_256)],
+                vec![Transform::new_key_wrap(KeyWrapId::KW_5649_256)],
             ),
         ]
     };
     let mut incompatible = Member::new(1);
-    incompatible.capabilities =
-        offering(Transform::encryption(EncryptionId::AES_GCM_16, Some(128)));
+    incompatible.capabilities = offering(Transform::new_encryption(
+        EncryptionId::AES_GCM_16,
+        Some(128),
+    ));
     let mut compatible = Member::new(2);
-    compatible.capabilities = offering(Transform::encryption(EncryptionId::AES_GCM_16, Some(256)));
+    compatible.capabilities = offering(Transform::new_encryption(
+        EncryptionId::AES_GCM_16,
+        Some(256),
+    ));
     world.add_member(incompatible, 0);
     world.add_member(compatible, 0);
     world.settle();
@@ -170,8 +175,8 @@ fn can_join(capabilities: Vec<Proposal>) -> bool {
 }
 
 fn aes_256_and_key_wrap(esp: u8, rekey: u8) -> Vec<Proposal> {
-    let cipher = Transform::encryption(EncryptionId::AES_GCM_16, Some(256));
-    let wrap = Transform::key_wrap(KeyWrapId::KW_5649_256);
+    let cipher = Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256));
+    let wrap = Transform::new_key_wrap(KeyWrapId::KW_5649_256);
     vec![
         Proposal::new(esp, ProtocolId::ESP, vec![cipher]),
         Proposal::new(rekey, ProtocolId::GIKE_UPDATE, vec![wrap]),
@@ -194,7 +199,7 @@ fn transform_types_that_do_not_belong_to_a_protocol_are_ignored() {
         .push(Transform::new(TransformType(200), 7));
     capabilities[0]
         .transforms
-        .push(Transform::key_wrap(KeyWrapId(1)));
+        .push(Transform::new_key_wrap(KeyWrapId(1)));
     capabilities[1]
         .transforms
         .push(Transform::new(TransformType(200), 7));
@@ -209,8 +214,8 @@ fn transform_types_that_do_not_belong_to_a_protocol_are_ignored() {
 #[test]
 fn capabilities_must_share_one_proposal_number() {
     let proposal = |number, protocol, transform| Proposal::new(number, protocol, vec![transform]);
-    let other_cipher = || Transform::encryption(EncryptionId::AES_GCM_16, Some(128));
-    let other_wrap = || Transform::key_wrap(KeyWrapId(1));
+    let other_cipher = || Transform::new_encryption(EncryptionId::AES_GCM_16, Some(128));
+    let other_wrap = || Transform::new_key_wrap(KeyWrapId(1));
     // Proposal set 1 has only the right cipher, and set 2 has only the right key wrap algorithm.
     let mut split = aes_256_and_key_wrap(1, 2);
     split.push(proposal(1, ProtocolId::GIKE_UPDATE, other_wrap()));
@@ -243,7 +248,7 @@ fn leaving_removes_member_from_only_that_group() {
     let mut entropy = test_support::SeededEntropy::new(99);
     let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
     let group = Identification::from_group_id(crate::world::GROUP_ID);
-    assert!(initiator.leave(now, &group, false, &mut entropy));
+    assert!(initiator.leave_group(now, &group, false, &mut entropy));
     world.settle();
     assert_eq!(
         (count(&mut world, GROUP), count(&mut world, OTHER_GROUP)),
@@ -262,7 +267,7 @@ fn audit_log_records_whether_member_left_over_unusable_policy() {
         let (now, mut entropy) = (world.now, test_support::SeededEntropy::new(99));
         let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
         let group = Identification::from_group_id(crate::world::GROUP_ID);
-        assert!(initiator.leave(now, &group, policy_unusable, &mut entropy));
+        assert!(initiator.leave_group(now, &group, policy_unusable, &mut entropy));
         world.settle();
         assert_eq!(world.primary().members(GROUP).expect("the group").len(), 1);
         let left = world
@@ -446,7 +451,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
     commit(&mut world, 0, action);
     let departed = |world: &mut World| {
         let group = world.primary().state().group(GROUP_ID).expect("the group");
-        group.members.departed_leaves().len()
+        group.members.former_member_leaves().len()
     };
     assert_eq!(departed(&mut world), 400);
     let group = GROUP.to_owned();
@@ -485,7 +490,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
 fn eviction_covers_all_names_in_certificate() {
     let mut world = World::new(1, 12);
     world.put_policy(&policy()).expect("accepted");
-    let host = MemberIdentity::new(&Identification::fqdn("m-1"), None);
+    let host = MemberIdentity::new(&Identification::from_fqdn("m-1"), None);
     let subject = Identification::new(IdType::DER_ASN1_DN, b"name");
     let subject = MemberIdentity::new(&subject, Some("CN=m-1"));
     let register_both_names = |world: &mut World, first: u32| {
@@ -520,7 +525,7 @@ pub(crate) const SYNTHETIC_MEMBER_ADDRESS: SocketAddr =
 
 /// Registers a synthetic member by committing a command directly, without an IKE exchange.
 fn register(world: &mut World, number: u32) -> Outcome {
-    let name = Identification::fqdn(&format!("m-{number}"));
+    let name = Identification::from_fqdn(&format!("m-{number}"));
     register_as(world, number, MemberIdentity::new(&name, None), Vec::new())
 }
 

@@ -240,7 +240,7 @@ fn multicast_sends_the_configured_copies_to_the_group_address() {
     assert_eq!(
         world
             .primary()
-            .multicast_route("239.1.2.3".parse().expect("an address")),
+            .find_multicast_options("239.1.2.3".parse().expect("an address")),
         Some((8, None))
     );
 }

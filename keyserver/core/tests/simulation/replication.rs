@@ -122,7 +122,7 @@ fn a_snapshot_at_any_point_and_the_rest_of_the_log_give_the_same_state() {
 fn rejects_corrupt_snapshot_or_other_format_version() {
     let snapshot = world_with_history().nodes[0]
         .server
-        .snapshot()
+        .encode_snapshot()
         .expect("a snapshot");
     assert!(matches!(State::decode(&[]), Err(CodecError::Empty)));
     let version = snapshot[0];

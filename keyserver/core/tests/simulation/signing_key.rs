@@ -273,7 +273,7 @@ fn rotation_is_atomic_across_primary_failure() {
         for node in &world.nodes {
             let group = node.server.state().group(GROUP_ID).expect("the group");
             let key = group.signing_key.as_ref().expect("a key");
-            let public = signing::public_key(&key.private_key, key.algorithm);
+            let public = signing::derive_public_key(&key.private_key, key.algorithm);
             assert_eq!(public.expect("a valid private key"), key.public_key);
             assert_eq!(group.next_signing_key, None);
         }

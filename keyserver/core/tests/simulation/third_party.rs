@@ -107,16 +107,16 @@ fn rejects_member_with_non_numeric_group_id() {
 
 #[test]
 fn capabilities_must_include_every_group_algorithm() {
-    let gcm = |bits| Transform::encryption(EncryptionId::AES_GCM_16, Some(bits));
+    let gcm = |bits| Transform::new_encryption(EncryptionId::AES_GCM_16, Some(bits));
     let signature =
-        |it: SignatureAlgorithm| Transform::digital_signature(it.algorithm_identifier());
+        |it: SignatureAlgorithm| Transform::new_signature_authentication(it.algorithm_identifier());
     let supported = [
         Proposal::new(
             1,
             ProtocolId::ESP,
             vec![
                 gcm(256),
-                Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
+                Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
             ],
         ),
         Proposal::new(
@@ -124,7 +124,7 @@ fn capabilities_must_include_every_group_algorithm() {
             ProtocolId::GIKE_UPDATE,
             vec![
                 gcm(256),
-                Transform::key_wrap(KeyWrapId::KW_5649_256),
+                Transform::new_key_wrap(KeyWrapId::KW_5649_256),
                 signature(SignatureAlgorithm::Ed25519),
             ],
         ),
@@ -134,10 +134,10 @@ fn capabilities_must_include_every_group_algorithm() {
         (0, gcm(128)),
         (
             0,
-            Transform::sequence_numbers(SequenceNumbersId::SEQUENTIAL_32),
+            Transform::new_sequence_numbers(SequenceNumbersId::SEQUENTIAL_32),
         ),
         (1, gcm(128)),
-        (1, Transform::key_wrap(KeyWrapId::KW_5649_128)),
+        (1, Transform::new_key_wrap(KeyWrapId::KW_5649_128)),
         (1, signature(SignatureAlgorithm::EcdsaSha256)),
     ];
     for (proposal, other) in others {

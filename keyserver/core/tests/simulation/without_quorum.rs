@@ -213,7 +213,7 @@ fn eviction_by_majority_applies_to_member_registered_with_minority() {
     let (now, request) = (world.now, evict("m-1.member.getvpn"));
     let result = world.nodes[3]
         .server
-        .handle_admin(now, request, &mut world.entropy);
+        .handle_admin_request(now, request, &mut world.entropy);
     assert_eq!(result, Err(AdminError::NoQuorum));
 }
 

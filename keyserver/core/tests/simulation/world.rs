@@ -143,7 +143,7 @@ impl World {
     }
 
     fn build_key_server(&mut self, node: usize, state: State) -> KeyServer {
-        let identity = Identification::fqdn(&format!("ks-{node}.keyserver.getvpn"));
+        let identity = Identification::from_fqdn(&format!("ks-{node}.keyserver.getvpn"));
         let mut responder = gikev2::responder::Config::new(identity);
         responder.limits = self.limits;
         responder.pre_shared_keys = Some(Box::new(SharedMemberPsk(shared_key())));
@@ -157,7 +157,7 @@ impl World {
         };
         let unix_ms = self.unix_ms();
         let mut server = KeyServer::new(config, state, self.now, unix_ms, &mut self.entropy);
-        server.serve_gdoi(Box::new(SharedRouterPsk(shared_key())));
+        server.enable_gdoi(Box::new(SharedRouterPsk(shared_key())));
         server
     }
 
@@ -228,7 +228,10 @@ impl World {
     /// Restarts a stopped key server from a snapshot of its applied state. The key server then
     /// catches up from the log.
     pub(crate) fn restart(&mut self, node: usize) {
-        let snapshot = self.nodes[node].server.snapshot().expect("a snapshot");
+        let snapshot = self.nodes[node]
+            .server
+            .encode_snapshot()
+            .expect("a snapshot");
         let state = State::decode(&snapshot).expect("a snapshot can be read");
         assert_eq!(&state, self.nodes[node].server.state());
         let server = self.build_key_server(node, state);
@@ -259,12 +262,15 @@ impl World {
     /// Sends an admin request to the primary and waits for the response.
     pub(crate) fn admin(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminError> {
         let (leader, now) = (self.leader.expect("a primary"), self.now);
-        let ticket = self.nodes[leader]
-            .server
-            .handle_admin(now, request, &mut self.entropy)?;
+        let ticket =
+            self.nodes[leader]
+                .server
+                .handle_admin_request(now, request, &mut self.entropy)?;
         for _ in 0..100 {
             self.settle();
-            while let Some((response_ticket, response)) = self.nodes[leader].server.poll_admin() {
+            while let Some((response_ticket, response)) =
+                self.nodes[leader].server.poll_admin_response()
+            {
                 if response_ticket == ticket {
                     return response;
                 }
@@ -336,9 +342,10 @@ impl World {
     /// Submits an admin request to a key server without waiting for the response.
     pub(crate) fn submit_admin(&mut self, node: usize, request: AdminRequest) {
         // Ignore errors, because a rejected request shows up in the test's later assertions.
-        let _result = self.nodes[node]
-            .server
-            .handle_admin(self.now, request, &mut self.entropy);
+        let _result =
+            self.nodes[node]
+                .server
+                .handle_admin_request(self.now, request, &mut self.entropy);
     }
 
     /// Makes one key server act as primary without changing the roles of the other key servers.

@@ -10,8 +10,8 @@ fn node(name: &str, priority: u8) -> KeyServerNode {
     }
 }
 
-fn hello(id: NodeId, name: &str) -> HelloResponse {
-    HelloResponse {
+fn hello(id: NodeId, name: &str) -> IdentityResponse {
+    IdentityResponse {
         node_id: id,
         node: node(name, 100),
         incarnation: None,

@@ -23,7 +23,7 @@ use crate::storage::NodeIdentity;
 
 /// Timeout for detecting an unresponsive peer. The connection closes if requests are pending and no
 /// response arrives for this long.
-const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+const UNRESPONSIVE_PEER_TIMEOUT: Duration = Duration::from_millis(1500);
 const SEND_QUEUE_CAPACITY: usize = 128;
 
 /// The failure of a request to a peer.
@@ -94,7 +94,7 @@ impl Connection {
         tokio::spawn(async move {
             let mut closed = task_shared.closed.subscribe();
             let reason = tokio::select! {
-                reason = receive(&mut reader, &task_shared, &counter) => reason.to_string(),
+                reason = receive_frames(&mut reader, &task_shared, &counter) => reason.to_string(),
                 reason = async {
                     while let Some(bytes) = outgoing.recv().await {
                         if let Err(error) = frame::write(&mut writer, &bytes).await {
@@ -164,7 +164,7 @@ impl Connection {
     }
 }
 
-async fn receive<R: AsyncRead + Unpin>(
+async fn receive_frames<R: AsyncRead + Unpin>(
     reader: &mut R,
     shared: &Shared,
     counter: &TrafficCounter,
@@ -211,7 +211,7 @@ impl Shared {
     fn close_if_unresponsive(&self) {
         let since = *lock(&self.awaiting_response_since);
         if since.is_some_and(|since| {
-            runtime::clock::now().duration_since(since) >= UNRESPONSIVE_TIMEOUT
+            runtime::clock::now().duration_since(since) >= UNRESPONSIVE_PEER_TIMEOUT
         }) {
             self.close("the peer stopped responding".to_owned());
         }

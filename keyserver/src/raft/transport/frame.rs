@@ -27,10 +27,10 @@ pub(crate) const VERSION: u8 = 3;
 /// are already authenticated.
 pub(crate) const MAX_FRAME_LEN: usize = 64 << 20;
 /// Initial size of a frame's receive buffer in bytes. The buffer doubles each time it fills.
-const INITIAL_BUFFER_LEN: usize = 64 << 10;
+const INITIAL_RECEIVE_BUFFER_LEN: usize = 64 << 10;
 /// Maximum time to read or write one frame, from its first byte to its last. Requests time out much
 /// sooner.
-const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+const FRAME_IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Wildcard target that addresses whichever node receives the frame.
 pub(crate) const ANY_NODE: NodeId = 0;
 
@@ -112,7 +112,7 @@ pub(crate) struct SnapshotChunk {
 /// The response to the [`PeerRequest`] variant of the same name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerResponse {
-    Hello(HelloResponse),
+    Hello(IdentityResponse),
     Append(#[serde(with = "raft_layout")] AppendEntriesResponse<Types>),
     Vote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     PreVote(#[serde(with = "raft_layout")] VoteResponse<Types>),
@@ -125,7 +125,7 @@ pub(crate) enum PeerResponse {
 
 /// A node's identity and cluster state, sent in response to `PeerRequest::Hello`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HelloResponse {
+pub struct IdentityResponse {
     pub node_id: NodeId,
     /// The node's name, addresses and priority.
     pub node: KeyServerNode,
@@ -197,7 +197,7 @@ pub(crate) enum FrameError {
     Io(#[from] std::io::Error),
     #[error("frame of {0} bytes exceeds the limit of {MAX_FRAME_LEN}")]
     TooLong(usize),
-    #[error("reading or writing a Raft frame timed out after {} s", FRAME_TIMEOUT.as_secs())]
+    #[error("reading or writing a Raft frame timed out after {} s", FRAME_IO_TIMEOUT.as_secs())]
     TimedOut,
     #[error("memory limit for incoming frames exceeded; dropping the largest frame")]
     MemoryLimit,
@@ -231,7 +231,7 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
     reader: &mut R,
     reserve: impl Fn(usize) -> bool,
 ) -> Result<(Frame, usize), FrameError> {
-    read_with_timeout(FRAME_TIMEOUT, reader, reserve).await
+    read_with_timeout(FRAME_IO_TIMEOUT, reader, reserve).await
 }
 
 async fn read_with_timeout<R: AsyncRead + Unpin>(
@@ -240,7 +240,7 @@ async fn read_with_timeout<R: AsyncRead + Unpin>(
     reserve: impl Fn(usize) -> bool,
 ) -> Result<(Frame, usize), FrameError> {
     let first = reader.read_u8().await?;
-    let (bytes, length) = with_timeout(timeout, async {
+    let (bytes, length) = run_with_timeout(timeout, async {
         let mut rest = [0; 3];
         reader.read_exact(&mut rest).await?;
         let [second, third, fourth] = rest;
@@ -269,7 +269,7 @@ async fn read_body<R: AsyncRead + Unpin>(
     let mut bytes = Zeroizing::new(Vec::new());
     while bytes.len() < length {
         let filled = bytes.len();
-        let next = (filled * 2).max(INITIAL_BUFFER_LEN).min(length);
+        let next = (filled * 2).max(INITIAL_RECEIVE_BUFFER_LEN).min(length);
         if !reserve(next - filled) {
             return Err(FrameError::MemoryLimit);
         }
@@ -286,7 +286,7 @@ async fn read_body<R: AsyncRead + Unpin>(
     Ok(bytes)
 }
 
-async fn with_timeout<T>(
+async fn run_with_timeout<T>(
     timeout: Duration,
     future: impl Future<Output = Result<T, FrameError>>,
 ) -> Result<T, FrameError> {
@@ -299,7 +299,7 @@ pub(crate) async fn write<W: AsyncWrite + Unpin>(
     writer: &mut W,
     bytes: &[u8],
 ) -> Result<(), FrameError> {
-    with_timeout(FRAME_TIMEOUT, async {
+    run_with_timeout(FRAME_IO_TIMEOUT, async {
         writer.write_all(bytes).await?;
         Ok(writer.flush().await?)
     })
@@ -356,7 +356,7 @@ mod tests {
             last_log_id: Some(position(8)),
             last_membership: StoredMembership::new(Some(position(1)), membership),
         };
-        let hello = HelloResponse {
+        let hello = IdentityResponse {
             node_id: 6,
             node: node.clone(),
             incarnation: Some(RaftClusterId([9; 16])),
@@ -510,7 +510,7 @@ mod tests {
 
     #[tokio::test]
     async fn memory_is_reserved_only_as_bytes_arrive() {
-        let available = 3 * INITIAL_BUFFER_LEN;
+        let available = 3 * INITIAL_RECEIVE_BUFFER_LEN;
         let mut bytes = u32::try_from(MAX_FRAME_LEN)
             .expect("fits")
             .to_be_bytes()
@@ -527,7 +527,10 @@ mod tests {
             "{}",
             reserved_len.get()
         );
-        let rejected = read(&mut bytes.as_slice(), |more| more <= INITIAL_BUFFER_LEN).await;
+        let rejected = read(&mut bytes.as_slice(), |more| {
+            more <= INITIAL_RECEIVE_BUFFER_LEN
+        })
+        .await;
         assert!(
             matches!(rejected, Err(FrameError::MemoryLimit)),
             "{rejected:?}"

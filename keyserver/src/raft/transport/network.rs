@@ -16,16 +16,16 @@ use tokio::sync::watch;
 
 use super::connection::CallError;
 use super::frame::{PeerRequest, PeerResponse, SnapshotChunk};
-use super::peers::{PeerPool, response_mismatch_error};
+use super::peers::{PeerPool, build_response_mismatch_error};
 use super::persistent_connection::TrafficClass;
-use super::pre_vote_log::{LeaderContact, PreVoteLog};
+use super::pre_vote_log::{LeaderContact, PreVoteLogger};
 use crate::raft::VoteTracker;
 use crate::raft_types::{
     CommandBytes, KeyServerNode, NodeId, Snapshot, SnapshotBytes, Types, Vote,
 };
 
 const SNAPSHOT_CHUNK_LEN: usize = 1 << 20;
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum timeout for a log append. An append waits for the follower's disk, and a slow disk must
 /// not be mistaken for a failed peer.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,7 +35,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Network {
     peers: PeerPool,
     own_id: NodeId,
-    pre_vote_log: PreVoteLog,
+    pre_vote_log: PreVoteLogger,
     witnesses: VoteTracker,
 }
 
@@ -48,7 +48,7 @@ impl Network {
         leader_contact: watch::Receiver<Option<LeaderContact>>,
         witnesses: VoteTracker,
     ) -> Self {
-        let pre_vote_log = PreVoteLog::new(leader_contact);
+        let pre_vote_log = PreVoteLogger::new(leader_contact);
         Self {
             peers,
             own_id,
@@ -152,7 +152,7 @@ impl RaftNetworkV2<Types> for Client {
         );
         match response.await? {
             PeerResponse::Append(response) => Ok(response),
-            _ => Err(unexpected_response_error()),
+            _ => Err(build_unexpected_response_error()),
         }
     }
 
@@ -169,11 +169,11 @@ impl RaftNetworkV2<Types> for Client {
         let reply = self.call(RPCTypes::Vote, TrafficClass::Control, request, timeout);
         let response = match reply.await {
             Ok(PeerResponse::Vote(reply)) => Ok(reply),
-            Ok(_) => Err(unexpected_response_error()),
+            Ok(_) => Err(build_unexpected_response_error()),
             Err(error) => Err(error),
         };
         let witnesses = &self.network.witnesses;
-        witnesses.record(term, self.target, response.as_ref().ok());
+        witnesses.record_vote_response(term, self.target, response.as_ref().ok());
         response
     }
 
@@ -183,13 +183,13 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let log = &self.network.pre_vote_log;
-        log.record_request(self.target, &self.node);
+        log.record_pre_vote_request(self.target, &self.node);
         let (request, timeout) = (PeerRequest::PreVote(rpc), option.soft_ttl());
         let response = self.call(RPCTypes::Vote, TrafficClass::Control, request, timeout);
         let PeerResponse::PreVote(response) = response.await? else {
-            return Err(unexpected_response_error());
+            return Err(build_unexpected_response_error());
         };
-        log.record_response(&self.node.name, response.vote_granted);
+        log.record_pre_vote_response(&self.node.name, response.vote_granted);
         Ok(response)
     }
 
@@ -217,11 +217,16 @@ impl RaftNetworkV2<Types> for Client {
                     last,
                 };
                 let (action, request) = (RPCTypes::InstallSnapshot, PeerRequest::Snapshot(chunk));
-                let response = self.call(action, TrafficClass::Snapshot, request, CHUNK_TIMEOUT);
+                let response = self.call(
+                    action,
+                    TrafficClass::Snapshot,
+                    request,
+                    SNAPSHOT_CHUNK_TIMEOUT,
+                );
                 match response.await? {
                     PeerResponse::Snapshot(Some(response)) if last => return Ok(response),
                     PeerResponse::Snapshot(None) if !last => offset = end,
-                    _ => return Err(unexpected_response_error().into()),
+                    _ => return Err(build_unexpected_response_error().into()),
                 }
             }
         };
@@ -245,11 +250,11 @@ impl RaftNetworkV2<Types> for Client {
         );
         match response.await? {
             PeerResponse::TransferLeader(response) => Ok(response),
-            _ => Err(unexpected_response_error()),
+            _ => Err(build_unexpected_response_error()),
         }
     }
 }
 
-fn unexpected_response_error() -> RPCError<Types> {
-    RPCError::Network(NetworkError::new(&response_mismatch_error()))
+fn build_unexpected_response_error() -> RPCError<Types> {
+    RPCError::Network(NetworkError::new(&build_response_mismatch_error()))
 }

@@ -11,19 +11,19 @@ use std::sync::{Arc, Mutex};
 use runtime::lock;
 
 /// Maximum number of tracked peers. A cluster has at most eight key servers.
-const MAX_ENTRIES: usize = 16;
+const MAX_TRACKED_PEERS: usize = 16;
 
 /// The last observed source IP address of each peer, keyed by its Raft `host:port`. Clones share
 /// the map.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PeerAddresses(Arc<Mutex<BTreeMap<String, IpAddr>>>);
+pub(crate) struct PeerSourceAddresses(Arc<Mutex<BTreeMap<String, IpAddr>>>);
 
-impl PeerAddresses {
+impl PeerSourceAddresses {
     /// Records the source IP address of a peer's connection. `endpoint` is the peer's advertised
     /// `host:port`.
-    pub(crate) fn record(&self, endpoint: &str, source: IpAddr) {
+    pub(crate) fn record_source_address(&self, endpoint: &str, source: IpAddr) {
         let mut seen = lock(&self.0);
-        if seen.len() >= MAX_ENTRIES && !seen.contains_key(endpoint) {
+        if seen.len() >= MAX_TRACKED_PEERS && !seen.contains_key(endpoint) {
             seen.pop_first();
         }
         seen.insert(endpoint.to_owned(), source.to_canonical());
@@ -45,17 +45,21 @@ mod tests {
 
     #[test]
     fn returns_last_observed_address() {
-        let addresses = PeerAddresses::default();
+        let addresses = PeerSourceAddresses::default();
         let endpoint = "ks-1.ks.getvpn.svc:9443";
         assert_eq!(addresses.fallback_address(endpoint), None);
         for source in ["10.0.0.7", "::ffff:10.0.0.8"] {
-            addresses.record(endpoint, source.parse().expect("an address"));
+            addresses.record_source_address(endpoint, source.parse().expect("an address"));
         }
         let known = addresses.fallback_address(endpoint);
         assert_eq!(known, Some("10.0.0.8:9443".parse().expect("an address")));
-        for other in 0..2 * MAX_ENTRIES {
-            addresses.record(&format!("ks-{other}:9443"), IpAddr::from([10, 0, 1, 1]));
+        for other in 0..2 * MAX_TRACKED_PEERS {
+            addresses
+                .record_source_address(&format!("ks-{other}:9443"), IpAddr::from([10, 0, 1, 1]));
         }
-        assert_eq!(addresses.0.lock().expect("no panic").len(), MAX_ENTRIES);
+        assert_eq!(
+            addresses.0.lock().expect("no panic").len(),
+            MAX_TRACKED_PEERS
+        );
     }
 }

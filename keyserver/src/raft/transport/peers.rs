@@ -14,9 +14,9 @@ use tokio::sync::watch;
 
 use super::connection::CallError;
 use super::frame::{
-    ANY_NODE, AdvertisedNodeInfo, HelloResponse, PeerRejection, PeerRequest, PeerResponse,
+    ANY_NODE, AdvertisedNodeInfo, IdentityResponse, PeerRejection, PeerRequest, PeerResponse,
 };
-use super::peer_addresses::PeerAddresses;
+use super::peer_addresses::PeerSourceAddresses;
 use super::persistent_connection::{ConnectionState, PersistentConnection, TrafficClass};
 use super::resolver::Resolver;
 use super::stats::TrafficCounters;
@@ -34,7 +34,7 @@ struct Shared {
     /// Counter of connections that were replaced before they expired.
     renewed: Counter,
     traffic: TrafficCounters,
-    peer_addresses: PeerAddresses,
+    peer_addresses: PeerSourceAddresses,
     /// This key server's own node information, which is included in every identity query to a peer.
     advertised_node_info: Mutex<Option<AdvertisedNodeInfo>>,
     /// Last rejection logged for each peer, used to suppress duplicate log lines.
@@ -54,7 +54,7 @@ impl PeerPool {
             tls,
             renewed,
             traffic: TrafficCounters::default(),
-            peer_addresses: PeerAddresses::default(),
+            peer_addresses: PeerSourceAddresses::default(),
             advertised_node_info: Mutex::default(),
             logged_rejections: Mutex::default(),
             connections: Mutex::default(),
@@ -67,7 +67,7 @@ impl PeerPool {
     }
 
     /// Returns the last observed source addresses of peers.
-    pub(crate) fn peer_addresses(&self) -> PeerAddresses {
+    pub(crate) fn peer_addresses(&self) -> PeerSourceAddresses {
         self.0.peer_addresses.clone()
     }
 
@@ -93,13 +93,13 @@ impl PeerPool {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<HelloResponse, CallError> {
+    ) -> Result<IdentityResponse, CallError> {
         let introduction = lock(&self.0.advertised_node_info).clone();
         let request = PeerRequest::Hello(introduction.map(Box::new));
         let response = self.call(address, TrafficClass::Control, ANY_NODE, request, timeout);
         match response.await? {
             PeerResponse::Hello(hello) => Ok(hello),
-            _ => Err(response_mismatch_error()),
+            _ => Err(build_response_mismatch_error()),
         }
     }
 
@@ -122,7 +122,7 @@ impl PeerPool {
         timeout: Duration,
     ) -> Result<PeerResponse, CallError> {
         let started = runtime::clock::now();
-        let mut state = self.get_or_connect(address, channel);
+        let mut state = self.get_or_open_connection(address, channel);
         // Wait for the first connection attempt to finish, but fail immediately if the connection
         // is known to be down.
         let connected = state.wait_for(|state| !matches!(state, ConnectionState::Connecting));
@@ -141,7 +141,7 @@ impl PeerPool {
         connection.call(identity, target, request, remaining).await
     }
 
-    fn get_or_connect(
+    fn get_or_open_connection(
         &self,
         address: &str,
         channel: TrafficClass,
@@ -159,6 +159,6 @@ impl PeerPool {
     }
 }
 
-pub(crate) fn response_mismatch_error() -> CallError {
+pub(crate) fn build_response_mismatch_error() -> CallError {
     CallError::Closed("the response type does not match the request".to_owned())
 }

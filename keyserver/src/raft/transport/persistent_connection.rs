@@ -188,12 +188,13 @@ impl ConnectionTask {
     /// address.
     async fn connect_tls(&mut self) -> std::io::Result<AuthenticatedConnection> {
         let connector = TlsConnector::from(self.tls.borrow_and_update().clone());
-        let host = certificates::host_name(&self.address).to_owned();
+        let host = certificates::extract_host_name(&self.address).to_owned();
         let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
         let stream = connect_any(&self.resolver.resolve_with_fallback().await?).await?;
         configure_socket(&stream);
         let stream = connector.connect(name, stream).await?;
-        let expires_at = certificates::peer_expiry(stream.get_ref().1.peer_certificates());
+        let expires_at =
+            certificates::peer_certificate_expiry(stream.get_ref().1.peer_certificates());
         let connection = Arc::new(Connection::start(stream, self.counter.clone()));
         Ok(AuthenticatedConnection {
             connection,

@@ -25,7 +25,7 @@ pub struct LeaderContact {
 /// Logger for the pre-votes that this node sends while the Raft leader is unresponsive. Clones
 /// share the state.
 #[derive(Clone)]
-pub(super) struct PreVoteLog {
+pub(super) struct PreVoteLogger {
     leader_contact: watch::Receiver<Option<LeaderContact>>,
     round: Arc<Mutex<Option<PreVoteRound>>>,
 }
@@ -39,7 +39,7 @@ struct PreVoteRound {
     election_logged: bool,
 }
 
-impl PreVoteLog {
+impl PreVoteLogger {
     /// Creates a pre-vote logger. The watch channel provides the time of the Raft leader's last
     /// message.
     pub(super) fn new(leader_contact: watch::Receiver<Option<LeaderContact>>) -> Self {
@@ -51,7 +51,7 @@ impl PreVoteLog {
 
     /// Records that a pre-vote request was sent to a peer. Logs only one request per peer during
     /// each leader outage.
-    pub(super) fn record_request(&self, target: NodeId, node: &KeyServerNode) {
+    pub(super) fn record_pre_vote_request(&self, target: NodeId, node: &KeyServerNode) {
         // Skip logging if this node has never heard from a Raft leader. There is then no leader
         // outage to report.
         let Some(last_contact) = *self.leader_contact.borrow() else {
@@ -83,7 +83,7 @@ impl PreVoteLog {
     }
 
     /// Records whether the named key server granted the pre-vote.
-    pub(super) fn record_response(&self, name: &str, granted: bool) {
+    pub(super) fn record_pre_vote_response(&self, name: &str, granted: bool) {
         if let Some(round) = &mut *lock(&self.round)
             && let Some(response) = round.responses.get_mut(name)
         {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::peer_addresses::PeerAddresses;
+use super::peer_addresses::PeerSourceAddresses;
 
 /// DNS timeout after which the resolver falls back to the peer's last seen IP address. Applies only
 /// if that address is known.
@@ -18,7 +18,7 @@ const DNS_FALLBACK_TIMEOUT: Duration = Duration::from_millis(300);
 /// therefore do not pile up when the DNS server is unresponsive.
 pub(crate) struct Resolver {
     address: String,
-    peer_addresses: PeerAddresses,
+    peer_addresses: PeerSourceAddresses,
     /// Whether the previous connection attempt preferred the peer's last seen IP address to the DNS
     /// results. The preference alternates while the two disagree.
     observed_first: bool,
@@ -28,7 +28,7 @@ pub(crate) struct Resolver {
 impl Resolver {
     /// Creates a resolver for a peer's `host:port`. If DNS fails, the resolver falls back to the
     /// peer's last seen source IP address.
-    pub(super) fn new(address: &str, peer_addresses: PeerAddresses) -> Self {
+    pub(super) fn new(address: &str, peer_addresses: PeerSourceAddresses) -> Self {
         Self {
             address: address.to_owned(),
             peer_addresses,
@@ -97,8 +97,10 @@ mod tests {
 
     #[tokio::test]
     async fn failed_lookup_names_host_and_is_retried() {
-        let mut resolver =
-            Resolver::new("ks-0.does-not-exist.invalid:9443", PeerAddresses::default());
+        let mut resolver = Resolver::new(
+            "ks-0.does-not-exist.invalid:9443",
+            PeerSourceAddresses::default(),
+        );
         for _ in 0..2 {
             let error = resolver
                 .resolve_with_fallback()
@@ -116,21 +118,21 @@ mod tests {
     #[tokio::test]
     async fn unresolvable_name_falls_back_to_observed_address() {
         let endpoint = "ks-1.does-not-exist.invalid:9443";
-        let peer_addresses = PeerAddresses::default();
+        let peer_addresses = PeerSourceAddresses::default();
         let mut resolver = Resolver::new(endpoint, peer_addresses.clone());
         resolver
             .resolve_with_fallback()
             .await
             .expect_err("no such name");
-        peer_addresses.record(endpoint, [127, 0, 0, 7].into());
+        peer_addresses.record_source_address(endpoint, [127, 0, 0, 7].into());
         let addresses = resolver.resolve_with_fallback().await.expect("an address");
         assert_eq!(addresses, ["127.0.0.7:9443".parse().expect("address")]);
     }
 
     #[tokio::test]
     async fn alternates_between_dns_and_observed_address() {
-        let peer_addresses = PeerAddresses::default();
-        peer_addresses.record("localhost:9443", [10, 0, 0, 7].into());
+        let peer_addresses = PeerSourceAddresses::default();
+        peer_addresses.record_source_address("localhost:9443", [10, 0, 0, 7].into());
         let mut resolver = Resolver::new("localhost:9443", peer_addresses);
         let observed = "10.0.0.7:9443".parse().expect("address");
         let mut positions = Vec::new();
@@ -147,7 +149,7 @@ mod tests {
 
     #[tokio::test]
     async fn ip_literal_needs_no_lookup() {
-        let mut resolver = Resolver::new("[::1]:9443", PeerAddresses::default());
+        let mut resolver = Resolver::new("[::1]:9443", PeerSourceAddresses::default());
         let addresses = resolver.resolve_with_fallback().await.expect("an address");
         assert_eq!(addresses, ["[::1]:9443".parse().expect("address")]);
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyserver::raft::{
-    ConfiguredKeyServers, Consensus, ConsensusSettings, InitialMember, Role, Timing,
+    ConfiguredKeyServers, Consensus, ConsensusSettings, InitialMember, RaftTiming, Role,
 };
 use keyserver::raft_types::{CommandBytes, KeyServerNode, SigningKeyFingerprints};
 use prometheus_client::metrics::counter::Counter;
@@ -29,7 +29,7 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// A primary that stalls for the maximum election timeout considers its quorum lost, so that
 /// timeout exceeds the stalls of a busy host. As a result, an election starts no sooner than eleven
 /// seconds after a primary dies.
-pub(crate) const RELAXED_TIMING: Timing = Timing {
+pub(crate) const RELAXED_TIMING: RaftTiming = RaftTiming {
     heartbeat: Duration::from_millis(250),
     election_minimum: Duration::from_secs(5),
     election_maximum: Duration::from_secs(6),
@@ -156,7 +156,7 @@ pub(crate) struct Cluster {
     _home: tempfile::TempDir,
     home: PathBuf,
     ca: TestCa,
-    timing: Timing,
+    timing: RaftTiming,
     /// Number of key servers listed in the configuration of a newly started node.
     pub(crate) configured: usize,
     pub(crate) priorities: Vec<u8>,
@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     /// Starts `count` key servers with the given Raft timing.
-    pub(crate) async fn start_with_timing(count: usize, timing: Timing) -> Self {
+    pub(crate) async fn start_with_timing(count: usize, timing: RaftTiming) -> Self {
         let mut cluster = Self::prepare(count, timing);
         for index in 0..count {
             cluster.restart(index).await;
@@ -196,7 +196,7 @@ impl Cluster {
     }
 
     /// Allocates a directory, a CA and ports for `count` key servers without starting them.
-    pub(crate) fn prepare(count: usize, timing: Timing) -> Self {
+    pub(crate) fn prepare(count: usize, timing: RaftTiming) -> Self {
         let directory = tempfile::tempdir().expect("temporary directory");
         let home = directory.path().to_owned();
         let mut ports = Ports::new();

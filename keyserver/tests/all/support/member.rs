@@ -79,7 +79,7 @@ impl Member {
             used_traffic_keys: Vec::new(),
         };
         let mut config = Config::new(
-            Identification::fqdn(name),
+            Identification::from_fqdn(name),
             Credentials::PreSharedKey(Secret::from_slice(key)),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
             IkeSaPurpose::Registration(parameters),
@@ -104,7 +104,7 @@ impl Member {
         );
         self.initiator
             .as_mut()
-            .is_some_and(|initiator| initiator.leave(now, &group, false, &mut entropy::fill))
+            .is_some_and(|initiator| initiator.leave_group(now, &group, false, &mut entropy::fill))
     }
 
     /// Processes datagrams and timers until `done` returns true.

@@ -1,7 +1,7 @@
 //! Checks the status conditions of custom resources.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
-use operator_core::association::ACCEPTED;
+use operator_core::association::CONDITION_ACCEPTED;
 use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_RECONCILING};
 use operator_core::group_member::pods::REASON_NODE_AGENT_UNAVAILABLE;
 use operator_core::group_member::policy_coverage::{
@@ -31,7 +31,7 @@ const POSITIVE_POLARITY_CONDITIONS: &[&str] = &[
     CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY,
     CONDITION_KEYS_CURRENT,
-    ACCEPTED,
+    CONDITION_ACCEPTED,
     CONDITION_INJECTION_ALLOWED,
     CONDITION_REGISTERED,
     CONDITION_POLICY_IN_SYNC,
@@ -43,15 +43,16 @@ const ERROR_CONDITION_TYPES: &[&str] = &[
     CONDITION_KEYS_CURRENT,
     CONDITION_KEY_SERVERS_AVAILABLE,
     CONDITION_POLICY_ACCEPTED,
-    ACCEPTED,
+    CONDITION_ACCEPTED,
     CONDITION_TRAFFIC_UNENCRYPTED,
 ];
 /// Condition reasons that are reported as errors, regardless of the condition type.
-const ERROR_REASONS: &[&str] = &[REASON_KEY_SERVER_MISMATCH, REASON_NODE_AGENT_UNAVAILABLE];
+const ERROR_CONDITION_REASONS: &[&str] =
+    &[REASON_KEY_SERVER_MISMATCH, REASON_NODE_AGENT_UNAVAILABLE];
 
 /// Condition reasons that cause a warning even if the condition's status is healthy. Each reason is
 /// paired with the name of its runbook.
-const AT_RISK_REASONS: &[(&str, &str)] = &[
+const RUNBOOKS_BY_WARNING_REASON: &[(&str, &str)] = &[
     ("QuorumAtRisk", "quorum-at-risk"),
     ("KeyServersCutOff", "quorum-at-risk"),
     ("SenderSpaceLow", "sender-space-low"),
@@ -59,7 +60,7 @@ const AT_RISK_REASONS: &[(&str, &str)] = &[
 
 /// Suggested fixes, keyed by condition reason. If a reason is not listed, the suggestion is to read
 /// the Kubernetes Events.
-const REMEDIES: &[(&str, &str)] = &[
+const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
     (
         REASON_MIGRATING,
         "`kubectl getvpn migration` shows what each step waits for",
@@ -85,7 +86,7 @@ const REMEDIES: &[(&str, &str)] = &[
 /// The GroupMembers of a group, or the error from listing them. Parsed from the group's JSON.
 #[derive(Deserialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
-enum GroupRow {
+enum GroupMemberListResult {
     Listed { group_members: Vec<MemberSummary> },
     Failed { group_members_error: String },
 }
@@ -116,15 +117,15 @@ pub(super) fn check(resource: &Resource, findings: &mut Vec<Finding>) {
 /// including its GroupMembers.
 pub(super) fn check_group_members(group: &str, row: &Value, findings: &mut Vec<Finding>) {
     let mut recorder = FindingRecorder::new("GetVpnGroup", group, findings);
-    match GroupRow::deserialize(row) {
-        Ok(GroupRow::Listed { group_members }) => {
+    match GroupMemberListResult::deserialize(row) {
+        Ok(GroupMemberListResult::Listed { group_members }) => {
             for member in group_members {
                 let name = member.metadata.name.unwrap_or_default();
                 let conditions = member.status.conditions.unwrap_or_default();
                 check_conditions("GroupMember", &name, &conditions, findings);
             }
         }
-        Ok(GroupRow::Failed {
+        Ok(GroupMemberListResult::Failed {
             group_members_error: error,
         }) => {
             let message =
@@ -162,21 +163,22 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
         };
         if is_positive
             && status == "True"
-            && let Some(runbook) = lookup(AT_RISK_REASONS, reason)
+            && let Some(runbook) = find_by_reason(RUNBOOKS_BY_WARNING_REASON, reason)
         {
             let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
             recorder.add_warning(reason, message, &remedy);
         }
         if is_problem {
-            let severity =
-                if ERROR_CONDITION_TYPES.contains(&type_) || ERROR_REASONS.contains(&reason) {
-                    Severity::Error
-                } else {
-                    Severity::Warning
-                };
+            let severity = if ERROR_CONDITION_TYPES.contains(&type_)
+                || ERROR_CONDITION_REASONS.contains(&reason)
+            {
+                Severity::Error
+            } else {
+                Severity::Warning
+            };
             let message = format!("{type_} is {status}: {message}");
-            let remedy =
-                lookup(REMEDIES, reason).map_or_else(|| default_remedy(kind, name), str::to_owned);
+            let remedy = find_by_reason(REMEDIES_BY_CONDITION_REASON, reason)
+                .map_or_else(|| default_remedy(kind, name), str::to_owned);
             recorder.add(severity, reason, &message, &remedy);
         }
     }
@@ -189,7 +191,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
     }
 }
 
-fn lookup(table: &[(&str, &'static str)], reason: &str) -> Option<&'static str> {
+fn find_by_reason(table: &[(&str, &'static str)], reason: &str) -> Option<&'static str> {
     table
         .iter()
         .find_map(|&(key, value)| (key == reason).then_some(value))

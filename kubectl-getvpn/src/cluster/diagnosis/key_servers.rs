@@ -10,7 +10,7 @@ use super::finding::{Finding, FindingRecorder};
 /// [`crate::cluster::resources::fetch_key_server_rows`].
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum KeyServerRow {
+enum KeyServerQueryResult {
     Failed {
         group: String,
         /// Name of the key server pod; `None` if the failure affects all of the group's key
@@ -28,19 +28,19 @@ enum KeyServerRow {
 }
 
 pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
-    match KeyServerRow::deserialize(row) {
+    match KeyServerQueryResult::deserialize(row) {
         // Ignore permission errors, because they say nothing about the group's health.
-        Ok(KeyServerRow::Failed {
+        Ok(KeyServerQueryResult::Failed {
             forbidden: true, ..
         }) => {}
-        Ok(KeyServerRow::Failed {
+        Ok(KeyServerQueryResult::Failed {
             group, name, error, ..
         }) => {
             let (kind, name) = name.map_or(("GetVpnGroup", group), |pod| ("Pod", pod));
             let remedy = "check the key servers' logs with `kubectl getvpn logs GROUP`";
             FindingRecorder::new(kind, &name, findings).add_error("NoAnswer", &error, remedy);
         }
-        Ok(KeyServerRow::Responded {
+        Ok(KeyServerQueryResult::Responded {
             name,
             role,
             reachable,

@@ -4,11 +4,11 @@ use crds::member_report::Report;
 use serde::Deserialize;
 
 use super::finding::{Finding, FindingRecorder};
-use super::snapshot::Snapshot;
+use super::snapshot::NamespaceSnapshot;
 use crate::cluster::table::array_items;
 
 /// Pairs of packet drop reason and suggested fix. Only reasons that indicate a problem are listed.
-const DROP_REMEDIES: &[(&str, &str)] = &[
+const REMEDIES_BY_DROP_REASON: &[(&str, &str)] = &[
     (
         "outside_time_window",
         "the pseudotimes of the sender and this member differ, or the network delays packets: see docs/how-to/runbooks/pseudotime-drift.md",
@@ -37,11 +37,11 @@ const DROP_REMEDIES: &[(&str, &str)] = &[
 
 /// Time window for reporting sources of unencrypted packets. A source that was last seen earlier
 /// has stopped sending or now encrypts.
-const RECENT_SENDER_WINDOW_SECONDS: u64 = 600;
+const RECENT_PLAINTEXT_WINDOW_SECONDS: u64 = 600;
 
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
 pub(super) fn check<'a>(
-    snapshot: &'a Snapshot,
+    snapshot: &'a NamespaceSnapshot,
     findings: &mut Vec<Finding>,
 ) -> Vec<(&'a str, Report)> {
     for (pod, error) in &snapshot.unreachable_members {
@@ -93,7 +93,7 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
         let remedy = "see docs/how-to/runbooks/members-unregistered.md";
         recorder.add_error("NotRegistered", &message, remedy);
     }
-    for (reason, remedy) in DROP_REMEDIES {
+    for (reason, remedy) in REMEDIES_BY_DROP_REASON {
         if let Some(count @ 1..) = report.drops.get(*reason) {
             let message =
                 format!("{count} packets were dropped as `{reason}` since the member started");
@@ -147,7 +147,7 @@ fn describe_recent_plaintext_senders(report: &Report) -> Vec<String> {
         .iter()
         .flat_map(|group| &group.last_offenders)
         .filter(|sender| {
-            sender.reason == "clear" && sender.last_seen_seconds <= RECENT_SENDER_WINDOW_SECONDS
+            sender.reason == "clear" && sender.last_seen_seconds <= RECENT_PLAINTEXT_WINDOW_SECONDS
         })
         .map(|sender| {
             let (address, age) = (&sender.source, sender.last_seen_seconds);

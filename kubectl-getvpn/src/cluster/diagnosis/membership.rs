@@ -11,9 +11,9 @@ use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::pod_selection::SelectorIndex;
 
 use super::finding::{Finding, FindingRecorder};
-use super::snapshot::Snapshot;
+use super::snapshot::NamespaceSnapshot;
 
-pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
     let members: Option<Vec<GroupMember>> = snapshot
         .resources
         .iter()
@@ -36,7 +36,7 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
             remedy,
         );
     }
-    check_orphans(snapshot, &selectors, findings);
+    check_orphaned_pods(snapshot, &selectors, findings);
     for member in &members {
         let name = member.name_any();
         let conditions = || member.status.iter().flat_map(|status| &status.conditions);
@@ -67,12 +67,17 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
 
 /// Reports orphaned pods. A pod is orphaned if its GroupMember was deleted and no other GroupMember
 /// selects it.
-fn check_orphans(snapshot: &Snapshot, members: &SelectorIndex<'_>, findings: &mut Vec<Finding>) {
+fn check_orphaned_pods(
+    snapshot: &NamespaceSnapshot,
+    members: &SelectorIndex<'_>,
+    findings: &mut Vec<Finding>,
+) {
     let mut orphans: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let pods = snapshot.pods.iter();
     for pod in pods.filter(|pod| is_orphaned(pod, members)) {
         let names = pod.labels().keys();
-        for member in names.filter_map(|label| label.strip_prefix(labels::MEMBERSHIP_PREFIX)) {
+        for member in names.filter_map(|label| label.strip_prefix(labels::MEMBERSHIP_LABEL_PREFIX))
+        {
             let pods = orphans.entry(member.to_owned()).or_default();
             pods.push(format!("`{}`", pod.name_any()));
         }
@@ -131,7 +136,7 @@ mod tests {
         json!({"name": name, "labels": labels})
     }
 
-    fn summarize(snapshot: &Snapshot) -> Vec<(String, String, String)> {
+    fn summarize(snapshot: &NamespaceSnapshot) -> Vec<(String, String, String)> {
         let findings = diagnose(snapshot).into_iter();
         findings
             .map(|finding| (finding.object, finding.reason, finding.message))
@@ -145,14 +150,14 @@ mod tests {
             parse(json!({"metadata": metadata(name, "web", &joined), "status": {"phase": phase}}))
         };
         let check_with = |members: &[&str]| {
-            summarize(&Snapshot {
+            summarize(&NamespaceSnapshot {
                 resources: members.iter().map(|name| member(name, "")).collect(),
                 pods: vec![
                     pod("web-0", "Running"),
                     pod("web-1", "Running"),
                     pod("job", "Succeeded"),
                 ],
-                ..Snapshot::default()
+                ..NamespaceSnapshot::default()
             })
         };
         for others in [&[][..], &["db"]] {
@@ -174,10 +179,10 @@ mod tests {
         let check_with = |message: &str, extra_labels: &Value| {
             let pod: ObjectMeta =
                 serde_json::from_value(metadata("web-0", "web", extra_labels)).expect("metadata");
-            summarize(&Snapshot {
+            summarize(&NamespaceSnapshot {
                 resources: vec![member("web", message)],
                 other_pods: vec![pod],
-                ..Snapshot::default()
+                ..NamespaceSnapshot::default()
             })
         };
         let findings = check_with("every pod is healthy", &json!({}));

@@ -41,7 +41,7 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
         .reduce(f64::min);
     let unreached: Vec<&str> = members
         .iter()
-        .filter(|(_, member)| misses_rekeys(member, latest_rekey_age))
+        .filter(|(_, member)| has_missed_multicast_rekeys(member, latest_rekey_age))
         .map(|(pod, _)| *pod)
         .collect();
     let is_majority = unreached.len().saturating_mul(2) > members.len();
@@ -73,7 +73,7 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
 /// Returns whether multicast rekeys fail to reach a member. This is assumed if the member missed
 /// the latest rekey, or registered repeatedly without receiving any. `latest_rekey_age` is in
 /// seconds.
-fn misses_rekeys(member: &GroupReport, latest_rekey_age: Option<f64>) -> bool {
+fn has_missed_multicast_rekeys(member: &GroupReport, latest_rekey_age: Option<f64>) -> bool {
     let missed_latest = latest_rekey_age.is_some_and(|latest| {
         let is_older = |age: f64| age > latest + MAX_REKEY_ARRIVAL_SKEW_SECONDS;
         member.registered_seconds.is_some_and(is_older)
@@ -89,7 +89,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::super::test_support::{report, resource};
-    use super::super::{Resource, Snapshot, diagnose};
+    use super::super::{NamespaceSnapshot, Resource, diagnose};
 
     fn group(transport: &str) -> Resource {
         resource(json!({
@@ -138,10 +138,10 @@ mod tests {
     }
 
     fn summarize(transport: &str, members: Vec<(String, Value)>) -> Vec<(String, String, String)> {
-        let snapshot = Snapshot {
+        let snapshot = NamespaceSnapshot {
             resources: vec![group(transport)],
             members,
-            ..Snapshot::default()
+            ..NamespaceSnapshot::default()
         };
         let findings = diagnose(&snapshot).into_iter();
         findings

@@ -37,7 +37,7 @@ impl OperatorObjects {
             })
         };
         let leases = self.leases.as_deref().unwrap_or_default();
-        let renewed = leases.iter().any(|lease| is_held(lease, now));
+        let renewed = leases.iter().any(|lease| is_lease_held(lease, now));
         if let Some(pods) = &self.pods {
             let ready: Vec<&Pod> = pods.iter().filter(|pod| is_ready(pod)).collect();
             if ready.is_empty() && !renewed {
@@ -79,7 +79,7 @@ fn is_ready(pod: &Pod) -> bool {
 }
 
 /// Returns whether a Lease has a holder and has not expired.
-fn is_held(lease: &Lease, now: i64) -> bool {
+fn is_lease_held(lease: &Lease, now: i64) -> bool {
     let Some(spec) = &lease.spec else {
         return false;
     };

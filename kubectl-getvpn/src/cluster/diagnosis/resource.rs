@@ -81,7 +81,7 @@ impl Resource {
 
     /// Returns the namespaces that this resource refers to. A GetVpnGroup lists the namespaces that
     /// use the group. A GroupMember refers to `groupRef.namespace`.
-    pub fn linked_namespaces(&self) -> impl Iterator<Item = &str> {
+    pub fn referenced_namespaces(&self) -> impl Iterator<Item = &str> {
         let shared = self
             .as_group()
             .and_then(|group| group.status.as_ref()?.namespaces.as_ref());

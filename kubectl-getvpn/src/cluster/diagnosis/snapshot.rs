@@ -14,7 +14,7 @@ use super::resource::Resource;
 /// Key server statuses and member reports are kept as raw JSON, because the support bundle includes
 /// them unchanged. The checks parse this JSON and report any parse error.
 #[derive(Debug, Default)]
-pub struct Snapshot {
+pub struct NamespaceSnapshot {
     /// GetVpnGroups, SecurityAssociations and GroupMembers.
     pub resources: Vec<Resource>,
     /// Key server pods and member pods.

@@ -10,7 +10,7 @@ fn group(conditions: &Value) -> Resource {
     )
 }
 
-fn reasons(snapshot: &Snapshot) -> Vec<String> {
+fn reasons(snapshot: &NamespaceSnapshot) -> Vec<String> {
     diagnose(snapshot)
         .into_iter()
         .map(|finding| finding.reason)
@@ -19,7 +19,7 @@ fn reasons(snapshot: &Snapshot) -> Vec<String> {
 
 #[test]
 fn a_healthy_group_has_no_findings() {
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         resources: vec![group(&json!([
             {"type": "Ready", "status": "True", "reason": "Ready", "message": ""},
             {"type": "KeyServersAvailable", "status": "True", "reason": "QuorumHealthy", "message": ""},
@@ -34,33 +34,33 @@ fn a_healthy_group_has_no_findings() {
         pods: vec![parse(
             json!({"metadata": {"name": "web-0"}, "status": {"conditions": [{"type": "PodScheduled", "status": "True"}]}}),
         )],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(diagnose(&snapshot), Vec::new());
 }
 
 #[test]
 fn the_cause_is_named_once_and_errors_come_before_warnings() {
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         resources: vec![group(&json!([
             {"type": "Ready", "status": "False", "reason": "RekeyOverdue", "message": "late"},
             {"type": "KeysCurrent", "status": "False", "reason": "RekeyOverdue", "message": "late"},
             {"type": "SenderSpaceLow", "status": "True", "reason": "SenderSpaceLow", "message": "low"},
         ]))],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(reasons(&snapshot), ["RekeyOverdue", "SenderSpaceLow"]);
 }
 
 #[test]
 fn reasons_unique_to_ready_and_at_risk_conditions_are_reported() {
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         resources: vec![group(&json!([
             {"type": "Ready", "status": "False", "reason": "Provisioning", "message": "2 of 3 key servers are ready"},
             {"type": "KeyServersAvailable", "status": "True", "reason": "QuorumAtRisk", "message": "2 of 3 answer"},
             {"type": "Reconciling", "status": "True", "reason": "Provisioning", "message": "waiting"},
         ]))],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(reasons(&snapshot), ["Provisioning", "QuorumAtRisk"]);
 }
@@ -77,9 +77,9 @@ fn pods_without_a_permit_rule_are_an_error_in_diagnose_and_status() {
     let ready = json!([{"type": "Ready", "status": "True", "reason": "Ready", "message": ""}]);
     let mut row = json!(group(&ready));
     row["groupMembers"] = json!([member]);
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         resources: vec![group(&ready), member],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     for findings in [diagnose(&snapshot), diagnose_group(&row, Vec::new())] {
         assert_eq!(findings.len(), 1, "{findings:?}");
@@ -103,7 +103,7 @@ fn pods_without_a_permit_rule_are_an_error_in_diagnose_and_status() {
 #[test]
 fn a_key_server_with_another_signing_key_is_the_first_finding_whatever_else_is_wrong() {
     let mismatch = "`wan-ks-2` is not admitted: it signs rekeys of `wan` with sha256:bb, this one with sha256:aa";
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         resources: vec![
             resource(
                 json!({"kind": "GetVpnGroup", "metadata": {"name": "a"}, "status": {"conditions": [
@@ -117,7 +117,7 @@ fn a_key_server_with_another_signing_key_is_the_first_finding_whatever_else_is_w
             ])),
         ],
         key_servers: vec![json!({"name": "wan-ks-0", "role": "NoQuorum"})],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     let findings = diagnose(&snapshot);
     assert!(findings.len() > 1, "{findings:?}");
@@ -128,7 +128,7 @@ fn a_key_server_with_another_signing_key_is_the_first_finding_whatever_else_is_w
 
 #[test]
 fn missing_keys_and_unencrypted_packets_are_reported_with_runbooks() {
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         members: vec![
             (
                 "a".to_owned(),
@@ -143,7 +143,7 @@ fn missing_keys_and_unencrypted_packets_are_reported_with_runbooks() {
                 ),
             ),
         ],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     let findings = diagnose(&snapshot);
     assert_eq!(reasons(&snapshot), ["NotRegistered", "clear_inbound"]);
@@ -158,9 +158,9 @@ fn unencrypted_packets_are_reported_while_their_senders_are_active() {
             "guard": {"installed": true, "drops": {"clear_inbound": 17}},
             "groups": [{"groupID": 7, "registered": true, "lastOffenders": offenders}],
         }));
-        diagnose(&Snapshot {
+        diagnose(&NamespaceSnapshot {
             members: vec![("web-0".to_owned(), state)],
-            ..Snapshot::default()
+            ..NamespaceSnapshot::default()
         })
     };
     let sender = |reason: &str, ago: u64| json!({"source": "10.1.0.9", "reason": reason, "packets": 17, "lastSeenSeconds": ago});
@@ -190,9 +190,9 @@ fn unencrypted_packets_are_reported_while_their_senders_are_active() {
 fn a_member_that_gets_packets_with_translated_addresses_is_found() {
     let state =
         report(json!({"guard": {"installed": true}, "drops": {"address_mismatch": 4, "dummy": 9}}));
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         members: vec![("edge".to_owned(), state)],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     let findings = diagnose(&snapshot);
     assert_eq!(reasons(&snapshot), ["address_mismatch"]);
@@ -201,9 +201,9 @@ fn a_member_that_gets_packets_with_translated_addresses_is_found() {
 
 #[test]
 fn an_unreachable_member_is_reported() {
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         unreachable_members: vec![("web-0".to_owned(), "pods \"web-0\" not found".to_owned())],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     let findings = diagnose(&snapshot);
     assert_eq!(reasons(&snapshot), ["SidecarSilent"]);
@@ -213,7 +213,7 @@ fn an_unreachable_member_is_reported() {
 
 #[test]
 fn unschedulable_and_crashing_pods_are_errors() {
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         pods: vec![
             parse(
                 json!({"metadata": {"name": "wan-ks-1"}, "status": {"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "no nodes"}]}}),
@@ -222,25 +222,25 @@ fn unschedulable_and_crashing_pods_are_errors() {
                 json!({"metadata": {"name": "wan-ks-0"}, "status": {"containerStatuses": [{"name": "key-server", "state": {"waiting": {"reason": "CrashLoopBackOff", "message": "back-off"}}}]}}),
             ),
         ],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(reasons(&snapshot), ["CrashLoopBackOff", "Unschedulable"]);
 }
 
 #[test]
 fn a_key_server_without_quorum_or_response_is_an_error() {
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         key_servers: vec![
             json!({"name": "wan-ks-0", "role": "NoQuorum"}),
             json!({"group": "wan", "name": "wan-ks-1", "role": "NoAnswer", "error": "timed out"}),
         ],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(reasons(&snapshot), ["NoQuorum", "NoAnswer"]);
     let forbidden = json!({"group": "wan", "error": "secrets is forbidden", "forbidden": true});
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         key_servers: vec![forbidden],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(reasons(&snapshot), [""; 0]);
 }
@@ -259,9 +259,9 @@ fn a_report_without_any_of_the_newer_fields_is_checked() {
             "rekeysRefused": {}, "trafficKeys": [], "rules": [],
         }],
     });
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         members: vec![("web-0".to_owned(), old)],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(reasons(&snapshot), ["NotRegistered", "clear_inbound"]);
 }
@@ -269,7 +269,7 @@ fn a_report_without_any_of_the_newer_fields_is_checked() {
 #[test]
 fn each_invalid_input_is_reported_and_the_rest_is_still_checked() {
     let invalid = json!({"kind": "GroupMember", "metadata": {"name": "web"}, "spec": 1});
-    let snapshot = Snapshot {
+    let snapshot = NamespaceSnapshot {
         resources: vec![Resource::parse(invalid.clone())],
         has_protect_label: true,
         key_servers: vec![json!({"name": "wan-ks-0", "role": "Observer"})],
@@ -280,7 +280,7 @@ fn each_invalid_input_is_reported_and_the_rest_is_still_checked() {
                 report(json!({"guard": {"installed": false}})),
             ),
         ],
-        ..Snapshot::default()
+        ..NamespaceSnapshot::default()
     };
     assert_eq!(
         reasons(&snapshot),

@@ -7,15 +7,15 @@ use operator_core::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 
 use super::finding::{Finding, FindingRecorder};
 use super::resource::Resource;
-use super::snapshot::Snapshot;
+use super::snapshot::NamespaceSnapshot;
 
 /// Reports key server pods that the API server refuses to create.
 ///
 /// Also removes the "selector matches no pod" finding for idle workloads. The finding is removed if
 /// the GroupMember's selector matches a pod template.
-pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
     let members = snapshot.resources.iter().filter_map(Resource::as_member);
-    for member in members.filter(|member| matches_template(snapshot, member)) {
+    for member in members.filter(|member| selects_any_pod_template(snapshot, member)) {
         let object = format!("GroupMember/{}", member.name_any());
         findings.retain(|finding| {
             finding.object != object || finding.reason != REASON_SELECTOR_MATCHES_NO_POD
@@ -34,7 +34,7 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
 
 /// Returns whether a GroupMember's pod selector matches any workload's pod template. An empty
 /// selector never matches.
-fn matches_template(snapshot: &Snapshot, member: &GroupMember) -> bool {
+fn selects_any_pod_template(snapshot: &NamespaceSnapshot, member: &GroupMember) -> bool {
     let Some(selector) = &member.spec.pod_selector else {
         return false;
     };
@@ -70,10 +70,10 @@ mod tests {
         let check_with = |labels: &[(&str, &str)]| {
             let to_owned =
                 |(label, value): &(&str, &str)| ((*label).to_owned(), (*value).to_owned());
-            diagnose(&Snapshot {
+            diagnose(&NamespaceSnapshot {
                 resources: vec![resource(member.clone())],
                 template_labels: vec![labels.iter().map(to_owned).collect::<BTreeMap<_, _>>()],
-                ..Snapshot::default()
+                ..NamespaceSnapshot::default()
             })
         };
         assert_eq!(check_with(&[("app", "wbe")]).len(), 1);
@@ -83,9 +83,9 @@ mod tests {
     #[test]
     fn a_quota_that_blocks_key_servers_is_reported() {
         let error = "pods \"wan-ks-0\" is forbidden: exceeded quota: cores";
-        let findings = diagnose(&Snapshot {
+        let findings = diagnose(&NamespaceSnapshot {
             create_failures: vec![("wan-ks".to_owned(), error.to_owned())],
-            ..Snapshot::default()
+            ..NamespaceSnapshot::default()
         });
         assert_eq!(findings[0].object, "StatefulSet/wan-ks");
         assert!(

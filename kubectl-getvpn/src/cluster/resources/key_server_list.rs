@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{list_groups, to_json};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServerClients, host_group_name};
+use crate::cluster::key_servers::{KeyServerClients, key_server_owner_name};
 use crate::cluster::table::{Column, format_duration};
 
 pub const KEY_SERVER_COLUMNS: &[Column] = &[
@@ -22,14 +22,14 @@ pub const KEY_SERVER_COLUMNS: &[Column] = &[
     Column::new("LAG", "/lag"),
     Column::new("REGISTERED", "/registered"),
     Column::new("VERSION", "/version"),
-    Column::wide("IDENTITY", "/identity"),
-    Column::wide("REGISTRATION-ADDRESS", "/registrationAddress"),
-    Column::wide("TERM", "/term"),
-    Column::wide("APPLIED", "/appliedIndex"),
-    Column::wide("SENT", "/messagesSent"),
-    Column::wide("RECEIVED", "/messagesReceived"),
-    Column::wide("UP", "/up"),
-    Column::wide("ERROR", "/error"),
+    Column::new_wide_only("IDENTITY", "/identity"),
+    Column::new_wide_only("REGISTRATION-ADDRESS", "/registrationAddress"),
+    Column::new_wide_only("TERM", "/term"),
+    Column::new_wide_only("APPLIED", "/appliedIndex"),
+    Column::new_wide_only("SENT", "/messagesSent"),
+    Column::new_wide_only("RECEIVED", "/messagesReceived"),
+    Column::new_wide_only("UP", "/up"),
+    Column::new_wide_only("ERROR", "/error"),
 ];
 
 /// Returns one table row per key server. A row combines the server's own status with replication
@@ -81,7 +81,7 @@ pub async fn fetch_key_server_rows_for_groups(
                 .copied()
                 .filter(|peer| peer.name == *pod)
                 .max_by_key(|peer| peer.reachable.is_some());
-            rows.push(build_row(&group, pod, peer, status));
+            rows.push(build_key_server_row(&group, pod, peer, status));
         }
     }
     rows
@@ -89,14 +89,14 @@ pub async fn fetch_key_server_rows_for_groups(
 
 /// Builds the table row for one key server. `response` is the result of querying the server's
 /// status. `peer` is its Raft replication status, if known.
-fn build_row(
+fn build_key_server_row(
     group: &GetVpnGroup,
     pod: &str,
     peer: Option<&PeerStatus>,
     response: &Result<ServerStatus, ClusterError>,
 ) -> Value {
     let (group_name, namespace) = (group.name_any(), group.namespace().unwrap_or_default());
-    let host = host_group_name(group);
+    let host = key_server_owner_name(group);
     let identity = crds::pod::key_server_identity(&names::key_server_set_name(&host), &namespace);
     let mut row = json!({
         "group": group_name,
@@ -151,7 +151,7 @@ fn registration_address(group: &GetVpnGroup, host: &str, pod: &str) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::diagnosis::{Snapshot, diagnose};
+    use crate::cluster::diagnosis::{NamespaceSnapshot, diagnose};
     use crate::cluster::table::{OutputFormat, render};
 
     fn secondary_row(reachable: Option<bool>) -> Value {
@@ -182,14 +182,14 @@ mod tests {
             reachable,
             ..status.peers[1].clone()
         };
-        build_row(&group, "wan-ks-1", Some(&own), &Ok(status))
+        build_key_server_row(&group, "wan-ks-1", Some(&own), &Ok(status))
     }
 
     #[test]
     fn the_diagnosis_reads_the_fields_of_a_row() {
-        let findings = diagnose(&Snapshot {
+        let findings = diagnose(&NamespaceSnapshot {
             key_servers: [None, Some(false)].map(secondary_row).into(),
-            ..Snapshot::default()
+            ..NamespaceSnapshot::default()
         });
         assert_eq!(findings.len(), 1, "{findings:?}");
         assert_eq!(findings[0].reason, "NotReached");

@@ -9,7 +9,7 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::labels;
 
 use crate::cli::ClusterArguments;
-use crate::cli::completion::{Candidates, ObjectKind};
+use crate::cli::completion::{CompletionCandidates, ObjectKind};
 use crate::cluster::connection::Connection;
 
 /// Maximum time that tab completion waits for the cluster.
@@ -17,7 +17,7 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the object names that can complete the current argument, or an empty list if the cluster
 /// cannot be queried.
-pub(crate) fn fetch_completion_names(candidates: &Candidates) -> Vec<String> {
+pub(crate) fn fetch_completion_names(candidates: &CompletionCandidates) -> Vec<String> {
     let Some(objects) = candidates.object_kind else {
         return Vec::new();
     };

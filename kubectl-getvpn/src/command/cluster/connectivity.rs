@@ -10,13 +10,14 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::explain::Flow;
 use operator_core::labels;
-use operator_core::services::resolve_for_pod_location;
+use operator_core::services::build_pod_dnat_table;
 use serde_json::json;
 
-use super::Session;
+use super::ClusterSession;
 use super::diagnostics::to_json_values;
 use crate::cluster::connectivity::{
-    Participant, Probe, all_passed, compute_counter_delta, count_plaintext_packets, probe,
+    MemberUnderTest, ProbeReport, all_probes_passed, compute_counter_delta,
+    count_plaintext_packets, send_probe,
 };
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::{Column, render, render_structured};
@@ -24,7 +25,7 @@ use crate::cluster::{addresses, member, protected_flows, resources};
 use crate::command::{CommandError, exit_code_for_checks};
 
 /// Maximum number of Service ports probed from each namespace.
-const MAX_SERVICE_PORTS: usize = 32;
+const MAX_PROBED_SERVICE_PORTS: usize = 32;
 
 const PROBE_COLUMNS: &[Column] = &[
     Column::new("FROM", "/from"),
@@ -42,7 +43,7 @@ const COUNTER_COLUMNS: &[Column] = &[
     Column::new("DROPPED", "/dropped"),
 ];
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn run_connectivity_test(
         &self,
         group: &str,
@@ -51,7 +52,7 @@ impl Session {
         let connection = &self.connection;
         let object = resources::get_group(connection, group).await?;
         let policy = protected_flows::load_policy(connection, group).await?;
-        let all: Vec<Participant> = resources::list_member_pods(connection, &object)
+        let all: Vec<MemberUnderTest> = resources::list_member_pods(connection, &object)
             .await?
             .into_iter()
             // Skip pods whose member process is not running. Checking for a pod IP is not enough,
@@ -59,8 +60,8 @@ impl Session {
             .filter(|(pod, _)| member::has_running_member(pod))
             .filter_map(|(pod, member)| {
                 let address = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
-                Some(Participant {
-                    pod: member::relative_name(connection, &pod),
+                Some(MemberUnderTest {
+                    pod: member::namespace_relative_name(connection, &pod),
                     namespace: pod.namespace()?,
                     location: addresses::pod_location(&pod),
                     address,
@@ -69,7 +70,7 @@ impl Session {
                 })
             })
             .collect();
-        let members = select_round_robin(&all, max_members.into());
+        let members = select_members_round_robin(&all, max_members.into());
         if members.len() < 2 {
             return Err(CommandError::usage_error(format!(
                 "group {group} has {} pods with a running sidecar in namespace {}; the test needs at least two",
@@ -95,12 +96,15 @@ impl Session {
             )));
         }
         let mut before = BTreeMap::new();
-        for Participant { pod, .. } in &members {
-            before.insert(pod.clone(), member::fetch_state(connection, pod).await?);
+        for MemberUnderTest { pod, .. } in &members {
+            before.insert(
+                pod.clone(),
+                member::fetch_status_report(connection, pod).await?,
+            );
         }
         let mut probes = Vec::new();
         for (from, peer, flow) in pairs {
-            probes.push(probe(connection, &from.pod, &peer.pod, flow).await);
+            probes.push(send_probe(connection, &from.pod, &peer.pod, flow).await);
         }
         let services = match self.probe_services(&policy, &members, &all).await {
             Err(error) if error.is_forbidden() => {
@@ -111,10 +115,10 @@ impl Session {
         };
         let mut deltas = Vec::new();
         for (pod, before) in &before {
-            let after = member::fetch_state(connection, pod).await?;
+            let after = member::fetch_status_report(connection, pod).await?;
             deltas.push(compute_counter_delta(pod, before, &after));
         }
-        let success = all_passed(&probes) && all_passed(&services);
+        let success = all_probes_passed(&probes) && all_probes_passed(&services);
         if self.output.is_structured() {
             let all = json!({"passed": success, "probes": probes, "services": services, "members": deltas});
             try_print!("{}", render_structured(self.output, &all));
@@ -142,9 +146,9 @@ impl Session {
     async fn probe_services(
         &self,
         policy: &GroupPolicy,
-        clients: &[Participant],
-        members: &[Participant],
-    ) -> Result<Vec<Probe>, ClusterError> {
+        clients: &[MemberUnderTest],
+        members: &[MemberUnderTest],
+    ) -> Result<Vec<ProbeReport>, ClusterError> {
         let (mut namespaces, mut services) = (Vec::new(), Vec::new());
         for namespace in BTreeSet::from_iter(clients.iter().map(|it| &it.namespace)) {
             let namespaced = self.connection.with_namespace(namespace);
@@ -172,11 +176,16 @@ impl Session {
                         .iter()
                         .find(|it| it.address == endpoint.address && it.pod != from.pod);
                     to.is_some_and(|to| {
-                        protected_flows::encrypts_tcp(policy, from, to, endpoint.port)
+                        protected_flows::is_tcp_connection_encrypted(
+                            policy,
+                            from,
+                            to,
+                            endpoint.port,
+                        )
                     })
                 };
                 let is_reachable = |address: &IpAddr| address.is_ipv4() == from.address.is_ipv4();
-                for service in resolve_for_pod_location(&services, &from.location, &[]).services {
+                for service in build_pod_dnat_table(&services, &from.location, &[]).services {
                     for mut port in service.ports {
                         port.endpoints.retain(|it| is_reachable(&it.address));
                         if port.protocol == ServiceProtocol::Tcp
@@ -190,13 +199,15 @@ impl Session {
                     }
                 }
             }
-            if targets.len() > MAX_SERVICE_PORTS {
+            if targets.len() > MAX_PROBED_SERVICE_PORTS {
                 runtime::print_error!(
-                    "note: {MAX_SERVICE_PORTS} of {} Service ports are tested from {namespace}",
+                    "note: {MAX_PROBED_SERVICE_PORTS} of {} Service ports are tested from {namespace}",
                     targets.len()
                 );
             }
-            for ((name, port), (from, destination)) in targets.into_iter().take(MAX_SERVICE_PORTS) {
+            for ((name, port), (from, destination)) in
+                targets.into_iter().take(MAX_PROBED_SERVICE_PORTS)
+            {
                 let flow = Flow {
                     source: from.address,
                     destination,
@@ -204,7 +215,7 @@ impl Session {
                     ports: Some((protected_flows::PROBE_PORT, port)),
                 };
                 probes.push(
-                    probe(
+                    send_probe(
                         &self.connection,
                         &from.pod,
                         &format!("Service {name}"),
@@ -219,7 +230,7 @@ impl Session {
 }
 
 /// Selects up to `count` members, round-robin across namespaces.
-fn select_round_robin(all: &[Participant], count: usize) -> Vec<Participant> {
+fn select_members_round_robin(all: &[MemberUnderTest], count: usize) -> Vec<MemberUnderTest> {
     let namespaces = all.chunk_by(|a, b| a.namespace == b.namespace);
     let mut ranked: Vec<_> = namespaces.flat_map(|it| it.iter().enumerate()).collect();
     ranked.sort_by_key(|(rank, _)| *rank);

@@ -14,11 +14,13 @@ use operator_core::list_utils::sorted_unique;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::Session;
-use super::logs::log_tail_params;
-use crate::cluster::diagnosis::{Finding, Resource, Snapshot, diagnose};
+use super::ClusterSession;
+use super::logs::build_log_tail_params;
+use crate::cluster::diagnosis::{Finding, NamespaceSnapshot, Resource, diagnose};
 use crate::cluster::error::{ClusterError, describe_api_error};
-use crate::cluster::support_bundle::{OPERATOR_SELECTOR, SystemDump, getvpn_container};
+use crate::cluster::support_bundle::{
+    OPERATOR_SELECTOR, SupportBundleWriter, getvpn_container_name,
+};
 use crate::cluster::table::{Column, render};
 use crate::cluster::{addresses, diagnosis_context, member, resources};
 use crate::command::{CommandError, exit_code_for_checks};
@@ -35,15 +37,16 @@ const FINDING_COLUMNS: &[Column] = &[
 const SUPPORT_BUNDLE_LOG_LINES: i64 = 2000;
 
 /// Diagnostic snapshots, keyed by namespace.
-type SnapshotsByNamespace = BTreeMap<String, Snapshot>;
+type SnapshotsByNamespace = BTreeMap<String, NamespaceSnapshot>;
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn diagnose(&self) -> Result<ExitCode, CommandError> {
         let facts = self.collect_related_snapshots().await?;
-        let findings = diagnose_all(&facts);
+        let findings = diagnose_all_namespaces(&facts);
         let is_table = self.output.is_table();
         if is_table && findings.is_empty() {
-            let count = |part: fn(&Snapshot) -> usize| facts.values().map(part).sum::<usize>();
+            let count =
+                |part: fn(&NamespaceSnapshot) -> usize| facts.values().map(part).sum::<usize>();
             try_println!(
                 "nothing is wrong: {} resources, {} pods, {} members checked",
                 count(|facts| facts.resources.len()),
@@ -70,7 +73,11 @@ impl Session {
         } else {
             try_print!(
                 "{}",
-                render(self.output, &finding_rows(&findings), FINDING_COLUMNS)
+                render(
+                    self.output,
+                    &convert_findings_to_rows(&findings),
+                    FINDING_COLUMNS
+                )
             );
         }
         Ok(exit_code_for_checks(findings.is_empty()))
@@ -82,7 +89,7 @@ impl Session {
         let mut snapshots = self.collect_snapshots().await?;
         let objects = snapshots.values().flat_map(|snapshot| &snapshot.resources);
         let missing = objects
-            .flat_map(Resource::linked_namespaces)
+            .flat_map(Resource::referenced_namespaces)
             .filter(|it| !snapshots.contains_key(*it));
         for namespace in sorted_unique(missing.map(str::to_owned)) {
             let session = Self {
@@ -99,8 +106,12 @@ impl Session {
         let members = snapshots
             .values_mut()
             .flat_map(|snapshot| &mut snapshot.members);
-        addresses::resolve_offender_names(&self.connection, members.map(|(_, state)| state)).await;
-        diagnosis_context::mark_labelled_namespaces(&self.connection, &mut snapshots).await;
+        addresses::resolve_dropped_packet_sources(
+            &self.connection,
+            members.map(|(_, state)| state),
+        )
+        .await;
+        diagnosis_context::record_namespace_protect_labels(&self.connection, &mut snapshots).await;
         Ok(snapshots)
     }
 
@@ -128,7 +139,9 @@ impl Session {
             // Query only running members. A stopped member is diagnosed from its container status
             // instead.
             if member::has_running_member(&pod) {
-                match member::fetch_state(&connection.with_namespace(&pod_namespace), &name).await {
+                match member::fetch_status_report(&connection.with_namespace(&pod_namespace), &name)
+                    .await
+                {
                     Ok(state) => snapshot.members.push((name, state)),
                     Err(error) if error.is_forbidden() => skipped_members += 1,
                     Err(error) => snapshot.unreachable_members.push((name, error.to_string())),
@@ -146,7 +159,9 @@ impl Session {
                 "note: {skipped_members} members were not queried: this requires permission to `create` pods/exec"
             );
         }
-        if let Some(note) = diagnosis_context::extend_snapshots(connection, &mut snapshots).await? {
+        if let Some(note) =
+            diagnosis_context::collect_pod_and_operator_state(connection, &mut snapshots).await?
+        {
             runtime::print_error!("note: {note}");
         }
         Ok(snapshots)
@@ -202,7 +217,7 @@ impl Session {
     ) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         let facts = self.collect_snapshots().await?;
-        let findings = diagnose_all(&facts);
+        let findings = diagnose_all_namespaces(&facts);
         let events = connection.list::<Event>(None, "list Events").await?;
         let operator = self.list_operator_pods(operator_namespace).await;
         if let Err(error) = &operator {
@@ -211,11 +226,11 @@ impl Session {
             );
         }
         let out =
-            private_file::create(path).map_err(ClusterError::wrap_io_error("create", path))?;
+            private_file::create_file(path).map_err(ClusterError::wrap_io_error("create", path))?;
         let write_error = ClusterError::wrap_io_error("write", path);
         let now = runtime::clock::since_epoch().as_secs();
-        let mut dump = SystemDump::new(BufWriter::new(out), "getvpn-sysdump", now);
-        type BundleSection = (&'static str, fn(&Snapshot) -> Vec<Value>);
+        let mut dump = SupportBundleWriter::new(BufWriter::new(out), "getvpn-sysdump", now);
+        type BundleSection = (&'static str, fn(&NamespaceSnapshot) -> Vec<Value>);
         let parts: [BundleSection; 3] = [
             ("resources", |facts| to_json_values(&facts.resources)),
             ("pods", |facts| to_json_values(&facts.pods)),
@@ -244,7 +259,7 @@ impl Session {
         }
         dump.add_text(
             "findings.json",
-            &format!("{:#}", json!(finding_rows(&findings))),
+            &format!("{:#}", json!(convert_findings_to_rows(&findings))),
         )
         .map_err(&write_error)?;
         let files = dump.finish().map_err(&write_error)?;
@@ -261,7 +276,8 @@ impl Session {
     async fn fetch_pod_log(&self, pod: &Value) -> (String, String) {
         let name = pod["metadata"]["name"].as_str().unwrap_or_default();
         let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
-        let parameters = log_tail_params(getvpn_container(pod), SUPPORT_BUNDLE_LOG_LINES);
+        let parameters =
+            build_log_tail_params(getvpn_container_name(pod), SUPPORT_BUNDLE_LOG_LINES);
         let pods = self
             .connection
             .with_namespace(namespace)
@@ -274,7 +290,7 @@ impl Session {
 }
 
 /// Diagnoses each namespace and returns the findings, most severe first.
-fn diagnose_all(facts: &SnapshotsByNamespace) -> Vec<(&str, Finding)> {
+fn diagnose_all_namespaces(facts: &SnapshotsByNamespace) -> Vec<(&str, Finding)> {
     let mut findings = Vec::new();
     for (namespace, facts) in facts {
         let found = diagnose(facts).into_iter();
@@ -284,7 +300,7 @@ fn diagnose_all(facts: &SnapshotsByNamespace) -> Vec<(&str, Finding)> {
     findings
 }
 
-fn finding_rows(findings: &[(&str, Finding)]) -> Vec<Value> {
+fn convert_findings_to_rows(findings: &[(&str, Finding)]) -> Vec<Value> {
     let rows = findings.iter().map(|(namespace, finding)| {
         let mut row = json!(finding);
         row["namespace"] = (*namespace).into();

@@ -7,13 +7,13 @@ use std::process::ExitCode;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt;
-use operator_core::group_member::pods::{addresses, group_members_for_pod};
+use operator_core::group_member::pods::{group_members_for_pod, pod_ip_addresses};
 use operator_core::group_sharing::GroupKey;
 use operator_core::pod_selection::SelectorIndex;
-use operator_core::services::{PodLocation, cluster_addresses, resolve_for_pod_location};
+use operator_core::services::{PodLocation, build_pod_dnat_table, cluster_ips_of_service};
 use serde::Serialize;
 
-use super::Session;
+use super::ClusterSession;
 use crate::cli::PacketArgs;
 use crate::cluster::addresses::{find_pod_by_ip, list_services, namespaced_name, pod_location};
 use crate::cluster::connection::Connection;
@@ -21,13 +21,13 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::table::render_structured;
 use crate::cluster::{object_reference, protected_flows};
 use crate::command::CommandError;
-use crate::explain::{PacketEndpoint, PacketQuery, explain_between};
+use crate::explain::{PacketEndpoint, PacketQuery, explain_packet_between};
 
 /// Default source port for a connection to a Service: the start of Linux's ephemeral port range.
-const EPHEMERAL_PORT: u16 = 32_768;
+const DEFAULT_SOURCE_PORT: u16 = 32_768;
 
 #[derive(Serialize)]
-struct Explanation {
+struct PacketExplanation {
     from: String,
     to: String,
     /// The Service name and port, if the packet is addressed to a Service.
@@ -35,16 +35,16 @@ struct Explanation {
     result: String,
 }
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn explain(&self, packet: &PacketArgs) -> Result<ExitCode, CommandError> {
         let to = &self.connection;
-        let (source, pod) = resolve_host(to, &packet.source).await?;
-        let sender = load_endpoint(to, source, pod.as_ref()).await?;
+        let (source, pod) = resolve_address_and_pod(to, &packet.source).await?;
+        let sender = load_packet_endpoint(to, source, pod.as_ref()).await?;
         let mut targets = Vec::new();
         if let Some(service) = resolve_service(to, &packet.destination).await? {
             let namespaced = to.with_namespace(&service.namespace().unwrap_or_default());
             let place = pod.as_ref().map(pod_location).unwrap_or_default();
-            for (name, query) in expand_to_endpoints(
+            for (name, query) in simulate_service_dnat(
                 &namespaced,
                 &service,
                 &place,
@@ -59,18 +59,18 @@ impl Session {
                 ));
             }
         } else {
-            let (destination, pod) = resolve_host(to, &packet.destination).await?;
+            let (destination, pod) = resolve_address_and_pod(to, &packet.destination).await?;
             targets.push((None, packet.to_query(source, destination), pod));
         }
         let mut explanations = Vec::new();
         for (service, query, pod) in targets {
             query.validate()?;
-            let receiver = load_endpoint(to, query.destination, pod.as_ref()).await?;
+            let receiver = load_packet_endpoint(to, query.destination, pod.as_ref()).await?;
             let result = match query.destination == source {
                 true => "the packet does not leave the pod".to_owned(),
-                false => explain_between(&sender, &receiver, &query),
+                false => explain_packet_between(&sender, &receiver, &query),
             };
-            explanations.push(Explanation {
+            explanations.push(PacketExplanation {
                 from: sender.name.clone(),
                 to: receiver.name,
                 service,
@@ -81,7 +81,7 @@ impl Session {
             try_print!("{}", render_structured(self.output, &explanations));
             return Ok(ExitCode::SUCCESS);
         }
-        for Explanation {
+        for PacketExplanation {
             from,
             to,
             service,
@@ -107,7 +107,7 @@ fn split_namespace<'a>(connection: &Connection, reference: &'a str) -> (Connecti
 
 /// Resolves an argument that is an IP address or a pod reference. Returns the IP address, and the
 /// pod that owns the address if there is one.
-async fn resolve_host(
+async fn resolve_address_and_pod(
     connection: &Connection,
     text: &str,
 ) -> Result<(IpAddr, Option<Pod>), ClusterError> {
@@ -118,7 +118,7 @@ async fn resolve_host(
     let name = object_reference::resolve_pod(&namespaced, text).await?;
     let pod: Pod =
         object_reference::get_object(&namespaced, "pod", &name, "it was just deleted").await?;
-    match addresses(&pod).first() {
+    match pod_ip_addresses(&pod).first() {
         Some(address) => Ok((*address, Some(pod))),
         None => Err(ClusterError::Usage(format!(
             "pod `{name}` has no address yet; wait until it is running"
@@ -139,7 +139,7 @@ async fn resolve_service(
             .await?;
         return Ok(all
             .into_iter()
-            .find(|it| cluster_addresses(it).contains(&address)));
+            .find(|it| cluster_ips_of_service(it).contains(&address)));
     }
     let (namespaced, text) = split_namespace(connection, text);
     let Some(name) = object_reference::parse_service(text) else {
@@ -152,12 +152,12 @@ async fn resolve_service(
         "`kubectl get services -A` lists all Services",
     )
     .await?;
-    Ok(Some(found).filter(|it| !cluster_addresses(it).is_empty()))
+    Ok(Some(found).filter(|it| !cluster_ips_of_service(it).is_empty()))
 }
 
 /// Simulates DNAT for a packet that is sent to a Service. Returns one translated packet per
 /// matching endpoint, paired with the Service's `NAME:PORT`.
-async fn expand_to_endpoints(
+async fn simulate_service_dnat(
     connection: &Connection,
     service: &Service,
     location: &PodLocation,
@@ -165,7 +165,7 @@ async fn expand_to_endpoints(
 ) -> Result<Vec<(String, PacketQuery)>, ClusterError> {
     let (name, (source_port, destination_port)) =
         (namespaced_name(service), original.ports.unzip());
-    let all = resolve_for_pod_location(&list_services(connection).await?, location, &[]).services;
+    let all = build_pod_dnat_table(&list_services(connection).await?, location, &[]).services;
     let mut found = Vec::new();
     for port in all
         .iter()
@@ -186,7 +186,7 @@ async fn expand_to_endpoints(
             let query = PacketQuery {
                 destination: endpoint.address,
                 protocol: Some(protocol),
-                ports: Some((source_port.unwrap_or(EPHEMERAL_PORT), endpoint.port)),
+                ports: Some((source_port.unwrap_or(DEFAULT_SOURCE_PORT), endpoint.port)),
                 ..original
             };
             found.push((format!("{name}:{}", port.port), query));
@@ -200,7 +200,7 @@ async fn expand_to_endpoints(
     Ok(found)
 }
 
-async fn load_endpoint(
+async fn load_packet_endpoint(
     connection: &Connection,
     address: IpAddr,
     pod: Option<&Pod>,

@@ -9,14 +9,14 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use super::Session;
+use super::ClusterSession;
 use crate::cli::OutputFormat;
 use crate::cluster::addresses::namespaced_name;
-use crate::cluster::exposure::{ExposureRow, PeerIndex, build_bypass_entries};
+use crate::cluster::exposure::{PeerIndex, UnencryptedFlowRow, build_bypass_entries};
 use crate::cluster::table::{align_columns, format_age, render_structured};
 use crate::command::CommandError;
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn show_exposure(&self, if_strict: bool) -> Result<ExitCode, CommandError> {
         let members: Vec<GroupMember> = self.connection.list(None, "list GroupMembers").await?;
         if members.is_empty() {
@@ -29,9 +29,9 @@ impl Session {
         for member in &members {
             let status = member.status.as_ref().and_then(|it| it.exposure.as_ref());
             let mut rows = status
-                .map(|it| peers.aggregate(&it.flows))
+                .map(|it| peers.aggregate_flows(&it.flows))
                 .unwrap_or_default();
-            rows.retain(|it| !if_strict || it.is_blocked_if_strict());
+            rows.retain(|it| !if_strict || it.is_inbound_from_non_member());
             let exceptions = if if_strict {
                 build_bypass_entries(&rows)
             } else {
@@ -78,11 +78,11 @@ impl Session {
     async fn load_peer_index(&self) -> PeerIndex {
         let (connection, params) = (&self.connection, ListParams::default());
         let pods = connection
-            .list_visible(&params, "list pods")
+            .list_in_accessible_namespaces(&params, "list pods")
             .await
             .unwrap_or_default();
         let services = connection
-            .list_visible(&params, "list Services")
+            .list_in_accessible_namespaces(&params, "list Services")
             .await
             .unwrap_or_default();
         let nodes = Api::<Node>::all(connection.client.clone())
@@ -120,7 +120,7 @@ fn describe_monitoring_coverage(status: Option<&ExposureStatus>) -> String {
     lines.join("\n")
 }
 
-fn render_flow_table(rows: &[ExposureRow], if_strict: bool) -> String {
+fn render_flow_table(rows: &[UnencryptedFlowRow], if_strict: bool) -> String {
     if rows.is_empty() {
         return format!(
             "No {} was seen.\n",
@@ -131,7 +131,7 @@ fn render_flow_table(rows: &[ExposureRow], if_strict: bool) -> String {
             }
         );
     }
-    let cells = |row: &ExposureRow| {
+    let cells = |row: &UnencryptedFlowRow| {
         let direction = if row.direction == FlowDirection::Inbound {
             "in"
         } else {

@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use kube::api::{ListParams, WatchParams};
 use serde_json::Value;
 
-use super::Session;
+use super::ClusterSession;
 use crate::cli::{ListArgs, OutputFormat};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
@@ -66,7 +66,7 @@ impl ListKind {
     }
 }
 
-impl Session {
+impl ClusterSession {
     /// Runs a list command and prints the result. A group that cannot be queried produces an error
     /// row. Such a row has an `error` field and no `name` field.
     pub(super) async fn list(
@@ -81,7 +81,7 @@ impl Session {
         let mut rows = list.fetch_rows(&self.connection, group).await?;
         if matches!(list, ListKind::Groups { array: false }) && self.output.is_structured() {
             if self.output == OutputFormat::Yaml {
-                rows.iter_mut().for_each(resources::strip_for_apply);
+                rows.iter_mut().for_each(resources::remove_generated_fields);
             }
             let object = resources::to_object_or_list(&rows, group.is_some());
             try_print!("{}", render_structured(self.output, &object));

@@ -9,9 +9,9 @@ use operator_core::group_member::pods::uses_node_agent;
 use operator_core::key_server::build as key_server;
 use operator_core::labels;
 
-use super::Session;
+use super::ClusterSession;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{host_group_name, list_pods, require_managed_key_servers};
+use crate::cluster::key_servers::{key_server_owner_name, list_pods, require_managed_key_servers};
 use crate::cluster::{member, object_reference, resources};
 use crate::command::CommandError;
 
@@ -19,7 +19,7 @@ use crate::command::CommandError;
 const AGENT_LOG_SEARCH_LINES: i64 = 20_000;
 
 /// Returns request parameters for the last `lines` lines of a container's log.
-pub(super) fn log_tail_params(container: &str, lines: i64) -> LogParams {
+pub(super) fn build_log_tail_params(container: &str, lines: i64) -> LogParams {
     LogParams {
         container: Some(container.to_owned()),
         tail_lines: Some(lines),
@@ -27,7 +27,7 @@ pub(super) fn log_tail_params(container: &str, lines: i64) -> LogParams {
     }
 }
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn show_logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
         let pods = self.connection.namespaced_api::<Pod>();
         // Determine whether the argument names a pod or a group. If it has no `KIND/` prefix, look
@@ -64,7 +64,7 @@ impl Session {
                 // exist.
                 let group = resources::get_group(&self.connection, name).await?;
                 require_managed_key_servers(&group)?;
-                let host = host_group_name(&group);
+                let host = key_server_owner_name(&group);
                 let listed = list_pods(&pods, &host).await?;
                 if listed.is_empty() {
                     let message = format!(
@@ -78,7 +78,7 @@ impl Session {
                 (names, key_server::CONTAINER)
             }
         };
-        let parameters = log_tail_params(container, tail);
+        let parameters = build_log_tail_params(container, tail);
         let mut code = ExitCode::SUCCESS;
         for pod in names {
             match pods.logs(&pod, &parameters).await {
@@ -104,7 +104,8 @@ impl Session {
     /// lines.
     async fn print_agent_log(&self, pod: &Pod, tail: i64) -> Result<ExitCode, CommandError> {
         let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
-        let parameters = log_tail_params(member::AGENT_CONTAINER, AGENT_LOG_SEARCH_LINES);
+        let parameters =
+            build_log_tail_params(member::NODE_AGENT_CONTAINER_NAME, AGENT_LOG_SEARCH_LINES);
         let pods = self
             .connection
             .with_namespace(&namespace)

@@ -11,8 +11,8 @@ use operator_core::migration::{networks, pods};
 use runtime::clock;
 use serde_json::{Value, json};
 
-use super::Session;
-use crate::cluster::addresses::resolve_pod_names;
+use super::ClusterSession;
+use crate::cluster::addresses::replace_ips_with_pod_names;
 use crate::cluster::connection::{NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::resources;
@@ -30,7 +30,7 @@ const MIGRATION_COLUMNS: &[Column] = &[
     Column::new("REASON", "/reason"),
 ];
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn show_migration(
         &self,
         group: Option<String>,
@@ -46,7 +46,10 @@ impl Session {
         })?;
         let mut members = self
             .connection
-            .list_visible::<GroupMember>(&ListParams::default(), "list GroupMembers")
+            .list_in_accessible_namespaces::<GroupMember>(
+                &ListParams::default(),
+                "list GroupMembers",
+            )
             .await?;
         members.retain(|it| GroupKey::from_member(it) == key);
         let mut rows = Vec::new();
@@ -106,7 +109,7 @@ impl Session {
             "since": format_age(&status.since_time),
             "sinceTime": status.since_time,
             "state": state,
-            "reason": resolve_pod_names(&self.connection, reason.unwrap_or_default()).await,
+            "reason": replace_ips_with_pod_names(&self.connection, reason.unwrap_or_default()).await,
         }))
     }
 }

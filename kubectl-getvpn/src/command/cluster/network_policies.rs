@@ -8,11 +8,11 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use operator_core::network_policies::build_vpn_traffic_policy;
 use serde_json::json;
 
-use super::Session;
+use super::ClusterSession;
 use crate::cluster::table::render_structured;
 use crate::command::CommandError;
 
-impl Session {
+impl ClusterSession {
     /// Prints additional NetworkPolicies that allow encrypted traffic. The output is a `List` for
     /// `kubectl apply`.
     pub(super) async fn print_network_policies(&self) -> Result<ExitCode, CommandError> {

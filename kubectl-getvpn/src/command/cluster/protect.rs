@@ -18,12 +18,12 @@ use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::namespace_protection::{
     CREATED_BY_LABEL, DEFAULT_GROUP_MEMBER_NAME, build_disallow_namespace_patch,
-    is_created_by_protect, managed_namespace_names,
+    is_created_by_namespace_protection, managed_namespace_names,
 };
 use runtime::clock;
 use serde_json::{Value, json};
 
-use super::Session;
+use super::ClusterSession;
 use crate::cli::{NamespaceArgs, ProtectArgs};
 use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
@@ -31,11 +31,12 @@ use crate::cluster::protect_preflight;
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};
 use progress::{
-    check_all_registered, check_condition, fetch_current_status, wait_for_migrations, wait_until,
+    check_all_pods_registered, check_condition, fetch_current_status, wait_for_migrations,
+    wait_until,
 };
-use workloads::{is_member, list_eligible_pods, recreate_hint, restart_workloads};
+use workloads::{format_pod_recreation_hint, is_member, list_eligible_pods, restart_workloads};
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn protect(&self, arguments: ProtectArgs) -> Result<ExitCode, CommandError> {
         let ProtectArgs {
             targets,
@@ -45,9 +46,13 @@ impl Session {
             dry_run,
         } = arguments;
         let connection = &self.connection;
-        let mut plan =
-            protect_preflight::build_plan(connection, &targets.namespaces, group, placement)
-                .await?;
+        let mut plan = protect_preflight::resolve_protect_settings(
+            connection,
+            &targets.namespaces,
+            group,
+            placement,
+        )
+        .await?;
         let namespaces = BTreeSet::from_iter(targets.namespaces);
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
@@ -114,12 +119,12 @@ impl Session {
             .await?;
             // Reset the GroupMember's `direction`. An interrupted `unprotect` command can leave it
             // set to `InboundOnly`.
-            set_direction(
+            set_encryption_direction(
                 &connection.with_namespace(namespace),
                 MemberDirection::Inherit,
             )
             .await?;
-            if !labels::has_injection(
+            if !labels::is_injection_enabled(
                 protect_preflight::get_namespace(connection, namespace)
                     .await?
                     .labels(),
@@ -148,7 +153,7 @@ impl Session {
         for namespace in &namespaces {
             let namespaced = connection.with_namespace(namespace);
             done &= wait_until(&format!("pods of {namespace}"), deadline, async || {
-                check_all_registered(&namespaced, plan.placement).await
+                check_all_pods_registered(&namespaced, plan.placement).await
             })
             .await?;
         }
@@ -169,7 +174,8 @@ impl Session {
                 .list(None, "list GroupMembers")
                 .await?;
             let member = found.into_iter().find(|it| {
-                it.name_any() == DEFAULT_GROUP_MEMBER_NAME && is_created_by_protect(&it.metadata)
+                it.name_any() == DEFAULT_GROUP_MEMBER_NAME
+                    && is_created_by_namespace_protection(&it.metadata)
             });
             members.push(member.ok_or_else(|| {
                 CommandError::usage_error(format!(
@@ -180,7 +186,7 @@ impl Session {
         let migrating = members.iter().filter(|it| it.migration().is_some());
         let migrating: BTreeSet<String> = migrating.filter_map(ResourceExt::namespace).collect();
         for namespace in &migrating {
-            set_direction(
+            set_encryption_direction(
                 &connection.with_namespace(namespace),
                 MemberDirection::InboundOnly,
             )
@@ -212,7 +218,7 @@ impl Session {
                     Err(format!(
                         "{} pods are still members{}",
                         pods.len(),
-                        recreate_hint(first)
+                        format_pod_recreation_hint(first)
                     ))
                 }))
             };
@@ -258,7 +264,7 @@ impl Session {
     }
 }
 
-async fn set_direction(
+async fn set_encryption_direction(
     namespaced: &Connection,
     direction: MemberDirection,
 ) -> Result<(), ClusterError> {

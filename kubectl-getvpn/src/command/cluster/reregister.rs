@@ -11,7 +11,7 @@ use operator_core::group_sharing::references_local_group;
 use operator_core::labels;
 use serde_json::Value;
 
-use super::Session;
+use super::ClusterSession;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::{member, object_reference, resources};
@@ -25,7 +25,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls of a member's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn reregister_pod(
         &self,
         pod: &str,
@@ -36,7 +36,7 @@ impl Session {
         let pod = &object_reference::resolve_pod(connection, pod).await?;
         if dry_run {
             // Query the sidecar even in a dry run, so that an unreachable sidecar is reported.
-            member::fetch_state(connection, pod).await?;
+            member::fetch_status_report(connection, pod).await?;
             try_println!("{pod} would register again with all its groups. Nothing was changed.");
         } else {
             member::reregister(connection, pod, fresh).await?;
@@ -69,7 +69,7 @@ impl Session {
         let mut names: Vec<String> = pods
             .iter()
             .filter(|(pod, _)| member::has_running_member(pod))
-            .map(|(pod, _)| member::relative_name(connection, pod))
+            .map(|(pod, _)| member::namespace_relative_name(connection, pod))
             .collect();
         names.sort();
         if names.is_empty() {
@@ -145,11 +145,12 @@ async fn reregister_and_wait(
     pod: &str,
     group: i32,
 ) -> Result<(), ClusterError> {
-    let before = registration_count(&member::fetch_state(connection, pod).await?, group);
+    let before = registration_count(&member::fetch_status_report(connection, pod).await?, group);
     member::reregister(connection, pod, false).await?;
     let deadline = runtime::clock::now() + REGISTRATION_TIMEOUT;
     loop {
-        let current = registration_count(&member::fetch_state(connection, pod).await?, group);
+        let current =
+            registration_count(&member::fetch_status_report(connection, pod).await?, group);
         if current.is_some() && current != before {
             return Ok(());
         }
@@ -177,7 +178,7 @@ fn registration_count(state: &Value, group: i32) -> Option<u64> {
 /// no pod selector and no member pods.
 fn gateway_names(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -> Vec<String> {
     let without_pods = |name: &String| {
-        let label = labels::membership_key(name);
+        let label = labels::membership_label_key(name);
         !pods
             .iter()
             .any(|(pod, _)| pod.labels().contains_key(&label))
@@ -283,7 +284,7 @@ mod tests {
             member("annotated", "wan", &Value::Null),
         ];
         let pod: Pod = serde_json::from_value(json!({
-            "metadata": {"name": "a", "labels": {(labels::membership_key("annotated")): ""}},
+            "metadata": {"name": "a", "labels": {(labels::membership_label_key("annotated")): ""}},
         }))
         .expect("a pod");
         let pods = [(pod, members[3].clone())];

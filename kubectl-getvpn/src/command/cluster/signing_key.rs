@@ -11,7 +11,7 @@ use crds::admin::status::SigningKeyStatus;
 use serde_json::json;
 use zeroize::{Zeroize, Zeroizing};
 
-use super::Session;
+use super::ClusterSession;
 use crate::cli::RsaCommand;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::KeyServerClients;
@@ -26,14 +26,14 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between polls of the key servers' status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn run_signing_key_command(
         &self,
         command: RsaCommand,
     ) -> Result<ExitCode, CommandError> {
         match command {
             RsaCommand::Show { group } => {
-                let servers = self.connect_key_servers(&group).await?;
+                let servers = self.connect_to_key_servers(&group).await?;
                 let status = servers
                     .request(async |client| client.group(&group).await)
                     .await?;
@@ -67,7 +67,7 @@ impl Session {
                 );
             }
             RsaCommand::Export { group } => {
-                let servers = self.connect_key_servers(&group).await?;
+                let servers = self.connect_to_key_servers(&group).await?;
                 let mut request = SigningKeyExportRequest {
                     passphrase: read_passphrase(true)?.to_string(),
                 };
@@ -80,7 +80,7 @@ impl Session {
                 try_print!("{}", export.encrypted_pem);
             }
             RsaCommand::Rotate { group, label } => {
-                let servers = self.connect_key_servers(&group).await?;
+                let servers = self.connect_to_key_servers(&group).await?;
                 let request = SigningKeyRotationRequest { label };
                 let status = servers
                     .request(async |client| client.rotate_signing_key(&group, &request).await)
@@ -96,7 +96,7 @@ impl Session {
             } => {
                 let encrypted_pem = runtime::text::read(&file)
                     .map_err(ClusterError::wrap_io_error("read", &file))?;
-                let servers = self.connect_key_servers(&group).await?;
+                let servers = self.connect_to_key_servers(&group).await?;
                 let mut request = SigningKeyImportRequest {
                     label,
                     encrypted_pem: encrypted_pem.to_string(),

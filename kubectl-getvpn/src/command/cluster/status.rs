@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 
-use super::Session;
+use super::ClusterSession;
 use crate::cluster::diagnosis::diagnose_group;
 use crate::cluster::table::{self, Column, array_items, render, render_section, render_structured};
 use crate::cluster::{addresses, member, object_reference, resources};
@@ -35,7 +35,7 @@ const ACCESS_LIST_COLUMNS: &[Column] = &[
     Column::new("FLOW", "/flow"),
 ];
 
-impl Session {
+impl ClusterSession {
     pub(super) async fn show_status(&self, group: &str) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         let rows = resources::fetch_group_rows(connection, Some(group)).await?;
@@ -54,8 +54,9 @@ impl Session {
             try_print!("{}", render_structured(self.output, &all));
             return Ok(ExitCode::SUCCESS);
         }
-        let text =
-            |pointer: &str| table::display_value(object.pointer(pointer).unwrap_or(&Value::Null));
+        let text = |pointer: &str| {
+            table::format_json_value(object.pointer(pointer).unwrap_or(&Value::Null))
+        };
         let name = format!(
             "{}/{group} (id {})",
             connection.namespace,
@@ -83,7 +84,7 @@ impl Session {
             ("Signing key", text("/status/signingKey/fingerprint")),
         ];
         if object["status"]["namespaces"].is_array() {
-            let names = array_items(&object["status"]["namespaces"]).map(table::display_value);
+            let names = array_items(&object["status"]["namespaces"]).map(table::format_json_value);
             lines.push(("Namespaces", Vec::from_iter(names).join(", ")));
         }
         try_println!("{}", render_section("Group", &lines));
@@ -113,8 +114,8 @@ impl Session {
 
     pub(super) async fn show_encrypt_status(&self, pod: &str) -> Result<ExitCode, CommandError> {
         let pod = object_reference::resolve_pod(&self.connection, pod).await?;
-        let mut state = member::fetch_state(&self.connection, &pod).await?;
-        addresses::resolve_offender_names(&self.connection, [&mut state]).await;
+        let mut state = member::fetch_status_report(&self.connection, &pod).await?;
+        addresses::resolve_dropped_packet_sources(&self.connection, [&mut state]).await;
         if self.output.is_structured() {
             try_print!("{}", render_structured(self.output, &state));
             return Ok(ExitCode::SUCCESS);

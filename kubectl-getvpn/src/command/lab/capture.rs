@@ -12,28 +12,29 @@ use super::output;
 use crate::cli::OutputFormat;
 use crate::cluster::table::render_structured;
 use crate::command::exit_code_for_checks;
-use testbed::capture::{CaptureFile, Frame, LiveCapture, TrafficAuditor};
+use testbed::capture::{Frame, LiveCapture, PcapngWriter, TrafficAuditor};
 use testbed::error::LabError;
 use testbed::namespace;
 use testbed::state::Lab;
 
 /// A pcapng file being written, with a map from kernel interface index to pcapng interface ID.
 struct PcapngRecorder {
-    file: CaptureFile<BufWriter<File>>,
+    file: PcapngWriter<BufWriter<File>>,
     interface_ids: HashMap<usize, u32>,
     path: PathBuf,
 }
 
 impl PcapngRecorder {
     fn new(lab: &Lab, path: &Path) -> Result<Self, LabError> {
-        let names = lab.core_interfaces();
-        let interface_ids = namespace::interface_indices(&lab.lab_name().core_namespace(), &names)?
-            .into_iter()
-            .zip(0_u32..)
-            .collect();
-        let out = File::create(path).map_err(LabError::file_context("create", path))?;
-        let file = CaptureFile::new(BufWriter::new(out), &names)
-            .map_err(LabError::file_context("write", path))?;
+        let names = lab.core_router_interface_names();
+        let interface_ids =
+            namespace::interface_indices(&lab.lab_name().core_router_netns_name(), &names)?
+                .into_iter()
+                .zip(0_u32..)
+                .collect();
+        let out = File::create(path).map_err(LabError::wrap_file_error("create", path))?;
+        let file = PcapngWriter::new(BufWriter::new(out), &names)
+            .map_err(LabError::wrap_file_error("write", path))?;
         Ok(Self {
             file,
             interface_ids,
@@ -49,11 +50,11 @@ impl PcapngRecorder {
         };
         self.file
             .write_packet(*interface_id, frame.time, frame.bytes)
-            .map_err(LabError::file_context("write", &self.path))
+            .map_err(LabError::wrap_file_error("write", &self.path))
     }
 }
 
-pub(super) fn capture(
+pub(super) fn capture_packets(
     lab: &Lab,
     write: Option<&Path>,
     (duration, count): (Duration, u64),
@@ -66,7 +67,7 @@ pub(super) fn capture(
     let state = (TrafficAuditor::new(lab, &[]), recording);
     let mut seen = 0;
     let live = LiveCapture::start(
-        &lab.lab_name().core_namespace(),
+        &lab.lab_name().core_router_netns_name(),
         state,
         move |(audit, recording), frame| {
             if seen == count {
@@ -91,13 +92,13 @@ pub(super) fn capture(
         recording
             .file
             .finish()
-            .map_err(LabError::file_context("write", &recording.path))?;
+            .map_err(LabError::wrap_file_error("write", &recording.path))?;
     }
-    let report = audit.report(dropped);
+    let report = audit.build_report(dropped);
     if output.is_structured() {
         try_print!("{}", render_structured(output, &report));
     } else {
         output::print_capture_report(&report)?;
     }
-    Ok(exit_code_for_checks(report.is_clean()))
+    Ok(exit_code_for_checks(report.has_passed_audit()))
 }

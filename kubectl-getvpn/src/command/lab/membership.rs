@@ -23,7 +23,7 @@ fn find_member<'a>(lab: &'a Lab, name: &str) -> Result<&'a Node, LabError> {
     )))
 }
 
-pub(super) fn admit(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
+pub(super) fn readmit_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     let node = find_member(lab, name)?;
     let request = AdmitRequest {
         member: node.identity.clone(),
@@ -36,14 +36,14 @@ pub(super) fn admit(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     }
     if node.is_running() {
         // Trigger registration now instead of waiting for the member's next retry.
-        control::request(node, "POST", "/v1/reregister")?;
+        control::send_request(node, "POST", "/v1/reregister")?;
         node_control::wait_ready(lab, name, READMISSION_TIMEOUT)?;
     }
     try_println!("{name} may register again in {}", node.groups.join(", "));
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn evict(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
+pub(super) fn evict_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     let node = find_member(lab, name)?;
     let request = EvictRequest {
         member: node.identity.clone(),

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::cli::OutputFormat;
-use crate::cluster::table::{align_columns, array_items, display_value, render_structured};
+use crate::cluster::table::{align_columns, array_items, format_json_value, render_structured};
 use testbed::admin::LabAdminClient;
 use testbed::capture::AuditReport;
 use testbed::control;
@@ -42,7 +42,10 @@ pub(crate) fn print_status(lab: &Lab, output: OutputFormat) -> Result<(), LabErr
 }
 
 fn fetch_key_server_status(admin: &LabAdminClient, node: &Node) -> Value {
-    let status = node.is_running().then(|| admin.status(node).ok()).flatten();
+    let status = node
+        .is_running()
+        .then(|| admin.fetch_status(node).ok())
+        .flatten();
     json!({
         "name": node.name,
         "running": node.is_running(),
@@ -56,7 +59,7 @@ fn fetch_key_server_status(admin: &LabAdminClient, node: &Node) -> Value {
 fn fetch_member_status(node: &Node) -> Value {
     let status = node
         .is_running()
-        .then(|| control::status(node).ok())
+        .then(|| control::fetch_status(node).ok())
         .flatten();
     json!({
         "name": node.name,
@@ -75,7 +78,7 @@ fn sum_counters(counters: &Value) -> u64 {
 
 fn render_key_server_table(key_servers: &[Value], wide: bool) -> String {
     let headings = "KEY SERVER\tROLE\tPRIORITY\tTERM\tAPPLIED\tMEMBERS\tNEXT REKEY";
-    let mut rows = vec![header_row(
+    let mut rows = vec![build_header_row(
         headings,
         wide.then_some("IDENTITY\tREGISTRATION"),
     )];
@@ -87,25 +90,25 @@ fn render_key_server_table(key_servers: &[Value], wide: bool) -> String {
             // Show a Raft non-voter as "Learner" instead of "Secondary". A learner cannot become
             // the primary (Raft leader), even if all voters are down.
             _ if is_non_voter(server) => "Learner".to_owned(),
-            (_, role) => display_value(role),
+            (_, role) => format_json_value(role),
         };
         let numbers = |field: &'static str| {
             array_items(&status["groups"]).filter_map(move |it| it[field].as_u64())
         };
         let next = numbers("nextRekeyMs").min();
         let mut row = vec![
-            display_value(&server["name"]),
+            format_json_value(&server["name"]),
             role,
-            display_value(&server["priority"]),
-            display_value(&status["term"]),
-            display_value(&status["appliedIndex"]),
+            format_json_value(&server["priority"]),
+            format_json_value(&status["term"]),
+            format_json_value(&status["appliedIndex"]),
             numbers("members").sum::<u64>().to_string(),
             next.map_or_else(|| "-".to_owned(), |next| format!("{} s", next / 1000)),
         ];
         if wide {
             row.extend([
-                display_value(&server["identity"]),
-                display_value(&server["registration"]),
+                format_json_value(&server["identity"]),
+                format_json_value(&server["registration"]),
             ]);
         }
         rows.push(row);
@@ -114,7 +117,7 @@ fn render_key_server_table(key_servers: &[Value], wide: bool) -> String {
 }
 
 /// Builds a table's header row from tab-separated column names.
-fn header_row(always: &str, wide: Option<&str>) -> Vec<String> {
+fn build_header_row(always: &str, wide: Option<&str>) -> Vec<String> {
     always.split('\t').chain(wide).map(str::to_owned).collect()
 }
 
@@ -127,7 +130,7 @@ fn is_non_voter(server: &Value) -> bool {
 
 /// Formats the value of the REGISTERED column for one member and group. Includes the reason if the
 /// member is not registered.
-fn registration_cell(member: &Value, group: &Value) -> String {
+fn format_registration_status(member: &Value, group: &Value) -> String {
     let keys = group["trafficKeys"].as_array();
     match (&member["running"], &group["registered"]) {
         (Value::Bool(false), _) => "down".to_owned(),
@@ -145,7 +148,7 @@ fn registration_cell(member: &Value, group: &Value) -> String {
 /// The UNMATCHED column counts plaintext packets whose source address matches no rule.
 fn render_member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String {
     let headings = "MEMBER\tADDRESS\tGROUP\tREGISTERED\tKEY SERVER\tSENDER-ID\tSENT\tRECEIVED\tDROPS\tCLEAR DROPPED\tUNMATCHED";
-    let mut rows = vec![header_row(headings, wide.then_some("TRAFFIC KEYS"))];
+    let mut rows = vec![build_header_row(headings, wide.then_some("TRAFFIC KEYS"))];
     for member in members {
         let status = &member["status"];
         // Compute three totals: packets dropped by the data path, plaintext packets dropped by the
@@ -157,25 +160,25 @@ fn render_member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) ->
         for group in memberships.map_or(&[Value::Null][..], Vec::as_slice) {
             let named = groups.iter().find(|(id, _)| group["groupID"] == *id);
             let mut row = vec![
-                display_value(&member["name"]),
-                display_value(&member["address"]),
+                format_json_value(&member["name"]),
+                format_json_value(&member["address"]),
                 named.map_or_else(
-                    || display_value(&group["groupID"]),
+                    || format_json_value(&group["groupID"]),
                     |(_, name)| (*name).to_owned(),
                 ),
-                registration_cell(member, group),
-                display_value(&group["keyServer"]),
-                display_value(&group["senderID"]),
-                display_value(&status["packets"]["sent"]),
-                display_value(&status["packets"]["received"]),
+                format_registration_status(member, group),
+                format_json_value(&group["keyServer"]),
+                format_json_value(&group["senderID"]),
+                format_json_value(&status["packets"]["sent"]),
+                format_json_value(&status["packets"]["received"]),
             ];
             row.extend(drops.map(|count| count.to_string()));
             if wide {
                 let key = |it: &Value| {
                     format!(
                         "{}({})",
-                        display_value(&it["spi"]),
-                        display_value(&it["phase"])
+                        format_json_value(&it["spi"]),
+                        format_json_value(&it["phase"])
                     )
                 };
                 row.push(Vec::from_iter(array_items(&group["trafficKeys"]).map(key)).join(","));

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use ipnet::IpNet;
 
 use super::address;
-use super::grammar::{expand_keyword, is_one_of};
+use super::grammar::{expand_keyword, matches_any_keyword};
 use super::port::{self, TCP, UDP};
 
 /// A parsed ACL entry.
@@ -52,7 +52,7 @@ const INVALID_ADDRESS: ParseError = "invalid address";
 const MASK_TOO_COMPLEX: ParseError = "the wildcard mask expands to too many separate prefixes";
 const INVALID_PORT: ParseError = "invalid port";
 const MISSING_MASK: ParseError = "missing wildcard mask, which only standard access lists may omit";
-const EMPTY_PORTS: ParseError = "the port range is empty, so the entry never matches";
+const EMPTY_PORT_RANGE: ParseError = "the port range is empty, so the entry never matches";
 
 impl AclEndpoint {
     fn from_nets(nets: Vec<IpNet>) -> Self {
@@ -93,7 +93,9 @@ impl<'a> WordCursor<'a> {
     }
 
     pub(super) fn consume_keyword(&mut self, keyword: &str) -> bool {
-        let found = self.peek().is_some_and(|word| is_one_of(word, &[keyword]));
+        let found = self
+            .peek()
+            .is_some_and(|word| matches_any_keyword(word, &[keyword]));
         if found {
             self.next();
         }
@@ -102,8 +104,13 @@ impl<'a> WordCursor<'a> {
 }
 
 /// Creates an ACL entry with default values (`deny any any`), for the parser to fill in.
-fn initial_entry(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> AclEntry {
-    let anywhere = AclEndpoint::from_nets(vec![address::match_all_prefix(ipv6)]);
+fn build_default_acl_entry(
+    line: usize,
+    sequence: Option<u32>,
+    words: &[String],
+    ipv6: bool,
+) -> AclEntry {
+    let anywhere = AclEndpoint::from_nets(vec![address::any_address_prefix(ipv6)]);
     AclEntry {
         line,
         text: words.join(" "),
@@ -116,18 +123,18 @@ fn initial_entry(line: usize, sequence: Option<u32>, words: &[String], ipv6: boo
 }
 
 /// Parses an extended ACL entry, starting at `permit` or `deny`.
-pub(super) fn parse_extended(
+pub(super) fn parse_extended_acl_entry(
     line: usize,
     sequence: Option<u32>,
     words: &[String],
     ipv6: bool,
 ) -> Result<AclEntry, ParseError> {
-    let mut entry = initial_entry(line, sequence, words, ipv6);
+    let mut entry = build_default_acl_entry(line, sequence, words, ipv6);
     let mut words = WordCursor::new(words);
     entry.permit = parse_action(&mut words)?;
     match parse_selector(&mut entry, &mut words, ipv6) {
         Ok(()) => {}
-        Err(error) if entry.permit && error != EMPTY_PORTS => entry.parse_error = Some(error),
+        Err(error) if entry.permit && error != EMPTY_PORT_RANGE => entry.parse_error = Some(error),
         Err(error) => return Err(error),
     }
     Ok(entry)
@@ -164,12 +171,12 @@ fn parse_selector(
 
 /// Parses a standard ACL entry, starting at `permit` or `deny`. Standard entries match only the
 /// source.
-pub(super) fn parse_standard(
+pub(super) fn parse_standard_acl_entry(
     line: usize,
     sequence: Option<u32>,
     words: &[String],
 ) -> Result<AclEntry, ParseError> {
-    let mut entry = initial_entry(line, sequence, words, false);
+    let mut entry = build_default_acl_entry(line, sequence, words, false);
     let mut words = WordCursor::new(words);
     words.standard = true;
     entry.permit = parse_action(&mut words)?;
@@ -197,8 +204,8 @@ fn parse_endpoint(words: &mut WordCursor<'_>, ipv6: bool) -> Result<AclEndpoint,
     let keyword = expand_keyword(word, ["any", "any4", "any6", "host", "object-group"]);
     let keyword = keyword.or_else(|| expand_keyword(word, ["any"]));
     let nets = match keyword.unwrap_or(word) {
-        "any" | "any4" | "any6" if ipv6 => vec![address::match_all_prefix(true)],
-        "any" | "any4" => vec![address::match_all_prefix(false)],
+        "any" | "any4" | "any6" if ipv6 => vec![address::any_address_prefix(true)],
+        "any" | "any4" => vec![address::any_address_prefix(false)],
         "host" => {
             let address = words.next().ok_or(UNEXPECTED_END)?;
             let address: std::net::IpAddr = address.parse().map_err(|_| INVALID_ADDRESS)?;
@@ -222,7 +229,7 @@ fn parse_endpoint(words: &mut WordCursor<'_>, ipv6: bool) -> Result<AclEndpoint,
             match words.peek().and_then(|mask| mask.parse::<Ipv4Addr>().ok()) {
                 Some(mask) => {
                     words.next();
-                    address::wildcard_prefixes(address, mask).unwrap_or_else(|| {
+                    address::wildcard_mask_to_prefixes(address, mask).unwrap_or_else(|| {
                         words.widened = true;
                         vec![address::covering_prefix(address, mask)]
                     })
@@ -258,10 +265,10 @@ pub(super) fn parse_ports(words: &mut WordCursor<'_>) -> Result<Vec<(u16, u16)>,
         let (first, last) = (number(words)?, number(words)?);
         vec![(first.min(last), first.max(last))]
     } else if words.consume_keyword("gt") {
-        let first = number(words)?.checked_add(1).ok_or(EMPTY_PORTS)?;
+        let first = number(words)?.checked_add(1).ok_or(EMPTY_PORT_RANGE)?;
         vec![(first, u16::MAX)]
     } else if words.consume_keyword("lt") {
-        let last = number(words)?.checked_sub(1).ok_or(EMPTY_PORTS)?;
+        let last = number(words)?.checked_sub(1).ok_or(EMPTY_PORT_RANGE)?;
         vec![(0, last)]
     } else if words.consume_keyword("neq") {
         let mut excluded = numbers(words)?;
@@ -292,7 +299,7 @@ fn parse_conditions(words: &mut WordCursor<'_>) -> Vec<String> {
         // Ignore the hit count, such as `(5 matches)`, that `show access-lists` appends to an
         // entry.
         .take_while(|word| !word.starts_with('('))
-        .filter(|word| !is_one_of(word, &["log", "log-input"]))
+        .filter(|word| !matches_any_keyword(word, &["log", "log-input"]))
         .map(str::to_owned)
         .collect()
 }
@@ -303,7 +310,7 @@ mod tests {
 
     fn parse(text: &str) -> Result<AclEntry, ParseError> {
         let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-        parse_extended(1, None, &words, text.contains("ipv6"))
+        parse_extended_acl_entry(1, None, &words, text.contains("ipv6"))
     }
 
     #[test]
@@ -323,7 +330,7 @@ mod tests {
             let entry = parse(text).expect(text);
             assert_eq!(entry.destination.ports, expected, "{text}");
         }
-        assert_eq!(parse("permit tcp any any gt 65535"), Err(EMPTY_PORTS));
+        assert_eq!(parse("permit tcp any any gt 65535"), Err(EMPTY_PORT_RANGE));
     }
 
     #[test]
@@ -338,6 +345,6 @@ mod tests {
         );
         assert_eq!(entry.conditions, ["established"]);
         let entry = parse("permit ipv6 2001:db8::/32 any").expect("an entry");
-        assert_eq!(entry.destination.nets, [address::match_all_prefix(true)]);
+        assert_eq!(entry.destination.nets, [address::any_address_prefix(true)]);
     }
 }

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Net};
 
 /// Maximum number of prefixes that one wildcard mask or range may expand to.
-pub(super) const MAX_PREFIXES: usize = 16;
+pub(super) const MAX_EXPANDED_PREFIXES: usize = 16;
 
 /// Returns `::/0` if `ipv6` is set, and `0.0.0.0/0` otherwise.
-pub(super) fn match_all_prefix(ipv6: bool) -> IpNet {
+pub(super) fn any_address_prefix(ipv6: bool) -> IpNet {
     if ipv6 {
         IpNet::V6(Ipv6Net::default())
     } else {
@@ -19,7 +19,7 @@ pub(super) fn match_all_prefix(ipv6: bool) -> IpNet {
 /// Converts an address and a wildcard mask (set bits are "don't care") to prefixes. A
 /// non-contiguous mask expands to several prefixes. Returns `None` if there would be more than
 /// [`MAX_EXPANDED_PREFIXES`].
-pub(super) fn wildcard_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> {
+pub(super) fn wildcard_mask_to_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> {
     let (address, mask) = (u32::from(address), u32::from(mask));
     let trailing = mask.trailing_ones();
     let length = u8::try_from(32_u32.saturating_sub(trailing)).ok()?;
@@ -28,7 +28,7 @@ pub(super) fn wildcard_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec
     // prefixes.
     for bit in (trailing..32).filter(|bit| mask & (1 << bit) != 0) {
         starts.extend(starts.clone().iter().map(|start| start | (1 << bit)));
-        if starts.len() > MAX_PREFIXES {
+        if starts.len() > MAX_EXPANDED_PREFIXES {
             return None;
         }
     }
@@ -40,7 +40,8 @@ pub(super) fn wildcard_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec
 /// `mask`.
 pub(super) fn covering_prefix(address: Ipv4Addr, mask: Ipv4Addr) -> IpNet {
     let length = u8::try_from(u32::from(mask).leading_zeros()).unwrap_or(0);
-    Ipv4Net::new(address, length).map_or_else(|_| match_all_prefix(false), |net| net.trunc().into())
+    Ipv4Net::new(address, length)
+        .map_or_else(|_| any_address_prefix(false), |net| net.trunc().into())
 }
 
 /// Converts an address and a subnet mask to a prefix. Returns `None` if the mask is not contiguous.
@@ -51,15 +52,15 @@ pub(super) fn prefix_from_netmask(address: Ipv4Addr, mask: Ipv4Addr) -> Option<I
 
 /// Returns the prefixes that cover exactly `first..=last`. Returns `None` if the range is reversed
 /// or needs too many prefixes.
-pub(super) fn range_prefixes(first: Ipv4Addr, last: Ipv4Addr) -> Option<Vec<IpNet>> {
+pub(super) fn address_range_to_prefixes(first: Ipv4Addr, last: Ipv4Addr) -> Option<Vec<IpNet>> {
     if first > last {
         return None;
     }
     let nets: Vec<IpNet> = Ipv4Subnets::new(first, last, 0)
-        .take(MAX_PREFIXES + 1)
+        .take(MAX_EXPANDED_PREFIXES + 1)
         .map(IpNet::V4)
         .collect();
-    (nets.len() <= MAX_PREFIXES).then_some(nets)
+    (nets.len() <= MAX_EXPANDED_PREFIXES).then_some(nets)
 }
 
 /// Parses an IPv6 prefix and clears its host bits.
@@ -69,7 +70,7 @@ pub(super) fn parse_ipv6_prefix(text: &str) -> Option<IpNet> {
 }
 
 /// Returns the prefixes that remain after removing `excluded` from `prefix`.
-pub(super) fn subtract(prefix: IpNet, excluded: IpNet) -> Vec<IpNet> {
+pub(super) fn subtract_prefix(prefix: IpNet, excluded: IpNet) -> Vec<IpNet> {
     if excluded.contains(&prefix) {
         return Vec::new();
     }
@@ -80,7 +81,9 @@ pub(super) fn subtract(prefix: IpNet, excluded: IpNet) -> Vec<IpNet> {
         .subnets(prefix.prefix_len() + 1)
         .into_iter()
         .flatten();
-    halves.flat_map(|half| subtract(half, excluded)).collect()
+    halves
+        .flat_map(|half| subtract_prefix(half, excluded))
+        .collect()
 }
 
 /// Returns whether `address` is a multicast address outside the link-local block 224.0.0.0/24.
@@ -116,22 +119,26 @@ mod tests {
             ("10.0.0.0", "0.0.2.255", &["10.0.0.0/24", "10.0.2.0/24"]),
             ("10.0.1.7", "0.255.0.0", &[]),
         ] {
-            let found = wildcard_prefixes(ip(address), ip(mask)).unwrap_or_default();
+            let found = wildcard_mask_to_prefixes(ip(address), ip(mask)).unwrap_or_default();
             assert_eq!(found, nets(expected), "{address} {mask}");
         }
     }
 
     #[test]
     fn ranges_and_subtraction_are_exact() {
-        let found = range_prefixes(ip("10.0.0.1"), ip("10.0.0.4")).expect("few prefixes");
+        let found =
+            address_range_to_prefixes(ip("10.0.0.1"), ip("10.0.0.4")).expect("few prefixes");
         assert_eq!(found, nets(&["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/32"]));
-        assert_eq!(range_prefixes(ip("10.0.0.2"), ip("10.0.0.1")), None);
+        assert_eq!(
+            address_range_to_prefixes(ip("10.0.0.2"), ip("10.0.0.1")),
+            None
+        );
         let prefix: IpNet = "10.0.0.0/30".parse().expect("a net");
         let excluded: IpNet = "10.0.0.2/32".parse().expect("a net");
         assert_eq!(
-            subtract(prefix, excluded),
+            subtract_prefix(prefix, excluded),
             nets(&["10.0.0.0/31", "10.0.0.3/32"])
         );
-        assert_eq!(subtract(excluded, prefix), nets(&[]));
+        assert_eq!(subtract_prefix(excluded, prefix), nets(&[]));
     }
 }

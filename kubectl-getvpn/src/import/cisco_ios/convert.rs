@@ -14,40 +14,40 @@ mod timing;
 
 use std::net::IpAddr;
 
-use operator_core::group::Reason;
+use operator_core::group::RejectionReason;
 use operator_core::{namespace, policy};
 
-use super::Import;
-use super::device::{Device, Group, GroupIdentity, ServerLocalBlock};
-use super::note::{Note, Notes, Severity};
-use crate::import::yaml::Node;
+use super::ImportOutput;
+use super::device::{Device, GdoiGroupBlock, GroupIdentity, ServerLocalBlock};
+use super::note::{ImportNote, ImportNotes, Severity};
+use crate::import::yaml::YamlNode;
 use name::NameAllocator;
 
 /// An IOS group to convert, with the configurations of its key servers. There is always at least
 /// one key server.
-struct GroupPlan<'a> {
+struct ImportedGroup<'a> {
     /// Name of the GetVpnGroup.
     name: String,
     identity: GroupIdentity,
     /// The configurations of the group's key servers. The first entry provides the policy.
-    servers: Vec<(&'a Device, &'a Group, &'a ServerLocalBlock)>,
+    servers: Vec<(&'a Device, &'a GdoiGroupBlock, &'a ServerLocalBlock)>,
     /// Key server addresses, indexed by StatefulSet ordinal. An unknown address is `None`.
     addresses: Vec<Option<IpAddr>>,
     /// The group's ACLs, split into permit and deny rules because GDOI distributes only permit
     /// rules. Set only if Cisco routers will join the group.
-    split: Option<routers::SplitPolicy>,
+    split: Option<routers::PermitAndDenyRules>,
 }
 
-impl<'a> GroupPlan<'a> {
+impl<'a> ImportedGroup<'a> {
     /// Returns the first key server, whose configuration provides the group's policy.
-    fn first_server(&self) -> (&'a Device, &'a Group, &'a ServerLocalBlock) {
+    fn first_server(&self) -> (&'a Device, &'a GdoiGroupBlock, &'a ServerLocalBlock) {
         // Take the first element. This cannot panic, because `servers` is never empty.
         self.servers[0]
     }
 }
 
-pub(super) fn build_objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> {
-    let plans = build_plans(devices, notes);
+pub(super) fn build_custom_resources(devices: &[Device], notes: &mut ImportNotes) -> Vec<YamlNode> {
+    let plans = collect_imported_groups(devices, notes);
     let mut objects = Vec::new();
     let mut associations = Vec::new();
     let mut names = NameAllocator::default();
@@ -65,8 +65,11 @@ pub(super) fn build_objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> 
 
 /// Collects the groups that the key server configurations define. Definitions with the same IOS
 /// group identity are merged.
-fn build_plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<GroupPlan<'a>> {
-    let mut plans: Vec<GroupPlan<'a>> = Vec::new();
+fn collect_imported_groups<'a>(
+    devices: &'a [Device],
+    notes: &mut ImportNotes,
+) -> Vec<ImportedGroup<'a>> {
+    let mut plans: Vec<ImportedGroup<'a>> = Vec::new();
     let mut names = NameAllocator::default();
     for device in devices {
         for group in &device.groups {
@@ -90,7 +93,7 @@ fn build_plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<GroupPlan<'a
                     notes.add(device.source, group.line, Severity::Hint, message);
                     plan.servers.push((device, group, server));
                 }
-                None => plans.push(GroupPlan {
+                None => plans.push(ImportedGroup {
                     name: names.allocate(&group.name, 49),
                     identity,
                     servers: vec![(device, group, server)],
@@ -108,8 +111,8 @@ fn build_plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<GroupPlan<'a
 
 /// Validates the generated resources as the operator would. Returns the errors and warnings as
 /// messages for the user.
-pub(super) fn validate_output(import: &Import) -> Vec<Note> {
-    let note = |severity, message: String| Note {
+pub(super) fn validate_output(import: &ImportOutput) -> Vec<ImportNote> {
+    let note = |severity, message: String| ImportNote {
         source: "result".to_owned(),
         line: 0,
         severity,
@@ -122,16 +125,16 @@ pub(super) fn validate_output(import: &Import) -> Vec<Note> {
         Ok(manifests) => manifests,
         Err(errors) => return vec![note(Severity::Lost, errors.to_string())],
     };
-    let validation = namespace::validate(
+    let validation = namespace::validate_resources(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
-    let mut notes: Vec<Note> = validation
+    let mut notes: Vec<ImportNote> = validation
         .rejections()
         // Ignore references to a missing group, because the user may import that group's key server
         // configuration separately.
-        .filter(|rejection| rejection.reason != Reason::GroupNotFound)
+        .filter(|rejection| rejection.reason != RejectionReason::GroupNotFound)
         .map(|rejection| {
             note(
                 Severity::Lost,

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 
 use super::acl_entry::AclEntry;
-use super::service::Service;
+use super::service::ProtocolAndPorts;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Device {
@@ -14,13 +14,13 @@ pub(super) struct Device {
     pub(super) source: usize,
     pub(super) hostname: Option<String>,
     /// The `crypto gdoi group` blocks.
-    pub(super) groups: Vec<Group>,
+    pub(super) groups: Vec<GdoiGroupBlock>,
     /// Access lists by name or number.
     pub(super) access_lists: BTreeMap<String, AccessList>,
     /// The `object-group network` blocks, by name.
     pub(super) object_groups: BTreeMap<String, ObjectGroup<IpNet>>,
     /// The `object-group service` blocks, by name.
-    pub(super) service_groups: BTreeMap<String, ObjectGroup<Service>>,
+    pub(super) service_groups: BTreeMap<String, ObjectGroup<ProtocolAndPorts>>,
     /// The `crypto ipsec transform-set` definitions, by name.
     pub(super) transform_sets: BTreeMap<String, TransformSet>,
     /// The `crypto ipsec profile` blocks, by name.
@@ -39,7 +39,7 @@ pub(super) struct Device {
     /// Interfaces without a crypto map.
     pub(super) other_interfaces: Vec<Interface>,
     /// Global lifetimes from `crypto ipsec security-association lifetime`.
-    pub(super) lifetimes: Lifetimes,
+    pub(super) lifetimes: SaLifetimes,
     /// Whether `crypto ipsec security-association replay disable` is set.
     pub(super) replay_disabled: bool,
 }
@@ -73,12 +73,12 @@ pub(super) struct IpsecProfile {
     pub(super) line: usize,
     /// Name of the profile's transform set.
     pub(super) transform_set: Option<String>,
-    pub(super) lifetimes: Lifetimes,
+    pub(super) lifetimes: SaLifetimes,
 }
 
 /// Configured traffic key lifetimes, each with its line number.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Lifetimes {
+pub(super) struct SaLifetimes {
     pub(super) seconds: Option<(usize, i64)>,
     /// Line number and SA lifetime in kilobytes. The lifetime is `None` if IOS has
     /// `kilobytes disable`.
@@ -108,7 +108,7 @@ pub(super) struct IkeSettings {
     /// The argument of `crypto isakmp identity`.
     pub(super) identity: Option<String>,
     /// Dead peer detection settings from `crypto isakmp keepalive`.
-    pub(super) keepalive: Option<Keepalive>,
+    pub(super) keepalive: Option<DeadPeerDetectionSettings>,
 }
 
 /// A `crypto isakmp policy` or `crypto ikev2 proposal` block.
@@ -130,7 +130,7 @@ pub(super) struct IkePolicy {
 
 /// Dead peer detection (DPD) settings from `crypto isakmp keepalive`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Keepalive {
+pub(super) struct DeadPeerDetectionSettings {
     pub(super) line: usize,
     /// Seconds between DPD messages.
     pub(super) seconds: i64,
@@ -142,7 +142,7 @@ pub(super) struct Keepalive {
 
 /// A `crypto gdoi group` block.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Group {
+pub(super) struct GdoiGroupBlock {
     pub(super) line: usize,
     pub(super) name: String,
     /// The IOS command that opens this block, such as `crypto gdoi group NAME`.

@@ -6,16 +6,16 @@ mod ike;
 mod ipsec;
 mod member;
 
-use super::Source;
+use super::IosConfigFile;
 use super::device::Device;
-use super::note::{Notes, Severity};
+use super::note::{ImportNotes, Severity};
 use super::running_config;
 use super::statement::Statement;
 
 /// Parser state: the device being built and the import notes.
 pub(super) struct DeviceParser<'a> {
     device: Device,
-    notes: &'a mut Notes,
+    notes: &'a mut ImportNotes,
     /// Whether the routers are kept as GDOI members (`--keep-routers`).
     keep_routers: bool,
 }
@@ -46,9 +46,9 @@ impl DeviceParser<'_> {
 
 /// Parses each source into a device, skipping commands that are unrelated to GET VPN.
 pub(super) fn parse_devices(
-    sources: &[Source<'_>],
+    sources: &[IosConfigFile<'_>],
     keep_routers: bool,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> Vec<Device> {
     let read = sources.iter().map(|source| {
         let device = Device {
@@ -79,14 +79,14 @@ impl DeviceParser<'_> {
                 self.device.hostname = Some(statement.word(1).to_owned());
             }
             ("crypto", "gdoi" | "gkm", "group") => self.parse_group(statement),
-            ("crypto", "isakmp", _) => self.parse_isakmp(statement),
+            ("crypto", "isakmp", _) => self.parse_isakmp_command(statement),
             ("crypto", "ikev2", "proposal") => self.parse_ikev2_proposal(statement),
             ("crypto", "ikev2", "profile") => self.parse_ikev2_profile(statement),
             ("crypto", "ikev2", "keyring") => self.parse_ikev2_keyring(statement),
             ("crypto", "identity", _) => self.parse_crypto_identity(statement),
             ("crypto", "ipsec", "transform-set") => self.parse_transform_set(statement),
             ("crypto", "ipsec", "profile") => self.parse_ipsec_profile(statement),
-            ("crypto", "ipsec", "security-association") => self.parse_ipsec_global(statement),
+            ("crypto", "ipsec", "security-association") => self.parse_global_sa_setting(statement),
             ("crypto", "map", _) => self.parse_crypto_map(statement),
             ("ip" | "ipv6", "access-list", _) => self.parse_access_list(statement),
             ("object-group", "service", _) => self.parse_service_group(statement),

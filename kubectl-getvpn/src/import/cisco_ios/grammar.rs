@@ -3,12 +3,12 @@
 mod commands;
 
 use commands::{
-    CommandPatterns, GLOBAL_COMMANDS, UNRELATED_INTERFACE_KEYWORDS, UNRELATED_KEYWORDS,
+    CommandPatterns, GLOBAL_COMMANDS, NON_GETVPN_INTERFACE_KEYWORDS, NON_GETVPN_KEYWORDS,
 };
 
 /// The IOS configuration modes that are relevant to GET VPN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum ConfigMode {
     #[default]
     Global,
     Group,
@@ -38,7 +38,7 @@ pub(super) struct MatchedCommand {
     pub(super) complete: bool,
 }
 
-impl Mode {
+impl ConfigMode {
     const ALL: [Self; 17] = [
         Self::Global,
         Self::Group,
@@ -60,7 +60,7 @@ impl Mode {
     ];
 
     /// Returns the IOS submode that a command enters, if any. `self` is the current mode.
-    pub(super) fn submode(self, words: &[String]) -> Option<Self> {
+    pub(super) fn submode_entered_by(self, words: &[String]) -> Option<Self> {
         let word = |index: usize| words.get(index).map_or("", String::as_str);
         let mode = match (self, word(0), word(1), word(2)) {
             (Self::Global, "crypto", "gdoi" | "gkm", "group") => Self::Group,
@@ -161,7 +161,7 @@ fn match_patterns(commands: CommandPatterns, words: &[String]) -> Option<Matched
 }
 
 /// Returns whether `word` equals one of `keywords`, ignoring case.
-pub(super) fn is_one_of(word: &str, keywords: &[&str]) -> bool {
+pub(super) fn matches_any_keyword(word: &str, keywords: &[&str]) -> bool {
     keywords.iter().any(|it| word.eq_ignore_ascii_case(it))
 }
 
@@ -193,7 +193,7 @@ pub(super) fn expand_keyword<'a>(
 pub(super) fn is_unrelated_command(word: &str, on_interface: bool) -> bool {
     let word = word.to_ascii_lowercase();
     let among = |words: &str| words.split(' ').any(|it| it == word);
-    among(UNRELATED_KEYWORDS) && !(on_interface && among(UNRELATED_INTERFACE_KEYWORDS))
+    among(NON_GETVPN_KEYWORDS) && !(on_interface && among(NON_GETVPN_INTERFACE_KEYWORDS))
 }
 
 /// Returns whether a known top-level IOS command starts with `word`. If `exact` is false, `word`
@@ -202,18 +202,18 @@ pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
     let getvpn_keywords = GLOBAL_COMMANDS
         .iter()
         .filter_map(|command| command.split(' ').next());
-    expand_keyword(word, getvpn_keywords.chain(UNRELATED_KEYWORDS.split(' ')))
+    expand_keyword(word, getvpn_keywords.chain(NON_GETVPN_KEYWORDS.split(' ')))
         .is_some_and(|keyword| !exact || keyword.len() == word.len())
 }
 
 /// Returns whether a known GET VPN command lacks required arguments. Returns `false` if the command
 /// is complete in at least one IOS configuration mode.
-pub(super) fn is_incomplete(words: &[String]) -> bool {
+pub(super) fn is_incomplete_command(words: &[String]) -> bool {
     // Skip the IKEv2 keyring mode. Its `peer NAME` pattern would make a truncated command such as
     // `peer address` look complete.
-    let matched: Vec<MatchedCommand> = Mode::ALL
+    let matched: Vec<MatchedCommand> = ConfigMode::ALL
         .iter()
-        .filter(|mode| **mode != Mode::Ikev2Keyring)
+        .filter(|mode| **mode != ConfigMode::Ikev2Keyring)
         .filter_map(|mode| mode.match_command(words))
         .collect();
     !matched.is_empty() && matched.iter().all(|matched| !matched.complete)
@@ -225,9 +225,9 @@ pub(super) fn is_command_start(words: &[String]) -> bool {
         return false;
     };
     is_unrelated_command(first, false)
-        || is_one_of(first, &["no", "default", "exit", "end", "do", "quit"])
-        || Mode::ALL
+        || matches_any_keyword(first, &["no", "default", "exit", "end", "do", "quit"])
+        || ConfigMode::ALL
             .iter()
-            .filter(|mode| **mode != Mode::ObjectGroup)
+            .filter(|mode| **mode != ConfigMode::ObjectGroup)
             .any(|mode| mode.match_command(words).is_some())
 }

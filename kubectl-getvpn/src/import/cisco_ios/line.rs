@@ -1,6 +1,6 @@
 //! Recognises the non-command parts of a line: prompts, comments, router messages and banners.
 
-use super::grammar::is_one_of;
+use super::grammar::matches_any_keyword;
 
 /// The kind of CLI prompt that precedes a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ pub(super) fn split_words(content: &str) -> Vec<String> {
     let has_free_text = words
         .clone()
         .take(3)
-        .any(|word| is_one_of(&word, &free_text_keywords));
+        .any(|word| matches_any_keyword(&word, &free_text_keywords));
     if has_free_text {
         words.collect()
     } else {
@@ -132,7 +132,7 @@ pub(super) fn banner_end_delimiter(content: &str) -> Option<char> {
 
 /// Returns whether a line is the continuation of a wrapped ACL entry.
 pub(super) fn is_acl_entry_continuation(words: &[String]) -> bool {
-    const MID_ENTRY_KEYWORDS: [&str; 14] = [
+    const ACL_CONTINUATION_KEYWORDS: [&str; 14] = [
         "any",
         "any4",
         "any6",
@@ -150,12 +150,12 @@ pub(super) fn is_acl_entry_continuation(words: &[String]) -> bool {
     ];
     let word_at = |index: usize| words.get(index).map_or("", String::as_str);
     let first = word_at(0);
-    let entry = is_one_of(word_at(1), &["permit", "deny", "remark", "evaluate"]);
+    let entry = matches_any_keyword(word_at(1), &["permit", "deny", "remark", "evaluate"]);
     let kinds = ["network", "service", "ip", "v6-network", "v6-service"];
-    is_one_of(first, &MID_ENTRY_KEYWORDS)
+    matches_any_keyword(first, &ACL_CONTINUATION_KEYWORDS)
         || (first.starts_with(|c: char| c.is_ascii_digit() || c == '.' || c == ':') && !entry)
         || (first.contains("::") && !entry)
-        || (first.eq_ignore_ascii_case("object-group") && !is_one_of(word_at(1), &kinds))
+        || (first.eq_ignore_ascii_case("object-group") && !matches_any_keyword(word_at(1), &kinds))
 }
 
 /// Joins the two parts of a line that the terminal wrapped. Also repairs an IP address that was

@@ -26,7 +26,7 @@ impl fmt::Display for Severity {
 /// A message that tells the user how and why the imported resources differ from the IOS
 /// configuration. It never contains keys or passwords.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct ImportNote {
     /// Name of the input file.
     pub source: String,
     /// Line number, or 0 if the note applies to the whole file.
@@ -36,7 +36,7 @@ pub struct Note {
     pub message: String,
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for ImportNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.source)?;
         if self.line > 0 {
@@ -50,26 +50,32 @@ impl fmt::Display for Note {
 const MAX_NOTES: usize = 5_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct ImportNotes {
     sources: Vec<String>,
-    all: Vec<(usize, Note)>,
+    all: Vec<(usize, ImportNote)>,
     /// Messages about a whole input file. They are printed last.
-    summaries: Vec<Note>,
+    summaries: Vec<ImportNote>,
     /// Fatal problems that prevent the import.
-    pub(super) blockers: Vec<Note>,
+    pub(super) blockers: Vec<ImportNote>,
     /// Number of messages that were discarded because they exceeded `MAX_NOTES`.
     dropped: usize,
 }
 
-impl Notes {
+impl ImportNotes {
     /// Registers an input file and returns its index.
     pub(super) fn add_source(&mut self, source: &str) -> usize {
         self.sources.push(to_single_line(source));
         self.sources.len() - 1
     }
 
-    fn build_note(&self, source: usize, line: usize, severity: Severity, message: &str) -> Note {
-        Note {
+    fn build_note(
+        &self,
+        source: usize,
+        line: usize,
+        severity: Severity,
+        message: &str,
+    ) -> ImportNote {
+        ImportNote {
             source: self.source_name(source).to_owned(),
             line,
             severity,
@@ -115,7 +121,7 @@ impl Notes {
     }
 
     /// Returns all notes sorted by input file and line, followed by the summaries.
-    pub(super) fn finish(mut self) -> Vec<Note> {
+    pub(super) fn finish(mut self) -> Vec<ImportNote> {
         if self.dropped > 0 {
             let message = format!(
                 "{} more notes are not shown; import fewer configurations at a time",

@@ -9,11 +9,11 @@ use operator_core::rule_expansion::{covers_ports, networks_overlap, ports_overla
 use super::acl_entry::{AclEndpoint, AclEntry};
 use super::address;
 use super::device::{AccessList, Device, ObjectGroup};
-use super::note::{Notes, Severity};
-use super::service::Service;
+use super::note::{ImportNotes, Severity};
+use super::service::ProtocolAndPorts;
 
 /// Maximum number of rules that one ACL may expand to.
-pub(super) const MAX_RULES: usize = 10_000;
+pub(super) const MAX_RULES_PER_ACL: usize = 10_000;
 /// Maximum number of port ranges in one getvpn rule.
 const MAX_PORT_RANGES: usize = 16;
 /// Message that the user sees if a `deny` entry cannot be converted.
@@ -22,7 +22,7 @@ const DENY_OMITTED_NOTE: &str = "the entry is omitted so that no additional traf
 const MAX_OBJECT_GROUP_DEPTH: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Rule {
+pub(super) struct AclRule {
     /// Line number in the configuration.
     pub(super) line: usize,
     /// Line numbers of the other ACL entries that were merged into this rule.
@@ -46,9 +46,9 @@ pub(super) struct Rule {
     pub(super) destination_ports: Vec<(u16, u16)>,
 }
 
-impl Rule {
+impl AclRule {
     /// Returns whether the reverse direction needs a separate rule.
-    pub(super) fn needs_mirror(&self) -> bool {
+    pub(super) fn needs_reverse_rule(&self) -> bool {
         let symmetric =
             self.source == self.destination && self.source_ports == self.destination_ports;
         !symmetric && !self.destination.network().is_multicast()
@@ -122,8 +122,8 @@ pub(super) fn expand_acl(
     device: &Device,
     list: &AccessList,
     role: AclRole,
-    notes: &mut Notes,
-) -> Vec<Rule> {
+    notes: &mut ImportNotes,
+) -> Vec<AclRule> {
     for (line, permit, problem) in &list.parse_errors {
         let effect = if *permit {
             ""
@@ -135,27 +135,27 @@ pub(super) fn expand_acl(
     }
     let mut rules = Vec::new();
     for (index, entry) in list.entries.iter().enumerate() {
-        expand_entry(device, entry, role, notes, &mut rules);
-        if rules.len() > MAX_RULES {
+        expand_acl_entry(device, entry, role, notes, &mut rules);
+        if rules.len() > MAX_RULES_PER_ACL {
             let remaining = list.entries.len().saturating_sub(index);
             let message = format!(
-                "the access list expands to more than {MAX_RULES} rules; its last {remaining} entries, from line {} on, are omitted: summarise prefixes",
+                "the access list expands to more than {MAX_RULES_PER_ACL} rules; its last {remaining} entries, from line {} on, are omitted: summarise prefixes",
                 entry.line
             );
             notes.add_summary(device.source, message);
-            rules.truncate(MAX_RULES);
+            rules.truncate(MAX_RULES_PER_ACL);
             break;
         }
     }
     rules
 }
 
-fn expand_entry(
+fn expand_acl_entry(
     device: &Device,
     entry: &AclEntry,
     role: AclRole,
-    notes: &mut Notes,
-    rules: &mut Vec<Rule>,
+    notes: &mut ImportNotes,
+    rules: &mut Vec<AclRule>,
 ) {
     let text = &entry.text;
     let (severity, effect) = match (entry.permit, role) {
@@ -190,7 +190,7 @@ fn expand_entry(
     if let Some(problem) = entry.parse_error {
         note_and_keep(problem);
     }
-    let anywhere = address::match_all_prefix(entry.ipv6);
+    let anywhere = address::any_address_prefix(entry.ipv6);
     let mut nets = |endpoint: &AclEndpoint| match resolve_networks(device, endpoint) {
         Ok(nets) => Some(nets),
         Err(problem) => note_and_keep(&problem).then(|| vec![anywhere]),
@@ -201,7 +201,7 @@ fn expand_entry(
     };
     let services = match resolve_services(device, entry) {
         Ok(services) => services,
-        Err(problem) if note_and_keep(&problem) => vec![Service::default()],
+        Err(problem) if note_and_keep(&problem) => vec![ProtocolAndPorts::default()],
         Err(_) => return,
     };
     let pairs = sources
@@ -211,7 +211,7 @@ fn expand_entry(
         for service in &services {
             for source_ports in chunk_port_ranges(&service.source_ports) {
                 for destination_ports in chunk_port_ranges(&service.destination_ports) {
-                    rules.push(Rule {
+                    rules.push(AclRule {
                         line: entry.line,
                         merged_lines: Vec::new(),
                         text: text.clone(),
@@ -224,7 +224,7 @@ fn expand_entry(
                         source_ports: source_ports.to_vec(),
                         destination_ports: destination_ports.to_vec(),
                     });
-                    if rules.len() > MAX_RULES {
+                    if rules.len() > MAX_RULES_PER_ACL {
                         return;
                     }
                 }
@@ -234,9 +234,9 @@ fn expand_entry(
 }
 
 /// Returns the protocols and ports of an entry, resolving its service object group if it has one.
-fn resolve_services(device: &Device, entry: &AclEntry) -> Result<Vec<Service>, String> {
+fn resolve_services(device: &Device, entry: &AclEntry) -> Result<Vec<ProtocolAndPorts>, String> {
     let Some(name) = &entry.services else {
-        return Ok(vec![Service {
+        return Ok(vec![ProtocolAndPorts {
             protocol: entry.protocol,
             source_ports: entry.source.ports.clone(),
             destination_ports: entry.destination.ports.clone(),
@@ -301,7 +301,7 @@ fn flatten_object_group<T: Clone>(
         for item in &group.items {
             add(&mut items, item.clone());
         }
-        if items.len() > MAX_RULES {
+        if items.len() > MAX_RULES_PER_ACL {
             return Err(format!(
                 "the object group `{name}` has too many entries to import"
             ));

@@ -7,13 +7,13 @@
 mod access_list;
 mod name;
 
-use super::grammar::{self, Mode};
+use super::grammar::{self, ConfigMode};
 use super::line::{self, Prompt};
 use super::statement::Statement;
 use super::text;
-use access_list::{is_remark, number_at, strip_sequence_number};
-use name::block_key;
+use access_list::{is_remark, parse_number_at, strip_sequence_number};
 pub(super) use name::canonical_interface_name;
+use name::config_block_id;
 
 /// The running configuration being built, and the current configuration mode.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ pub(super) fn parse_configuration(text: &str) -> Vec<Statement> {
         }
         if prompt == Prompt::None
             && let Some(previous) = &mut pending
-            && is_continuation(&previous.words, &words)
+            && continues_previous_line(&previous.words, &words)
         {
             line::append_wrapped_line(&mut previous.words, words);
             continue;
@@ -91,27 +91,27 @@ pub(super) fn parse_configuration(text: &str) -> Vec<Statement> {
 }
 
 /// Returns whether `words` continues the previous line instead of starting a new command.
-fn is_continuation(previous: &[String], words: &[String]) -> bool {
+fn continues_previous_line(previous: &[String], words: &[String]) -> bool {
     let at = match previous.first() {
         Some(first) if first.eq_ignore_ascii_case("access-list") => 2,
         _ => 0,
     };
     let entry = previous.get(at..).unwrap_or_default();
-    if Mode::AccessList.match_command(entry).is_some() {
+    if ConfigMode::AccessList.match_command(entry).is_some() {
         if is_remark(entry) {
             !grammar::is_command_start(words)
         } else {
             line::is_acl_entry_continuation(words)
         }
     } else {
-        grammar::is_incomplete(previous) && !grammar::is_command_start(words)
+        grammar::is_incomplete_command(previous) && !grammar::is_command_start(words)
     }
 }
 
 impl RunningConfig {
     /// Returns the enclosing configuration block at the given nesting depth. Depth 0 is the global
     /// configuration.
-    fn statement_at(&mut self, depth: usize) -> &mut Statement {
+    fn enclosing_block_at_depth(&mut self, depth: usize) -> &mut Statement {
         let mut statement = &mut self.root;
         for index in self.mode_path.iter().take(depth) {
             // Stop descending if `mode_path` has an invalid child index. This should never happen,
@@ -133,7 +133,7 @@ impl RunningConfig {
                 }
                 return;
             }
-            Some("end" | "abort" | "\u{1a}" | "^z") => return self.exit_to_global(),
+            Some("end" | "abort" | "\u{1a}" | "^z") => return self.exit_to_global_mode(),
             Some("do") => return,
             _ => {}
         }
@@ -151,8 +151,8 @@ impl RunningConfig {
             }
         };
         for depth in (1..=self.mode_path.len()).rev() {
-            let mode = self.statement_at(depth).mode;
-            let by_number = negated && mode == Mode::AccessList && bare.len() == 1;
+            let mode = self.enclosing_block_at_depth(depth).mode;
+            let by_number = negated && mode == ConfigMode::AccessList && bare.len() == 1;
             if by_number && word.parse::<u32>().is_ok() {
                 return apply(self, depth, bare.to_vec());
             }
@@ -167,53 +167,53 @@ impl RunningConfig {
             && (deeper || "hostname".starts_with(&word.to_ascii_lowercase()));
         let is_global =
             grammar::is_global_keyword(word, exact) && !(exact && deeper && word == "hostname");
-        if let Some(matched) = Mode::Global
+        if let Some(matched) = ConfigMode::Global
             .match_command(bare)
             .filter(|matched| is_global && (matched.complete || negated))
         {
-            self.exit_to_global();
+            self.exit_to_global_mode();
             self.indent = indent;
             return apply(self, 0, matched.words);
         }
         // Treat `crypto map NAME` as part of the most recent `interface` block. IOS accepts this
         // form (without a sequence number) only on an interface.
         let mut globals = self.root.children.iter();
-        let interface = globals.rposition(|it| it.mode == Mode::Interface);
-        if let (Some(index), Some(matched)) = (interface, Mode::Interface.match_command(bare))
+        let interface = globals.rposition(|it| it.mode == ConfigMode::Interface);
+        if let (Some(index), Some(matched)) = (interface, ConfigMode::Interface.match_command(bare))
             && matched.words.iter().any(|word| word == "map")
             && (matched.complete || negated)
         {
             self.mode_path = vec![index];
             return apply(self, 1, matched.words);
         }
-        let outermost = self.statement_at(1).mode;
-        let on_interface = outermost == Mode::Interface;
+        let outermost = self.enclosing_block_at_depth(1).mode;
+        let on_interface = outermost == ConfigMode::Interface;
         if grammar::is_unrelated_command(word, on_interface) && !(on_interface && deeper)
             || self.mode_path.is_empty()
         {
             if self.mode_path.is_empty() && !self.in_unrelated_mode && is_misplaced_command(bare) {
-                self.push_statement(line, words, Mode::Global);
+                self.push_statement(line, words, ConfigMode::Global);
             }
             if !(self.in_unrelated_mode && deeper) {
-                self.exit_to_global();
+                self.exit_to_global_mode();
                 self.indent = indent;
                 self.in_unrelated_mode = true;
             }
             return;
         }
-        self.push_statement(line, words, Mode::Global);
+        self.push_statement(line, words, ConfigMode::Global);
     }
 
     /// Returns to the global configuration mode.
-    fn exit_to_global(&mut self) {
+    fn exit_to_global_mode(&mut self) {
         self.mode_path.clear();
         self.in_unrelated_mode = false;
     }
 
     /// Appends a statement to the current configuration block and returns the statement's index.
-    fn push_statement(&mut self, line: usize, words: Vec<String>, mode: Mode) -> usize {
+    fn push_statement(&mut self, line: usize, words: Vec<String>, mode: ConfigMode) -> usize {
         let depth = self.mode_path.len();
-        let children = &mut self.statement_at(depth).children;
+        let children = &mut self.enclosing_block_at_depth(depth).children;
         children.push(Statement {
             line,
             words,
@@ -225,14 +225,14 @@ impl RunningConfig {
 
     fn add_command(&mut self, line: usize, mut words: Vec<String>) {
         let depth = self.mode_path.len();
-        let mode = self.statement_at(depth).mode;
+        let mode = self.enclosing_block_at_depth(depth).mode;
         let is = |index: usize, keyword: &str| words.get(index).is_some_and(|word| word == keyword);
-        if mode == Mode::AccessList {
+        if mode == ConfigMode::AccessList {
             return self.insert_acl_entry(line, words);
         }
-        if mode == Mode::Global
+        if mode == ConfigMode::Global
             && is(0, "access-list")
-            && let Some(number) = number_at(&words, 1)
+            && let Some(number) = parse_number_at(&words, 1)
         {
             let kind = if matches!(number, 1..=99 | 1300..=1999) {
                 "standard"
@@ -242,21 +242,22 @@ impl RunningConfig {
             let list = ["ip", "access-list", kind, &number.to_string()].map(str::to_owned);
             self.add_command(line, list.to_vec());
             let entry = words.split_off(2);
-            let matched = Mode::AccessList.match_command(&entry);
+            let matched = ConfigMode::AccessList.match_command(&entry);
             self.insert_acl_entry(line, matched.map_or(entry, |matched| matched.words));
-            return self.exit_to_global();
+            return self.exit_to_global_mode();
         }
-        if mode == Mode::Global && is(1, "access-list") && is(2, "resequence") {
-            return self.resequence(&words);
+        if mode == ConfigMode::Global && is(1, "access-list") && is(2, "resequence") {
+            return self.renumber_acl_entries(&words);
         }
-        let Some(submode) = mode.submode(&words) else {
-            self.push_statement(line, words, Mode::Global);
+        let Some(submode) = mode.submode_entered_by(&words) else {
+            self.push_statement(line, words, ConfigMode::Global);
             return;
         };
-        let target_key = block_key(submode, &words);
-        let is_same =
-            |it: &Statement| it.mode == submode && block_key(submode, &it.words) == target_key;
-        let children = &mut self.statement_at(depth).children;
+        let target_key = config_block_id(submode, &words);
+        let is_same = |it: &Statement| {
+            it.mode == submode && config_block_id(submode, &it.words) == target_key
+        };
+        let children = &mut self.enclosing_block_at_depth(depth).children;
         let index = match children.iter_mut().enumerate().find(|(_, it)| is_same(it)) {
             Some((index, existing)) => {
                 if words.len() >= existing.words.len() {
@@ -276,35 +277,41 @@ impl RunningConfig {
     /// default.
     fn apply_negated_command(&mut self, line: usize, no: bool, mut words: Vec<String>) {
         let depth = self.mode_path.len();
-        let mode = self.statement_at(depth).mode;
-        if mode == Mode::Global && words.first().is_some_and(|word| word == "access-list") {
+        let mode = self.enclosing_block_at_depth(depth).mode;
+        if mode == ConfigMode::Global && words.first().is_some_and(|word| word == "access-list") {
             // Ignore the arguments after the ACL number. The command `no access-list NUMBER` always
             // deletes the whole ACL.
             words.truncate(2);
             let name = words.pop();
             self.root
                 .children
-                .retain(|it| it.mode != Mode::AccessList || it.words.last() != name.as_ref());
+                .retain(|it| it.mode != ConfigMode::AccessList || it.words.last() != name.as_ref());
             return;
         }
-        let number = number_at(&words, 0);
-        let submode = mode.submode(&words);
-        let children = &mut self.statement_at(depth).children;
+        let number = parse_number_at(&words, 0);
+        let submode = mode.submode_entered_by(&words);
+        let children = &mut self.enclosing_block_at_depth(depth).children;
         match (mode, number) {
-            (Mode::AccessList, Some(number)) => children.retain(|entry| entry.sequence != number),
-            (Mode::AccessList, None) => {
+            (ConfigMode::AccessList, Some(number)) => {
+                children.retain(|entry| entry.sequence != number)
+            }
+            (ConfigMode::AccessList, None) => {
                 children.retain(|entry| strip_sequence_number(&entry.words) != words)
             }
             _ => children.retain(|it| match submode {
-                Some(submode) if it.mode == submode => {
-                    !block_key(submode, &it.words).starts_with(&block_key(submode, &words))
-                }
+                Some(submode) if it.mode == submode => !config_block_id(submode, &it.words)
+                    .starts_with(&config_block_id(submode, &words)),
                 _ => !it.words.starts_with(&words),
             }),
         }
-        if no && !matches!(mode, Mode::Global | Mode::AccessList | Mode::ObjectGroup) {
+        if no
+            && !matches!(
+                mode,
+                ConfigMode::Global | ConfigMode::AccessList | ConfigMode::ObjectGroup
+            )
+        {
             words.insert(0, "no".to_owned());
-            self.push_statement(line, words, Mode::Global);
+            self.push_statement(line, words, ConfigMode::Global);
         }
     }
 }
@@ -314,11 +321,11 @@ impl RunningConfig {
 fn is_misplaced_command(words: &[String]) -> bool {
     words.len() > 1
         && [
-            Mode::Group,
-            Mode::ServerLocal,
-            Mode::SaIpsec,
-            Mode::Redundancy,
-            Mode::AccessList,
+            ConfigMode::Group,
+            ConfigMode::ServerLocal,
+            ConfigMode::SaIpsec,
+            ConfigMode::Redundancy,
+            ConfigMode::AccessList,
         ]
         .iter()
         .filter_map(|mode| mode.match_command(words))

@@ -5,7 +5,7 @@ use super::port::{self, TCP, UDP};
 
 /// A protocol and its port ranges, which IOS calls a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Service {
+pub(super) struct ProtocolAndPorts {
     /// IP protocol; `None` for any.
     pub(super) protocol: Option<u8>,
     /// Ranges of source ports; empty for any.
@@ -15,7 +15,7 @@ pub(super) struct Service {
 }
 
 /// Parses one line of a service object group, such as `tcp source gt 1023 eq 443`.
-pub(super) fn parse_services(words: &[String]) -> Result<Vec<Service>, ParseError> {
+pub(super) fn parse_services(words: &[String]) -> Result<Vec<ProtocolAndPorts>, ParseError> {
     let mut words = WordCursor::new(words);
     let word = words.next().ok_or(UNEXPECTED_END)?;
     let protocols = if word.eq_ignore_ascii_case("tcp-udp") {
@@ -35,7 +35,7 @@ pub(super) fn parse_services(words: &[String]) -> Result<Vec<Service>, ParseErro
     }
     Ok(protocols
         .into_iter()
-        .map(|protocol| Service {
+        .map(|protocol| ProtocolAndPorts {
             protocol,
             source_ports: source_ports.clone(),
             destination_ports: destination_ports.clone(),

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use super::grammar::Mode;
+use super::grammar::ConfigMode;
 
 /// A configuration command, with the commands of the submode that it enters.
 #[derive(Clone, Debug, Default)]
@@ -12,7 +12,7 @@ pub(super) struct Statement {
     /// The command's words, with abbreviated keywords expanded.
     pub(super) words: Vec<String>,
     /// The configuration mode that this command enters.
-    pub(super) mode: Mode,
+    pub(super) mode: ConfigMode,
     /// Sequence number of an ACL entry, either explicit or automatically assigned.
     pub(super) sequence: u32,
     /// The commands in this statement's submode.
@@ -55,12 +55,12 @@ impl Statement {
     }
 
     /// Returns the index of the first occurrence of `keyword`.
-    pub(super) fn find(&self, keyword: &str) -> Option<usize> {
+    pub(super) fn find_keyword(&self, keyword: &str) -> Option<usize> {
         (0..self.words.len()).find(|index| self.word_is(*index, keyword))
     }
 
     /// Parses the word at `index`, for example as a number or an address.
-    pub(super) fn parse<T: FromStr>(&self, index: usize) -> Option<T> {
+    pub(super) fn parse_word<T: FromStr>(&self, index: usize) -> Option<T> {
         self.word(index).parse().ok()
     }
 
@@ -77,7 +77,7 @@ impl Statement {
         ];
         let hidden = SECRET_KEYWORDS
             .iter()
-            .filter_map(|name| self.find(name))
+            .filter_map(|name| self.find_keyword(name))
             .min();
         match hidden {
             Some(at) if at + 1 < self.words.len() => {

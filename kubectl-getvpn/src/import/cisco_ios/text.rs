@@ -8,12 +8,12 @@ pub(super) fn split_terminal_lines(text: &str) -> Vec<String> {
     // count as several line endings.
     let end = if text.contains('\n') { '\n' } else { '\r' };
     text.split([end, '\u{b}', '\u{2028}', '\u{2029}'])
-        .map(render_line)
+        .map(apply_terminal_control_characters)
         .collect()
 }
 
 /// Applies a line's terminal control characters and removes pager prompts.
-fn render_line(line: &str) -> String {
+fn apply_terminal_control_characters(line: &str) -> String {
     let mut rendered = String::new();
     let mut characters = line.trim_end_matches('\r').chars().peekable();
     while let Some(c) = characters.next() {
@@ -74,7 +74,11 @@ mod tests {
             "ip\u{a0}access\u{96}list\u{2009}\u{93}a\u{94}",
             "\u{200b}ip access\u{2013}li\u{ad}st \"a\"",
         ] {
-            assert_eq!(render_line(line), "ip access-list \"a\"", "{line:?}");
+            assert_eq!(
+                apply_terminal_control_characters(line),
+                "ip access-list \"a\"",
+                "{line:?}"
+            );
         }
     }
 
@@ -87,7 +91,11 @@ mod tests {
             "\u{1b}[K permit\r",
             "<--- More ---> permit",
         ] {
-            assert_eq!(render_line(line).trim(), "permit", "{line:?}");
+            assert_eq!(
+                apply_terminal_control_characters(line).trim(),
+                "permit",
+                "{line:?}"
+            );
         }
         assert_eq!(split_terminal_lines("a\rb\r"), ["a", "b", ""]);
         assert_eq!(split_terminal_lines("a\u{b}b\u{2028}c"), ["a", "b", "c"]);

@@ -1,6 +1,6 @@
 //! Property tests: for any input, the importer does not panic and its output is valid.
 
-use kubectl_getvpn::import::cisco_ios::{self, Source};
+use kubectl_getvpn::import::cisco_ios::{self, IosConfigFile};
 use proptest::prelude::*;
 
 use super::support::{CASES, import_for_routers, load, read_sample};
@@ -41,7 +41,10 @@ fn ios_like_text() -> impl Strategy<Value = String> {
 
 /// Asserts that the output for `text` passes API server validation and is deterministic.
 fn assert_import_invariants(text: &str) {
-    let source = [Source { name: "x", text }, Source { name: "y", text }];
+    let source = [
+        IosConfigFile { name: "x", text },
+        IosConfigFile { name: "y", text },
+    ];
     for sources in [&source[..1], &source[..]] {
         let import = cisco_ios::convert(sources);
         if import.is_empty() {

@@ -1,7 +1,7 @@
 //! Tests that one configuration yields the same resources however it is formatted, encoded or
 //! captured.
 
-use kubectl_getvpn::import::cisco_ios::{self, Import, Source};
+use kubectl_getvpn::import::cisco_ios::{self, ImportOutput, IosConfigFile};
 
 use super::support::import_and_validate;
 
@@ -43,7 +43,7 @@ access-list 130 permit udp 10.60.0.0 0.0.255.255 10.60.0.0 0.0.255.255 range 500
 ";
 
 /// Returns the imported YAML without comments, because comments contain line numbers.
-fn yaml_without_comments(import: &Import) -> String {
+fn yaml_without_comments(import: &ImportOutput) -> String {
     let yaml = import.to_yaml();
     let lines = yaml
         .lines()
@@ -52,9 +52,9 @@ fn yaml_without_comments(import: &Import) -> String {
 }
 
 fn import_bytes(bytes: &[u8]) -> String {
-    let text = runtime::text::decode_ascii(bytes);
+    let text = runtime::text::decode_lenient(bytes);
     import_and_validate(&text);
-    yaml_without_comments(&cisco_ios::convert(&[Source {
+    yaml_without_comments(&cisco_ios::convert(&[IosConfigFile {
         name: "x",
         text: &text,
     }]))
@@ -277,7 +277,7 @@ fn commands_are_interpreted_as_on_ios() {
 fn trailing_comment_is_not_part_of_interface_name() {
     let text = "crypto gdoi group G\n identity number 7\n server address ipv4 10.9.0.1\ncrypto map M 10 gdoi\n set group G\n\
                 interface Gi0/0!uplink\n crypto map M\n";
-    let import = cisco_ios::convert(&[Source { name: "x", text }]);
+    let import = cisco_ios::convert(&[IosConfigFile { name: "x", text }]);
     let is_named = |note: &String| note.contains("interface Gi0/0 is imported as eth0;");
     let notes: Vec<String> = import.notes.iter().map(ToString::to_string).collect();
     assert!(notes.iter().any(is_named), "{notes:?}");

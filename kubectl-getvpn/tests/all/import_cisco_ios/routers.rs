@@ -1,6 +1,6 @@
 //! Tests of `--keep-routers`: the generated GDOI groups and the routers' migration commands.
 
-use kubectl_getvpn::import::cisco_ios::{self, Import, Router, Severity, Source};
+use kubectl_getvpn::import::cisco_ios::{self, ImportOutput, IosConfigFile, Router, Severity};
 
 use super::semantics::key_server_config;
 use super::support::{
@@ -13,17 +13,17 @@ const PERMIT_ALL_SITES: &str =
 const MEMBER_CONFIG: &str = "hostname R\ncrypto gdoi group MINE\n identity number 7\n server address ipv4 10.0.0.1\n\
     crypto map M 10 gdoi\n set group MINE\ninterface Gi0/0\n ip address 10.1.0.1 255.255.255.0\n crypto map M\n";
 
-fn import_samples(names: &[&str]) -> Option<(Import, Vec<Router>)> {
+fn import_samples(names: &[&str]) -> Option<(ImportOutput, Vec<Router>)> {
     let texts: Vec<String> = names.iter().map(|name| read_sample(name)).collect();
     let files = names.iter().copied().zip(texts.iter().map(String::as_str));
     import_for_routers(&Vec::from_iter(files), &["10.1.0.1"]).ok()
 }
 
-fn import_pair(key_server: &str, member: &str) -> (Import, Vec<Router>) {
+fn import_pair(key_server: &str, member: &str) -> (ImportOutput, Vec<Router>) {
     import_for_routers(&[("ks", key_server), ("gm", member)], &[]).expect("a result")
 }
 
-fn has_note(import: &Import, severity: Severity, fragment: &str) -> bool {
+fn has_note(import: &ImportOutput, severity: Severity, fragment: &str) -> bool {
     let mut notes = import.notes.iter();
     notes.any(|note| note.severity == severity && note.message.contains(fragment))
 }
@@ -96,7 +96,8 @@ fn rollback_script_undoes_migration_script() {
     // Use the importer to apply the scripts, since it interprets commands as a router does.
     let after = |commands: &str| {
         let text = format!("{member}{commands}");
-        let sources = [("ks", &server), ("gm", &text)].map(|(name, text)| Source { name, text });
+        let sources =
+            [("ks", &server), ("gm", &text)].map(|(name, text)| IosConfigFile { name, text });
         let commands = import_pair(&server, &text).1[0]
             .migrate
             .render(None)

@@ -7,7 +7,7 @@ use crds::policy::{Action, Rule};
 use crds::v1alpha1::Flow;
 use ipnet::{IpNet, Ipv4Net};
 use operator_core::flow;
-use operator_core::rule_expansion::covers;
+use operator_core::rule_expansion::rule_covers;
 use proptest::prelude::*;
 
 use super::semantics::{arbitrary_entry, is_permitted, key_server_config, packet};
@@ -62,7 +62,7 @@ fn acl_action(commands: &str, list: &str, packet: &Rule) -> Option<Action> {
         .lines()
         .take_while(|line| *line != " exit")
         .map(parse_acl_entry);
-    Some(entries.find(|entry| covers(entry, packet))?.action)
+    Some(entries.find(|entry| rule_covers(entry, packet))?.action)
 }
 
 /// Converts a bypass flow to a rule that matches the packets a member sends unencrypted.
@@ -111,7 +111,7 @@ proptest! {
             let by_group = encrypts(&policy, &packet);
             let by_router = by_group && acl_action(&commands, "GETVPN-7-LOCAL", &packet).is_none();
             let blocked = acl_action(&commands, "GETVPN-FAIL-CLOSE", &packet) == Some(Action::Permit);
-            let by_gateway = by_group && !bypass.iter().any(|it| covers(it, &packet));
+            let by_gateway = by_group && !bypass.iter().any(|it| rule_covers(it, &packet));
             let context = || format!("{packet:?}\n{text}\n{}\n{}", import.to_yaml(), *commands);
             prop_assert_eq!([blocked, by_gateway], [by_router; 2], "{}", context());
             if is_permitted(&entries, &packet) {

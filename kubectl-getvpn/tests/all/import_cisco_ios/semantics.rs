@@ -162,7 +162,7 @@ proptest! {
         if !entries.iter().any(|entry| entry.permit) {
             return Ok(());
         }
-        let import = kubectl_getvpn::import::cisco_ios::convert(&[kubectl_getvpn::import::cisco_ios::Source { name: "x", text: &text }]);
+        let import = kubectl_getvpn::import::cisco_ios::convert(&[kubectl_getvpn::import::cisco_ios::IosConfigFile { name: "x", text: &text }]);
         if import.notes.iter().any(|note| note.severity == Severity::Lost && note.message.contains("encrypt") && !note.message.contains("profile")
             || note.message.contains("would reject")) {
             return Ok(());

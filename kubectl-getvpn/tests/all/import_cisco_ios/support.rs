@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use crds::Manifests;
 use crds::policy::{Action, GroupPolicy, Rule};
 use kubectl_getvpn::import::cisco_ios::{
-    self, Import, MigrationAddresses, Note, Router, Severity, Source,
+    self, ImportNote, ImportOutput, IosConfigFile, MigrationAddresses, Router, Severity,
 };
-use operator_core::group::Reason;
+use operator_core::group::RejectionReason;
 use operator_core::{namespace, policy};
 
 /// Sets of sample configurations that are imported together.
@@ -45,12 +45,12 @@ pub(crate) fn read_sample(name: &str) -> String {
 }
 
 /// Imports the named sample configurations together.
-pub(crate) fn import(names: &[&str]) -> Import {
+pub(crate) fn import(names: &[&str]) -> ImportOutput {
     let texts: Vec<String> = names.iter().map(|name| read_sample(name)).collect();
-    let sources: Vec<Source<'_>> = names
+    let sources: Vec<IosConfigFile<'_>> = names
         .iter()
         .zip(&texts)
-        .map(|(name, text)| Source { name, text })
+        .map(|(name, text)| IosConfigFile { name, text })
         .collect();
     cisco_ios::convert(&sources)
 }
@@ -60,8 +60,10 @@ pub(crate) fn import(names: &[&str]) -> Import {
 pub(crate) fn import_for_routers(
     files: &[(&str, &str)],
     routers: &[&str],
-) -> Result<(Import, Vec<Router>), Vec<Note>> {
-    let sources = files.iter().map(|(name, text)| Source { name, text });
+) -> Result<(ImportOutput, Vec<Router>), Vec<ImportNote>> {
+    let sources = files
+        .iter()
+        .map(|(name, text)| IosConfigFile { name, text });
     let parsed = |all: &[&str]| all.iter().map(|it| it.parse().expect("IPv4")).collect();
     let addresses = MigrationAddresses {
         key_servers: parsed(&["192.0.2.10", "192.0.2.11"]),
@@ -71,8 +73,8 @@ pub(crate) fn import_for_routers(
 }
 
 /// Imports `text` and asserts that the API server and the operator would accept the result.
-pub(crate) fn import_and_validate(text: &str) -> (Import, Manifests) {
-    let import = cisco_ios::convert(&[Source { name: "x", text }]);
+pub(crate) fn import_and_validate(text: &str) -> (ImportOutput, Manifests) {
+    let import = cisco_ios::convert(&[IosConfigFile { name: "x", text }]);
     let manifests = assert_valid(&import);
     (import, manifests)
 }
@@ -84,13 +86,13 @@ pub(crate) fn encrypts(policy: &GroupPolicy, packet: &Rule) -> bool {
     let mut rules = associations
         .iter()
         .flat_map(|association| &association.rules);
-    let first = rules.find(|rule| operator_core::rule_expansion::covers(rule, packet));
+    let first = rules.find(|rule| operator_core::rule_expansion::rule_covers(rule, packet));
     first.is_some_and(|rule| rule.action == Action::Permit)
 }
 
 /// Builds the key server policy of the first group in `manifests`.
 pub(crate) fn first_group_policy(manifests: &Manifests) -> GroupPolicy {
-    let validation = namespace::validate(
+    let validation = namespace::validate_resources(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
@@ -99,16 +101,16 @@ pub(crate) fn first_group_policy(manifests: &Manifests) -> GroupPolicy {
     policy::build(result.outcome.as_ref().expect("accepted")).expect("a policy")
 }
 
-pub(crate) fn load(import: &Import) -> Manifests {
+pub(crate) fn load(import: &ImportOutput) -> Manifests {
     let yaml = import.to_yaml();
     crds::load("result", &yaml).unwrap_or_else(|errors| panic!("{errors}\n{yaml}"))
 }
 
 /// Asserts that the import passes API server and operator validation and that every group's policy
 /// builds. Returns the manifests.
-pub(crate) fn assert_valid(import: &Import) -> Manifests {
+pub(crate) fn assert_valid(import: &ImportOutput) -> Manifests {
     let manifests = load(import);
-    let validation = namespace::validate(
+    let validation = namespace::validate_resources(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
@@ -118,7 +120,7 @@ pub(crate) fn assert_valid(import: &Import) -> Manifests {
         // Allow a missing group if only members were imported, because groups are defined in key
         // server configurations.
         .filter(|rejection| {
-            rejection.reason != Reason::GroupNotFound || !manifests.groups.is_empty()
+            rejection.reason != RejectionReason::GroupNotFound || !manifests.groups.is_empty()
         })
         .map(ToString::to_string)
         .collect();
@@ -140,7 +142,7 @@ pub(crate) fn assert_valid(import: &Import) -> Manifests {
 /// Returns whether there is a note with this `severity` that contains `fragment` and refers to a
 /// source line starting with `line`.
 pub(crate) fn has_line_note(
-    import: &Import,
+    import: &ImportOutput,
     line: &str,
     severity: Severity,
     fragment: &str,

@@ -12,8 +12,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{
-    EncodedMessage, FeedState, HEARTBEAT_INTERVAL, JoinRequest, Publisher, Report, Request,
-    Response, Update, encode,
+    EncodedMessage, FeedState, HEARTBEAT_INTERVAL, JoinRequest, Publisher, Request, Response,
+    TrafficReport, Update, encode,
 };
 use crds::v1alpha1::MigrationStep;
 
@@ -47,14 +47,14 @@ pub enum Subscriber {
 /// A publish/subscribe topic that streams one group's membership updates to sidecars and node
 /// agents.
 #[derive(Debug)]
-pub struct Topic {
+pub struct MembershipTopic {
     group: String,
     publisher: Publisher,
     streams: BTreeMap<u64, Subscriber>,
     /// The group's member pods, by UID.
-    pods: HashMap<String, PodEntry>,
+    pods: HashMap<String, MemberPodEntry>,
     /// The group's member pods, by namespace.
-    namespaces: BTreeMap<String, member_pods::NamespaceRoster>,
+    namespaces: BTreeMap<String, member_pods::NamespaceMemberPods>,
     /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
     /// `true` if the pod has a new address.
     changed: Vec<(String, bool)>,
@@ -62,10 +62,10 @@ pub struct Topic {
     /// while the operator does not know the pod.
     joins: BTreeMap<(u64, String), JoinRequest>,
     /// New pods whose addresses are not yet acknowledged by all members, keyed by pod UID.
-    barriers: BTreeMap<String, AddressAckWait>,
+    pending_address_acks: BTreeMap<String, AddressAckWait>,
     /// Each pod's latest status report and its arrival time, keyed by stream ID and then by pod
     /// UID.
-    reports: HashMap<u64, HashMap<String, (Report, Instant)>>,
+    reports: HashMap<u64, HashMap<String, (TrafficReport, Instant)>>,
     /// Pods that have reported a change in their unencrypted flows, as (namespace, name).
     new_flows: BTreeSet<(String, String)>,
     admits_from: Instant,
@@ -75,7 +75,7 @@ pub struct Topic {
 }
 
 #[derive(Debug, Default)]
-struct PodEntry {
+struct MemberPodEntry {
     namespace: String,
     name: String,
     is_terminating: bool,
@@ -105,7 +105,7 @@ struct AddressAckWait {
     behind: Option<Vec<IpAddr>>,
 }
 
-impl Topic {
+impl MembershipTopic {
     /// Creates the publish/subscribe topic for a group. `group` has the form `NAMESPACE/NAME`.
     /// `elected` is the time at which this operator replica won the leader election.
     pub fn new(group: String, elected: Instant, now: Instant) -> Self {
@@ -117,7 +117,7 @@ impl Topic {
             namespaces: BTreeMap::new(),
             changed: Vec::new(),
             joins: BTreeMap::new(),
-            barriers: BTreeMap::new(),
+            pending_address_acks: BTreeMap::new(),
             reports: HashMap::new(),
             new_flows: BTreeSet::new(),
             admits_from: elected + ADMISSION_DELAY_AFTER_ELECTION,
@@ -200,7 +200,7 @@ impl Topic {
         participants: &BTreeSet<String>,
         now: Instant,
     ) {
-        let removed = self.update_roster(cluster, now);
+        let removed = self.update_member_pods(cluster, now);
         self.remove_streams(|_, subscriber| {
             matches!(subscriber, Subscriber::Sidecar { uid, namespace } if removed.contains(uid) || !participants.contains(namespace))
         });
@@ -216,7 +216,7 @@ impl Topic {
         if self.namespaces.values().any(|it| it.has_migrating_pods) {
             items.steps = self.migration_steps_by_address();
         }
-        let line = match self.publisher.items() {
+        let line = match self.publisher.published_state() {
             None => Some(self.publisher.publish_snapshot(
                 Update::diff_with_ports(&FeedState::default(), &items, ports).add,
             )),
@@ -272,7 +272,7 @@ impl Topic {
         if self.next_refresh <= now {
             self.next_refresh = now + LAGGING_MEMBERS_REFRESH_INTERVAL;
         }
-        self.barriers.retain(|uid, barrier| {
+        self.pending_address_acks.retain(|uid, barrier| {
             if now < self.admits_from {
                 barrier.due = self.admits_from;
                 return true;
@@ -309,7 +309,7 @@ impl Topic {
     /// Returns the deadline for the next call to [`Self::poll`].
     pub fn next_timeout(&self, now: Instant) -> Instant {
         let barriers = self
-            .barriers
+            .pending_address_acks
             .values()
             .map(|it| it.due)
             .filter(|due| *due > now);
@@ -317,7 +317,7 @@ impl Topic {
     }
 }
 
-impl PodEntry {
+impl MemberPodEntry {
     /// Returns the sequence number of the last membership update that the pod's sidecar or node
     /// agent acknowledged.
     fn last_applied_sequence(&self, publisher: &Publisher) -> u64 {

@@ -82,7 +82,7 @@ pub struct CsrAuthorizationInputs<'a> {
 /// # Errors
 /// Returns a [`CsrDenial`]. Permissions are checked first, so an unauthorized user cannot learn
 /// which objects exist.
-pub fn authorize<'a>(
+pub fn authorize_csr<'a>(
     subject: &CertificateSubject,
     inputs: &CsrAuthorizationInputs<'a>,
 ) -> Result<&'a GetVpnGroup, CsrDenial> {

@@ -11,7 +11,7 @@ use crate::events::{EventReason, PendingEvent};
 
 /// Builds the Kubernetes Events for a GroupMember status change. Does not cover sidecars that fail
 /// to obtain keys, because those failures are reported on the pod.
-pub fn events_for_status_change(
+pub fn build_status_change_events(
     before: &GroupMemberStatus,
     after: &GroupMemberStatus,
 ) -> Vec<PendingEvent> {
@@ -55,7 +55,7 @@ mod tests {
             conditions: build_conditions(updates, &[], 1, &time_from_millis(0).expect("a time")),
             ..GroupMemberStatus::default()
         };
-        let events = events_for_status_change(&status(before), &status(after));
+        let events = build_status_change_events(&status(before), &status(after));
         let iter = events.into_iter();
         iter.map(|event| (event.reason, event.note)).collect()
     }

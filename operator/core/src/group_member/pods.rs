@@ -50,12 +50,12 @@ pub struct MemberPod {
 /// has the member role label, GroupMembers that currently select the pod are included too.
 pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
     let mut matched = if labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) {
-        members_selecting(&pod.metadata, members)
+        find_members_selecting_pod(&pod.metadata, members)
     } else {
         Vec::new()
     };
     let labels = pod.metadata.labels.iter().flatten();
-    let injected_for = labels.filter_map(|(label, _)| labels::parse_membership_key(label));
+    let injected_for = labels.filter_map(|(label, _)| labels::parse_membership_label_key(label));
     matched.extend(injected_for.filter_map(|name| members.get(name)));
     matched.sort_by_key(|member| member.metadata.name.as_deref());
     matched.dedup_by_key(|member| member.metadata.name.as_deref());
@@ -63,7 +63,7 @@ pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<
 }
 
 /// Returns whether `pod` belongs to the named GroupMember. See [`group_members_for_pod`].
-pub fn belongs_to_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -> bool {
+pub fn belongs_to_group_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -> bool {
     group_members_for_pod(pod, members)
         .iter()
         .any(|candidate| candidate.metadata.name.as_deref() == Some(member))
@@ -85,7 +85,7 @@ pub fn uses_node_agent(pod: &Pod) -> bool {
 /// Returns whether the pod has a sidecar with the `NET_ADMIN` capability, which encryption
 /// requires.
 pub fn has_sidecar(pod: &Pod) -> bool {
-    let sidecars = containers(pod).filter(|container| container.name == CONTAINER);
+    let sidecars = all_containers(pod).filter(|container| container.name == CONTAINER);
     let added = sidecars.filter_map(|it| {
         it.security_context
             .as_ref()?
@@ -125,8 +125,8 @@ pub fn is_finished_or_terminating(pod: &Pod) -> bool {
 }
 
 /// Returns whether a pod has an address, and is neither terminating nor finished.
-pub fn is_active_with_address(pod: &Pod) -> bool {
-    !is_finished_or_terminating(pod) && !addresses(pod).is_empty()
+pub fn is_active_and_has_ip(pod: &Pod) -> bool {
+    !is_finished_or_terminating(pod) && !pod_ip_addresses(pod).is_empty()
 }
 
 /// Returns the kind and the name of the workload that owns a pod.
@@ -152,7 +152,7 @@ pub fn is_ready(pod: &Pod) -> bool {
 }
 
 /// Returns the pod's IP addresses, with the primary address first.
-pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
+pub fn pod_ip_addresses(pod: &Pod) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     if let Some(status) = &pod.status {
         let pod_ips = status.pod_ips.iter().flatten().map(|address| &address.ip);
@@ -168,7 +168,7 @@ pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
 }
 
 /// Returns the pod's init containers, followed by its regular containers.
-pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     let spec = pod.spec.iter();
     spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers))
 }
@@ -189,7 +189,7 @@ fn runs_to_completion(spec: &PodSpec) -> bool {
 
 /// Returns whether all main containers of a run-to-completion pod have exited, leaving only
 /// sidecars to stop.
-fn is_finishing(pod: &Pod) -> bool {
+fn have_main_containers_finished(pod: &Pod) -> bool {
     if !pod.spec.as_ref().is_some_and(runs_to_completion) {
         return false;
     }
@@ -240,7 +240,7 @@ pub fn uninjected_pod_names<'a>(
 
 /// Returns whether the GroupMember named `member` selects `pod`.
 fn member_selects_pod(member: &str, members: &SelectorIndex<'_>, pod: &ObjectMeta) -> bool {
-    let matched = members_selecting(pod, members);
+    let matched = find_members_selecting_pod(pod, members);
     let mut names = matched
         .iter()
         .map(|candidate| candidate.metadata.name.as_deref());
@@ -248,7 +248,10 @@ fn member_selects_pod(member: &str, members: &SelectorIndex<'_>, pod: &ObjectMet
 }
 
 /// Returns the GroupMembers that select `pod`.
-fn members_selecting<'a>(pod: &ObjectMeta, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
+fn find_members_selecting_pod<'a>(
+    pod: &ObjectMeta,
+    members: &SelectorIndex<'a>,
+) -> Vec<&'a GroupMember> {
     members
         .members_for_pod(PodLabels::from_metadata(pod))
         .unwrap_or_default()
@@ -258,12 +261,12 @@ impl MemberPod {
     /// Extracts the member state from `pod`. Returns `None` if the pod has finished or is shutting
     /// down.
     pub fn new(pod: &Pod) -> Option<Self> {
-        if is_finished_or_terminating(pod) || is_finishing(pod) {
+        if is_finished_or_terminating(pod) || have_main_containers_finished(pod) {
             return None;
         }
         let status = pod.status.as_ref();
         let spec = pod.spec.as_ref()?;
-        let sidecar_image = containers(pod)
+        let sidecar_image = all_containers(pod)
             .filter(|container| container.name == CONTAINER)
             .find_map(|container| container.image.clone());
         let container: Option<&ContainerStatus> = status.and_then(|status| {
@@ -318,7 +321,7 @@ impl MemberPod {
 
     /// Returns whether the pod is within its startup grace period. Such a pod is not yet expected
     /// to be registered with a key server.
-    pub fn is_starting(&self, now: &Time) -> bool {
+    pub fn is_in_startup_grace_period(&self, now: &Time) -> bool {
         let created = self.created.as_ref().map(|created| created.0.as_second());
         created.is_some_and(|created| {
             now.0.as_second().saturating_sub(created) < STARTUP_GRACE_SECONDS

@@ -9,10 +9,10 @@ use crds::v1alpha1::{
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::pods::addresses;
+use super::pods::pod_ip_addresses;
 use crate::conditions::ConditionUpdate;
 use crate::list_utils::{join, join_truncated, sorted_unique};
-use crate::rule_expansion::{covers, expand_rule};
+use crate::rule_expansion::{expand_rule, rule_covers};
 
 /// Condition type: pods send unencrypted traffic, and no setting explicitly allows that. The
 /// condition is omitted when false.
@@ -25,7 +25,7 @@ pub const REASON_NO_PERMIT_RULE: &str = "NoPermitRule";
 pub const REASON_ADDRESS_WITHOUT_PERMIT_RULE: &str = "AddressWithoutPermitRule";
 
 /// The interface that carries the addresses listed in a pod's status.
-const POD_INTERFACE: &str = "eth0";
+const PRIMARY_POD_INTERFACE: &str = "eth0";
 
 /// A pod's name and IP addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl PodAddresses {
     pub fn from_pod(pod: &Pod) -> Self {
         Self {
             pod: pod.metadata.name.clone().unwrap_or_default(),
-            addresses: sorted_unique(addresses(pod)),
+            addresses: sorted_unique(pod_ip_addresses(pod)),
         }
     }
 }
@@ -72,13 +72,18 @@ pub fn find_uncovered_pods<'a>(
     };
     // Skip the check if the member uses an interface other than `eth0`. The pod status lists only
     // the addresses of `eth0`.
-    if sends_plaintext || spec.interfaces.iter().any(|name| name != POD_INTERFACE) {
+    if sends_plaintext
+        || spec
+            .interfaces
+            .iter()
+            .any(|name| name != PRIMARY_POD_INTERFACE)
+    {
         return Vec::new();
     }
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = policy
         .rules()
         .partition(|rule| rule.action == Action::Permit);
-    if permits.iter().all(|rule| is_multicast(rule)) {
+    if permits.iter().all(|rule| has_multicast_destination(rule)) {
         return Vec::new();
     }
     let exceptions: Vec<Rule> = spec
@@ -93,8 +98,9 @@ pub fn find_uncovered_pods<'a>(
             .flat_map(|rule| [rule.source, rule.destination]);
         let peers: Vec<IpNet> = peers.chain([host]).collect();
         denies.iter().copied().chain(&exceptions).any(|deny| {
-            let exempts =
-                |source, destination| covers(deny, &build_any_protocol_rule(source, destination));
+            let exempts = |source, destination| {
+                rule_covers(deny, &build_any_protocol_rule(source, destination))
+            };
             let mut peers = peers.iter();
             peers.any(|peer| exempts(host, *peer) || exempts(*peer, host))
         })
@@ -144,7 +150,8 @@ pub fn build_unencrypted_traffic_condition(
         .iter()
         .find_map(|association| {
             let mut rules = association.rules.iter();
-            let rule = rules.find(|rule| rule.action == Action::Permit && !is_multicast(rule))?;
+            let rule = rules
+                .find(|rule| rule.action == Action::Permit && !has_multicast_destination(rule))?;
             Some((&association.name, rule))
         })?;
     let with_addresses =
@@ -187,7 +194,7 @@ pub fn bypass_flow_to_deny_rules(flow: &Flow) -> Vec<Rule> {
 }
 
 /// Returns whether the rule's destination is a multicast network.
-fn is_multicast(rule: &Rule) -> bool {
+fn has_multicast_destination(rule: &Rule) -> bool {
     rule.destination.network().is_multicast()
 }
 

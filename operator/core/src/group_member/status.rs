@@ -13,14 +13,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::pods::{MemberPod, REASON_NODE_AGENT_UNAVAILABLE};
 use super::policy_coverage::{REASON_ADDRESS_WITHOUT_PERMIT_RULE, REASON_NO_PERMIT_RULE};
 use super::selector::CONDITION_NO_MATCHING_PODS;
-use super::warnings::member_warnings;
+use super::warnings::collect_member_warnings;
 use crate::conditions::{
     CONDITION_READY, CONDITION_RECONCILING, CONDITION_STALLED, ConditionStatus, ConditionUpdate,
-    build_conditions, find, truncate_to_seconds,
+    build_conditions, find_condition, truncate_to_seconds,
 };
 use crate::labels;
 use crate::list_utils::{join, join_truncated};
-use crate::rejection::{Reason, Rejection};
+use crate::rejection::{Rejection, RejectionReason};
 use crate::versions::{self, ReportedVersion};
 
 /// Condition type: the pods that the GroupMember selects can be injected.
@@ -128,11 +128,11 @@ pub fn compute_status_with_conditions(
         fail_closed_active: count(|pod| pod.fail_closed_active),
         summary: format!("{}/{}", count(|pod| pod.registered), count(|_| true)),
     };
-    let updates = condition_updates(inputs, &health, extra_conditions);
+    let updates = build_condition_updates(inputs, &health, extra_conditions);
     GroupMemberStatus {
         observed_generation: generation,
         conditions: build_conditions(&updates, &previous.conditions, generation, &now),
-        unhealthy: unhealthy_pods(&health, &previous.unhealthy, &now),
+        unhealthy: list_unhealthy_pods(&health, &previous.unhealthy, &now),
         pods: Some(pods),
         migration: previous.migration,
         exposure: previous.exposure,
@@ -201,7 +201,7 @@ fn evaluate_pod<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) -> PodH
     }
 }
 
-fn condition_updates(
+fn build_condition_updates(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
     extra_conditions: Vec<ConditionUpdate>,
@@ -214,10 +214,15 @@ fn condition_updates(
     ];
     let stalled = inputs.rejection.map(|rejection| {
         let reason = match rejection.reason {
-            Reason::NotAllowed => rejection.reason.as_str(),
+            RejectionReason::NotAllowed => rejection.reason.as_str(),
             _ => "InvalidReference",
         };
-        ConditionUpdate::new(CONDITION_STALLED, true, reason, rejection.field_message())
+        ConditionUpdate::new(
+            CONDITION_STALLED,
+            true,
+            reason,
+            rejection.format_field_and_message(),
+        )
     });
     // Ignore outdated sidecars when computing `Ready`. They still work, and a pod restart replaces
     // them.
@@ -249,7 +254,7 @@ fn condition_updates(
                 .filter(|it| it.reason == REASON_ADDRESS_WITHOUT_PERMIT_RULE);
             messages
                 .extend(partial_coverage.map(|partial_coverage| partial_coverage.message.clone()));
-            messages.extend(member_warnings(inputs.member));
+            messages.extend(collect_member_warnings(inputs.member));
             ConditionUpdate::new(CONDITION_READY, true, "Ready", messages.join("; "))
         }
     };
@@ -344,7 +349,8 @@ fn check_injected_pods_registered(
     // constantly.
     let previously_registered = was_registered(inputs);
     let is_starting = |pod: &&PodHealth<'_>| {
-        (previously_registered || pod.pod.runs_to_completion) && pod.pod.is_starting(&inputs.now)
+        (previously_registered || pod.pod.runs_to_completion)
+            && pod.pod.is_in_startup_grace_period(&inputs.now)
     };
     if !unauthorized && unregistered.iter().all(is_starting) {
         let message = format!("{} of {} pods are starting", unregistered.len(), pods.len());
@@ -371,7 +377,7 @@ fn check_injected_pods_registered(
 fn was_registered(inputs: &MemberStatusInputs<'_>) -> bool {
     let before = inputs.member.status.as_ref();
     before.is_some_and(|status| {
-        find(&status.conditions, CONDITION_REGISTERED)
+        find_condition(&status.conditions, CONDITION_REGISTERED)
             .is_some_and(|was| was.status == "True" && was.reason != REASON_NO_PODS)
     })
 }
@@ -418,7 +424,7 @@ fn build_sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<Co
         })
     });
     versions::describe_outdated_members(reported, inputs.group?, inputs.member)
-        .or_else(|| network_policies_unsupported_message(inputs))
+        .or_else(|| describe_pods_without_network_policy_support(inputs))
         .map(|message| {
             ConditionUpdate::new(CONDITION_SIDECAR_TOO_OLD, true, "FeatureNotKnown", message)
         })
@@ -426,7 +432,7 @@ fn build_sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<Co
 
 /// Returns a message listing the pods whose sidecar is too old to enforce NetworkPolicies. Returns
 /// `None` if there are no such pods or enforcement is off.
-fn network_policies_unsupported_message(inputs: &MemberStatusInputs<'_>) -> Option<String> {
+fn describe_pods_without_network_policy_support(inputs: &MemberStatusInputs<'_>) -> Option<String> {
     let enforces = |pod: &MemberPod| {
         let report = inputs.reports.get(&pod.uid);
         report.is_none_or(|report| report.enforces_network_policies)
@@ -480,7 +486,7 @@ fn describe_pod(pod: &MemberPod) -> String {
 
 /// Returns up to `MAX_UNHEALTHY_PODS` unhealthy pods, each with the time at which its problem was
 /// first seen.
-fn unhealthy_pods(
+fn list_unhealthy_pods(
     pods: &[PodHealth<'_>],
     previous: &[UnhealthyPod],
     now: &Time,

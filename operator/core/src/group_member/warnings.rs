@@ -12,15 +12,15 @@ const SAMPLE_EPHEMERAL_PORT: u16 = 49_152;
 const IPPROTO_TCP: i32 = 6;
 
 /// Returns the warnings for `member`, one sentence each.
-pub fn member_warnings(member: &GroupMember) -> Vec<String> {
-    let mut warnings = lockout_warnings(member);
-    warnings.extend(blocked_bypass_warnings(member));
+pub fn collect_member_warnings(member: &GroupMember) -> Vec<String> {
+    let mut warnings = build_admin_lockout_warnings(member);
+    warnings.extend(build_blocked_bypass_warnings(member));
     warnings
 }
 
 /// Warns if the administrator could be locked out of a gateway or VM. This can happen when
 /// fail-closed mode blocks SSH and HTTPS until the first registration.
-fn lockout_warnings(member: &GroupMember) -> Vec<String> {
+fn build_admin_lockout_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let access = labels::annotation(&member.metadata, labels::MANAGEMENT_ACCESS_ANNOTATION);
     let intended = access == Some(labels::NO_MANAGEMENT_ACCESS);
@@ -71,7 +71,7 @@ fn contains_any_port(ranges: &[PortRange], ports: &[u16]) -> bool {
 
 /// Warns about `bypass` flows that fail-closed mode blocks. These flows work only after the
 /// member's first registration.
-fn blocked_bypass_warnings(member: &GroupMember) -> Vec<String> {
+fn build_blocked_bypass_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let Some(fail_closed) = &spec.fail_closed else {
         return Vec::new();

@@ -5,14 +5,14 @@ use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MemberPlaceme
 
 use super::ResourceIndex;
 use crate::group_sharing::GroupKey;
-use crate::pod_selection::name;
+use crate::pod_selection::group_member_name;
 use crate::rejection::Rejection;
 use crate::rule_expansion::{expand_rule, rules_overlap};
 
 /// The reason why several GroupMembers cannot apply to the same pod. The webhook rejects such a pod
 /// rather than choosing between the GroupMembers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Conflict {
+pub enum MembershipConflict {
     #[error(
         "GroupMember `{member}` references GetVpnGroup `{group}`, which is not in this namespace; create it first"
     )]
@@ -62,7 +62,10 @@ pub enum Conflict {
 }
 
 /// Returns the first conflict that prevents `members` from being combined in one pod.
-pub fn find_conflict(members: &[&GroupMember], catalog: &ResourceIndex<'_>) -> Option<Conflict> {
+pub fn find_conflict(
+    members: &[&GroupMember],
+    catalog: &ResourceIndex<'_>,
+) -> Option<MembershipConflict> {
     let mut groups: Vec<(&GroupMember, &GetVpnGroup)> = Vec::new();
     for member in members {
         let group = match catalog.resolve_group(member) {
@@ -72,8 +75,8 @@ pub fn find_conflict(members: &[&GroupMember], catalog: &ResourceIndex<'_>) -> O
         if member.spec.placement == MemberPlacement::Node
             && group.spec.authentication.mode == AuthenticationMode::PreSharedKey
         {
-            return Some(Conflict::PreSharedKeyOnNode {
-                member: name(member),
+            return Some(MembershipConflict::PreSharedKeyOnNode {
+                member: group_member_name(member),
                 group: member.spec.group_ref.name.clone(),
             });
         }
@@ -87,23 +90,23 @@ pub fn find_conflict(members: &[&GroupMember], catalog: &ResourceIndex<'_>) -> O
     };
     for ((one, one_group), (other, other_group)) in pairs() {
         if GroupKey::from_member(one) == GroupKey::from_member(other) {
-            return Some(Conflict::SameGroup {
-                one: name(one),
-                other: name(other),
+            return Some(MembershipConflict::SameGroup {
+                one: group_member_name(one),
+                other: group_member_name(other),
                 group: one.spec.group_ref.name.clone(),
             });
         }
         if one_group.spec.group_id == other_group.spec.group_id {
-            return Some(Conflict::SameGroupId {
-                one: name(one),
-                other: name(other),
+            return Some(MembershipConflict::SameGroupId {
+                one: group_member_name(one),
+                other: group_member_name(other),
                 number: one_group.spec.group_id,
             });
         }
         if let Some(field) = find_differing_field(one, other) {
-            return Some(Conflict::SettingMismatch {
-                one: name(one),
-                other: name(other),
+            return Some(MembershipConflict::SettingMismatch {
+                one: group_member_name(one),
+                other: group_member_name(other),
                 field,
             });
         }
@@ -113,7 +116,7 @@ pub fn find_conflict(members: &[&GroupMember], catalog: &ResourceIndex<'_>) -> O
     }
     let group_rules: Vec<(String, Vec<Rule>)> = groups
         .iter()
-        .map(|(_, group)| permit_rules(group, catalog))
+        .map(|(_, group)| collect_permit_rules(group, catalog))
         .collect();
     for (index, (one, rules)) in group_rules.iter().enumerate() {
         for (other, other_rules) in group_rules.iter().skip(index + 1) {
@@ -122,7 +125,7 @@ pub fn find_conflict(members: &[&GroupMember], catalog: &ResourceIndex<'_>) -> O
                     .iter()
                     .find(|other_rule| rules_overlap(rule, other_rule))
                 {
-                    return Some(Conflict::Overlap {
+                    return Some(MembershipConflict::Overlap {
                         one: one.clone(),
                         one_rule: rule.name.clone(),
                         other: other.clone(),
@@ -166,7 +169,7 @@ fn find_differing_field(one: &GroupMember, other: &GroupMember) -> Option<&'stat
 
 /// Returns the group's name and permit rules, including the generated reverse-direction rules.
 /// Skips invalid rules, because they encrypt nothing.
-fn permit_rules(group: &GetVpnGroup, catalog: &ResourceIndex<'_>) -> (String, Vec<Rule>) {
+fn collect_permit_rules(group: &GetVpnGroup, catalog: &ResourceIndex<'_>) -> (String, Vec<Rule>) {
     let group = GroupKey::from_group(group);
     let rules = catalog
         .associations

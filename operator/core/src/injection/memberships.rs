@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::ResourceIndex;
 use crate::group::creation_order_key;
-use crate::group_member::pods::containers;
-use crate::pod_selection::{has_membership_label, name};
+use crate::group_member::pods::all_containers;
+use crate::pod_selection::{group_member_name, has_membership_label};
 
 /// The GroupMembers that select a running pod. Those in `members` take effect, and those in
 /// `skipped` do not.
@@ -31,14 +31,16 @@ pub fn resolve_memberships<'a>(
 ) -> PodMemberships<'a> {
     let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) = selecting
         .iter()
-        .partition(|member| has_membership_label(pod, &name(member)));
+        .partition(|member| has_membership_label(pod, &group_member_name(member)));
     later.sort_by_cached_key(|member| creation_order_key(&member.metadata));
     let mut skipped = Vec::new();
     for member in later {
-        let can_join = catalog.group_of(member).is_some_and(|group| {
+        let can_join = catalog.find_referenced_group(member).is_some_and(|group| {
             // Skip this group if the pod already joined another group with the same `groupID`. The
             // sidecar could not tell the two apart.
-            let mut joined_groups = members.iter().filter_map(|other| catalog.group_of(other));
+            let mut joined_groups = members
+                .iter()
+                .filter_map(|other| catalog.find_referenced_group(other));
             !joined_groups.any(|other| other.spec.group_id == group.spec.group_id)
                 && can_authenticate(pod, group)
         });
@@ -48,7 +50,7 @@ pub fn resolve_memberships<'a>(
             skipped.push(member);
         }
     }
-    members.sort_by_key(|member| name(member));
+    members.sort_by_key(|member| group_member_name(member));
     PodMemberships { members, skipped }
 }
 
@@ -60,7 +62,7 @@ fn can_authenticate(pod: &Pod, group: &GetVpnGroup) -> bool {
     }
     let name = group.metadata.name.as_deref().unwrap_or_default();
     let mount_path = format!("{PRE_SHARED_KEY_DIRECTORY}/{name}");
-    containers(pod)
+    all_containers(pod)
         .filter(|container| container.name == CONTAINER)
         .flat_map(|container| container.volume_mounts.iter().flatten())
         .any(|mount| mount.mount_path == mount_path)

@@ -12,11 +12,11 @@ use serde_json::{Map, Value, json};
 
 use super::patch::{self, AddOperation};
 use super::{
-    Decision, InjectionTemplate, ResourceIndex, decide_injection, format_injection_annotation,
-    sidecar,
+    InjectionDecision, InjectionTemplate, ResourceIndex, decide_injection,
+    format_injection_annotation, sidecar,
 };
 use crate::labels;
-use crate::pod_selection::name;
+use crate::pod_selection::group_member_name;
 
 /// Default user ID of the injected init container. Used if the pod does not specify a non-root
 /// user.
@@ -31,11 +31,17 @@ pub(super) fn has_node_placement(members: &[&GroupMember]) -> bool {
 }
 
 /// Returns the labels and the annotations for a pod that belongs to `members`.
-fn labels_and_annotations(members: &[&GroupMember], version: &str) -> [Vec<(String, String)>; 2] {
-    let config = sidecar::bootstrap_config(members);
+fn build_labels_and_annotations(
+    members: &[&GroupMember],
+    version: &str,
+) -> [Vec<(String, String)>; 2] {
+    let config = sidecar::build_bootstrap_config(members);
     let config =
         serde_json::to_string(&config).expect("the node member config has only string keys");
-    let names: Vec<String> = members.iter().map(|member| name(member)).collect();
+    let names: Vec<String> = members
+        .iter()
+        .map(|member| group_member_name(member))
+        .collect();
     let annotations = vec![
         (
             labels::INJECTED_ANNOTATION.to_owned(),
@@ -43,7 +49,7 @@ fn labels_and_annotations(members: &[&GroupMember], version: &str) -> [Vec<(Stri
         ),
         (ANNOTATION.to_owned(), config),
     ];
-    [patch::member_labels(&names), annotations]
+    [patch::build_member_pod_labels(&names), annotations]
 }
 
 /// Builds the merge patch that makes a running pod a group member. Returns `None` unless the pod
@@ -53,15 +59,16 @@ pub fn build_group_join_patch(
     catalog: &ResourceIndex<'_>,
     template: &InjectionTemplate,
 ) -> Option<Value> {
-    let Decision::Inject(injection) = decide_injection(&json!(pod), catalog, template) else {
+    let InjectionDecision::Inject(injection) = decide_injection(&json!(pod), catalog, template)
+    else {
         return None;
     };
     let members = injection.members.iter();
     let members: Vec<_> = members.filter_map(|it| catalog.members.get(it)).collect();
-    let [labels, annotations] = labels_and_annotations(&members, &template.version)
+    let [labels, annotations] = build_labels_and_annotations(&members, &template.version)
         .map(|entries| entries.into_iter().map(|(key, value)| (key, json!(value))));
     has_node_placement(&members)
-        .then(|| metadata_patch(pod, labels.collect(), annotations.collect()))
+        .then(|| build_metadata_patch(pod, labels.collect(), annotations.collect()))
 }
 
 /// Builds the merge patch that removes a running pod from its groups. Returns `None` unless the pod
@@ -76,7 +83,7 @@ pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
         return None;
     }
     let is_member_label = |label: &&String| {
-        *label == labels::ROLE_LABEL || labels::parse_membership_key(label).is_some()
+        *label == labels::ROLE_LABEL || labels::parse_membership_label_key(label).is_some()
     };
     let removed = pod_labels
         .keys()
@@ -84,7 +91,7 @@ pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
         .map(|it| (it.clone(), Value::Null));
     let annotations =
         [labels::INJECTED_ANNOTATION, ANNOTATION].map(|it| (it.to_owned(), Value::Null));
-    Some(metadata_patch(
+    Some(build_metadata_patch(
         pod,
         removed.collect(),
         Map::from_iter(annotations),
@@ -92,7 +99,11 @@ pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
 }
 
 /// Builds a metadata merge patch that applies only if the pod's `resourceVersion` is unchanged.
-fn metadata_patch(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Value>) -> Value {
+fn build_metadata_patch(
+    pod: &Pod,
+    labels: Map<String, Value>,
+    annotations: Map<String, Value>,
+) -> Value {
     json!({ "metadata": {
         "resourceVersion": pod.metadata.resource_version,
         "labels": labels,
@@ -106,7 +117,7 @@ pub(super) fn build_patch(
     members: &[&GroupMember],
     template: &InjectionTemplate,
 ) -> Vec<AddOperation> {
-    let [labels, annotations] = labels_and_annotations(members, &template.version);
+    let [labels, annotations] = build_labels_and_annotations(members, &template.version);
     let node_selector = [(NODE_LABEL.to_owned(), READY.to_owned())];
     let mut patch = Vec::new();
     for (pointer, entries) in [
@@ -120,12 +131,12 @@ pub(super) fn build_patch(
             .filter(|(key, value)| existing.and_then(|all| all.get(key)) != Some(&json!(value)));
         let missing: Vec<_> = missing.collect();
         if !missing.is_empty() {
-            patch::insert_entries(&mut patch, pod, pointer, missing);
+            patch::insert_map_entries(&mut patch, pod, pointer, missing);
         }
     }
     let mut containers = sidecar::array_at(pod, "/spec/initContainers").iter();
-    if !containers.any(|it| sidecar::name_of(it) == WAIT_CONTAINER) {
-        patch::insert_first(
+    if !containers.any(|it| sidecar::name_field(it) == WAIT_CONTAINER) {
+        patch::prepend_to_array(
             &mut patch,
             pod,
             "/spec/initContainers",

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{InjectionTemplate, ResourceIndex, format_injection_annotation, sidecar};
 use crate::labels;
-use crate::pod_selection::name;
+use crate::pod_selection::group_member_name;
 
 /// A JSON Patch `add` operation. It inserts `value` before the array element at `path`, or sets the
 /// object field at `path`.
@@ -66,18 +66,26 @@ pub(super) fn build_patch(
             volume.get("name").unwrap_or(&Value::Null)
         ));
     }
-    let names: Vec<String> = members.iter().map(|member| name(member)).collect();
+    let names: Vec<String> = members
+        .iter()
+        .map(|member| group_member_name(member))
+        .collect();
     let content = json!([container, volumes]);
     let annotation = format_injection_annotation(&names, &content, &template.version);
 
     let mut patch = Vec::new();
-    insert_first(&mut patch, pod, "/spec/initContainers", container);
+    prepend_to_array(&mut patch, pod, "/spec/initContainers", container);
     let missing = volumes
         .iter()
         .filter(|volume| !name_in_use(volume))
         .cloned();
     append_to_array(&mut patch, pod, "/spec/volumes", missing.collect());
-    insert_entries(&mut patch, pod, "/metadata/labels", member_labels(&names));
+    insert_map_entries(
+        &mut patch,
+        pod,
+        "/metadata/labels",
+        build_member_pod_labels(&names),
+    );
     let annotations = vec![
         (labels::INJECTED_ANNOTATION.to_owned(), annotation),
         (
@@ -85,15 +93,15 @@ pub(super) fn build_patch(
             safe_to_evict_annotation_value(pod, &volumes),
         ),
     ];
-    insert_entries(&mut patch, pod, "/metadata/annotations", annotations);
+    insert_map_entries(&mut patch, pod, "/metadata/annotations", annotations);
     Ok(patch)
 }
 
 /// Returns the labels for a member pod, given the names of the pod's GroupMembers.
-pub(super) fn member_labels(names: &[String]) -> Vec<(String, String)> {
+pub(super) fn build_member_pod_labels(names: &[String]) -> Vec<(String, String)> {
     let memberships = names
         .iter()
-        .map(|name| (labels::membership_key(name), String::new()));
+        .map(|name| (labels::membership_label_key(name), String::new()));
     let role = (
         labels::ROLE_LABEL.to_owned(),
         labels::ROLE_MEMBER.to_owned(),
@@ -115,7 +123,7 @@ fn safe_to_evict_annotation_value(pod: &Value, volumes: &[Value]) -> String {
             .iter()
             .any(|kind| volume.get(kind).is_some())
     };
-    let sidecar_volumes = volumes.iter().filter(is_local).map(sidecar::name_of);
+    let sidecar_volumes = volumes.iter().filter(is_local).map(sidecar::name_field);
     for name in sidecar_volumes {
         if !names.contains(&name) {
             names.push(name);
@@ -137,7 +145,7 @@ pub(super) fn build_uninjectable_label_patch(
             labels::ROLE_LABEL.to_owned(),
             labels::ROLE_UNINJECTABLE.to_owned(),
         )];
-        insert_entries(&mut patch, pod, "/metadata/labels", label);
+        insert_map_entries(&mut patch, pod, "/metadata/labels", label);
     }
     patch
 }
@@ -147,7 +155,7 @@ fn has_value_at(pod: &Value, pointer: &str) -> bool {
     pod.pointer(pointer).is_some_and(|value| !value.is_null())
 }
 
-pub(super) fn insert_first(
+pub(super) fn prepend_to_array(
     patch: &mut Vec<AddOperation>,
     pod: &Value,
     pointer: &str,
@@ -174,7 +182,7 @@ pub(super) fn append_to_array(
     }
 }
 
-pub(super) fn insert_entries(
+pub(super) fn insert_map_entries(
     patch: &mut Vec<AddOperation>,
     pod: &Value,
     pointer: &str,

@@ -22,7 +22,7 @@ const STATE_VOLUME: &str = "getvpn-state";
 /// Name of the hostPath volume for the TUN device.
 const TUN_VOLUME: &str = "getvpn-tun";
 /// Name of the volume with the trace collector's CA bundle.
-const COLLECTOR_VOLUME: &str = "getvpn-collector";
+const TRACE_COLLECTOR_CA_VOLUME: &str = "getvpn-collector";
 /// Name prefix of the volume with a group's pre-shared key. The group's name is appended.
 const PRE_SHARED_KEY_VOLUME_PREFIX: &str = "getvpn-psk-";
 /// Lifetime of the service account token in seconds. The kubelet renews the token after 80% of its
@@ -40,7 +40,7 @@ pub struct InjectionTemplate {
     /// The getvpn version.
     pub version: String,
     /// The source of the sidecar's TUN device.
-    pub tun: TunDevice,
+    pub tun: TunDeviceSource,
     /// The sidecar's default resources, used if no GroupMember specifies any.
     pub resources: Resources,
     /// The trace collector, if tracing is enabled.
@@ -65,7 +65,7 @@ pub struct OperatorIdentity {
 
 /// The mechanism that provides `/dev/net/tun` to the sidecar.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum TunDevice {
+pub enum TunDeviceSource {
     /// The node's `/dev/net/tun` is mounted. Needs no preparation of the node.
     #[default]
     HostPath,
@@ -76,7 +76,7 @@ pub enum TunDevice {
     Runtime,
 }
 
-impl std::str::FromStr for TunDevice {
+impl std::str::FromStr for TunDeviceSource {
     type Err = String;
 
     /// Parses `HostPath`, `Runtime`, or the name of a device plugin's resource.
@@ -156,13 +156,13 @@ pub(super) fn has_sidecar_container(pod: &Value) -> bool {
 }
 
 fn is_sidecar(container: &Value) -> bool {
-    name_of(container) == pod::CONTAINER
+    name_field(container) == pod::CONTAINER
 }
 
 /// Finds an application container that mounts one of the sidecar's credential volumes. Returns
 /// `(container name, volume name)`. Such a mount would expose a private key, service account token
 /// or pre-shared key.
-pub(super) fn find_reserved_mount(pod: &Value) -> Option<(&str, &str)> {
+pub(super) fn find_app_mount_of_sidecar_volume(pod: &Value) -> Option<(&str, &str)> {
     let containers = ["/spec/initContainers", "/spec/containers"]
         .into_iter()
         .flat_map(|pointer| array_at(pod, pointer))
@@ -170,7 +170,7 @@ pub(super) fn find_reserved_mount(pod: &Value) -> Option<(&str, &str)> {
     containers
         .flat_map(|container| {
             let mounts = array_at(container, "/volumeMounts").iter();
-            mounts.map(move |mount| (name_of(container), name_of(mount)))
+            mounts.map(move |mount| (name_field(container), name_field(mount)))
         })
         .find(|(_, volume)| {
             [ENROLMENT_VOLUME, STATE_VOLUME].contains(volume)
@@ -180,7 +180,7 @@ pub(super) fn find_reserved_mount(pod: &Value) -> Option<(&str, &str)> {
 
 /// Finds an application volume that requests a service account token with getvpn's audience.
 /// Returns the volume's name. The application could use that token to obtain the group keys.
-pub(super) fn find_extra_token_volume(pod: &Value) -> Option<&str> {
+pub(super) fn find_app_volume_with_enrolment_token(pod: &Value) -> Option<&str> {
     let has_token = |volume: &&Value| {
         let mut sources = array_at(volume, "/projected/sources").iter();
         sources.any(|source| source["serviceAccountToken"]["audience"] == pod::TOKEN_AUDIENCE)
@@ -188,12 +188,12 @@ pub(super) fn find_extra_token_volume(pod: &Value) -> Option<&str> {
     let mut names = array_at(pod, "/spec/volumes")
         .iter()
         .filter(has_token)
-        .map(name_of);
+        .map(name_field);
     names.find(|name| *name != ENROLMENT_VOLUME)
 }
 
 /// Returns the name of a container, volume or mount.
-pub(super) fn name_of(value: &Value) -> &str {
+pub(super) fn name_field(value: &Value) -> &str {
     value["name"].as_str().unwrap_or_default()
 }
 
@@ -204,7 +204,7 @@ pub(super) fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
 }
 
 /// Returns the admission warnings for `members`, each at most 120 characters long.
-pub(super) fn admission_warnings(members: &[&GroupMember]) -> Vec<String> {
+pub(super) fn build_admission_warnings(members: &[&GroupMember]) -> Vec<String> {
     let mut warnings = Vec::new();
     let fails_open = |member: &&&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
     if members.iter().find(fails_open).is_some() {
@@ -261,13 +261,13 @@ pub(super) fn build_container(
         // The other containers start when this probe succeeds. The probe allows an hour (900
         // attempts of four seconds), because a pod may have to wait for the operator or the key
         // servers.
-        "startupProbe": build_probe(exec_handler("startup"), 1, 900),
-        "readinessProbe": build_probe(readiness_handler(members), 5, 2),
-        "livenessProbe": build_probe(exec_handler("live"), 30, 3),
+        "startupProbe": build_probe(build_exec_probe_handler("startup"), 1, 900),
+        "readinessProbe": build_probe(build_readiness_probe_handler(members), 5, 2),
+        "livenessProbe": build_probe(build_exec_probe_handler("live"), 30, 3),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
     });
-    if let (TunDevice::Resource(name), Some(resources)) =
+    if let (TunDeviceSource::Resource(name), Some(resources)) =
         (&template.tun, container.get_mut("resources"))
     {
         // Request the TUN device under `limits`, as Kubernetes requires for device plugin
@@ -286,7 +286,9 @@ fn required_capabilities(
     members: &[&GroupMember],
     catalog: &ResourceIndex<'_>,
 ) -> &'static [&'static str] {
-    let mut groups = members.iter().filter_map(|member| catalog.group_of(member));
+    let mut groups = members
+        .iter()
+        .filter_map(|member| catalog.find_referenced_group(member));
     let mut associations = catalog.associations.iter();
     let is_joined = |group| members.iter().any(|it| GroupKey::from_member(it) == group);
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
@@ -338,7 +340,7 @@ pub(super) fn build_volumes_and_mounts(
         with_mount(enrolment, pod::ENROLMENT_DIRECTORY, true),
         with_mount(state, pod::STATE_DIRECTORY, false),
     ];
-    if template.tun == TunDevice::HostPath {
+    if template.tun == TunDeviceSource::HostPath {
         let volume = json!({
             "name": TUN_VOLUME,
             "hostPath": { "path": pod::TUN_DEVICE, "type": "CharDevice" },
@@ -346,7 +348,9 @@ pub(super) fn build_volumes_and_mounts(
         volumes.push(with_mount(volume, pod::TUN_DEVICE, false));
     }
     let collector = template.traces.as_ref();
-    if let Some((volume, path)) = collector.and_then(|it| it.ca_volume(COLLECTOR_VOLUME)) {
+    if let Some((volume, path)) =
+        collector.and_then(|it| it.build_ca_bundle_volume(TRACE_COLLECTOR_CA_VOLUME))
+    {
         volumes.push(with_mount(json!(volume), path, true));
     }
     for (group, secret) in pre_shared_key_secret_names(members, catalog) {
@@ -371,7 +375,7 @@ fn pre_shared_key_secret_names<'a>(
 ) -> Vec<(&'a str, &'a str)> {
     members
         .iter()
-        .filter_map(|member| catalog.group_of(member))
+        .filter_map(|member| catalog.find_referenced_group(member))
         .filter(|group| group.spec.authentication.mode == AuthenticationMode::PreSharedKey)
         .filter_map(|group| {
             let authentication = &group.spec.authentication;
@@ -383,13 +387,13 @@ fn pre_shared_key_secret_names<'a>(
 
 /// Returns the settings that a member needs before it first contacts the operator: interfaces,
 /// failure mode and log level.
-pub(super) fn bootstrap_config(members: &[&GroupMember]) -> NodeMember {
+pub(super) fn build_bootstrap_config(members: &[&GroupMember]) -> NodeMember {
     let interfaces = members.iter().flat_map(|member| &member.spec.interfaces);
     let is_open = |member: &&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
     let level = members
         .iter()
         .map(|member| member.spec.sidecar.log_level)
-        .max_by_key(|level| verbosity(*level))
+        .max_by_key(|level| log_verbosity_rank(*level))
         .unwrap_or_default();
     NodeMember {
         interfaces: sorted_unique(interfaces.cloned()),
@@ -404,7 +408,7 @@ pub(super) fn bootstrap_config(members: &[&GroupMember]) -> NodeMember {
 
 fn build_env_vars(members: &[&GroupMember], template: &InjectionTemplate) -> Value {
     let field = |name: &str, path: &str| json!({ "name": name, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": path } } });
-    let bootstrap = bootstrap_config(members);
+    let bootstrap = build_bootstrap_config(members);
     let literal = |name: &str, value: &str| json!({ "name": name, "value": value });
     let mut variables = vec![
         field(pod::POD_NAME, "metadata.name"),
@@ -421,13 +425,13 @@ fn build_env_vars(members: &[&GroupMember], template: &InjectionTemplate) -> Val
     }
     if let Some(collector) = &template.traces {
         let [namespace, name] = [pod::POD_NAMESPACE, pod::POD_NAME].map(|it| format!("$({it})"));
-        let traces = collector.env_vars(&namespace, &name).into_iter();
+        let traces = collector.build_otel_env_vars(&namespace, &name).into_iter();
         variables.extend(traces.map(|(name, value)| literal(name, &value)));
     }
     Value::Array(variables)
 }
 
-fn verbosity(level: LogLevel) -> u8 {
+fn log_verbosity_rank(level: LogLevel) -> u8 {
     match level {
         LogLevel::Error => 0,
         LogLevel::Warn => 1,
@@ -457,15 +461,15 @@ fn build_resource_requirements(members: &[&GroupMember], template: &InjectionTem
 
 /// Builds the readiness probe handler. Uses `httpGet` if kubelet probes are exempt from encryption,
 /// and `exec` otherwise. Each `exec` probe costs the container runtime about 50 ms of CPU time.
-fn readiness_handler(members: &[&GroupMember]) -> Value {
+fn build_readiness_probe_handler(members: &[&GroupMember]) -> Value {
     if members.iter().any(|member| allows_kubelet_probes(member)) {
         json!({ "httpGet": { "path": "/readyz", "port": pod::METRICS_PORT, "scheme": "HTTP" } })
     } else {
-        exec_handler("ready")
+        build_exec_probe_handler("ready")
     }
 }
 
-fn exec_handler(check: &str) -> Value {
+fn build_exec_probe_handler(check: &str) -> Value {
     json!({ "exec": { "command": [pod::PROGRAM, pod::PROBE, check] } })
 }
 

@@ -47,7 +47,7 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
     }
     if let Some(namespace) = inputs.namespace {
         let value = |label: &str| namespace.get(label).map(String::as_str);
-        if !labels::has_injection(namespace) {
+        if !labels::is_injection_enabled(namespace) {
             let message = format!(
                 "the namespace has no label `{}: {}`: its pods get no sidecar",
                 labels::NAMESPACE_INJECTION_LABEL,

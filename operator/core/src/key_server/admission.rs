@@ -6,7 +6,7 @@ use crds::pod::key_server_identity;
 use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, GetVpnGroup};
 
 use super::inputs::{IkeCertificateSource, KeyServerInputs};
-use crate::group::{Reason, Rejection};
+use crate::group::{Rejection, RejectionReason};
 use crate::names;
 use crate::rejection::Rejectable as _;
 
@@ -39,11 +39,12 @@ pub fn find_violations(
     default_image: &str,
     certificate_names: Option<&[String]>,
 ) -> Vec<Rejection> {
-    let reject = |field, message: String| host.reject(field, Reason::InvalidValue, message);
+    let reject =
+        |field, message: String| host.reject(field, RejectionReason::InvalidValue, message);
     let mut violations = Vec::new();
-    let image = repository(&inputs.image);
+    let image = image_repository(&inputs.image);
     let is_allowed = |allowed: &String| allowed == ANY_IMAGE || allowed == image;
-    if image != repository(default_image) && !restrictions.images.iter().any(is_allowed) {
+    if image != image_repository(default_image) && !restrictions.images.iter().any(is_allowed) {
         let message = format!(
             "image repository `{image}` is not allowed, and key servers have access to the group's keys; allow it with the operator flag `--admitted-image`"
         );
@@ -72,7 +73,7 @@ pub fn find_violations(
 }
 
 /// Returns `image` without its tag and digest.
-fn repository(image: &str) -> &str {
+fn image_repository(image: &str) -> &str {
     let image = image.split_once('@').map_or(image, |(image, _)| image);
     match image.rsplit_once(':') {
         // Strip the tag. Do not mistake a registry port (`host:5000/image`) for a tag.
@@ -93,7 +94,7 @@ mod tests {
             "registry.example:5000/a/keyserver@sha256:00",
             "registry.example:5000/a/keyserver:1@sha256:00",
         ] {
-            assert_eq!(repository(image), "registry.example:5000/a/keyserver");
+            assert_eq!(image_repository(image), "registry.example:5000/a/keyserver");
         }
     }
 }

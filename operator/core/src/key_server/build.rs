@@ -22,7 +22,7 @@ use super::inputs::KeyServerInputs;
 use crate::names;
 
 pub use container::CONTAINER_NAME as CONTAINER;
-pub use meta::{common_metadata, object_meta, owner_reference};
+pub use meta::{build_common_metadata, build_group_owner_reference, build_object_meta};
 pub use stateful_set::{template_hash, with_existing_claims, with_replicas};
 
 /// TCP port for Raft traffic between key servers.
@@ -54,7 +54,7 @@ pub struct KeyServerObjects {
 pub fn build_objects(inputs: &KeyServerInputs) -> KeyServerObjects {
     KeyServerObjects {
         service_account: ServiceAccount {
-            metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
+            metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
             automount_service_account_token: Some(false),
             ..ServiceAccount::default()
         },

@@ -8,27 +8,27 @@ use super::status::{
     CONDITION_SIGNING_KEY_READY, was_bootstrapped,
 };
 use crate::conditions::{
-    CONDITION_PAUSED, CONDITION_STALLED, REASON_MIGRATION_PAUSED, find, find_transition,
+    CONDITION_PAUSED, CONDITION_STALLED, REASON_MIGRATION_PAUSED, find_condition, find_transition,
 };
 use crate::events::{EventReason, PendingEvent};
 
 /// Returns the Events for the status change from `before` to `after`.
-pub fn events_for_status_change(
+pub fn build_status_change_events(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Vec<PendingEvent> {
     let mut events = Vec::new();
-    events.extend(primary_change_event(before, after));
-    events.extend(quorum_change_event(before, after));
-    events.extend(policy_rejected_event(before, after));
+    events.extend(build_primary_change_event(before, after));
+    events.extend(build_quorum_change_event(before, after));
+    events.extend(build_policy_rejected_event(before, after));
     push_rekey_events(before, after, &mut events);
-    events.extend(signing_key_rotated_event(before, after));
+    events.extend(build_signing_key_rotated_event(before, after));
     push_failure_events(before, after, &mut events);
-    events.extend(paused_or_resumed_event(before, after));
+    events.extend(build_pause_or_resume_event(before, after));
     events
 }
 
-fn primary_change_event(
+fn build_primary_change_event(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Option<PendingEvent> {
@@ -47,13 +47,13 @@ fn primary_change_event(
     Some(PendingEvent::new(reason, "Elect", note))
 }
 
-fn quorum_change_event(
+fn build_quorum_change_event(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Option<PendingEvent> {
     let lost = |condition: &Condition| condition.reason == "QuorumLost";
-    let previous = find(&before.conditions, CONDITION_KEY_SERVERS_AVAILABLE);
-    let current = find(&after.conditions, CONDITION_KEY_SERVERS_AVAILABLE)?;
+    let previous = find_condition(&before.conditions, CONDITION_KEY_SERVERS_AVAILABLE);
+    let current = find_condition(&after.conditions, CONDITION_KEY_SERVERS_AVAILABLE)?;
     let reason = match (previous.is_some_and(lost), lost(current)) {
         (false, true) => EventReason::QuorumLost,
         (true, false) if current.status == "True" => EventReason::QuorumRestored,
@@ -66,12 +66,12 @@ fn quorum_change_event(
     ))
 }
 
-fn policy_rejected_event(
+fn build_policy_rejected_event(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Option<PendingEvent> {
-    let previous = find(&before.conditions, CONDITION_POLICY_ACCEPTED);
-    let current = find(&after.conditions, CONDITION_POLICY_ACCEPTED)?;
+    let previous = find_condition(&before.conditions, CONDITION_POLICY_ACCEPTED);
+    let current = find_condition(&after.conditions, CONDITION_POLICY_ACCEPTED)?;
     let changed = previous.is_none_or(|previous| {
         (&previous.reason, &previous.message) != (&current.reason, &current.message)
     });
@@ -79,12 +79,12 @@ fn policy_rejected_event(
         .then(|| PendingEvent::from_condition(EventReason::PolicyRejected, "Validate", current))
 }
 
-fn paused_or_resumed_event(
+fn build_pause_or_resume_event(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Option<PendingEvent> {
     let [was_paused, is_paused] = [before, after].map(|it| {
-        find(&it.conditions, CONDITION_PAUSED)
+        find_condition(&it.conditions, CONDITION_PAUSED)
             .is_some_and(|it| it.reason != REASON_MIGRATION_PAUSED)
     });
     let (reason, action, change) = match (was_paused, is_paused) {
@@ -139,7 +139,7 @@ fn push_rekey_events(
     }
 }
 
-fn signing_key_rotated_event(
+fn build_signing_key_rotated_event(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Option<PendingEvent> {
@@ -174,7 +174,7 @@ fn push_failure_events(
     }
     // Emit no `Stalled` Event if the `PolicyAccepted` condition has the same message. That
     // condition has its own Event.
-    let policy_message = find(&after.conditions, CONDITION_POLICY_ACCEPTED)
+    let policy_message = find_condition(&after.conditions, CONDITION_POLICY_ACCEPTED)
         .map_or("", |policy| policy.message.as_str());
     if let Some(current) = transition(CONDITION_STALLED, "True")
         .filter(|current| !policy_message.contains(&current.message))
@@ -204,7 +204,7 @@ mod tests {
         before: &[ConditionUpdate],
         after: &[ConditionUpdate],
     ) -> Vec<(EventReason, String)> {
-        let events = events_for_status_change(&status(before), &status(after));
+        let events = build_status_change_events(&status(before), &status(after));
         let iter = events.into_iter();
         iter.map(|event| (event.reason, event.note)).collect()
     }

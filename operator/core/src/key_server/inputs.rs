@@ -8,7 +8,7 @@ use crds::v1alpha1::{
     KeyServers,
 };
 
-use crate::group::{Reason, Rejection, creation_order_key, name_or_empty};
+use crate::group::{Rejection, RejectionReason, creation_order_key, name_or_empty};
 use crate::list_utils::sorted_unique;
 use crate::rejection::Rejectable as _;
 use crate::trace_export::TraceCollector;
@@ -94,13 +94,14 @@ impl KeyServerInputs {
     /// # Errors
     /// Fails if `owner` has invalid key server settings.
     pub fn new(
-        host: &GetVpnGroup,
-        guests: &[&GetVpnGroup],
+        owner: &GetVpnGroup,
+        sharing_groups: &[&GetVpnGroup],
         defaults: &KeyServerDefaults,
     ) -> Result<Self, Rejection> {
-        let invalid =
-            |field: &str, message: &str| host.reject(field, Reason::InvalidValue, message);
-        let key_servers = host.spec.key_servers.clone();
+        let invalid = |field: &str, message: &str| {
+            owner.reject(field, RejectionReason::InvalidValue, message)
+        };
+        let key_servers = owner.spec.key_servers.clone();
         let key_servers =
             key_servers.ok_or_else(|| invalid("spec.keyServers", "is required for key servers"))?;
         let in_range = |field: &str, value: i32, max: usize| {
@@ -119,23 +120,23 @@ impl KeyServerInputs {
         if registration_port == nat_traversal_port {
             return Err(invalid(field, "must differ from `port`"));
         }
-        let source = certificate_settings(host);
+        let source = certificate_settings(owner);
         let seconds = |value: i32| u64::try_from(value).unwrap_or(0);
-        let mut all: Vec<&GetVpnGroup> = vec![host];
-        all.extend(guests);
+        let mut all: Vec<&GetVpnGroup> = vec![owner];
+        all.extend(sharing_groups);
         let by_certificate = all.iter().filter(|group| uses_certificates(group));
         let trusted_groups =
             sorted_unique(by_certificate.map(|group| name_or_empty(&group.metadata)));
         Ok(Self {
-            namespace: host.metadata.namespace.clone().unwrap_or_default(),
-            group: name_or_empty(&host.metadata),
-            uid: host.metadata.uid.clone().unwrap_or_default(),
+            namespace: owner.metadata.namespace.clone().unwrap_or_default(),
+            group: name_or_empty(&owner.metadata),
+            uid: owner.metadata.uid.clone().unwrap_or_default(),
             replicas: in_range(
                 "spec.keyServers.replicas",
                 key_servers.replicas,
                 MAX_REPLICAS,
             )?,
-            priorities: priorities(&key_servers),
+            priorities: election_priorities(&key_servers),
             image: key_servers
                 .image
                 .clone()
@@ -149,7 +150,7 @@ impl KeyServerInputs {
             nat_traversal_port,
             certificate: ike_certificate_source(&all).map_err(|message| {
                 let field = "spec.authentication.certificate.issuer";
-                host.reject(field, Reason::InvalidReference, message)
+                owner.reject(field, RejectionReason::InvalidReference, message)
             })?,
             expired_members: source.expired_members,
             pre_shared_keys: all.iter().find_map(|group| pre_shared_key_secret(group)),
@@ -201,21 +202,24 @@ pub fn find_groups_sharing_key_servers<'a>(
 /// servers. On a mismatch, rejects `candidate`.
 fn check_compatible_authentication(
     first: &GetVpnGroup,
-    guest: &GetVpnGroup,
+    candidate: &GetVpnGroup,
 ) -> Result<(), Rejection> {
-    let reject =
-        |field, message: String| Err(guest.reject(field, Reason::InvalidReference, message));
+    let reject = |field, message: String| {
+        Err(candidate.reject(field, RejectionReason::InvalidReference, message))
+    };
     let first_name = name_or_empty(&first.metadata);
-    if let (Some(own), Some(theirs)) = (pre_shared_key_secret(guest), pre_shared_key_secret(first))
-        && own != theirs
+    if let (Some(own), Some(theirs)) = (
+        pre_shared_key_secret(candidate),
+        pre_shared_key_secret(first),
+    ) && own != theirs
     {
         let message = format!(
             "must be `{theirs}`, the Secret of `{first_name}`: key servers have one key for each identity"
         );
         return reject("spec.authentication.preSharedKeySecretRef", message);
     }
-    let both_by_certificate = uses_certificates(first) && uses_certificates(guest);
-    let (own, theirs) = (certificate_settings(guest), certificate_settings(first));
+    let both_by_certificate = uses_certificates(first) && uses_certificates(candidate);
+    let (own, theirs) = (certificate_settings(candidate), certificate_settings(first));
     if both_by_certificate && (own.issuer != theirs.issuer || own.secret_ref != theirs.secret_ref) {
         let message = format!(
             "must use the same issuer and Secret as `{first_name}`: shared key servers have one certificate"
@@ -259,7 +263,7 @@ fn ike_certificate_source(groups: &[&GetVpnGroup]) -> Result<Option<IkeCertifica
 
 /// Returns the key servers' Raft election priorities, indexed by pod ordinal. The defaults are 100,
 /// 95, 90 and so on.
-fn priorities(key_servers: &KeyServers) -> Vec<u8> {
+fn election_priorities(key_servers: &KeyServers) -> Vec<u8> {
     (0..MAX_REPLICAS)
         .map(|ordinal| {
             let listed = key_servers

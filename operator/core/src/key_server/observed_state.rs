@@ -201,7 +201,7 @@ impl ObservedKeyServers {
     }
 
     /// Returns whether any key server that responded belongs to a Raft cluster.
-    pub fn any_bootstrapped(&self) -> bool {
+    pub fn has_bootstrapped_server(&self) -> bool {
         self.servers.values().any(|status| !status.peers.is_empty())
     }
 }
@@ -272,7 +272,7 @@ impl PodView {
             template_hash: template_hash(&pod.metadata),
             state,
             deleting: pod.metadata.deletion_timestamp.is_some(),
-            problem: find_problem(&status).filter(|_| state == PodState::NotRunning),
+            problem: find_pod_startup_problem(&status).filter(|_| state == PodState::NotRunning),
         }
     }
 }
@@ -285,7 +285,7 @@ fn template_hash(pod: &ObjectMeta) -> Option<String> {
     labels::annotation(pod, labels::TEMPLATE_HASH_ANNOTATION).map(str::to_owned)
 }
 
-fn find_problem(status: &PodStatus) -> Option<PodProblem> {
+fn find_pod_startup_problem(status: &PodStatus) -> Option<PodProblem> {
     let mut conditions = status.conditions.iter().flatten();
     let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
     if let Some(scheduled) = scheduled

@@ -42,13 +42,13 @@ impl ConflictingObject {
 
     /// Returns whether the name collision affects only an optional object, such as the
     /// PodDisruptionBudget. The key servers can then still run.
-    pub fn blocks_optional_object(&self) -> bool {
+    pub fn affects_only_optional_object(&self) -> bool {
         let group = self.group.as_deref().unwrap_or_default();
         match self.kind.as_str() {
             "PodDisruptionBudget" => true,
             "Secret" => [
                 names::admin_secret_name(group),
-                names::reader_secret_name(group),
+                names::read_only_client_secret_name(group),
             ]
             .contains(&self.name),
             "Service" => self.name == names::registration_service_name(group),
@@ -58,7 +58,7 @@ impl ConflictingObject {
 }
 
 /// Formats a message that lists the conflicting objects and the remedy.
-pub fn conflict_message(conflicts: &[ConflictingObject]) -> String {
+pub fn format_name_conflicts(conflicts: &[ConflictingObject]) -> String {
     let mut message = String::new();
     for (index, object) in conflicts.iter().enumerate() {
         let separator = match index {
@@ -86,7 +86,7 @@ pub fn conflict_message(conflicts: &[ConflictingObject]) -> String {
 
 /// Returns whether the operator owns an existing object. Compares the object's labels and
 /// controller reference with the desired metadata.
-pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
+pub fn is_owned_by_operator(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
     let (ours, theirs) = (
         find_controller_reference(desired),
         find_controller_reference(existing),
@@ -97,7 +97,7 @@ pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
         return true;
     }
     let adoptable =
-        theirs.is_none_or(|theirs| ours.is_some_and(|ours| same_kind_and_name(ours, theirs)));
+        theirs.is_none_or(|theirs| ours.is_some_and(|ours| have_same_kind_and_name(ours, theirs)));
     let ours = desired.labels.as_ref();
     adoptable && ours.is_some_and(|ours| labels::contains_all(labels::get_all(existing), ours))
 }
@@ -107,7 +107,7 @@ pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
 /// After a group is recreated, the object may still list the deleted group as its controller. An
 /// object can have only one controller, so the stale reference gets `controller: false`. Kubernetes
 /// removes the stale reference later.
-pub fn owner_references(
+pub fn merge_owner_references(
     desired: &ObjectMeta,
     existing: &ObjectMeta,
 ) -> Option<Vec<OwnerReference>> {
@@ -137,7 +137,7 @@ fn find_controller_reference(meta: &ObjectMeta) -> Option<&OwnerReference> {
 }
 
 /// Returns whether both references have the same API group, kind and name. Their UIDs may differ.
-fn same_kind_and_name(ours: &OwnerReference, theirs: &OwnerReference) -> bool {
+fn have_same_kind_and_name(ours: &OwnerReference, theirs: &OwnerReference) -> bool {
     let group = |owner: &OwnerReference| {
         let (group, _) = owner.api_version.split_once('/').unwrap_or_default();
         group.to_owned()

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use zeroize::Zeroizing;
 
 /// The Secret entry that holds the key shared by all pods in the namespace.
-pub const POD_KEY_ENTRY: &str = "key";
+pub const POD_PSK_SECRET_ENTRY: &str = "key";
 
 /// Minimum length of a pre-shared key in hex digits.
 const MIN_KEY_HEX_DIGITS: usize = 32;
@@ -29,7 +29,7 @@ pub enum PreSharedKeyError {
 ///
 /// [`POD_PSK_SECRET_ENTRY`] holds the key for all sidecar pods in `namespace`. Each remaining entry
 /// holds one external member's key. Its name is a host name, or an IPv4 address for a router.
-pub fn render_file(
+pub fn render_psk_file(
     secret: &str,
     namespace: &str,
     entries: &BTreeMap<String, Vec<u8>>,
@@ -46,9 +46,9 @@ pub fn render_file(
     // Write the wildcard identity for pods last, so that exact identities take precedence.
     let (pods, named): (Vec<_>, Vec<_>) = entries
         .iter()
-        .partition(|(entry, _)| *entry == POD_KEY_ENTRY);
+        .partition(|(entry, _)| *entry == POD_PSK_SECRET_ENTRY);
     for (entry, key) in named.into_iter().chain(pods) {
-        let identity = if entry == POD_KEY_ENTRY {
+        let identity = if entry == POD_PSK_SECRET_ENTRY {
             crds::pod::identity("*", namespace)
         } else {
             entry.clone()
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn pod_wildcard_comes_after_exact_identities() {
         let digits = "00112233445566778899aabbccddeeff";
-        let file = render_file(
+        let file = render_psk_file(
             "psk",
             "wan",
             &entries(&[
@@ -117,13 +117,13 @@ mod tests {
             "0011",
             "secret passphrase that is long enough to be one",
         ] {
-            let error = render_file("psk", "wan", &entries(&[("key", key)]))
+            let error = render_psk_file("psk", "wan", &entries(&[("key", key)]))
                 .expect_err("the key is invalid");
             let text = error.to_string();
             assert!(text.contains("`psk`") && text.contains("`key`"), "{text}");
             assert!(key.is_empty() || !text.contains(key), "{text}");
         }
-        let empty = render_file("psk", "wan", &BTreeMap::new());
+        let empty = render_psk_file("psk", "wan", &BTreeMap::new());
         assert_eq!(empty, Err(PreSharedKeyError::Empty("psk".to_owned())));
     }
 }

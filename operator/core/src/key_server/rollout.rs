@@ -91,9 +91,9 @@ pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServe
     };
     let cluster = observed.raft_cluster(group);
     let bootstrapped =
-        goal.bootstrapped || goal.retained_replicas > 0 || observed.any_bootstrapped();
+        goal.bootstrapped || goal.retained_replicas > 0 || observed.has_bootstrapped_server();
     if set.replicas > goal.replicas {
-        return scale_down(goal, set.replicas, cluster.as_ref(), bootstrapped);
+        return plan_scale_down(goal, set.replicas, cluster.as_ref(), bootstrapped);
     }
     let steady = |step| RolloutPlan {
         replicas: goal.replicas,
@@ -103,7 +103,7 @@ pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServe
     if set.replicas < goal.replicas || !set.generation_observed || !is_current {
         return steady(RolloutStep::Wait(WaitReason::StatefulSet));
     }
-    steady(plan_replacement(
+    steady(plan_pod_replacement(
         goal,
         observed,
         cluster.as_ref(),
@@ -113,7 +113,7 @@ pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServe
 
 /// Removes the key server with the highest ordinal, first from the Raft cluster and then from the
 /// StatefulSet.
-fn scale_down(
+fn plan_scale_down(
     goal: &RolloutGoal,
     current_replicas: usize,
     cluster: Option<&RaftCluster>,
@@ -156,7 +156,7 @@ fn scale_down(
 }
 
 /// Returns the step that replaces an outdated pod, or the reason to wait.
-fn plan_replacement(
+fn plan_pod_replacement(
     goal: &RolloutGoal,
     observed: &ObservedKeyServers,
     cluster: Option<&RaftCluster>,
@@ -195,7 +195,7 @@ fn plan_replacement(
         return match (unready, cluster) {
             (Some((ordinal, _)), _) => RolloutStep::Wait(WaitReason::Ready(*ordinal)),
             (None, None) => RolloutStep::Wait(WaitReason::Primary),
-            (None, Some(cluster)) => match find_missing_member(goal, cluster) {
+            (None, Some(cluster)) => match find_server_missing_from_raft(goal, cluster) {
                 Some(ordinal) => RolloutStep::Wait(WaitReason::Join(ordinal)),
                 None => RolloutStep::Done,
             },
@@ -212,7 +212,7 @@ fn plan_replacement(
         });
         return first.unwrap_or(RolloutStep::Wait(WaitReason::Primary));
     };
-    let Some(next) = next_to_replace(&outdated, &pods, cluster) else {
+    let Some(next) = select_pod_to_replace(&outdated, &pods, cluster) else {
         return RolloutStep::Done;
     };
     // Wait until all other key servers are ready before replacing this pod.
@@ -222,7 +222,9 @@ fn plan_replacement(
             return RolloutStep::Wait(WaitReason::Ready(*ordinal));
         }
     }
-    if let Some(ordinal) = find_missing_member(goal, cluster).filter(|ordinal| *ordinal != next) {
+    if let Some(ordinal) =
+        find_server_missing_from_raft(goal, cluster).filter(|ordinal| *ordinal != next)
+    {
         return RolloutStep::Wait(WaitReason::Join(ordinal));
     }
     let voters = cluster.voters().count();
@@ -246,7 +248,7 @@ fn plan_replacement(
 
 /// Selects the next outdated pod to replace. Unready pods come first, then Raft learners,
 /// followers, and finally the leader. Ties go to the highest pod ordinal.
-fn next_to_replace(
+fn select_pod_to_replace(
     outdated: &[usize],
     pods: &BTreeMap<usize, &PodView>,
     cluster: &RaftCluster,
@@ -265,7 +267,7 @@ fn next_to_replace(
 }
 
 /// Returns the pod ordinal of the first key server that still has to join the Raft cluster.
-fn find_missing_member(goal: &RolloutGoal, cluster: &RaftCluster) -> Option<usize> {
+fn find_server_missing_from_raft(goal: &RolloutGoal, cluster: &RaftCluster) -> Option<usize> {
     (0..goal.replicas).find(|ordinal| cluster.member(*ordinal).is_none())
 }
 

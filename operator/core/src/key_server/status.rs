@@ -24,7 +24,7 @@ use crate::{fingerprint, group_sharing, labels};
 
 pub use availability::CONDITION_KEY_SERVERS_AVAILABLE;
 pub use group_conditions::{
-    CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_PODS_LEFT_BEHIND, CONDITION_POLICY_ACCEPTED,
+    CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_ORPHANED_PODS, CONDITION_POLICY_ACCEPTED,
 };
 pub use keys::{CONDITION_KEYS_CURRENT, CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH};
 pub use status_inputs::{GroupStatusInputs, KeyServerSetInfo, MemberCounts, PermanentFailure};
@@ -57,7 +57,7 @@ pub fn compute_status_with_conditions(
     let previous = inputs.previous.cloned().unwrap_or_default();
     let generation = inputs.group.metadata.generation.unwrap_or(0);
     let now = truncate_to_seconds(&inputs.now);
-    let mut updates = group_conditions::compute(inputs);
+    let mut updates = group_conditions::compute_conditions(inputs);
     for update in extra_conditions {
         match updates.iter_mut().find(|it| it.kind == update.kind) {
             Some(old) if old.kind == CONDITION_READY && old.status == ConditionStatus::True => {
@@ -71,8 +71,8 @@ pub fn compute_status_with_conditions(
     GetVpnGroupStatus {
         observed_generation: generation,
         conditions: build_conditions(&updates, &previous.conditions, generation, &now),
-        key_servers: key_servers_status(inputs, previous.key_servers.as_ref()),
-        members: Some(members_status(inputs, previous.members.as_ref())),
+        key_servers: build_key_servers_status(inputs, previous.key_servers.as_ref()),
+        members: Some(build_members_status(inputs, previous.members.as_ref())),
         sender_ids: match key_server_view {
             Some(view) => Some(SenderIdsStatus {
                 used: saturating_json_int(view.sender_ids_used),
@@ -83,19 +83,23 @@ pub fn compute_status_with_conditions(
         policy: inputs
             .policy
             .as_ref()
-            .map(policy_status)
+            .map(build_policy_status)
             .or(previous.policy),
         migration: previous.migration,
         keys: match key_server_view {
-            Some(view) => Some(keys_status(view, previous.keys.as_ref(), &now)),
+            Some(view) => Some(build_keys_status(view, previous.keys.as_ref(), &now)),
             None => previous.keys,
         },
         signing_key: match key_server_view.and_then(|view| view.signing_key.as_ref()) {
-            Some(key) => Some(signing_key_status(key, previous.signing_key.as_ref(), &now)),
+            Some(key) => Some(build_signing_key_status(
+                key,
+                previous.signing_key.as_ref(),
+                &now,
+            )),
             None => previous.signing_key,
         },
         pod_selectors: inputs.pod_selectors.clone(),
-        namespaces: group_sharing::was_shared(inputs.group).then(|| {
+        namespaces: group_sharing::was_ever_shared_across_namespaces(inputs.group).then(|| {
             let namespaces = inputs.members.namespaces.iter();
             namespaces.take(MAX_NAMESPACES).cloned().collect()
         }),
@@ -146,7 +150,7 @@ fn track_cluster_id(
     }
 }
 
-fn key_servers_status(
+fn build_key_servers_status(
     inputs: &GroupStatusInputs<'_>,
     previous: Option<&KeyServersStatus>,
 ) -> Option<KeyServersStatus> {
@@ -224,7 +228,7 @@ fn last_known_role(previous: Option<&KeyServersStatus>, ordinal: usize) -> KeySe
     }
 }
 
-fn members_status(
+fn build_members_status(
     inputs: &GroupStatusInputs<'_>,
     previous: Option<&MembersStatus>,
 ) -> MembersStatus {
@@ -245,7 +249,7 @@ fn members_status(
     }
 }
 
-fn policy_status(summary: &PolicySummary) -> PolicyStatus {
+fn build_policy_status(summary: &PolicySummary) -> PolicyStatus {
     PolicyStatus {
         permit_rules: saturating_i32(summary.permit_rules),
         security_associations: saturating_i32(summary.security_associations),
@@ -254,7 +258,7 @@ fn policy_status(summary: &PolicySummary) -> PolicyStatus {
     }
 }
 
-fn keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) -> KeysStatus {
+fn build_keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) -> KeysStatus {
     let last = view.last_rekey.as_ref();
     let next = view.next_rekey_ms.and_then(|milliseconds| {
         let now = u64::try_from(now.0.as_millisecond()).ok()?;
@@ -295,13 +299,14 @@ pub fn is_signing_key_rotation_due(
     active: Option<&str>,
     now: &Time,
 ) -> bool {
-    const DAY_SECONDS: i64 = 86_400;
+    const SECONDS_PER_DAY: i64 = 86_400;
     let Some(created) = &known.created_time else {
         return false;
     };
     days > 0
         && active == Some(known.fingerprint.as_str())
-        && now.0.as_second().saturating_sub(created.0.as_second()) >= i64::from(days) * DAY_SECONDS
+        && now.0.as_second().saturating_sub(created.0.as_second())
+            >= i64::from(days) * SECONDS_PER_DAY
 }
 
 /// Shortens the value of [`labels::REKEY_REQUESTED_AT_ANNOTATION`] to fit in the group's status. A
@@ -319,7 +324,7 @@ pub fn truncate_rekey_request(value: &str) -> String {
         .collect()
 }
 
-fn signing_key_status(
+fn build_signing_key_status(
     key: &crds::admin::status::SigningKeyStatus,
     previous: Option<&SigningKeyStatus>,
     now: &Time,

@@ -15,7 +15,7 @@ pub struct ClaimView {
 
 /// The next step in expanding the key servers' volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StorageStep {
+pub enum VolumeExpansionStep {
     /// All claims and the StatefulSet's claim template request at least the desired size.
     Done,
     /// Volume expansion must wait. A PersistentVolumeClaim is still unbound, or the StatefulSet is
@@ -27,7 +27,11 @@ pub enum StorageStep {
     Recreate,
 }
 
-pub fn next_step(size: &str, claims: &[ClaimView], set: Option<&StatefulSetView>) -> StorageStep {
+pub fn next_expansion_step(
+    size: &str,
+    claims: &[ClaimView],
+    set: Option<&StatefulSetView>,
+) -> VolumeExpansionStep {
     let needs_expansion =
         |current: &str| match (parse_milli_quantity(size), parse_milli_quantity(current)) {
             (Some(size), Some(current)) => size > current,
@@ -39,27 +43,27 @@ pub fn next_step(size: &str, claims: &[ClaimView], set: Option<&StatefulSetView>
         .partition(|claim| claim.capacity.is_some());
     if !undersized.is_empty() {
         let names = undersized.iter().map(|claim| claim.name.clone());
-        return StorageStep::Expand(names.collect());
+        return VolumeExpansionStep::Expand(names.collect());
     }
     if !unbound.is_empty() {
         // Wait until the PersistentVolumeClaims are bound. The API server does not allow resizing
         // an unbound claim.
-        return StorageStep::Wait;
+        return VolumeExpansionStep::Wait;
     }
     match set {
         Some(set) if set.storage_size.as_deref().is_some_and(needs_expansion) => {
             if set.deleting {
-                StorageStep::Wait
+                VolumeExpansionStep::Wait
             } else {
-                StorageStep::Recreate
+                VolumeExpansionStep::Recreate
             }
         }
-        _ => StorageStep::Done,
+        _ => VolumeExpansionStep::Done,
     }
 }
 
 /// Returns the names of the claims whose capacity is still below `size`.
-pub fn expanding_claims<'a>(
+pub fn find_undersized_claims<'a>(
     size: &'a str,
     claims: &'a [ClaimView],
 ) -> impl Iterator<Item = &'a str> {
@@ -131,20 +135,26 @@ mod tests {
     fn expands_claims_before_recreating_stateful_set() {
         let small = [claim("a", "1Gi", "1Gi"), claim("b", "2Gi", "1Gi")];
         assert_eq!(
-            next_step("2Gi", &small, Some(&stateful_set("1Gi"))),
-            StorageStep::Expand(vec!["a".to_owned()])
+            next_expansion_step("2Gi", &small, Some(&stateful_set("1Gi"))),
+            VolumeExpansionStep::Expand(vec!["a".to_owned()])
         );
         let grown = [claim("a", "2Gi", "1Gi"), claim("b", "2Gi", "2Gi")];
         assert_eq!(
-            next_step("2Gi", &grown, Some(&stateful_set("1Gi"))),
-            StorageStep::Recreate
+            next_expansion_step("2Gi", &grown, Some(&stateful_set("1Gi"))),
+            VolumeExpansionStep::Recreate
         );
-        assert_eq!(expanding_claims("2Gi", &grown).collect::<Vec<_>>(), ["a"]);
         assert_eq!(
-            next_step("2Gi", &grown, Some(&stateful_set("2Gi"))),
-            StorageStep::Done
+            find_undersized_claims("2Gi", &grown).collect::<Vec<_>>(),
+            ["a"]
         );
-        assert_eq!(next_step("2Gi", &[], None), StorageStep::Done);
+        assert_eq!(
+            next_expansion_step("2Gi", &grown, Some(&stateful_set("2Gi"))),
+            VolumeExpansionStep::Done
+        );
+        assert_eq!(
+            next_expansion_step("2Gi", &[], None),
+            VolumeExpansionStep::Done
+        );
     }
 
     #[test]
@@ -155,13 +165,13 @@ mod tests {
         };
         let small = [claim("a", "1Gi", "1Gi"), unbound.clone()];
         assert_eq!(
-            next_step("2Gi", &small, Some(&stateful_set("1Gi"))),
-            StorageStep::Expand(vec!["a".to_owned()])
+            next_expansion_step("2Gi", &small, Some(&stateful_set("1Gi"))),
+            VolumeExpansionStep::Expand(vec!["a".to_owned()])
         );
         let grown = [claim("a", "2Gi", "2Gi"), unbound];
         assert_eq!(
-            next_step("2Gi", &grown, Some(&stateful_set("1Gi"))),
-            StorageStep::Wait
+            next_expansion_step("2Gi", &grown, Some(&stateful_set("1Gi"))),
+            VolumeExpansionStep::Wait
         );
     }
 
@@ -171,15 +181,18 @@ mod tests {
             deleting: true,
             ..stateful_set("1Gi")
         };
-        assert_eq!(next_step("2Gi", &[], Some(&terminating)), StorageStep::Wait);
+        assert_eq!(
+            next_expansion_step("2Gi", &[], Some(&terminating)),
+            VolumeExpansionStep::Wait
+        );
     }
 
     #[test]
     fn expands_retained_claims_when_template_is_current() {
         let kept = [claim("a", "1Gi", "1Gi"), claim("b", "2Gi", "2Gi")];
         assert_eq!(
-            next_step("2Gi", &kept, Some(&stateful_set("2Gi"))),
-            StorageStep::Expand(vec!["a".to_owned()])
+            next_expansion_step("2Gi", &kept, Some(&stateful_set("2Gi"))),
+            VolumeExpansionStep::Expand(vec!["a".to_owned()])
         );
     }
 
@@ -188,8 +201,8 @@ mod tests {
         let claims = [claim("a", "1024Mi", "1Gi")];
         for size in ["1Gi", "1073741824", "0.5Gi", "nonsense"] {
             assert_eq!(
-                next_step(size, &claims, Some(&stateful_set("1Gi"))),
-                StorageStep::Done,
+                next_expansion_step(size, &claims, Some(&stateful_set("1Gi"))),
+                VolumeExpansionStep::Done,
                 "{size}"
             );
         }

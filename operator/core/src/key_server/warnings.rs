@@ -6,22 +6,22 @@ use crds::v1alpha1::{
 
 /// Returns one-sentence warnings about a group's settings. `members` is the number of members in
 /// the group.
-pub fn group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String> {
+pub fn collect_group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String> {
     let spec = &group.spec;
     let key_servers = spec.key_servers.as_ref();
     key_servers
-        .and_then(dead_peer_detection_warning)
+        .and_then(build_dead_peer_detection_warning)
         .into_iter()
-        .chain(key_servers.and_then(interface_name_warning))
-        .chain(key_servers.and_then(two_replicas_warning))
-        .chain(request_limit_warning(&spec.registration, members))
-        .chain(unused_lifetimes_warning(&spec.registration))
+        .chain(key_servers.and_then(build_interface_name_warning))
+        .chain(key_servers.and_then(build_two_replicas_warning))
+        .chain(build_request_limit_warning(&spec.registration, members))
+        .chain(build_unused_lifetimes_warning(&spec.registration))
         .collect()
 }
 
 /// Warns that `deadPeerDetection` has no effect. Key servers monitor each other with Raft
 /// heartbeats and never monitor members.
-fn dead_peer_detection_warning(key_servers: &KeyServers) -> Option<String> {
+fn build_dead_peer_detection_warning(key_servers: &KeyServers) -> Option<String> {
     let configured = &key_servers.dead_peer_detection;
     if *configured == DeadPeerDetection::default() {
         return None;
@@ -51,7 +51,7 @@ fn dead_peer_detection_warning(key_servers: &KeyServers) -> Option<String> {
 
 /// Warns that `replicas: 2` gives no fault tolerance for rekeys. Raft needs three voters to survive
 /// one failure.
-fn two_replicas_warning(key_servers: &KeyServers) -> Option<String> {
+fn build_two_replicas_warning(key_servers: &KeyServers) -> Option<String> {
     (key_servers.replicas == 2).then(|| {
         "`keyServers.replicas` 2 adds no redundancy for rekeys: only one key server votes, and \
          rekeys stop while it is down; `status.keyServers.peers` shows the voter; choose 3"
@@ -60,7 +60,7 @@ fn two_replicas_warning(key_servers: &KeyServers) -> Option<String> {
 }
 
 /// Warns that `interfaceName` has no effect, because key servers listen on all addresses.
-fn interface_name_warning(key_servers: &KeyServers) -> Option<String> {
+fn build_interface_name_warning(key_servers: &KeyServers) -> Option<String> {
     let name = key_servers.registration.interface_name.as_deref();
     name.filter(|name| !name.is_empty()).map(|name| {
         format!(
@@ -72,7 +72,7 @@ fn interface_name_warning(key_servers: &KeyServers) -> Option<String> {
 
 /// Warns if `registration.requestLimit` is lower than the number of members. All members register
 /// at once when the group starts or after all group keys expire.
-fn request_limit_warning(configured: &Registration, members: usize) -> Option<String> {
+fn build_request_limit_warning(configured: &Registration, members: usize) -> Option<String> {
     let limit = usize::try_from(configured.request_limit).unwrap_or(0);
     (limit > 0 && limit < members).then(|| {
         format!(
@@ -84,7 +84,7 @@ fn request_limit_warning(configured: &Registration, members: usize) -> Option<St
 
 /// Warns if the user changed `keyServerLifetimeSeconds` or `memberLifetimeSeconds`. These fields
 /// have no effect and exist only for compatibility with imported configurations.
-fn unused_lifetimes_warning(configured: &Registration) -> Option<String> {
+fn build_unused_lifetimes_warning(configured: &Registration) -> Option<String> {
     let default = Registration::default();
     let mut fields = Vec::new();
     if configured.key_server_lifetime_seconds != default.key_server_lifetime_seconds {

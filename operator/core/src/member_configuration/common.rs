@@ -13,7 +13,7 @@ use crds::v1alpha1::{
     MulticastDelivery, Ordinal,
 };
 
-use crate::flow::{self, ValueError};
+use crate::flow::{self, FlowParseError};
 use crate::list_utils::sorted_unique;
 use crate::names;
 use crate::policy::registration;
@@ -46,7 +46,7 @@ pub fn build_group_config(
     group: &GetVpnGroup,
     member: &GroupMemberSpec,
     local: LocalGroupSettings,
-) -> Result<GroupConfig, ValueError> {
+) -> Result<GroupConfig, FlowParseError> {
     let spec = &group.spec;
     let mut bypass = local.plaintext_flows;
     extend_unique(&mut bypass, &member.bypass);
@@ -139,7 +139,7 @@ pub(super) fn build_base_member_config(
         identity,
         mtu_bytes: mtu.unwrap_or(0),
         packet_queues: queues.unwrap_or(1),
-        failure_mode: if all_fail_closed(members) {
+        failure_mode: if are_all_fail_closed(members) {
             FailureMode::FailClosed
         } else {
             FailureMode::FailOpen
@@ -167,7 +167,7 @@ pub fn build_host_config(
     members: &[&GroupMemberSpec],
     transit: &[Flow],
     groups: Vec<GroupConfig>,
-) -> Result<MemberConfig, ValueError> {
+) -> Result<MemberConfig, FlowParseError> {
     let fail_closed = members
         .iter()
         .filter_map(|member| member.fail_closed.as_ref());
@@ -193,7 +193,7 @@ pub fn build_host_config(
     })
 }
 
-pub(super) fn all_fail_closed(members: &[&GroupMemberSpec]) -> bool {
+pub(super) fn are_all_fail_closed(members: &[&GroupMemberSpec]) -> bool {
     let mut members = members.iter();
     members.all(|member| member.failure_mode == FailureMode::FailClosed)
 }
@@ -208,7 +208,7 @@ pub(super) fn fqdn_identity(name: &str, namespace: &str) -> IdentityConfig {
 
 /// Returns a member's IKE identity for `group`. This is the member's certificate subject if the
 /// group uses subject identities, and otherwise the member's FQDN.
-pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityConfig {
+pub fn member_ike_identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityConfig {
     if !group.spec.uses_subject_identity() {
         return fqdn_identity(name, namespace);
     }
@@ -246,6 +246,6 @@ pub(super) fn extend_unique(flows: &mut Vec<Flow>, more: &[Flow]) {
 ///
 /// # Errors
 /// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.
-pub(super) fn to_config_entries(flows: &[Flow]) -> Result<Vec<FlowEntry>, ValueError> {
+pub(super) fn to_config_entries(flows: &[Flow]) -> Result<Vec<FlowEntry>, FlowParseError> {
     flows.iter().map(flow::to_config_entry).collect()
 }

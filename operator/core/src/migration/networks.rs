@@ -9,11 +9,12 @@ use crds::v1alpha1::{Direction, GetVpnGroup, GroupMember, MigrationStatus, Migra
 
 use super::{MigrationBlockers, MigrationPlanner, REASON_MIGRATING, format_problem_with_names};
 use crate::conditions::{
-    CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find, is_condition_true,
+    CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find_condition,
+    is_condition_true,
 };
 use crate::group_member::status::CONDITION_REGISTERED;
 use crate::list_utils::sorted_unique;
-use crate::pod_selection::name;
+use crate::pod_selection::group_member_name;
 
 /// Returns the target migration step for the group's `direction`.
 pub fn target_step(group: &GetVpnGroup) -> MigrationStep {
@@ -114,14 +115,15 @@ impl GroupMigrationInputs<'_> {
                 return is_condition_true(&status.conditions, CONDITION_REGISTERED);
             }
             let namespace = member.metadata.namespace.as_deref().unwrap_or_default();
-            registered.contains_key(&crds::pod::identity(&name(member), namespace))
+            registered.contains_key(&crds::pod::identity(&group_member_name(member), namespace))
         };
-        let not_ready = describe_members("GroupMembers are not registered", self.members, |it| {
-            !is_registered(it)
-        })
-        .or_else(|| {
-            (registered.len() < 2).then(|| "fewer than two members are registered".to_owned())
-        });
+        let not_ready =
+            describe_matching_members("GroupMembers are not registered", self.members, |it| {
+                !is_registered(it)
+            })
+            .or_else(|| {
+                (registered.len() < 2).then(|| "fewer than two members are registered".to_owned())
+            });
         MigrationBlockers {
             not_applied: unacknowledged
                 .clone()
@@ -132,7 +134,7 @@ impl GroupMigrationInputs<'_> {
     }
 }
 
-fn describe_members(
+fn describe_matching_members(
     problem: &str,
     members: &[&GroupMember],
     matches: impl Fn(&GroupMember) -> bool,
@@ -142,7 +144,7 @@ fn describe_members(
         format!(
             "`{}/{}`",
             it.metadata.namespace.as_deref().unwrap_or_default(),
-            name(it)
+            group_member_name(it)
         )
     });
     format_problem_with_names(problem, sorted_unique(names))
@@ -174,10 +176,10 @@ pub fn build_group_conditions(
             .as_ref()
             .filter(|it| Some(it.observed_generation) == member.metadata.generation);
         status.is_none_or(|it| {
-            find(&it.conditions, CONDITION_MIGRATED).is_some_and(|it| it.status != "True")
+            find_condition(&it.conditions, CONDITION_MIGRATED).is_some_and(|it| it.status != "True")
         })
     };
-    match describe_members("GroupMembers are migrating", members, is_pending) {
+    match describe_matching_members("GroupMembers are migrating", members, is_pending) {
         Some(message) => vec![ConditionUpdate::new(
             CONDITION_MIGRATED,
             false,

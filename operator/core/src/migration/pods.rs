@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::feed::{MigrationProblem, Report};
+use crds::feed::{MigrationProblem, TrafficReport};
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{MigrationBlockers, MigrationPlanner, format_problem_with_names, networks};
 use crate::feed::PodState;
-use crate::group_member::pods::{is_active_with_address, is_finished_or_terminating};
+use crate::group_member::pods::{is_active_and_has_ip, is_finished_or_terminating};
 use crate::list_utils::sorted_unique;
 
 /// Number of connectivity checks that each pod must run before the migration advances. A pod probes
@@ -49,7 +49,7 @@ pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
 ///
 /// Returns `Inherit` while the pods are migrating back towards plaintext. Applying `spec.direction`
 /// at once would skip the intermediate migration steps.
-pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
+pub fn direction_for_pod_config(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
     match member.migration() {
         Some(status) if status.step.min(Bidirectional) > target_step(group, member) => {
             MemberDirection::Inherit
@@ -90,7 +90,7 @@ impl MemberMigrationInputs<'_> {
                 self.controller.now.0.as_second() - it.0.as_second() < NEW_POD_MAX_AGE_SECONDS
             })
         };
-        let running = self.pods.iter().filter(|it| is_active_with_address(it));
+        let running = self.pods.iter().filter(|it| is_active_and_has_ip(it));
         let skips_new = is_overdue && !running.clone().all(|it| is_new(it));
         let running = running.filter(|it| !(skips_new && is_new(it)));
         let uids: BTreeSet<&str> = running
@@ -117,7 +117,7 @@ impl MemberMigrationInputs<'_> {
                 matches!(it, MigrationProblem::Unanswered(2..))
             })
             .or_else(|| {
-                self.describe_unconfirmed("waiting for keys and probes", &own_pods, |it| {
+                self.describe_unconfirmed_pods("waiting for keys and probes", &own_pods, |it| {
                     it.probe_rounds >= MIN_PROBE_ROUNDS
                 })
             })
@@ -158,7 +158,7 @@ impl MemberMigrationInputs<'_> {
             Bidirectional | Strict => self.find_strict_mode_blocker(&own_pods),
         };
         MigrationBlockers {
-            not_applied: self.describe_unapplied_step(&own_pods, uids.len()),
+            not_applied: self.explain_why_step_is_not_applied(&own_pods, uids.len()),
             not_ready,
             failure: describe_pairs(probes_lost, |it| {
                 matches!(it, MigrationProblem::Unanswered(PROBE_TIMEOUT_SECONDS..))
@@ -186,11 +186,11 @@ impl MemberMigrationInputs<'_> {
 
     /// Returns a message that lists the pods without a recent, matching status report. `predicate`
     /// decides whether a report matches.
-    fn describe_unconfirmed(
+    fn describe_unconfirmed_pods(
         &self,
         description: &str,
         pods: &[&PodState<'_>],
-        predicate: impl Fn(&Report) -> bool,
+        predicate: impl Fn(&TrafficReport) -> bool,
     ) -> Option<String> {
         let unconfirmed = pods.iter().filter(|pod| {
             !pod.report
@@ -199,7 +199,7 @@ impl MemberMigrationInputs<'_> {
         format_problem_with_names(description, unconfirmed.map(|it| self.display_name(it)))
     }
 
-    fn describe_unapplied_step(
+    fn explain_why_step_is_not_applied(
         &self,
         own_pods: &[&PodState<'_>],
         expected: usize,
@@ -210,7 +210,7 @@ impl MemberMigrationInputs<'_> {
             return Some("the migration step has not been published to the members yet".to_owned());
         }
         if step == Strict {
-            return self.describe_unconfirmed(description, own_pods, |it| it.denies_outsiders);
+            return self.describe_unconfirmed_pods(description, own_pods, |it| it.denies_outsiders);
         }
         // Skip pods that joined the group after the current migration step was published. Those
         // pods received the step when they joined.
@@ -334,7 +334,7 @@ impl MemberMigrationInputs<'_> {
             peers,
         )
         .or_else(|| {
-            self.describe_unconfirmed("waiting for a complete list of flows", own_pods, |it| {
+            self.describe_unconfirmed_pods("waiting for a complete list of flows", own_pods, |it| {
                 it.seconds_since_overflow.is_none_or(|it| it >= hold)
             })
         })

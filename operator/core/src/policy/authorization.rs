@@ -52,11 +52,14 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
 ///
 /// Applies only to operator-issued certificates. The subject format of a user-provided CA is
 /// unknown.
-pub(super) fn restrict_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
+pub(super) fn restrict_to_group_certificates(
+    group: &GetVpnGroup,
+    authorization: &mut Authorization,
+) {
     let by_subject = group.spec.authorization.mode == AuthorizationMode::Certificate;
-    if by_subject && group_sharing::has_internal_certificates(group) {
+    if by_subject && group_sharing::uses_operator_issued_certificates(group) {
         authorization.identities =
-            narrow_subjects(group, &authorization.identities, &[String::new()]);
+            restrict_subject_patterns_to_group(group, &authorization.identities, &[String::new()]);
     }
 }
 
@@ -73,21 +76,22 @@ pub fn restrict_to_namespaces(
     let suffixes: Vec<String> = suffixes.collect();
     authorization.identities = if authorization.identities.is_empty() {
         let names: Vec<String> = suffixes.iter().map(|it| format!("*{it}")).collect();
-        let subjects = narrow_subjects(group, &[subject_pattern("*")], &suffixes);
+        let subjects =
+            restrict_subject_patterns_to_group(group, &[build_subject_pattern("*")], &suffixes);
         [
             build_identity_patterns(IdentityKind::Fqdn, &names),
             subjects,
         ]
         .concat()
     } else {
-        narrow_subjects(group, &authorization.identities, &suffixes)
+        restrict_subject_patterns_to_group(group, &authorization.identities, &suffixes)
     };
 }
 
 /// Restricts certificate subject patterns to one group. The returned patterns match only
 /// certificates that the operator issued for `group`. They also require the CN to end with one of
 /// `suffixes`.
-fn narrow_subjects(
+fn restrict_subject_patterns_to_group(
     group: &GetVpnGroup,
     allowed: &[IdentityPattern],
     suffixes: &[String],
@@ -112,7 +116,9 @@ fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
         .char_indices()
         .map(|(index, _)| pattern.split_at(index))
-        .filter(|(_, rest)| subject_pattern(rest).matches(IdentityKind::DistinguishedName, suffix))
+        .filter(|(_, rest)| {
+            build_subject_pattern(rest).matches(IdentityKind::DistinguishedName, suffix)
+        })
         .map(|(prefix, rest)| {
             // Keep the `*` if `rest` starts with one. That wildcard can also match characters
             // before `suffix`.
@@ -128,7 +134,7 @@ fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     found
 }
 
-fn subject_pattern(pattern: &str) -> IdentityPattern {
+fn build_subject_pattern(pattern: &str) -> IdentityPattern {
     IdentityPattern {
         kind: IdentityKind::DistinguishedName,
         value: pattern.to_owned(),

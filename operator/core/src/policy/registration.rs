@@ -9,7 +9,7 @@ use crds::v1alpha1::{
     RegistrationEncryption,
 };
 
-use super::{BuildError, convert_int};
+use super::{BuildError, convert_int_field};
 
 /// Builds the key servers' registration policy.
 pub(crate) fn build_registration_policy(
@@ -24,8 +24,8 @@ pub(crate) fn build_registration_policy(
             }
             GdoiMode::Only => Vec::new(),
         },
-        request_limit: convert_int("registration.requestLimit", registration.request_limit)?,
-        resource_threshold_percent: convert_int(
+        request_limit: convert_int_field("registration.requestLimit", registration.request_limit)?,
+        resource_threshold_percent: convert_int_field(
             "registration.resourceThresholdPercent",
             registration.resource_threshold_percent,
         )?,

@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{parse_protocol, resolve_port};
 use crate::bypass_pods::MAX_NETWORKS_PER_FLOW;
-use crate::group_member::pods::containers;
+use crate::group_member::pods::all_containers;
 use crate::labels;
 
 /// Builds encryption exemptions for external Service traffic, which nodes forward to the pod as
@@ -23,7 +23,7 @@ use crate::labels;
 ///
 /// Only externally exposed pod ports are exempt. The peer must be a node address inside `networks`.
 /// At most `MAX_NETWORKS_PER_FLOW` node addresses are included.
-pub fn node_port_flows<'a>(
+pub fn build_node_port_bypass_flows<'a>(
     pod: &Pod,
     services: impl IntoIterator<Item = &'a Service>,
     networks: &[IpNet],
@@ -80,7 +80,12 @@ fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
     if !is_external || keeps_source || !selects {
         return Vec::new();
     }
-    let declared = Vec::from_iter(containers(pod).flat_map(|it| &it.ports).flatten().cloned());
+    let declared = Vec::from_iter(
+        all_containers(pod)
+            .flat_map(|it| &it.ports)
+            .flatten()
+            .cloned(),
+    );
     let ports = spec.ports.iter().flatten().filter_map(|port| {
         let target = port
             .target_port
@@ -120,7 +125,7 @@ mod tests {
                 it.destination.expect("a node").0
             )
         };
-        node_port_flows(&pod, [&service], &networks, nodes)
+        build_node_port_bypass_flows(&pod, [&service], &networks, nodes)
             .into_iter()
             .map(describe)
             .collect()

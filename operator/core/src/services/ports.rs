@@ -9,14 +9,15 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::{
-    ServiceCandidate, cluster_addresses, endpoint_addresses, group_slices_by_service, parse_service,
+    DnatCandidateService, cluster_ips_of_service, endpoint_addresses, group_slices_by_service,
+    parse_service,
 };
 use crate::fingerprint;
 
 /// A Service in the format that the operator streams to members. One is built for every Service
 /// with an IP address, even if no endpoint is a member.
 #[derive(Clone, Debug)]
-pub struct FeedService {
+pub struct StreamedService {
     /// Whether [`super::find_services_for_dnat`] selected this Service.
     pub(crate) is_candidate: bool,
     /// Whether member pods in the Service's namespace are current or potential endpoints.
@@ -29,11 +30,11 @@ pub struct FeedService {
 
 /// Prepares a namespace's Services for streaming to members. `candidates` is the result of
 /// `find_services_for_dnat` and must be sorted by name.
-pub fn build_feed_services(
+pub fn build_streamed_services(
     services: &[&Service],
     slices: &[&EndpointSlice],
-    candidates: &[ServiceCandidate],
-) -> Vec<FeedService> {
+    candidates: &[DnatCandidateService],
+) -> Vec<StreamedService> {
     let by_service = group_slices_by_service(slices);
     let convert = |service: &&Service| {
         let slices = by_service.get(service.metadata.name.as_deref()?);
@@ -41,7 +42,7 @@ pub fn build_feed_services(
         let parsed = parse_service(service, slices, false)?;
         let index = candidates.binary_search_by_key(&&parsed.name, |it| &it.name);
         let listed = index.ok().and_then(|index| candidates.get(index));
-        let cluster_addresses = cluster_addresses(service);
+        let cluster_addresses = cluster_ips_of_service(service);
         let ports = parsed.ports.iter().map(|port| {
             let addresses = parsed.addresses.iter().map(|it| (Some(*it), port.port));
             let address_ports = addresses.chain(port.node_port.map(|number| (None, number)));
@@ -71,7 +72,7 @@ pub fn build_feed_services(
                 },
             )
         });
-        Some(FeedService {
+        Some(StreamedService {
             is_candidate: listed.is_some(),
             targets_members: listed.is_some_and(|it| it.targets_members),
             endpoints: endpoint_addresses(slices),

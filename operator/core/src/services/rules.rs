@@ -32,7 +32,7 @@ pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<I
 ///
 /// Also returns true for a Service without endpoints, unless `networks` is empty. kube-proxy could
 /// otherwise forward traffic to a new endpoint that members do not know yet.
-pub(super) fn covers_service(
+pub(super) fn service_matches_networks(
     networks: &[IpNet],
     addresses: &[IpAddr],
     endpoints: &[IpAddr],

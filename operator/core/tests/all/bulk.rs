@@ -9,13 +9,15 @@ use crds::enrolment::WatchResponse;
 use crds::services::Services;
 use operator_core::key_server::inputs::{KeyServerDefaults, KeyServerInputs};
 use operator_core::member::MemberEnvironment;
-use operator_core::member_configuration::{KeyServer, Membership, PodIdentity, build_pod_config};
+use operator_core::member_configuration::{
+    KeyServerPod, Membership, PodIdentity, build_pod_config,
+};
 use serde_json::{Value, json};
 
 /// Returns the configuration of pod `web-{pod}` as a member of `objects.members[member_index]`.
 fn pod_config(objects: &Manifests, member_index: usize, pod: usize) -> WatchResponse {
-    let key_servers: Vec<KeyServer> = (0..3)
-        .map(|ordinal| KeyServer {
+    let key_servers: Vec<KeyServerPod> = (0..3)
+        .map(|ordinal| KeyServerPod {
             ordinal,
             addresses: vec![IpAddr::from([10, 244, 0, 10 + ordinal as u8])],
         })

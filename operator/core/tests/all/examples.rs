@@ -26,7 +26,7 @@ fn every_example_becomes_a_valid_policy() {
         let file = path.display().to_string();
         let text = std::fs::read_to_string(&path).expect("readable");
         let manifests = crds::load(&file, &text).unwrap_or_else(|errors| panic!("{errors}"));
-        let report = namespace::validate(
+        let report = namespace::validate_resources(
             &manifests.groups,
             &manifests.security_associations,
             &manifests.members,
@@ -38,8 +38,9 @@ fn every_example_becomes_a_valid_policy() {
             "{file}: every group has members"
         );
         for resource in &manifests.groups {
-            let validated = group::validate(resource, &manifests.security_associations)
-                .unwrap_or_else(|errors| panic!("{file}: {errors:?}"));
+            let validated =
+                group::validate_with_associations(resource, &manifests.security_associations)
+                    .unwrap_or_else(|errors| panic!("{file}: {errors:?}"));
             assert!(
                 validated.rejections.is_empty(),
                 "{file}: {:?}",

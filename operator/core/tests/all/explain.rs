@@ -2,8 +2,8 @@
 
 use crate::support::{association, group, load};
 use crds::policy::GroupPolicy;
-use operator_core::explain::{Flow, PolicyMatch, explain};
-use operator_core::group::validate;
+use operator_core::explain::{Flow, PolicyMatch, find_matching_rule};
+use operator_core::group::validate_with_associations;
 use operator_core::policy::build;
 
 fn policy() -> GroupPolicy {
@@ -29,7 +29,8 @@ fn policy() -> GroupPolicy {
     ];
     let manifests = load(&text.concat());
     let validated =
-        validate(&manifests.groups[0], &manifests.security_associations).expect("served");
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+            .expect("served");
     build(&validated).expect("built")
 }
 
@@ -46,7 +47,7 @@ fn tcp(source: &str, destination: &str, ports: (u16, u16)) -> Flow {
 #[test]
 fn names_matching_rule_or_missing_mirror() {
     let policy = policy();
-    let explanation = |flow: &Flow| explain(&policy, flow).to_string();
+    let explanation = |flow: &Flow| find_matching_rule(&policy, flow).to_string();
     assert_eq!(
         explanation(&tcp("10.1.0.1", "10.2.0.1", (50_000, 443))),
         "rule `web` of `early` encrypts it"
@@ -65,7 +66,7 @@ fn names_matching_rule_or_missing_mirror() {
         "no rule matches, so the packet is sent unencrypted; rule `web` of `early` encrypts only the reverse direction: a rule from 10.2.0.0/16 to 10.1.0.0/16 is missing"
     );
     assert_eq!(
-        explain(&policy, &tcp("192.0.2.1", "10.1.0.1", (1, 2))),
+        find_matching_rule(&policy, &tcp("192.0.2.1", "10.1.0.1", (1, 2))),
         PolicyMatch::NoRule
     );
 }

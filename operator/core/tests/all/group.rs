@@ -2,10 +2,11 @@
 
 use crate::support::{association, group, load, permit};
 use crds::Manifests;
-use operator_core::group::{Reason, ValidatedGroup, validate};
+use operator_core::group::{RejectionReason, ValidatedGroup, validate_with_associations};
 
 fn validate_group(manifests: &Manifests) -> ValidatedGroup<'_> {
-    validate(&manifests.groups[0], &manifests.security_associations).expect("the group is served")
+    validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+        .expect("the group is served")
 }
 
 fn accepted(validated: &ValidatedGroup<'_>) -> Vec<String> {
@@ -82,10 +83,14 @@ fn older_association_wins_order_conflict() {
 #[test]
 fn rejects_group_without_accepted_association() {
     let manifests = load(&group("voice", 1, ""));
-    let rejections = validate(&manifests.groups[0], &manifests.security_associations)
-        .expect_err("nothing to protect");
+    let rejections =
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+            .expect_err("nothing to protect");
     assert_eq!(rejections.len(), 1);
-    assert_eq!(rejections[0].reason, Reason::NoSecurityAssociations);
+    assert_eq!(
+        rejections[0].reason,
+        RejectionReason::NoSecurityAssociations
+    );
 }
 
 /// Returns `count` permit rules between different prefixes, each of which needs a mirror rule.
@@ -138,7 +143,10 @@ fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
     ];
     let manifests = load(&permits.concat());
     let validated = validate_group(&manifests);
-    assert_eq!(validated.rejections[0].reason, Reason::LimitExceeded);
+    assert_eq!(
+        validated.rejections[0].reason,
+        RejectionReason::LimitExceeded
+    );
     assert!(
         validated.rejections[0]
             .message
@@ -164,7 +172,8 @@ fn mirror_and_implicit_rules_count_towards_association_limit() {
     .concat();
     let manifests = load(&text);
     let rejections =
-        validate(&manifests.groups[0], &manifests.security_associations).expect_err("65 rules");
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+            .expect_err("65 rules");
     assert!(
         rejections[1]
             .message

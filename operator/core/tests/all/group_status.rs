@@ -7,7 +7,7 @@ use crds::admin::status::{RefusedPeer, RekeyCounts, ServerStatus};
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, KeyServersStatus, SigningKeyStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::conditions::{CONDITION_READY, find, time_from_millis};
+use operator_core::conditions::{CONDITION_READY, find_condition, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
@@ -88,16 +88,18 @@ fn reports_security_reduction_from_gdoi() {
         let plain = "  transform: { encapsulation: ESP }\n  antiReplay: { mode: Counter }\n";
         let association = association("a", "voice", 1, &[&permit("all", "10.0.0.0/8")], plain);
         let objects = load(&(group("voice", 1, spec) + &association));
-        let validated =
-            operator_core::group::validate(&objects.groups[0], &objects.security_associations)
-                .expect("served");
+        let validated = operator_core::group::validate_with_associations(
+            &objects.groups[0],
+            &objects.security_associations,
+        )
+        .expect("served");
         let policy = operator_core::policy::build(&validated).expect("built");
         let observed = ObservedKeyServers::default();
         let status = compute_status(&GroupStatusInputs {
             policy: Some(operator_core::policy::summarize(&policy)),
             ..status_inputs(&objects.groups[0], &observed)
         });
-        find(&status.conditions, "SecurityReduced").map(|it| it.message.clone())
+        find_condition(&status.conditions, "SecurityReduced").map(|it| it.message.clone())
     };
     assert_eq!(condition_for(""), None);
     let with_gdoi = |more: &str| {
@@ -202,8 +204,8 @@ fn reports_partitioned_key_servers_and_their_registration_behavior() {
             ..ObservedKeyServers::default()
         };
         let status = compute_status(&status_inputs(&objects.groups[0], &observed));
-        let condition =
-            find(&status.conditions, CONDITION_KEY_SERVERS_AVAILABLE).expect("a condition");
+        let condition = find_condition(&status.conditions, CONDITION_KEY_SERVERS_AVAILABLE)
+            .expect("a condition");
         let message = condition.message.clone();
         (condition.status.clone(), condition.reason.clone(), message)
     };
@@ -261,8 +263,8 @@ fn does_not_report_quorum_loss_when_key_servers_were_not_queried() {
             host.queried = queried;
         }
         let status = compute_status(&status_inputs);
-        let condition =
-            find(&status.conditions, CONDITION_KEY_SERVERS_AVAILABLE).expect("a condition");
+        let condition = find_condition(&status.conditions, CONDITION_KEY_SERVERS_AVAILABLE)
+            .expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(condition_for(true), "False QuorumLost");
@@ -294,7 +296,8 @@ fn key_server_with_other_signing_key_is_reported_and_not_treated_as_primary() {
     assert_eq!(observed.primary().map(|(ordinal, _)| ordinal), Some(0));
     let objects = load(&group("voice", 1, ""));
     let status = compute_status(&status_inputs(&objects.groups[0], &observed));
-    let condition = find(&status.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
+    let condition =
+        find_condition(&status.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
     assert_eq!(
         (condition.status.as_str(), condition.reason.as_str()),
         ("False", REASON_KEY_SERVER_MISMATCH)
@@ -318,17 +321,19 @@ fn signing_key_conflict_makes_group_not_ready() {
     };
     let message = "another key of this label is in effect".to_owned();
     let blocked = status_for(Some(("SecretConflict", message.clone())));
-    let condition = find(&blocked.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
+    let condition =
+        find_condition(&blocked.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
     assert_eq!(
         (condition.status.as_str(), condition.reason.as_str()),
         ("False", "SecretConflict")
     );
     assert_eq!(condition.message, message);
-    let ready = find(&blocked.conditions, CONDITION_READY).expect("a condition");
+    let ready = find_condition(&blocked.conditions, CONDITION_READY).expect("a condition");
     assert_eq!(ready.status, "False");
     assert_eq!(ready.reason, "SecretConflict");
     let unblocked = status_for(None);
-    let condition = find(&unblocked.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
+    let condition =
+        find_condition(&unblocked.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
     assert_ne!(condition.status, "False");
 }
 
@@ -348,7 +353,8 @@ fn reports_overdue_rekey_and_expired_keys() {
             ..ObservedKeyServers::default()
         };
         let status = compute_status(&status_inputs(&objects.groups[0], &observed));
-        let condition = find(&status.conditions, CONDITION_KEYS_CURRENT).expect("a condition");
+        let condition =
+            find_condition(&status.conditions, CONDITION_KEYS_CURRENT).expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(observe(9_000, 0), "True Current");
@@ -462,7 +468,7 @@ fn not_ready_when_no_member_registers_within_grace_period() {
                 .add_pod(pod, *registered, None, "", &now);
         }
         let status = compute_status(&status_inputs);
-        let condition = find(&status.conditions, CONDITION_READY).expect("a condition");
+        let condition = find_condition(&status.conditions, CONDITION_READY).expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(condition_for(&[]), "True Ready");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::support::load;
-use operator_core::conditions::{find, time_from_millis};
+use operator_core::conditions::{find_condition, time_from_millis};
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
     CONDITION_POLICY_ACCEPTED, GroupStatusInputs, KeyServerSetInfo, MemberCounts, compute_status,
@@ -59,7 +59,8 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
         pod_selectors: BTreeMap::new(),
         handled_rekey_request: None,
     });
-    let condition = find(&status.conditions, CONDITION_POLICY_ACCEPTED).expect("a condition");
+    let condition =
+        find_condition(&status.conditions, CONDITION_POLICY_ACCEPTED).expect("a condition");
     assert_eq!(condition.status, "True");
     condition.message.clone()
 }

@@ -12,7 +12,8 @@ use crate::support::{association, group, load, member, permit};
 use crds::Manifests;
 use crds::v1alpha1::Resources;
 use operator_core::injection::{
-    AddOperation, Decision, InjectionTemplate, ResourceIndex, TunDevice, decide_injection,
+    AddOperation, InjectionDecision, InjectionTemplate, ResourceIndex, TunDeviceSource,
+    decide_injection,
 };
 use serde_json::{Value, json};
 
@@ -22,7 +23,7 @@ pub(crate) fn template() -> InjectionTemplate {
         image: "getvpn/gm-sidecar:0.1.0".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         version: "0.1.0".to_owned(),
-        tun: TunDevice::HostPath,
+        tun: TunDeviceSource::HostPath,
         resources: Resources::default(),
         traces: None,
         node_agents: true,
@@ -74,7 +75,7 @@ pub(crate) fn catalog(objects: &Manifests) -> ResourceIndex<'_> {
 }
 
 /// Returns the injection decision for `pod` with the default [`objects`].
-pub(crate) fn decide_pod(pod: &Value, template: &InjectionTemplate) -> Decision {
+pub(crate) fn decide_pod(pod: &Value, template: &InjectionTemplate) -> InjectionDecision {
     decide_pod_with(pod, template, objects())
 }
 
@@ -83,7 +84,7 @@ pub(crate) fn decide_pod_with(
     pod: &Value,
     template: &InjectionTemplate,
     objects: &Manifests,
-) -> Decision {
+) -> InjectionDecision {
     decide_injection(pod, &catalog(objects), template)
 }
 
@@ -97,9 +98,9 @@ pub(crate) fn apply_patch(pod: &Value, operations: &[AddOperation]) -> Value {
 }
 
 /// Returns the patch of an `Inject` decision. Panics on any other decision.
-pub(crate) fn expect_patch(decision: Decision) -> Vec<AddOperation> {
+pub(crate) fn expect_patch(decision: InjectionDecision) -> Vec<AddOperation> {
     match decision {
-        Decision::Inject(injection) => injection.patch,
+        InjectionDecision::Inject(injection) => injection.patch,
         other => panic!("no injection: {other:?}"),
     }
 }

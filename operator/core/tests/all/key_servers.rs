@@ -4,15 +4,15 @@ use crate::support::{group, load};
 use crds::v1alpha1::LogLevel;
 use k8s_openapi::api::core::v1::{EnvVar, PodSpec};
 use operator_core::key_server::admission::{KeyServerRestrictions, find_violations};
+use operator_core::key_server::build::{build_object_meta, secrets};
 use operator_core::key_server::build::{
     build_objects, config, template_hash, with_existing_claims,
 };
-use operator_core::key_server::build::{object_meta, secrets};
 use operator_core::key_server::inputs::{
     KeyServerDefaults, KeyServerInputs, find_groups_sharing_key_servers,
 };
 use operator_core::key_server::ownership::{
-    ConflictingObject, conflict_message, is_owned, owner_references,
+    ConflictingObject, format_name_conflicts, is_owned_by_operator, merge_owner_references,
 };
 use operator_core::labels;
 use operator_core::trace_export::TraceCollector;
@@ -275,7 +275,7 @@ fn older_guest_wins_authentication_conflict() {
 fn owns_controlled_and_restored_objects() {
     let mut inputs = inputs("", None, &[]);
     inputs.uid = "now".to_owned();
-    let desired = object_meta(&inputs, "voice-ks".to_owned());
+    let desired = build_object_meta(&inputs, "voice-ks".to_owned());
     let labels = json!(labels::for_group("voice"));
     let controller = |kind: &str, name: &str, uid: &str| {
         json!([{
@@ -304,7 +304,11 @@ fn owns_controlled_and_restored_objects() {
     ] {
         let existing = json!({ "labels": labels, "ownerReferences": owners });
         let existing = serde_json::from_value(existing).expect("metadata");
-        assert_eq!(is_owned(&desired, &existing), expected, "{existing:?}");
+        assert_eq!(
+            is_owned_by_operator(&desired, &existing),
+            expected,
+            "{existing:?}"
+        );
     }
 }
 
@@ -314,22 +318,22 @@ fn demotes_controller_reference_of_earlier_group() {
     let mut objects_for = |uid: &str| {
         uid.clone_into(&mut inputs.uid);
         (
-            object_meta(&inputs, "voice-ks".to_owned()),
+            build_object_meta(&inputs, "voice-ks".to_owned()),
             secrets::build_sealing_key_secret(&inputs, ""),
         )
     };
     let ((earlier, _), (current, sealing)) = (objects_for("earlier"), objects_for("now"));
     assert_eq!(
-        owner_references(&current, &current),
+        merge_owner_references(&current, &current),
         current.owner_references
     );
-    let owners = owner_references(&current, &earlier).expect("owners");
+    let owners = merge_owner_references(&current, &earlier).expect("owners");
     let owners: Vec<_> = owners
         .iter()
         .map(|owner| (owner.uid.as_str(), owner.controller))
         .collect();
     assert_eq!(owners, [("now", Some(true)), ("earlier", Some(false))]);
-    assert!(is_owned(&current, &sealing.metadata));
+    assert!(is_owned_by_operator(&current, &sealing.metadata));
 }
 
 #[test]
@@ -341,15 +345,15 @@ fn conflict_message_lists_objects_and_remedy() {
     };
     let secret = object("Secret", "news-admin", Some("news"));
     assert_eq!(
-        conflict_message(std::slice::from_ref(&secret)),
+        format_name_conflicts(std::slice::from_ref(&secret)),
         "Secret `news-admin` is not owned by this group, which needs the name and will not modify it: delete it or recreate it under another name, or give the group another name"
     );
     let map = object("ConfigMap", "news-ks", Some("news"));
     let set = object("StatefulSet", "news-ks", Some("news"));
-    let both = conflict_message(&[secret, map, set]);
+    let both = format_name_conflicts(&[secret, map, set]);
     let names = "Secret `news-admin`, ConfigMap `news-ks` and StatefulSet `news-ks` are not owned";
     assert!(both.starts_with(names), "{both}");
-    let ours = conflict_message(&[object("ConfigMap", "getvpn-enrolment", None)]);
+    let ours = format_name_conflicts(&[object("ConfigMap", "getvpn-enrolment", None)]);
     assert!(ours.ends_with("under another name"), "{ours}");
 }
 

@@ -7,7 +7,7 @@ use operator_core::flow;
 use operator_core::group_member::selector::{
     CONDITION_NO_MATCHING_PODS, build_no_matching_pods_condition,
 };
-use operator_core::member::{MemberEnvironment, expand_preset, fail_close_exemptions};
+use operator_core::member::{MemberEnvironment, expand_preset, flows_allowed_before_registration};
 
 fn member_with(more: &str) -> GroupMember {
     load(&member("phones", "voice", more)).members.remove(0)
@@ -34,7 +34,7 @@ fn cluster_environment() -> MemberEnvironment {
 
 #[test]
 fn expands_all_presets_by_default() {
-    let all = fail_close_exemptions(&member_with(""), &cluster_environment());
+    let all = flows_allowed_before_registration(&member_with(""), &cluster_environment());
     assert_eq!(
         names(&all),
         [
@@ -117,7 +117,7 @@ fn a_pod_without_probed_ports_opens_nothing_to_its_node() {
 #[test]
 fn user_flows_precede_presets_and_include_bypass_unless_excluded() {
     let spec = "  bypass: [{ name: nfs, protocol: TCP, destinationPorts: [\"2049\"] }]\n  failClosed: { allowClear: [{ name: ssh, protocol: TCP, sourcePorts: [\"22\"] }], presets: [ClusterDNS]";
-    let included = fail_close_exemptions(
+    let included = flows_allowed_before_registration(
         &member_with(&format!("{spec} }}\n")),
         &cluster_environment(),
     );
@@ -125,7 +125,7 @@ fn user_flows_precede_presets_and_include_bypass_unless_excluded() {
         names(&included),
         ["nfs", "ssh", "preset.cluster-dns-0", "preset.cluster-dns-1"]
     );
-    let excluded = fail_close_exemptions(
+    let excluded = flows_allowed_before_registration(
         &member_with(&format!("{spec}, localBypass: Exclude }}\n")),
         &cluster_environment(),
     );
@@ -138,7 +138,7 @@ fn user_flows_precede_presets_and_include_bypass_unless_excluded() {
 #[test]
 fn preset_order_does_not_matter() {
     let in_order = |presets: &str| {
-        fail_close_exemptions(
+        flows_allowed_before_registration(
             &member_with(&format!("  failClosed: {{ presets: [{presets}] }}\n")),
             &cluster_environment(),
         )
@@ -151,7 +151,7 @@ fn preset_order_does_not_matter() {
 
 #[test]
 fn fail_open_has_no_exemptions() {
-    let open = fail_close_exemptions(
+    let open = flows_allowed_before_registration(
         &member_with("  failureMode: FailOpen\n  bypass: [{ name: nfs }]\n"),
         &cluster_environment(),
     );

@@ -4,7 +4,7 @@ use crate::support::{group, load, member};
 use crds::v1alpha1::{GroupMember, GroupMemberStatus};
 use operator_core::conditions::{build_conditions, time_from_millis};
 use operator_core::group_member::certificate::{
-    CertificateSubject, CsrAuthorizationInputs, authorize,
+    CertificateSubject, CsrAuthorizationInputs, authorize_csr,
 };
 use operator_core::group_member::gateway::build_gateway_condition;
 use operator_core::pod_selection::is_gateway;
@@ -39,7 +39,7 @@ fn denial_reason(
         name_used_by_pod: false,
     };
     change(&mut inputs);
-    match authorize(&edge_subject(), &inputs) {
+    match authorize_csr(&edge_subject(), &inputs) {
         Ok(group) => {
             assert_eq!(group.metadata.name.as_deref(), Some("voice"));
             None
@@ -103,7 +103,7 @@ fn approves_authorized_request_and_reports_each_denial_reason() {
         group: None,
         name_used_by_pod: false,
     };
-    let denial = authorize(&edge_subject(), &ca_request).expect_err("CA usages are denied");
+    let denial = authorize_csr(&edge_subject(), &ca_request).expect_err("CA usages are denied");
     assert_eq!(denial.reason, "UnknownUsage");
 }
 
@@ -118,8 +118,9 @@ fn denial_does_not_reveal_objects_to_unauthorized_user() {
         name_used_by_pod: true,
     };
     let objects = load(&[group("voice", 7, ""), member("edge", "voice", "")].concat());
-    let denial_for =
-        |member| authorize(&edge_subject(), &inputs(member)).expect_err("the request is denied");
+    let denial_for = |member| {
+        authorize_csr(&edge_subject(), &inputs(member)).expect_err("the request is denied")
+    };
     let denial = denial_for(Some(&objects.members[0]));
     assert_eq!(denial, denial_for(None));
     assert!(denial.message.contains("`mallory`"), "{denial:?}");
@@ -178,6 +179,6 @@ fn denies_gateway_certificate_for_cross_namespace_group() {
         group: Some(&objects.groups[0]),
         name_used_by_pod: false,
     };
-    let denial = authorize(&edge_subject(), &inputs).expect_err("the request is denied");
+    let denial = authorize_csr(&edge_subject(), &inputs).expect_err("the request is denied");
     assert_eq!(denial.reason, "OtherNamespace");
 }

@@ -7,9 +7,9 @@ use crds::admin::status::{MemberActivity, MemberRow};
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::conditions::{CONDITION_READY, find, time_from_millis};
+use operator_core::conditions::{CONDITION_READY, find_condition, time_from_millis};
 use operator_core::group_member::pods::{
-    MemberPod, belongs_to_member, count_uninjectable_pods, uninjected_pod_names,
+    MemberPod, belongs_to_group_member, count_uninjectable_pods, uninjected_pod_names,
 };
 use operator_core::group_member::policy_coverage::{
     CONDITION_TRAFFIC_UNENCRYPTED, PodAddresses, build_unencrypted_traffic_condition,
@@ -18,10 +18,10 @@ use operator_core::group_member::status::{
     CONDITION_MULTICAST_UNAVAILABLE, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
     MemberStatusInputs, compute_status, compute_status_with_conditions,
 };
-use operator_core::group_member::warnings::member_warnings;
+use operator_core::group_member::warnings::collect_member_warnings;
 use operator_core::key_server::status::MemberCounts;
 use operator_core::pod_selection::SelectorIndex;
-use operator_core::{group::validate, policy::build};
+use operator_core::{group::validate_with_associations, policy::build};
 use serde_json::{Value, json};
 
 /// Returns the YAML for the group `voice` and a GroupMember that references it.
@@ -89,7 +89,7 @@ fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
     };
     let in_sync = evaluate(&[]);
     let status_and_reason = |status: &crds::v1alpha1::GroupMemberStatus, kind| {
-        let condition = find(&status.conditions, kind).expect("a condition");
+        let condition = find_condition(&status.conditions, kind).expect("a condition");
         (condition.status.clone(), condition.reason.clone())
     };
     assert_eq!(status_and_reason(&in_sync, CONDITION_READY).0, "True");
@@ -107,7 +107,7 @@ fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
         "False",
         "stale pods block readiness"
     );
-    let message = &find(&partial.conditions, CONDITION_POLICY_IN_SYNC)
+    let message = &find_condition(&partial.conditions, CONDITION_POLICY_IN_SYNC)
         .expect("the condition exists")
         .message;
     assert!(message.contains("2 pods did not acknowledge"), "{message}");
@@ -208,7 +208,8 @@ fn unregistered(reason: &str, exposed: bool) -> (String, String) {
         sidecar_image: "sidecar:1",
         injection: injection_allowed(),
     });
-    let condition = find(&status.conditions, CONDITION_REGISTERED).expect("the condition exists");
+    let condition =
+        find_condition(&status.conditions, CONDITION_REGISTERED).expect("the condition exists");
     (condition.reason.clone(), condition.message.clone())
 }
 
@@ -287,7 +288,7 @@ fn finds_uninjected_pods_unless_terminating_or_opted_out() {
     ];
     let member_pods: Vec<_> = pods
         .iter()
-        .filter(|pod| belongs_to_member(pod, "phones", &members))
+        .filter(|pod| belongs_to_group_member(pod, "phones", &members))
         .filter_map(|pod| pod.metadata.name.as_deref())
         .collect();
     assert_eq!(
@@ -318,7 +319,7 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
             injection: injection_allowed(),
         });
         let condition = |kind| {
-            find(&status.conditions, kind)
+            find_condition(&status.conditions, kind)
                 .expect("the condition exists")
                 .clone()
         };
@@ -406,7 +407,7 @@ fn warns_about_bypass_flow_blocked_before_registration() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        find(&status.conditions, CONDITION_READY)
+        find_condition(&status.conditions, CONDITION_READY)
             .expect("the condition exists")
             .message
             .clone()
@@ -428,7 +429,7 @@ fn warns_about_bypass_flow_blocked_before_registration() {
 fn warns_about_gateway_without_management_access() {
     let warnings = |extra_spec: &str| {
         let objects = load(&member("gateway", "voice", extra_spec));
-        member_warnings(&objects.members[0])
+        collect_member_warnings(&objects.members[0])
     };
     let with_allowed =
         |flow: &str| warnings(&format!("  failClosed: {{ allowClear: [{flow}] }}\n"));
@@ -490,7 +491,8 @@ fn annotation_suppresses_lockout_warning() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        let ready = find(&status.conditions, CONDITION_READY).expect("the condition exists");
+        let ready =
+            find_condition(&status.conditions, CONDITION_READY).expect("the condition exists");
         ready.message.clone()
     };
     for annotation in [None, Some(""), Some("everybody")] {
@@ -577,7 +579,7 @@ fn lists_pods_without_multicast_when_rekeys_use_it() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        let condition = find(&status.conditions, CONDITION_MULTICAST_UNAVAILABLE)?;
+        let condition = find_condition(&status.conditions, CONDITION_MULTICAST_UNAVAILABLE)?;
         assert_eq!(condition.status, "True");
         Some(condition.message.clone())
     };
@@ -601,7 +603,8 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
     let evaluate = |network: &str| {
         let rules = association("lan", "voice", 1, &[&permit("pods", network)], "");
         let objects = load(&[group_with_member("phones", ""), rules].concat());
-        let validated = validate(&objects.groups[0], &objects.security_associations);
+        let validated =
+            validate_with_associations(&objects.groups[0], &objects.security_associations);
         let policy = build(&validated.expect("served")).expect("built");
         let running: Pod = serde_json::from_value(json!({
             "metadata": { "name": "web-1" },
@@ -628,7 +631,7 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
         compute_status_with_conditions(&inputs, extra_condition.into_iter().collect()).conditions
     };
     let conditions = evaluate("192.168.0.0/16");
-    let ready = find(&conditions, CONDITION_READY).expect("the condition exists");
+    let ready = find_condition(&conditions, CONDITION_READY).expect("the condition exists");
     assert_eq!(
         (ready.status.as_str(), ready.reason.as_str()),
         ("False", "NoPermitRule")
@@ -642,15 +645,15 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
         assert!(ready.message.contains(part), "{part}: {}", ready.message);
     }
     assert_eq!(
-        find(&conditions, CONDITION_TRAFFIC_UNENCRYPTED).map(|it| it.status.as_str()),
+        find_condition(&conditions, CONDITION_TRAFFIC_UNENCRYPTED).map(|it| it.status.as_str()),
         Some("True")
     );
     // With one address covered, the GroupMember is ready and the message lists the uncovered
     // address.
     let conditions = evaluate("10.0.0.0/8");
-    let ready = find(&conditions, CONDITION_READY).expect("the condition exists");
+    let ready = find_condition(&conditions, CONDITION_READY).expect("the condition exists");
     let unencrypted =
-        find(&conditions, CONDITION_TRAFFIC_UNENCRYPTED).expect("the condition exists");
+        find_condition(&conditions, CONDITION_TRAFFIC_UNENCRYPTED).expect("the condition exists");
     assert_eq!(ready.status, "True");
     assert_eq!(unencrypted.reason, "AddressWithoutPermitRule");
     for condition in [ready, unencrypted] {
@@ -684,7 +687,7 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        let registered = find(&status.conditions, CONDITION_REGISTERED)
+        let registered = find_condition(&status.conditions, CONDITION_REGISTERED)
             .expect("the condition exists")
             .clone();
         objects.members[0].status = Some(status);

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{Flow, JoinRequest, MigrationProblem, Report, Request};
+use crds::feed::{Flow, JoinRequest, MigrationProblem, Request, TrafficReport};
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
@@ -12,7 +12,9 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::conditions::time_from_millis;
-use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod, Subscriber, Topic};
+use operator_core::feed::{
+    ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
+};
 use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
 use operator_core::migration::{MigrationPlanner, build_migration_conditions, pods};
 use serde_json::json;
@@ -33,8 +35,8 @@ struct Simulation {
     members: [GroupMember; 2],
     pods: [Pod; 2],
     /// Each member's report. `None` simulates a member that has stopped following the feed.
-    reports: [Option<Report>; 2],
-    topic: Option<Topic>,
+    reports: [Option<TrafficReport>; 2],
+    topic: Option<MembershipTopic>,
     started: Instant,
     seconds: u64,
 }
@@ -57,11 +59,11 @@ impl Simulation {
             serde_json::from_value(pod).expect("a pod")
         });
         let reports = NAMES.map(|name| {
-            Some(Report {
+            Some(TrafficReport {
                 pod: name.to_owned(),
                 probe_rounds: 9,
                 observed_seconds: 99,
-                ..Report::default()
+                ..TrafficReport::default()
             })
         });
         Self {
@@ -89,7 +91,7 @@ impl Simulation {
             .message
     }
 
-    fn report(&mut self, index: usize) -> &mut Report {
+    fn report(&mut self, index: usize) -> &mut TrafficReport {
         self.reports[index].as_mut().expect("a report")
     }
 
@@ -132,7 +134,7 @@ impl Simulation {
                 .map(|it| it.pod_states(now))
                 .unwrap_or_default(),
         };
-        planner.advance(status, || inputs.find_blockers())
+        planner.advance_migration(status, || inputs.find_blockers())
     }
 
     fn run_feed(&mut self, now: Instant) {
@@ -161,7 +163,7 @@ impl Simulation {
             )
         });
         let topic = self.topic.get_or_insert_with(|| {
-            let mut topic = Topic::new("all".to_owned(), now, now);
+            let mut topic = MembershipTopic::new("all".to_owned(), now, now);
             for (id, name) in (0..).zip(NAMES) {
                 topic.subscribe(
                     id,
@@ -293,7 +295,7 @@ fn returns_to_plaintext_only_after_all_members_acknowledge() {
     sim.members[WEB].spec.direction = MemberDirection::InboundOnly;
     assert_eq!(sim.run(30)[WEB], InboundOptional);
     assert_eq!(
-        pods::configured_direction(&sim.group, &sim.members[WEB]),
+        pods::direction_for_pod_config(&sim.group, &sim.members[WEB]),
         MemberDirection::Inherit
     );
     sim.reports[DB] = report;

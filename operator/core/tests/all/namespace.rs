@@ -26,7 +26,7 @@ fn rejection_messages(report: &ValidationReport<'_>) -> Vec<String> {
 
 fn rejected(text: &[String]) -> Vec<String> {
     let manifests = load(&text.concat());
-    rejection_messages(&namespace::validate(
+    rejection_messages(&namespace::validate_resources(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
@@ -44,7 +44,7 @@ fn members_and_hosts_are_found_by_name() {
         member("desks", "data", ""),
     ];
     let manifests = load(&text.concat());
-    let report = namespace::validate(
+    let report = namespace::validate_resources(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
@@ -87,14 +87,14 @@ fn references_do_not_cross_namespaces() {
     ];
     let mut manifests = load(&text.concat());
     manifests.members[0].metadata.namespace = Some("elsewhere".to_owned());
-    let report = namespace::validate(
+    let report = namespace::validate_resources(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
     assert_eq!(rejection_messages(&report).len(), 1);
     manifests.members[0].metadata.namespace = Some("default".to_owned());
-    let report = namespace::validate(
+    let report = namespace::validate_resources(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,

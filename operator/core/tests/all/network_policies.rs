@@ -8,7 +8,8 @@ use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use operator_core::network_policies::{
-    Labels, NetworkPolicyPodInfo, allowed_traffic, build_vpn_traffic_policy, depends_on_namespace,
+    Labels, NetworkPolicyPodInfo, build_vpn_traffic_policy, compute_allowed_traffic,
+    depends_on_namespace,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -107,8 +108,8 @@ fn resolved_policies_match_expected_connectivity() {
                 .any(|it| depends_on_namespace(member.pod, it, "shop", namespace))
             {
                 assert_eq!(
-                    allowed_traffic(*member, &policies, &[]),
-                    allowed_traffic(*member, &policies, &members),
+                    compute_allowed_traffic(*member, &policies, &[]),
+                    compute_allowed_traffic(*member, &policies, &members),
                     "{}",
                     case.name
                 );
@@ -120,7 +121,10 @@ fn resolved_policies_match_expected_connectivity() {
             .map(|((name, _, [address]), member)| {
                 (
                     name.as_str(),
-                    (*address, allowed_traffic(*member, &policies, &members)),
+                    (
+                        *address,
+                        compute_allowed_traffic(*member, &policies, &members),
+                    ),
                 )
             })
             .collect();
@@ -189,7 +193,7 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
     });
     let admitted = |peer| {
         let spec = json!({ "podSelector": {}, "ingress": [{ "from": [peer] }] });
-        let ingress = allowed_traffic(members[0], [&policy("p", &spec)], &members).ingress;
+        let ingress = compute_allowed_traffic(members[0], [&policy("p", &spec)], &members).ingress;
         addresses.map(|[from]| allows_connection(ingress.as_ref(), from, ServiceProtocol::Tcp, 80))
     };
     let web = json!({ "matchLabels": { "app": "web" } });

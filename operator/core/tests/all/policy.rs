@@ -6,16 +6,17 @@ use crds::policy::{
     Action, AntiReplay, Direction, Encapsulation, EspEncryption, GdoiSignatureHash, GroupPolicy,
     RekeyTransport, Rule, SignatureAlgorithm,
 };
-use operator_core::group::validate;
+use operator_core::group::validate_with_associations;
 use operator_core::names::member_subject;
 use operator_core::policy::{
-    REKEY_EXEMPTION_RULE_NAME, build, build_for_cluster, revision, summarize,
+    REKEY_EXEMPTION_RULE_NAME, build, build_with_group_isolation, compute_revision_hash, summarize,
 };
 
 fn policy(text: &[String]) -> GroupPolicy {
     let manifests = load(&text.concat());
     let validated =
-        validate(&manifests.groups[0], &manifests.security_associations).expect("served");
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+            .expect("served");
     assert_eq!(validated.rejections, []);
     build(&validated).expect("built")
 }
@@ -297,8 +298,9 @@ fn shared_key_servers_reject_credentials_of_other_groups() {
         manifests.groups[0].metadata.namespace = Some("wan".to_owned());
         manifests.security_associations[0].metadata.namespace = Some("wan".to_owned());
         let validated =
-            validate(&manifests.groups[0], &manifests.security_associations).expect("served");
-        let policy = build_for_cluster(&validated).expect("built");
+            validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+                .expect("served");
+        let policy = build_with_group_isolation(&validated).expect("built");
         let mut patterns = policy.authorization.identities.iter();
         patterns.any(|pattern| pattern.matches(kind, value))
     };
@@ -335,9 +337,12 @@ fn the_revision_changes_with_the_policy_and_with_nothing_else() {
         object("a", 1),
     ]);
     let changed = policy(&[group("voice", 1, ""), object("a", 1), object("b", 3)]);
-    assert_eq!(revision(&first), revision(&moved));
-    assert_ne!(revision(&first), revision(&changed));
-    assert_eq!(revision(&first).len(), 16);
+    assert_eq!(compute_revision_hash(&first), compute_revision_hash(&moved));
+    assert_ne!(
+        compute_revision_hash(&first),
+        compute_revision_hash(&changed)
+    );
+    assert_eq!(compute_revision_hash(&first).len(), 16);
 }
 
 #[test]
@@ -373,7 +378,8 @@ fn a_group_that_allows_gdoi_admits_routers_by_their_addresses() {
     assert!(admitted.any(|pattern| pattern.matches(IdentityKind::Address, "192.0.2.1")));
 
     let manifests = load(&[group("wan", 1, spec), association("")].concat());
-    let validated = validate(&manifests.groups[0], &manifests.security_associations);
+    let validated =
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations);
     let error =
         build(&validated.expect("served")).expect_err("GDOI cannot express UDP encapsulation");
     let error = error.to_string();

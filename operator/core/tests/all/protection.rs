@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use operator_core::protection::{
-    NamespaceProtection, build_disallow_namespace_patch, check_storage,
+use operator_core::namespace_protection::{
+    NamespaceProtection, build_disallow_namespace_patch, check_default_storage_class,
 };
 use serde_json::{Value, from_value, json};
 
@@ -55,8 +55,8 @@ fn each_missing_prerequisite_is_named() {
         let annotations = json!({ "storageclass.kubernetes.io/is-default-class": is_default });
         [from_value(json!({ "metadata": { "annotations": annotations } })).expect("a class")]
     };
-    assert_eq!(check_storage(&class("true")), None);
-    assert!(check_storage(&class("false")).is_some());
+    assert_eq!(check_default_storage_class(&class("true")), None);
+    assert!(check_default_storage_class(&class("false")).is_some());
 }
 
 #[test]

@@ -9,13 +9,15 @@ use crds::services::{EndpointState, ServiceProtocol, Services};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod, Subscriber, Topic};
+use operator_core::feed::{
+    ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
+};
 use operator_core::labels;
 use operator_core::member::MemberEnvironment;
 use operator_core::pod_selection::SelectorIndex;
 use operator_core::services::{
-    MemberPod, PodLocation, build_feed_services, dnat_exempt_addresses, find_services_for_dnat,
-    resolve_for_pod_location, rule_networks,
+    MemberPod, PodLocation, build_pod_dnat_table, build_streamed_services, dnat_exempt_addresses,
+    find_services_for_dnat, rule_networks,
 };
 use serde_json::{Value, json};
 
@@ -74,7 +76,7 @@ fn translate(services: &[Service], slices: &[EndpointSlice], extra_spec: &str) -
     let found = find_services_for_dnat(&services, &slices, &pods, &members, &[]);
     // A Service that targets members is translated even if the node would otherwise translate its
     // address.
-    resolve_for_pod_location(&found, &location(), &[address("10.96.0.7")])
+    build_pod_dnat_table(&found, &location(), &[address("10.96.0.7")])
 }
 
 /// Returns the names of the Services that are translated because of `rules` alone, with no member
@@ -99,7 +101,7 @@ fn translated_by_rules(
     let node_translated =
         dnat_exempt_addresses(&members, &objects.security_associations, &environment);
     let found = find_services_for_dnat(&services, &slices, &[], &[], &networks);
-    let translated = resolve_for_pod_location(&found, &location(), &node_translated)
+    let translated = build_pod_dnat_table(&found, &location(), &node_translated)
         .services
         .into_iter();
     translated.map(|service| service.name).collect()
@@ -412,7 +414,7 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
     let networks = ["10.0.0.0/8".parse().expect("a network")];
     let own = find_services_for_dnat(&[&service], &[], &[], &[], &networks);
     let addresses = |service| {
-        resolve_for_pod_location(&[service], &location(), &[])
+        build_pod_dnat_table(&[service], &location(), &[])
             .services
             .remove(0)
             .addresses
@@ -449,7 +451,7 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
         groups: vec![("shop/wan".to_owned(), Default::default())],
         ..pod.expect("a member")
     };
-    let services = build_feed_services(&[&web, &other], &[&endpoints], &[]);
+    let services = build_streamed_services(&[&web, &other], &[&endpoints], &[]);
     let cluster = ClusterState {
         namespaces: [(
             "shop".to_owned(),
@@ -464,7 +466,7 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
         ..ClusterState::default()
     };
     let now = std::time::Instant::now();
-    let mut topic = Topic::new("shop/wan".to_owned(), now, now);
+    let mut topic = MembershipTopic::new("shop/wan".to_owned(), now, now);
     topic.subscribe(
         1,
         Subscriber::Agent {

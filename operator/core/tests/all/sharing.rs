@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use crds::Manifests;
 use crds::identity::IdentityKind;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus};
-use operator_core::group::Reason;
-use operator_core::injection::{Conflict, ResourceIndex};
+use operator_core::group::RejectionReason;
+use operator_core::group_sharing::{allows_namespace, authorized_namespaces};
+use operator_core::injection::{MembershipConflict, ResourceIndex};
 use operator_core::labels::Labels;
-use operator_core::namespace::{validate, validate_with_shared_groups};
+use operator_core::namespace::{validate_resources, validate_with_shared_groups};
 use operator_core::policy;
-use operator_core::sharing::{allows_namespace, authorized_namespaces};
 
 use crate::support::{association, group, load, member, permit};
 
@@ -62,11 +62,17 @@ fn a_reference_to_another_namespace_never_finds_a_local_group_of_that_name() {
     let own = shop("");
     let catalog = ResourceIndex::new(&own.groups, &own.security_associations, &own.members);
     let result = catalog.resolve_group(&own.members[0]);
-    assert!(matches!(result, Err(Conflict::NotAllowed(_))), "{result:?}");
+    assert!(
+        matches!(result, Err(MembershipConflict::NotAllowed(_))),
+        "{result:?}"
+    );
 
     let shared = platform(SHOP);
     let catalog = catalog.with_groups(&shared.groups, &shared.security_associations);
-    assert_eq!(catalog.group_of(&own.members[0]), Some(&shared.groups[0]));
+    assert_eq!(
+        catalog.find_referenced_group(&own.members[0]),
+        Some(&shared.groups[0])
+    );
 }
 
 #[test]
@@ -74,11 +80,11 @@ fn rejection_does_not_reveal_whether_group_exists() {
     let rejection = |others: &[GetVpnGroup]| {
         let own = shop("");
         let groups = [&own.groups[..], others].concat();
-        let report = validate(&groups, &own.security_associations, &own.members);
+        let report = validate_resources(&groups, &own.security_associations, &own.members);
         report.rejection("GroupMember", "all").cloned()
     };
     let missing = rejection(&[]).expect("the GroupMember is rejected");
-    assert_eq!(missing.reason, Reason::NotAllowed);
+    assert_eq!(missing.reason, RejectionReason::NotAllowed);
     assert_eq!(rejection(&platform("").groups), Some(missing));
     assert_eq!(rejection(&platform(SHOP).groups), None);
 }
@@ -122,13 +128,13 @@ fn key_servers_admit_only_allowed_namespaces_even_after_the_field_is_removed() {
 fn policy_rejects_other_namespaces_by_fqdn_and_by_subject() {
     let admits = |spec: &str, kind, pod: &str| {
         let objects = platform(spec);
-        let report = validate(
+        let report = validate_resources(
             &objects.groups,
             &objects.security_associations,
             &objects.members,
         );
-        let mut policy =
-            policy::build_for_cluster(report.group("wan").expect("valid")).expect("a policy");
+        let mut policy = policy::build_with_group_isolation(report.group("wan").expect("valid"))
+            .expect("a policy");
         let namespaces = BTreeSet::from(["platform", "shop"].map(String::from));
         policy::restrict_to_namespaces(&objects.groups[0], &mut policy.authorization, &namespaces);
         let identity = match kind {

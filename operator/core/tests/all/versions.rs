@@ -6,12 +6,12 @@ use crate::support::{group, injection_allowed, load, member};
 use crds::admin::status::{ServerRole, ServerStatus};
 use crds::enrolment::MemberReport;
 use crds::v1alpha1::{GetVpnGroupStatus, GroupMemberStatus};
-use operator_core::conditions::{find, time_from_millis};
+use operator_core::conditions::{find_condition, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
 use operator_core::group_member::status::{self as member_status, CONDITION_SIDECAR_TOO_OLD};
 use operator_core::key_server::observed_state::{ObservedKeyServers, PodState, PodView};
 use operator_core::key_server::status::{
-    self as group_status, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_PODS_LEFT_BEHIND,
+    self as group_status, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_ORPHANED_PODS,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts,
 };
 
@@ -142,7 +142,8 @@ fn member_status_for_versions(
 fn reports_members_newer_than_key_server() {
     let message_for = |servers: &[&str], members: &[(&str, &str)]| {
         let status = group_status_for_versions(servers, members);
-        let condition = find(&status.conditions, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS)?;
+        let condition =
+            find_condition(&status.conditions, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS)?;
         assert_eq!(condition.status, "True");
         assert_eq!(condition.reason, "NewerThanKeyServers");
         Some(condition.message.clone())
@@ -169,7 +170,7 @@ fn reports_members_newer_than_key_server() {
 fn reports_members_too_old_for_configured_feature() {
     let message_for = |pods: &[(&str, &str)], group_spec: &str, member_spec: &str| {
         let status = member_status_for_versions(pods, group_spec, member_spec);
-        let condition = find(&status.conditions, CONDITION_SIDECAR_TOO_OLD)?;
+        let condition = find_condition(&status.conditions, CONDITION_SIDECAR_TOO_OLD)?;
         assert_eq!(condition.status, "True");
         Some(condition.message.clone())
     };
@@ -207,7 +208,7 @@ fn reports_orphaned_member_pods() {
             ..MemberCounts::default()
         };
         let status = group_status_with_members(&[], members);
-        find(&status.conditions, CONDITION_PODS_LEFT_BEHIND).cloned()
+        find_condition(&status.conditions, CONDITION_ORPHANED_PODS).cloned()
     };
     let condition = condition_for(&["web-0", "web-1"]).expect("the condition exists");
     assert_eq!(condition.reason, "GroupMemberGone");

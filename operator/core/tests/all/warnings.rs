@@ -3,15 +3,15 @@
 use crate::support::{association, group, load, member, permit};
 use crds::policy::{AntiReplay, Encapsulation, EspEncryption, GroupPolicy};
 use crds::v1alpha1::SecurityAssociationStatus;
-use operator_core::association::{ACCEPTED, AssociationOutcome, build_status};
-use operator_core::conditions::{find, time_from_millis};
-use operator_core::group::validate;
+use operator_core::association::{AssociationOutcome, CONDITION_ACCEPTED, build_status};
+use operator_core::conditions::{find_condition, time_from_millis};
+use operator_core::group::validate_with_associations;
 use operator_core::group_member::policy_coverage::{
     PodAddresses, UncoveredPod, find_uncovered_pods,
 };
-use operator_core::member::{MemberEnvironment, fail_close_exemptions};
+use operator_core::member::{MemberEnvironment, flows_allowed_before_registration};
 use operator_core::namespace;
-use operator_core::policy::{build, revision, summarize};
+use operator_core::policy::{build, compute_revision_hash, summarize};
 
 /// Returns the warnings for a group whose only SecurityAssociation has `rules`.
 fn warnings(rules: &[&str]) -> Vec<String> {
@@ -21,7 +21,8 @@ fn warnings(rules: &[&str]) -> Vec<String> {
     ];
     let manifests = load(&text.concat());
     let validated =
-        validate(&manifests.groups[0], &manifests.security_associations).expect("served");
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+            .expect("served");
     let messages = validated.warnings.iter();
     messages.map(|(_, message)| message.clone()).collect()
 }
@@ -29,7 +30,8 @@ fn warnings(rules: &[&str]) -> Vec<String> {
 fn policy(text: &[String]) -> GroupPolicy {
     let manifests = load(&text.concat());
     let validated =
-        validate(&manifests.groups[0], &manifests.security_associations).expect("served");
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+            .expect("served");
     assert_eq!(validated.rejections, []);
     build(&validated).expect("built")
 }
@@ -80,7 +82,7 @@ fn warns_about_rules_for_public_addresses() {
     }
     // The warning appears in the SecurityAssociation's `Accepted` condition.
     let status = association_status(&[&permit("web", "8.8.8.0/24")]);
-    let condition = find(&status.conditions, ACCEPTED).expect("a condition");
+    let condition = find_condition(&status.conditions, CONDITION_ACCEPTED).expect("a condition");
     assert!(
         condition
             .message
@@ -194,12 +196,15 @@ fn bypass_of_one_member_does_not_affect_other_members() {
     let evaluate = |text: &[String]| {
         let manifests = load(&text.concat());
         let (groups, associations) = (&manifests.groups, &manifests.security_associations);
-        let report = namespace::validate(groups, associations, &manifests.members);
+        let report = namespace::validate_resources(groups, associations, &manifests.members);
         let group_policy = build(report.group("voice").expect("served")).expect("built");
         let members = manifests.members.iter();
-        let exemptions =
-            members.map(|member| fail_close_exemptions(member, &MemberEnvironment::default()));
-        (revision(&group_policy), exemptions.collect::<Vec<_>>())
+        let exemptions = members
+            .map(|member| flows_allowed_before_registration(member, &MemberEnvironment::default()));
+        (
+            compute_revision_hash(&group_policy),
+            exemptions.collect::<Vec<_>>(),
+        )
     };
     let (before, others) = evaluate(&base);
     let (after, all) = evaluate(&with_routing);

@@ -17,9 +17,9 @@ use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_request};
 use operator_core::{labels, names, policy};
 
-use crate::cache::member_lists::MemberRows;
+use crate::cache::member_lists::RegisteredMembersByName;
 use crate::controllers::shared_state::{CachedGroupState, ControllerState};
-use crate::error::{AdminContext as _, Error};
+use crate::error::{AdminResultExt as _, Error};
 use crate::group_pods;
 use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
@@ -50,7 +50,7 @@ pub(super) struct SyncOutcome {
     /// The error message if the policy was rejected.
     pub(super) policy_rejection: Option<String>,
     /// The registered members, keyed by lowercase host name.
-    pub(super) rows: Option<Arc<MemberRows>>,
+    pub(super) rows: Option<Arc<RegisteredMembersByName>>,
     /// The handled value of the `getvpn.dev/rekey-requested-at` annotation, to be recorded in the
     /// group's status.
     pub(super) handled_rekey_request: Option<String>,
@@ -72,7 +72,7 @@ pub(super) async fn sync_group(
     outcome: &mut SyncOutcome,
 ) -> Result<(), Error> {
     let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
-    let Some((ordinal, client)) = admin_client.primary_client(observed) else {
+    let Some((ordinal, client)) = admin_client.client_for_primary(observed) else {
         return Ok(());
     };
     // Start from the cached member list, so that it survives a failed request.
@@ -89,11 +89,11 @@ pub(super) async fn sync_group(
         let pushed = primary
             .push_policy(desired, find_group_status(observed, ordinal, &name))
             .await?;
-        outcome.policy_active = Some(!matches!(pushed, PushOutcome::Rejected(_)));
+        outcome.policy_active = Some(!matches!(pushed, PolicyPushOutcome::Rejected(_)));
         match pushed {
-            PushOutcome::Unchanged => {}
-            PushOutcome::Accepted(view) => replace_group_status(observed, ordinal, *view),
-            PushOutcome::Rejected(message) => outcome.policy_rejection = Some(message),
+            PolicyPushOutcome::Unchanged => {}
+            PolicyPushOutcome::Accepted(view) => replace_group_status(observed, ordinal, *view),
+            PolicyPushOutcome::Rejected(message) => outcome.policy_rejection = Some(message),
         }
     }
     let Some(view) = find_group_status(observed, ordinal, &name).cloned() else {
@@ -110,8 +110,8 @@ pub(super) async fn sync_group(
     outcome.signing_key_error = primary.sync_signing_key(&view).await?;
     outcome.handled_rekey_request = primary.handle_rekey_request().await?;
     let listed = primary.list_members(&view).await?;
-    outcome.evicted = primary.list_evicted(cluster_id, &view).await?;
-    let mut rows = primary.report_departures(listed).await;
+    outcome.evicted = primary.list_evicted_members(cluster_id, &view).await?;
+    let mut rows = primary.report_terminated_member_pods(listed).await;
     if let Some(admitted) = desired.namespaces {
         let active = outcome.policy_active == Some(true);
         rows = primary
@@ -138,7 +138,7 @@ fn replace_group_status(observed: &mut ObservedKeyServers, ordinal: usize, view:
     }
 }
 
-enum PushOutcome {
+enum PolicyPushOutcome {
     Unchanged,
     /// The key servers accepted the policy and returned this group status.
     Accepted(Box<GroupStatus>),
@@ -161,20 +161,20 @@ impl PrimaryAdminSession<'_> {
         &mut self,
         desired: &GroupPolicy,
         view: Option<&GroupStatus>,
-    ) -> Result<PushOutcome, Error> {
-        let revision = policy::revision(desired);
+    ) -> Result<PolicyPushOutcome, Error> {
+        let revision = policy::compute_revision_hash(desired);
         let needs_roster = |policy: &GroupPolicy| policy.rules().any(Rule::is_between_members);
         let mut introduces_roster = needs_roster(desired);
         if let Some(view) = view {
             let active = Some((view.policy_revision, revision.clone()));
             if self.group_state.active_policy == active {
-                return Ok(PushOutcome::Unchanged);
+                return Ok(PolicyPushOutcome::Unchanged);
             }
             let current = self.client.policy(&desired.name).await;
             let current = current.admin_context("read the policy of the key servers")?;
             if current == *desired {
                 self.group_state.active_policy = active;
-                return Ok(PushOutcome::Unchanged);
+                return Ok(PolicyPushOutcome::Unchanged);
             }
             introduces_roster &= !needs_roster(&current);
         }
@@ -182,11 +182,11 @@ impl PrimaryAdminSession<'_> {
             && let Some(message) =
                 group_pods::describe_outdated_pods(&self.state.context, self.group)
         {
-            return Ok(PushOutcome::Rejected(message));
+            return Ok(PolicyPushOutcome::Rejected(message));
         }
         let view = match self.client.put_group(desired).await {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {
-                return Ok(PushOutcome::Rejected(body.message));
+                return Ok(PolicyPushOutcome::Rejected(body.message));
             }
             other => other.admin_context("push the policy to the key servers")?,
         };
@@ -197,7 +197,7 @@ impl PrimaryAdminSession<'_> {
         );
         self.state.context.metrics.policies_pushed.inc();
         self.group_state.active_policy = Some((view.policy_revision, revision));
-        Ok(PushOutcome::Accepted(Box::new(view)))
+        Ok(PolicyPushOutcome::Accepted(Box::new(view)))
     }
 
     /// Imports the signing key from its Secret, or rotates a generated key when due. Returns a
@@ -234,7 +234,7 @@ impl PrimaryAdminSession<'_> {
         if self.group_state.signing_key == seen {
             return Ok(None);
         }
-        let read_entry = |entry| crate::ca::secret_string(&secret, entry);
+        let read_entry = |entry| crate::ca::read_secret_entry(&secret, entry);
         let (Some(pem), Some(passphrase)) =
             (read_entry(SIGNING_KEY_ENTRY), read_entry(PASSPHRASE_ENTRY))
         else {
@@ -315,7 +315,10 @@ impl PrimaryAdminSession<'_> {
 
     /// Returns the registered members, from the cache if possible. Refetches the list if it has
     /// expired, the member count has changed, or the group has new keys.
-    async fn list_members(&mut self, view: &GroupStatus) -> Result<Arc<MemberRows>, Error> {
+    async fn list_members(
+        &mut self,
+        view: &GroupStatus,
+    ) -> Result<Arc<RegisteredMembersByName>, Error> {
         let (namespace, name) = (self.namespace, self.name);
         let now = runtime::clock::now();
         let last_listing = self.group_state.last_member_listing;
@@ -366,7 +369,7 @@ pub(super) async fn remove_stale_groups(
     admin_client: &KeyServerClient,
     observed: &mut ObservedKeyServers,
 ) {
-    let Some((ordinal, client)) = admin_client.primary_client(observed) else {
+    let Some((ordinal, client)) = admin_client.client_for_primary(observed) else {
         return;
     };
     let Some(server) = observed.servers.get_mut(&ordinal) else {

@@ -30,7 +30,7 @@ impl From<Error> for KeyServerSetError {
 ///
 /// If `is_restricted` is set, fails on the first violation. Otherwise returns each violation as an
 /// `(object name, message)` warning. Older installations default to warnings.
-pub(super) async fn validate(
+pub(super) async fn check_key_server_restrictions(
     state: &ControllerState,
     host: &GetVpnGroup,
     inputs: &KeyServerInputs,
@@ -51,7 +51,7 @@ pub(super) async fn validate(
     }
     let warnings = violations.into_iter();
     Ok(warnings
-        .map(|violation| (violation.name.clone(), violation.field_message()))
+        .map(|violation| (violation.name.clone(), violation.format_field_and_message()))
         .collect())
 }
 

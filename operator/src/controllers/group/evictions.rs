@@ -10,7 +10,7 @@ use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
 
 use super::admin_sync::PrimaryAdminSession;
-use crate::error::{AdminContext as _, Error};
+use crate::error::{AdminResultExt as _, Error};
 
 /// Maximum number of evicted members in a group's status. `MAX_IDENTITY_LEN` limits each member's
 /// identity, in bytes.
@@ -65,7 +65,7 @@ impl PrimaryAdminSession<'_> {
 
     /// Returns the identities currently evicted in the Raft cluster `cluster_id`, or `None` if the
     /// key server version cannot list them.
-    pub(super) async fn list_evicted(
+    pub(super) async fn list_evicted_members(
         &mut self,
         cluster_id: Option<String>,
         group_status: &GroupStatus,

@@ -17,15 +17,15 @@ use operator_core::key_server::rollout::{
     RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
 };
 use operator_core::key_server::status::was_bootstrapped;
-use operator_core::key_server::storage::{self, StorageStep};
+use operator_core::key_server::storage::{self, VolumeExpansionStep};
 use operator_core::names;
 use serde_json::json;
 
 use super::admission::{self, KeyServerSetError};
 use crate::cache::fetch;
 use crate::controllers::shared_state::{CachedGroupState, ControllerState};
-use crate::error::{AdminContext as _, ApiContext as _, EXPAND_CLAIM_PREFIX, Error};
-use crate::k8s::apply::collect_conflicts;
+use crate::error::{AdminResultExt as _, Error, KubeResultExt as _, PVC_EXPANSION_ERROR_PREFIX};
+use crate::k8s::apply::collect_name_conflicts;
 use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
 use crate::metrics::RolloutStepLabel;
@@ -35,7 +35,7 @@ use crate::metrics::RolloutStepLabel;
 const SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Shorter interval for checking Secrets while a key server is not ready. The pod may be stuck
 /// because a Secret was deleted.
-const UNREADY_SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const FAST_SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum wait for a Raft leader election. After this time, the operator assumes that the key
 /// servers cannot elect a leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -76,27 +76,28 @@ pub(super) async fn fetch_key_server_state(
 /// key servers. The observed state is written to `set_state`, even on error.
 pub(super) async fn reconcile(
     state: &ControllerState,
-    host: &GetVpnGroup,
-    guests: &[&GetVpnGroup],
+    owner: &GetVpnGroup,
+    sharing_groups: &[&GetVpnGroup],
     paused: bool,
     set_state: &mut KeyServerSetState,
     group_state: &mut CachedGroupState,
 ) -> Result<(), KeyServerSetError> {
-    let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
+    let (namespace, group) = (owner.namespace().unwrap_or_default(), owner.name_any());
     // Fetch the key servers' state first. Then running key servers appear in the status and receive
     // their policy even if a later step fails.
     let observe_result = fetch_key_server_state(state, &namespace, &group, set_state).await;
-    let inputs =
-        KeyServerInputs::new(host, guests, &state.defaults).map_err(KeyServerSetError::Rejected)?;
+    let inputs = KeyServerInputs::new(owner, sharing_groups, &state.defaults)
+        .map_err(KeyServerSetError::Rejected)?;
     if paused {
         return observe_result.map_err(KeyServerSetError::Failed);
     }
-    set_state.admission_warnings = admission::validate(state, host, &inputs).await?;
+    set_state.admission_warnings =
+        admission::check_key_server_restrictions(state, owner, &inputs).await?;
     let all_ready = set_state.observed.ready_count() >= inputs.replicas;
     let check_interval = if all_ready {
         SECRET_CHECK_INTERVAL
     } else {
-        UNREADY_SECRET_CHECK_INTERVAL
+        FAST_SECRET_CHECK_INTERVAL
     };
     let mut conflicts = reconcile_secrets(
         state,
@@ -115,17 +116,17 @@ pub(super) async fn reconcile(
     }
     if !conflicts
         .iter()
-        .all(ConflictingObject::blocks_optional_object)
+        .all(ConflictingObject::affects_only_optional_object)
     {
         // Stop before applying the StatefulSet. An unrelated object has a name that the key servers
         // need, and new pods would use that object. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
     }
-    let mut goal = build_rollout_goal(host, &inputs, &set_state.observed, group_state);
+    let mut goal = build_rollout_goal(owner, &inputs, &set_state.observed, group_state);
     goal.retained_replicas =
-        count_retained_volumes(state, host, &goal, &set_state.observed).await?;
+        count_retained_volumes(state, owner, &goal, &set_state.observed).await?;
     let mut next = plan_rollout(&group, &goal, &set_state.observed);
-    if is_disruptive(&next.step) {
+    if is_disruptive_rollout_step(&next.step) {
         // Recompute the rollout step with fresh data from the API server. A stale cache must never
         // cause the removal of a key server.
         let mut fresh =
@@ -135,29 +136,35 @@ pub(super) async fn reconcile(
         }
         set_state.observed = fresh;
         goal.retained_replicas =
-            count_retained_volumes(state, host, &goal, &set_state.observed).await?;
+            count_retained_volumes(state, owner, &goal, &set_state.observed).await?;
         next = plan_rollout(&group, &goal, &set_state.observed);
     }
     set_state.step = Some(next.step.clone());
-    let expand_result =
-        match plan_storage_step(&state.context.client, &inputs, set_state, group_state).await? {
-            StorageStep::Done | StorageStep::Wait => Ok(()),
-            StorageStep::Expand(claims) => expand_volumes(state, &inputs, &claims).await,
-            StorageStep::Recreate if next.replicas == inputs.replicas => {
-                set_state.step = Some(RolloutStep::Wait(WaitReason::StatefulSet));
-                let set = set_state.observed.set.as_ref();
-                let uid = set.map(|set| set.uid.clone()).unwrap_or_default();
-                return delete_stateful_set_keeping_pods(state, &inputs, uid)
-                    .await
-                    .map_err(KeyServerSetError::Failed);
-            }
-            // Postpone recreating the StatefulSet until the scale-down has finished. A new
-            // StatefulSet would stop all surplus key servers at once.
-            StorageStep::Recreate => Ok(()),
-        };
+    let expand_result = match plan_volume_expansion(
+        &state.context.client,
+        &inputs,
+        set_state,
+        group_state,
+    )
+    .await?
+    {
+        VolumeExpansionStep::Done | VolumeExpansionStep::Wait => Ok(()),
+        VolumeExpansionStep::Expand(claims) => expand_volumes(state, &inputs, &claims).await,
+        VolumeExpansionStep::Recreate if next.replicas == inputs.replicas => {
+            set_state.step = Some(RolloutStep::Wait(WaitReason::StatefulSet));
+            let set = set_state.observed.set.as_ref();
+            let uid = set.map(|set| set.uid.clone()).unwrap_or_default();
+            return delete_stateful_set_keeping_pods(state, &inputs, uid)
+                .await
+                .map_err(KeyServerSetError::Failed);
+        }
+        // Postpone recreating the StatefulSet until the scale-down has finished. A new
+        // StatefulSet would stop all surplus key servers at once.
+        VolumeExpansionStep::Recreate => Ok(()),
+    };
     let applied = apply_stateful_set(state, &inputs, objects.stateful_set, &next).await;
-    collect_conflicts(&mut conflicts, applied)?;
-    execute_step(state, &inputs, set_state, &next.step).await?;
+    collect_name_conflicts(&mut conflicts, applied)?;
+    execute_rollout_step(state, &inputs, set_state, &next.step).await?;
     // Return any volume expansion error last, so that the error does not block the rollout.
     expand_result?;
     if conflicts.is_empty() {
@@ -184,7 +191,7 @@ async fn reconcile_secrets(
         Some(name) => {
             state
                 .secrets
-                .resource_version(&inputs.namespace, name)
+                .fetch_resource_version(&inputs.namespace, name)
                 .await?
         }
         None => None,
@@ -200,7 +207,7 @@ async fn reconcile_secrets(
     }
     let conflicts = state
         .secrets
-        .reconcile_all(inputs, supports_readers)
+        .reconcile_key_server_secrets(inputs, supports_readers)
         .await?;
     // Clear the timestamp after a name conflict, so that the next reconcile checks the Secrets
     // again. No watch event reports the end of a conflict.
@@ -219,7 +226,7 @@ async fn apply_supporting_objects(
     let owned = &state.context.cache.owned;
     macro_rules! ensure {
         ($object:expr, $store:expr) => {
-            collect_conflicts(
+            collect_name_conflicts(
                 conflicts,
                 state.applier.apply_using_cache(&$object, &$store).await,
             )?
@@ -281,7 +288,7 @@ async fn count_retained_volumes(
 }
 
 /// Returns whether the step transfers leadership, or removes or replaces a key server.
-const fn is_disruptive(step: &RolloutStep) -> bool {
+const fn is_disruptive_rollout_step(step: &RolloutStep) -> bool {
     matches!(
         step,
         RolloutStep::TransferLeadership(_) | RolloutStep::Remove(_) | RolloutStep::Replace { .. }
@@ -290,15 +297,15 @@ const fn is_disruptive(step: &RolloutStep) -> bool {
 
 /// Returns the next step of a volume resize, and records the PVCs that are still expanding in
 /// `set_state`.
-async fn plan_storage_step(
+async fn plan_volume_expansion(
     client: &Client,
     inputs: &KeyServerInputs,
     set_state: &mut KeyServerSetState,
     group_state: &mut CachedGroupState,
-) -> Result<StorageStep, Error> {
+) -> Result<VolumeExpansionStep, Error> {
     let size = &inputs.key_servers.storage.size;
     let Some(set) = &set_state.observed.set else {
-        return Ok(StorageStep::Done);
+        return Ok(VolumeExpansionStep::Done);
     };
     // Check the PVC sizes only once per StatefulSet and requested size.
     //
@@ -306,14 +313,14 @@ async fn plan_storage_step(
     // from a deleted group with the same name.
     let desired = Some((set.uid.clone(), size.clone()));
     if group_state.verified_storage == desired {
-        return Ok(StorageStep::Done);
+        return Ok(VolumeExpansionStep::Done);
     }
     let claims = fetch::fetch_volume_claims(client, &inputs.namespace, &inputs.group).await?;
-    let step = storage::next_step(size, &claims, Some(set));
-    if step == StorageStep::Done {
+    let step = storage::next_expansion_step(size, &claims, Some(set));
+    if step == VolumeExpansionStep::Done {
         group_state.verified_storage = desired;
     } else {
-        set_state.expanding_claims = storage::expanding_claims(size, &claims)
+        set_state.expanding_claims = storage::find_undersized_claims(size, &claims)
             .map(str::to_owned)
             .collect();
     }
@@ -328,7 +335,7 @@ async fn expand_volumes(
     let (namespace, size) = (&inputs.namespace, &inputs.key_servers.storage.size);
     let api: Api<PersistentVolumeClaim> = Api::namespaced(state.context.client.clone(), namespace);
     for name in claims {
-        let operation = || format!("{EXPAND_CLAIM_PREFIX} {namespace}/{name} to {size}");
+        let operation = || format!("{PVC_EXPANSION_ERROR_PREFIX} {namespace}/{name} to {size}");
         let found = api.get_metadata_opt(name).await.api_context(operation)?;
         // Skip the PVC if it does not belong to a key server. An unrelated PVC may have replaced it
         // since the last check.
@@ -393,7 +400,7 @@ async fn apply_stateful_set(
         .map(drop)
 }
 
-async fn execute_step(
+async fn execute_rollout_step(
     state: &ControllerState,
     inputs: &KeyServerInputs,
     set_state: &KeyServerSetState,
@@ -412,7 +419,7 @@ async fn execute_step(
         RolloutStep::TransferLeadership(_) | RolloutStep::Remove(_) => {
             let admin_client = set_state.client.as_ref();
             let Some((_, client)) =
-                admin_client.and_then(|it| it.primary_client(&set_state.observed))
+                admin_client.and_then(|it| it.client_for_primary(&set_state.observed))
             else {
                 return Ok(());
             };

@@ -8,7 +8,7 @@ use operator_core::group_member::pods::{MemberPod, group_members_for_pod, is_orp
 use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::status::MemberCounts;
 
-use crate::cache::member_lists::MemberRows;
+use crate::cache::member_lists::RegisteredMembersByName;
 use crate::cache::sharing;
 use crate::context::Context;
 use crate::controllers::shared_state::CachedGroupState;
@@ -19,7 +19,7 @@ use crate::status::now;
 pub(super) fn count_members(
     context: &Context,
     group: &GetVpnGroup,
-    rows: Option<&MemberRows>,
+    rows: Option<&RegisteredMembersByName>,
     group_state: &mut CachedGroupState,
 ) -> MemberCounts {
     let (cache, key, now) = (&context.cache, GroupKey::from_group(group), now());
@@ -51,7 +51,7 @@ pub(super) fn count_members(
             let Some(mut view) = MemberPod::new(&pod) else {
                 continue;
             };
-            let report = context.reports.for_pod(&namespace, &view);
+            let report = context.reports.latest_report_for_pod(&namespace, &view);
             view.name = name;
             identities.insert(identity);
             registered_pods += usize::from(listed == Some(true));

@@ -7,7 +7,7 @@ use operator_core::key_server::status::{GroupStatusInputs, compute_status_with_c
 use operator_core::migration::{MigrationPlanner, networks};
 
 use crate::cache::cluster_cache::ClusterCache;
-use crate::cache::member_lists::MemberRows;
+use crate::cache::member_lists::RegisteredMembersByName;
 use crate::cache::sharing;
 use crate::status::now;
 
@@ -34,12 +34,12 @@ pub(super) fn build_group_status(
     cache: &ClusterCache,
     inputs: &GroupStatusInputs<'_>,
     current: Option<&MigrationStatus>,
-    rows: Option<&MemberRows>,
+    rows: Option<&RegisteredMembersByName>,
 ) -> GetVpnGroupStatus {
     let group = inputs.group;
     let (mut migration, mut conditions) = (None, Vec::new());
     if let Some((planner, status)) = create_planner(group, &inputs.now).zip(current) {
-        let members = sharing::allowed_members(cache, group);
+        let members = sharing::members_in_allowed_namespaces(cache, group);
         let members = &members.iter().map(AsRef::as_ref).collect::<Vec<_>>();
         let observed = networks::GroupMigrationInputs {
             controller: planner,
@@ -52,7 +52,7 @@ pub(super) fn build_group_status(
                 .group_status_from_primary()
                 .and_then(|it| it.last_rekey.as_ref()),
         };
-        let next = migration.insert(planner.advance(status, || observed.find_blockers()));
+        let next = migration.insert(planner.advance_migration(status, || observed.find_blockers()));
         conditions = networks::build_group_conditions(next, members);
     }
     GetVpnGroupStatus {

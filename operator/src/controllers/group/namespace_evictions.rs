@@ -10,8 +10,8 @@ use crds::admin::status::MemberRow;
 use operator_core::group_sharing::namespace_of_member;
 
 use super::admin_sync::PrimaryAdminSession;
-use crate::cache::member_lists::MemberRows;
-use crate::error::{AdminContext as _, Error};
+use crate::cache::member_lists::RegisteredMembersByName;
+use crate::error::{AdminResultExt as _, Error};
 
 impl PrimaryAdminSession<'_> {
     /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
@@ -21,12 +21,13 @@ impl PrimaryAdminSession<'_> {
     /// again.
     pub(super) async fn evict_disallowed_members(
         &mut self,
-        mut rows: Arc<MemberRows>,
-        admitted: &BTreeSet<String>,
+        mut rows: Arc<RegisteredMembersByName>,
+        allowed_namespaces: &BTreeSet<String>,
         policy_active: bool,
-    ) -> Result<Arc<MemberRows>, Error> {
-        let is_disallowed =
-            |name: &str| namespace_of_member(name).is_some_and(|it| !admitted.contains(it));
+    ) -> Result<Arc<RegisteredMembersByName>, Error> {
+        let is_disallowed = |name: &str| {
+            namespace_of_member(name).is_some_and(|it| !allowed_namespaces.contains(it))
+        };
         let disallowed = rows.iter().filter(|(name, _)| is_disallowed(name));
         let disallowed: Vec<&MemberRow> = disallowed.map(|(_, row)| row).collect();
         if disallowed.is_empty() {
@@ -34,7 +35,7 @@ impl PrimaryAdminSession<'_> {
         }
         self.group_state.last_member_listing = None;
         for batch in disallowed.chunks(1 + EvictTogetherRequest::MAX_OTHERS) {
-            if policy_active && self.evict_batch(batch).await? {
+            if policy_active && self.evict_members_in_one_rekey(batch).await? {
                 continue;
             }
             for row in batch {
@@ -42,7 +43,7 @@ impl PrimaryAdminSession<'_> {
                 let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
                 evicted.admin_context("evict a member whose namespace is not allowed")?;
                 if policy_active {
-                    self.readmit(row).await?;
+                    self.remove_from_eviction_list(row).await?;
                 }
             }
         }
@@ -58,7 +59,7 @@ impl PrimaryAdminSession<'_> {
 
     /// Evicts several members with a single rekey. Returns `false` if the key server version does
     /// not support this.
-    async fn evict_batch(&self, rows: &[&MemberRow]) -> Result<bool, Error> {
+    async fn evict_members_in_one_rekey(&self, rows: &[&MemberRow]) -> Result<bool, Error> {
         let Some((first, others)) = rows.split_first() else {
             return Ok(true);
         };
@@ -72,10 +73,10 @@ impl PrimaryAdminSession<'_> {
             }
             result => result.admin_context("evict members whose namespace is not allowed")?,
         };
-        self.readmit(first).await.map(|()| true)
+        self.remove_from_eviction_list(first).await.map(|()| true)
     }
 
-    async fn readmit(&self, row: &MemberRow) -> Result<(), Error> {
+    async fn remove_from_eviction_list(&self, row: &MemberRow) -> Result<(), Error> {
         let member = row.identity.clone();
         let admitted = self.client.admit(self.name, &AdmitRequest { member }).await;
         admitted.admin_context("remove a member from the list of evicted members")

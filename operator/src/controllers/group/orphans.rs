@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use operator_core::group_member::orphans::find_orphaned_members;
 use operator_core::group_member::pods::{is_finished, is_former_member};
-use operator_core::group_sharing::{namespace_of_member, was_shared};
+use operator_core::group_sharing::{namespace_of_member, was_ever_shared_across_namespaces};
 
 use super::admin_sync::PrimaryAdminSession;
-use crate::cache::member_lists::MemberRows;
+use crate::cache::member_lists::RegisteredMembersByName;
 use crate::controllers::shared_state::ControllerState;
 
 /// Maximum number of pod lookups per namespace in one reconcile. The remaining pods are checked in
@@ -26,10 +26,13 @@ impl PrimaryAdminSession<'_> {
     /// Tells the key servers which members no longer have a pod. Returns the remaining members.
     ///
     /// The next reconcile retries a failed report.
-    pub(super) async fn report_departures(&mut self, rows: Arc<MemberRows>) -> Arc<MemberRows> {
+    pub(super) async fn report_terminated_member_pods(
+        &mut self,
+        rows: Arc<RegisteredMembersByName>,
+    ) -> Arc<RegisteredMembersByName> {
         let (namespace, group) = (self.namespace, self.name);
         let mut namespaces = BTreeSet::from([namespace]);
-        if was_shared(self.group) {
+        if was_ever_shared_across_namespaces(self.group) {
             let member_namespaces = rows.keys().filter_map(|name| namespace_of_member(name));
             namespaces.extend(
                 member_namespaces.filter(|it| self.state.context.cache.is_namespace_synced(it)),
@@ -80,7 +83,7 @@ impl PrimaryAdminSession<'_> {
 async fn find_members_without_pods(
     state: &ControllerState,
     namespace: &str,
-    rows: &MemberRows,
+    rows: &RegisteredMembersByName,
     seen: &BTreeSet<String>,
 ) -> Vec<String> {
     let cache = &state.context.cache;

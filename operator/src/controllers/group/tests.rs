@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use crds::v1alpha1::GetVpnGroupStatus;
-use operator_core::conditions::{CONDITION_STALLED, find};
+use operator_core::conditions::{CONDITION_STALLED, find_condition};
 use runtime::health::Health;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -57,7 +57,7 @@ async fn reconcile_once(server: &FakeApiServer, state: &Arc<ControllerState>) ->
     let outcome = reconcile(Arc::new(object), state.clone()).await;
     let status = server.get(GROUP_PATH).expect("the group")["status"].clone();
     let status: GetVpnGroupStatus = serde_json::from_value(status).expect("a status");
-    let stalled = find(&status.conditions, CONDITION_STALLED);
+    let stalled = find_condition(&status.conditions, CONDITION_STALLED);
     assert_eq!(stalled.is_some(), outcome.is_err(), "{outcome:?}");
     stalled.map(|stalled| {
         assert_eq!(stalled.reason, "NameTaken", "{}", stalled.message);
@@ -137,7 +137,7 @@ async fn reports_conflicting_enrolment_config_map() {
         &format!("/api/v1/namespaces/{operator_namespace}/services/getvpn-enrolment"),
         service,
     );
-    let publish = || ca_bundle::publish(&state.context, &state.applier, "an authority");
+    let publish = || ca_bundle::publish_ca_bundle(&state.context, &state.applier, "an authority");
     assert_eq!(publish().await.len(), 1);
     let message = reconcile_once(&server, &state)
         .await

@@ -8,7 +8,7 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::conditions::{CONDITION_STALLED, ConditionUpdate};
-use operator_core::group_member::pods::is_active_with_address;
+use operator_core::group_member::pods::is_active_and_has_ip;
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
@@ -38,7 +38,7 @@ impl AcceptedMember<'_> {
     /// Computes the GroupMember's next migration status.
     ///
     /// `unjoined_pods` lists the pods that match the selector but have not joined the group.
-    pub(super) async fn next_migration_status(
+    pub(super) async fn compute_migration_status(
         &self,
         unjoined_pods: &[String],
     ) -> Result<Option<MigrationStatus>, Error> {
@@ -65,7 +65,7 @@ impl AcceptedMember<'_> {
                 .migration()
                 .is_none_or(|it| it.step == MigrationStep::InboundOnly)
         {
-            let running = unwatched_pods::list_running(
+            let running = unwatched_pods::list_running_non_member_pods(
                 &context.client,
                 &member.namespace().unwrap_or_default(),
             )
@@ -86,7 +86,7 @@ impl AcceptedMember<'_> {
         let Some(status) = member.migration() else {
             // Skip the gradual migration if any pod already encrypts, because that pod must keep
             // encrypting. This happens, for example, when a GroupMember is recreated.
-            let has_members = self.pods.iter().any(|it| is_active_with_address(it));
+            let has_members = self.pods.iter().any(|it| is_active_and_has_ip(it));
             return Ok(Some(
                 planner.initial_status(!not_joined.is_empty() && !has_members),
             ));
@@ -96,8 +96,8 @@ impl AcceptedMember<'_> {
         {
             return Ok(Some(status.clone()));
         }
-        Ok(Some(planner.advance(status, || {
-            let members = sharing::allowed_members(&context.cache, group);
+        Ok(Some(planner.advance_migration(status, || {
+            let members = sharing::members_in_allowed_namespaces(&context.cache, group);
             let topics = lock(&context.topics);
             let topic = topics.get(&GroupKey::from_group(group).to_string());
             let observed = pods::MemberMigrationInputs {
@@ -115,7 +115,7 @@ impl AcceptedMember<'_> {
         })))
     }
 
-    pub(super) fn migration_conditions(
+    pub(super) fn build_migration_conditions(
         &self,
         status: Option<&MigrationStatus>,
     ) -> Vec<ConditionUpdate> {
@@ -134,7 +134,7 @@ impl AcceptedMember<'_> {
             .unwrap_or_default()
     }
 
-    pub(super) fn unencrypted_flows_status(&self) -> Option<ExposureStatus> {
+    pub(super) fn build_unencrypted_flows_status(&self) -> Option<ExposureStatus> {
         let topics = lock(&self.context.topics);
         let topic = topics
             .get(&GroupKey::from_group(self.group).to_string())
@@ -144,7 +144,7 @@ impl AcceptedMember<'_> {
                 .pod_state(pod.metadata.uid.as_ref()?, clock::now())?
                 .report
         };
-        let running = self.pods.iter().filter(|it| is_active_with_address(it));
+        let running = self.pods.iter().filter(|it| is_active_and_has_ip(it));
         let previous = self
             .member
             .status

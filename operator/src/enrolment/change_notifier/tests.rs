@@ -38,7 +38,10 @@ fn member_pod_does_not_wake_settings_subscribers() {
         });
         let mut pod: Pod = serde_json::from_value(pod).expect("a pod");
         pod.metadata.namespace = Some("red".to_owned());
-        changes.notify(affected_namespace(&pod.metadata), pod_scopes(&pod));
+        changes.notify(
+            affected_namespace(&pod.metadata),
+            scopes_affected_by_pod(&pod),
+        );
         listeners.map(is_woken)
     };
     assert_eq!(woken("1", labels::ROLE_MEMBER), [true, false, true, false]);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod};
-use operator_core::services::build_feed_services;
+use operator_core::services::build_streamed_services;
 
 use crate::cache::validation_cache::ValidatedNamespace;
 use crate::context::Context;
@@ -15,18 +15,23 @@ use crate::enrolment::member_config;
 /// A converter from Kubernetes Pods to [`PublishedMemberPod`] records. It reuses the previous
 /// record if a pod and its namespace's settings are unchanged.
 #[derive(Default)]
-pub(super) struct NamespaceReader {
+pub(super) struct NamespaceStateBuilder {
     sources: HashMap<String, (Arc<ValidatedNamespace>, Vec<Arc<Pod>>)>,
     revision: u64,
 }
 
-impl NamespaceReader {
-    pub(super) fn clear(&mut self, cluster: &mut ClusterState) {
+impl NamespaceStateBuilder {
+    pub(super) fn clear_namespaces(&mut self, cluster: &mut ClusterState) {
         self.sources.clear();
         cluster.namespaces.clear();
     }
 
-    pub(super) fn update(&mut self, context: &Context, cluster: &mut ClusterState, name: String) {
+    pub(super) fn rebuild_namespace(
+        &mut self,
+        context: &Context,
+        cluster: &mut ClusterState,
+        name: String,
+    ) {
         let cache = &context.cache;
         let validated = context.validations.for_namespace(cache, &name);
         let old_sources = self
@@ -61,10 +66,10 @@ impl NamespaceReader {
         );
         let services: Vec<_> = services.iter().map(AsRef::as_ref).collect();
         let slices: Vec<_> = slices.iter().map(AsRef::as_ref).collect();
-        let services = build_feed_services(
+        let services = build_streamed_services(
             &services,
             &slices,
-            &member_config::service_candidates(context, &name),
+            &member_config::list_dnat_service_candidates(context, &name),
         );
         if !pods.is_empty() || !services.is_empty() {
             self.revision += 1;

@@ -192,8 +192,8 @@ async fn certificate_issuance_matches_threat_model() {
         feeds: crate::enrolment::FeedHandle::default(),
         bypass_pods: BypassPodWatches::default(),
         pod_events: PodEventPublisher::default(),
-        review_limiter: ReviewLimiter::default(),
-        agent_reviews: ReviewCache::default(),
+        review_limiter: TokenReviewLimiter::default(),
+        agent_reviews: TokenReviewCache::default(),
         rejection_log_limiter: Arc::default(),
     });
     let client = Client::new(endpoint, "wan");

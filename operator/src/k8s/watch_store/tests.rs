@@ -85,7 +85,7 @@ fn status_update_is_not_counted_as_change() {
     let mut changes = ChangeCounters::default();
     let first = object(1, "web");
     let mut count = |event, previous: Option<&ConfigMap>| {
-        changes.count_event(&event, previous);
+        changes.record_watch_event(&event, previous);
         changes.relists + changes.by_namespace.get("wan").copied().unwrap_or_default()
     };
     assert_eq!(count(Event::Apply(first.clone()), None), 1);
@@ -121,7 +121,7 @@ async fn index_tracks_updates_deletions_and_relists() {
     let names = |key| {
         Vec::from_iter(
             objects
-                .by_index(&key)
+                .list_by_index(&key)
                 .iter()
                 .filter_map(|it| it.metadata.name.clone()),
         )

@@ -36,7 +36,10 @@ async fn reissues_certificates_only_when_issuing_ca_changes() {
             CaStore::new(client.clone(), ca_namespace),
             metrics.clone(),
         );
-        secrets.reconcile_all(&inputs, true).await.expect("Secrets");
+        secrets
+            .reconcile_key_server_secrets(&inputs, true)
+            .await
+            .expect("Secrets");
         assert_eq!(metrics.certificates.get(), issued, "{ca_namespace}");
     }
 }
@@ -63,7 +66,7 @@ async fn sealing_key_owner_follows_volume_retention() {
             .await
             .expect("a sealing key");
         let key = secrets
-            .read("wan", &names::sealing_key_secret_name("wan"))
+            .read_secret("wan", &names::sealing_key_secret_name("wan"))
             .await;
         let key = key.expect("the request succeeds").expect("a Secret");
         let owners = key.metadata.owner_references;
@@ -88,7 +91,7 @@ async fn issues_reader_certificate_only_when_key_servers_support_readers() {
     let subject = |name: &str| {
         let path = format!("/api/v1/namespaces/wan/secrets/{name}");
         let secret: Secret = serde_json::from_value(server.get(&path)?).expect("a Secret");
-        let pem = secret_string(&secret, TLS_CERTIFICATE_FILE).expect("a certificate");
+        let pem = read_secret_entry(&secret, TLS_CERTIFICATE_FILE).expect("a certificate");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
         let (_, certificate) = X509Certificate::from_der(&der).expect("a certificate");
         // `x509_parser` prints the RDNs in encoding order, so reverse them.
@@ -96,11 +99,14 @@ async fn issues_reader_certificate_only_when_key_servers_support_readers() {
         Some(subject.rsplit(", ").collect::<Vec<_>>().join(","))
     };
     secrets
-        .reconcile_all(&inputs, false)
+        .reconcile_key_server_secrets(&inputs, false)
         .await
         .expect("Secrets");
     assert_eq!(subject("wan-reader"), None);
-    secrets.reconcile_all(&inputs, true).await.expect("Secrets");
+    secrets
+        .reconcile_key_server_secrets(&inputs, true)
+        .await
+        .expect("Secrets");
     let readers = IdentityPattern {
         kind: IdentityKind::DistinguishedName,
         value: READERS.to_owned(),

@@ -15,11 +15,11 @@ use crate::k8s::kube_requests;
 
 /// Name of the Secret that stores the next CA.
 const NEXT_CA_SECRET: &str = "getvpn-operator-serving-next";
-const CERTIFICATE_ENTRY: &str = "ca.crt";
-const KEY_ENTRY: &str = "ca.key";
+const CA_CERTIFICATE_FIELD: &str = "ca.crt";
+const CA_PRIVATE_KEY_FIELD: &str = "ca.key";
 /// Annotation that turns on `--restrict-groups` by default. New installations set it on the Secrets
 /// of the current and next CA. Older installations lack it.
-const RESTRICTED_ANNOTATION: &str = "getvpn.dev/restricted-groups";
+const RESTRICTED_GROUPS_ANNOTATION: &str = "getvpn.dev/restricted-groups";
 
 type SecretData = BTreeMap<String, ByteString>;
 
@@ -35,34 +35,39 @@ pub(super) struct ServingCas {
 /// Loads both CAs, creating any that is missing. If the current CA was deleted, the next CA is
 /// promoted. Fails if an API request fails or a Secret is invalid.
 pub(super) async fn load_or_create_cas(secrets: &Api<Secret>) -> anyhow::Result<ServingCas> {
-    let name = rbac::SERVING_SECRET;
+    let name = rbac::SERVING_CERT_SECRET_NAME;
     let current = match secrets.get_opt(name).await? {
         Some(current) => current,
         None => {
             let (data, restricted) = match secrets.get_opt(NEXT_CA_SECRET).await? {
-                Some(next) => (next.data.clone().unwrap_or_default(), is_restricted(&next)),
+                Some(next) => (
+                    next.data.clone().unwrap_or_default(),
+                    has_restricted_groups_annotation(&next),
+                ),
                 None => (generate_ca()?, true),
             };
-            create_or_get(secrets, name, data, restricted).await?
+            create_or_get_ca_secret(secrets, name, data, restricted).await?
         }
     };
-    let restricted = is_restricted(&current);
+    let restricted = has_restricted_groups_annotation(&current);
     let mut next = match secrets.get_opt(NEXT_CA_SECRET).await? {
         Some(next) => next,
-        None => create_or_get(secrets, NEXT_CA_SECRET, generate_ca()?, restricted).await?,
+        None => {
+            create_or_get_ca_secret(secrets, NEXT_CA_SECRET, generate_ca()?, restricted).await?
+        }
     };
     if next.data == current.data {
         // Generate a new standby CA, because the previous standby is now the current CA. Another
         // replica may do this concurrently.
         kube_requests::delete(secrets, NEXT_CA_SECRET, next.uid(), DeleteParams::default()).await?;
-        next = create_or_get(secrets, NEXT_CA_SECRET, generate_ca()?, restricted).await?;
+        next = create_or_get_ca_secret(secrets, NEXT_CA_SECRET, generate_ca()?, restricted).await?;
     }
     Ok(ServingCas {
         current: Ca::load(
-            &required_entry(&current, CERTIFICATE_ENTRY)?,
-            &required_entry(&current, KEY_ENTRY)?,
+            &read_required_secret_field(&current, CA_CERTIFICATE_FIELD)?,
+            &read_required_secret_field(&current, CA_PRIVATE_KEY_FIELD)?,
         )?,
-        next: required_entry(&next, CERTIFICATE_ENTRY)?.to_string(),
+        next: read_required_secret_field(&next, CA_CERTIFICATE_FIELD)?.to_string(),
         is_restricted: restricted,
     })
 }
@@ -71,15 +76,18 @@ fn generate_ca() -> anyhow::Result<SecretData> {
     let (certificate, key) = Ca::generate("getvpn operator", runtime::clock::since_epoch())?;
     Ok([
         (
-            CERTIFICATE_ENTRY.to_owned(),
+            CA_CERTIFICATE_FIELD.to_owned(),
             ByteString(certificate.into_bytes()),
         ),
-        (KEY_ENTRY.to_owned(), ByteString(key.as_bytes().to_vec())),
+        (
+            CA_PRIVATE_KEY_FIELD.to_owned(),
+            ByteString(key.as_bytes().to_vec()),
+        ),
     ]
     .into())
 }
 
-async fn create_or_get(
+async fn create_or_get_ca_secret(
     secrets: &Api<Secret>,
     name: &str,
     data: SecretData,
@@ -94,7 +102,7 @@ async fn create_or_get(
     secret.metadata.name = Some(name.to_owned());
     secret.metadata.labels = Some(labels::for_operator());
     secret.metadata.annotations =
-        restricted.then(|| [(RESTRICTED_ANNOTATION.to_owned(), "true".to_owned())].into());
+        restricted.then(|| [(RESTRICTED_GROUPS_ANNOTATION.to_owned(), "true".to_owned())].into());
     match secrets.create(&PostParams::default(), &secret).await {
         Ok(secret) => Ok(secret),
         // Another replica created the Secret first, so use its CA.
@@ -103,18 +111,20 @@ async fn create_or_get(
     }
 }
 
-fn is_restricted(secret: &Secret) -> bool {
-    secret.annotations().contains_key(RESTRICTED_ANNOTATION)
+fn has_restricted_groups_annotation(secret: &Secret) -> bool {
+    secret
+        .annotations()
+        .contains_key(RESTRICTED_GROUPS_ANNOTATION)
 }
 
-fn required_entry(secret: &Secret, entry: &str) -> anyhow::Result<Zeroizing<String>> {
+fn read_required_secret_field(secret: &Secret, entry: &str) -> anyhow::Result<Zeroizing<String>> {
     let name = secret.name_any();
     let missing = || {
         format!(
             "Secret `{name}` has no `{entry}`; delete it so that the operator generates a new one"
         )
     };
-    crate::ca::secret_string(secret, entry).with_context(missing)
+    crate::ca::read_secret_entry(secret, entry).with_context(missing)
 }
 
 #[cfg(test)]
@@ -147,7 +157,7 @@ mod tests {
         let server = FakeApiServer::default();
         let secrets = Api::namespaced(server.client(), "getvpn-system");
         let data = generate_ca().expect("CA is generated");
-        create_or_get(&secrets, rbac::SERVING_SECRET, data, false)
+        create_or_get_ca_secret(&secrets, rbac::SERVING_CERT_SECRET_NAME, data, false)
             .await
             .expect("made");
         for _ in 0..2 {

@@ -3,7 +3,7 @@
 use axum::Router;
 use clap::Parser as _;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-use runtime::https::{self, Endpoint};
+use runtime::https::{self, EndpointLimits};
 use runtime::shutdown::Shutdown;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
@@ -48,7 +48,7 @@ async fn is_served(
     serving_credentials: &ServingCredentials,
     presented: Option<&ClientCredentials>,
 ) -> bool {
-    const ENDPOINT: Endpoint = Endpoint {
+    const ENDPOINT: EndpointLimits = EndpointLimits {
         name: "webhook",
         max_connections: 8,
         idle_timeout: Duration::from_secs(60),

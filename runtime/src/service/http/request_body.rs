@@ -11,7 +11,7 @@ use tokio::time::Sleep;
 use crate::connection_limiter::{ConnectionLimiter, ConnectionUsage};
 
 /// Maximum time to receive a complete request body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+const BODY_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from receiving a request body.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ impl InFlightRequest {
             incoming,
             limiter: Arc::clone(&self.limiter),
             usage: Arc::clone(&self.usage),
-            deadline: Box::pin(tokio::time::sleep(BODY_TIMEOUT)),
+            deadline: Box::pin(tokio::time::sleep(BODY_READ_TIMEOUT)),
         }
     }
 }

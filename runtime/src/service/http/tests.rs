@@ -20,7 +20,7 @@ async fn start_with_max_age(
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
-    let endpoint = Endpoint {
+    let endpoint = EndpointLimits {
         name: "test",
         max_connections,
         idle_timeout: DEFAULT_IDLE_TIMEOUT,
@@ -32,7 +32,7 @@ async fn start_with_max_age(
         listener,
         router,
         shutdown,
-        |stream, peer| std::future::ready(Some((stream, Caller::unauthenticated(peer)))),
+        |stream, peer| std::future::ready(Some((stream, HttpClientInfo::unauthenticated(peer)))),
     ));
     address
 }

@@ -55,25 +55,25 @@ impl HttpClient for CollectorClient {
             Err(error) => Err(error.clone().into()),
         };
         match &response {
-            Ok(response) if response.status().is_success() => self.on_success(&host),
-            Ok(response) => self.on_failure(
+            Ok(response) if response.status().is_success() => self.log_export_recovery(&host),
+            Ok(response) => self.log_export_failure(
                 &host,
                 &format!("the collector returned HTTP {}", response.status()),
             ),
-            Err(error) => self.on_failure(&host, &crate::error_chain(&**error)),
+            Err(error) => self.log_export_failure(&host, &crate::format_error_chain(&**error)),
         }
         response
     }
 }
 
 impl CollectorClient {
-    fn on_success(&self, host: &str) {
+    fn log_export_recovery(&self, host: &str) {
         if self.lock_last_warning().take().is_some() {
             tracing::info!(host, "the collector accepts traces again");
         }
     }
 
-    fn on_failure(&self, host: &str, error: &str) {
+    fn log_export_failure(&self, host: &str, error: &str) {
         let now = clock::now();
         let mut last_warning = self.lock_last_warning();
         if last_warning.is_none_or(|last_warning| {

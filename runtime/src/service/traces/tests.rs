@@ -22,14 +22,14 @@ fn unresponsive_collector() -> (TcpListener, String) {
 fn exports_span_with_children_timing_and_status() {
     let mut collector = support::Collector::start();
     let address = format!("{}/v1/traces", collector.address);
-    let traces = Traces::new("keyserver", &address).expect("an address");
+    let traces = LazyTraceExporter::new("keyserver", &address).expect("an address");
     let second = Duration::from_secs(1);
     let started = clock::now()
         .checked_sub(3 * second)
         .expect("uptime exceeds three seconds");
     traces.record("registration", started, |span| {
         span.set_attribute("getvpn.result", "refused");
-        span.record_child("commit", started + second, started + 2 * second);
+        span.record_child_span("commit", started + second, started + 2 * second);
         span.set_error("timed_out");
     });
     traces.flush_and_shut_down();
@@ -51,7 +51,7 @@ fn exports_span_with_children_timing_and_status() {
 /// Measures the time to record many spans and shut down while the collector never responds.
 fn time_record_and_finish() -> Duration {
     let (listener, address) = unresponsive_collector();
-    let traces = Traces::new("keyserver", &address).expect("an address");
+    let traces = LazyTraceExporter::new("keyserver", &address).expect("an address");
     let started = clock::now();
     // Record more spans than the export queue holds.
     for _ in 0..10_000 {
@@ -77,7 +77,7 @@ fn unresponsive_collector_blocks_neither_recording_nor_exit() {
 #[test]
 fn no_thread_or_connection_without_spans() {
     let (listener, address) = unresponsive_collector();
-    let traces = Traces::new("gm-sidecar", &address).expect("an address");
+    let traces = LazyTraceExporter::new("gm-sidecar", &address).expect("an address");
     assert!(LazyLock::get(&traces.pipeline).is_none(), "no thread");
     traces.flush_and_shut_down();
     listener
@@ -90,7 +90,9 @@ fn no_thread_or_connection_without_spans() {
 #[test]
 fn rejects_invalid_url_without_leaking_it() {
     for address in ["collector:4317/v1/traces", "name:password@collector", ""] {
-        let error = Traces::new("operator", address).err().expect("no URL");
+        let error = LazyTraceExporter::new("operator", address)
+            .err()
+            .expect("no URL");
         assert!(error.contains("use a URL such as `http://"), "{error}");
         assert!(!error.contains("password"), "{error}");
     }

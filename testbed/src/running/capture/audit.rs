@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use super::classify::{Classifier, PacketKind};
+use super::classify::{PacketClassifier, PacketKind};
 use super::frame::Packet;
 use crate::state::Lab;
 
@@ -55,7 +55,7 @@ pub struct AuditReport {
 
 impl AuditReport {
     /// Returns whether the capture was complete and showed no plaintext leak or IV reuse.
-    pub fn is_clean(&self) -> bool {
+    pub fn has_passed_audit(&self) -> bool {
         self.clear_protected == 0
             && self.canary == 0
             && self.iv_reused == 0
@@ -65,7 +65,7 @@ impl AuditReport {
 
 /// An auditor that checks captured frames for plaintext leaks and IV reuse.
 pub struct TrafficAuditor {
-    classifier: Classifier,
+    classifier: PacketClassifier,
     canary: Vec<u8>,
     report: AuditReport,
     /// Hash of the first ESP packet for each SPI and IV. Comparing hashes distinguishes IV reuse
@@ -77,10 +77,10 @@ impl TrafficAuditor {
     /// Creates an auditor for a lab. `canary` is a byte string that must never appear in plaintext.
     /// An empty string disables that check.
     pub fn new(lab: &Lab, canary: &[u8]) -> Self {
-        Self::with_classifier(Classifier::new(lab), canary)
+        Self::with_classifier(PacketClassifier::new(lab), canary)
     }
 
-    fn with_classifier(classifier: Classifier, canary: &[u8]) -> Self {
+    fn with_classifier(classifier: PacketClassifier, canary: &[u8]) -> Self {
         Self {
             classifier,
             canary: canary.to_vec(),
@@ -92,7 +92,7 @@ impl TrafficAuditor {
     /// Audits one Ethernet frame.
     pub fn inspect_frame(&mut self, frame: &[u8]) {
         self.report.packets += 1;
-        if !self.canary.is_empty() && contains(frame, &self.canary) {
+        if !self.canary.is_empty() && contains_subslice(frame, &self.canary) {
             self.report.canary += 1;
         }
         let Some(packet) = Packet::parse(frame) else {
@@ -142,7 +142,7 @@ impl TrafficAuditor {
     }
 
     /// Returns the report so far. `capture_dropped` is the number of packets that the capture lost.
-    pub fn report(&self, capture_dropped: u64) -> AuditReport {
+    pub fn build_report(&self, capture_dropped: u64) -> AuditReport {
         AuditReport {
             spis: self.seen.len(),
             capture_dropped,
@@ -151,7 +151,7 @@ impl TrafficAuditor {
     }
 }
 
-fn contains(haystack: &[u8], needle: &[u8]) -> bool {
+fn contains_subslice(haystack: &[u8], needle: &[u8]) -> bool {
     haystack
         .windows(needle.len().max(1))
         .any(|window| window == needle)
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     fn audit() -> TrafficAuditor {
-        TrafficAuditor::with_classifier(Classifier::empty(), b"canary")
+        TrafficAuditor::with_classifier(PacketClassifier::empty(), b"canary")
     }
 
     fn esp(spi: u32, iv: u64, ciphertext: &[u8]) -> Vec<u8> {
@@ -182,22 +182,22 @@ mod tests {
         audit.inspect_frame(&esp(7, 2, b"two"));
         audit.inspect_frame(&esp(8, 1, b"other key"));
         audit.inspect_frame(&esp(7, 1, b"one"));
-        assert!(audit.report(0).is_clean());
+        assert!(audit.build_report(0).has_passed_audit());
         audit.inspect_frame(&esp(7, 2, b"TWO"));
-        let report = audit.report(0);
+        let report = audit.build_report(0);
         assert_eq!((report.iv_reused, report.repeated, report.spis), (1, 1, 2));
-        assert!(!report.is_clean());
+        assert!(!report.has_passed_audit());
     }
 
     #[test]
     fn detects_canary_in_payload() {
         let mut audit = audit();
         audit.inspect_frame(&ipv4(1, 2, protocol::UDP, &udp(1, 2, b"a canary!")));
-        assert_eq!(audit.report(0).canary, 1);
+        assert_eq!(audit.build_report(0).canary, 1);
     }
 
     #[test]
     fn capture_with_drops_is_not_clean() {
-        assert!(!audit().report(1).is_clean());
+        assert!(!audit().build_report(1).has_passed_audit());
     }
 }

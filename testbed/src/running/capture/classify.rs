@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crds::policy::{Action, GroupPolicy, Rule};
 
-use super::frame::{Packet, protocol, u16_at};
+use super::frame::{Packet, protocol, read_be_u16};
 use crate::state::{Lab, Node};
 
 /// UDP ports for IKE (500) and GDOI (848). Messages on these ports have no non-ESP marker.
@@ -54,11 +54,11 @@ struct SenderRules {
 
 /// Classifies packets of one lab.
 #[derive(Debug, Clone)]
-pub struct Classifier {
+pub struct PacketClassifier {
     senders: Vec<SenderRules>,
 }
 
-impl Classifier {
+impl PacketClassifier {
     /// Creates a classifier from the lab's members and their group policies.
     pub fn new(lab: &Lab) -> Self {
         let sender = |sender: &Node, member: &Node| {
@@ -73,7 +73,7 @@ impl Classifier {
                     .bypass
                     .iter()
                     .cloned()
-                    .chain(policies.flat_map(ordered_rules))
+                    .chain(policies.flat_map(collect_rules_in_order))
                     .collect(),
             }
         };
@@ -121,14 +121,14 @@ impl Classifier {
                 };
             }
         }
-        if self.is_protected(packet) {
+        if self.requires_encryption(packet) {
             PacketKind::PlaintextLeak
         } else {
             PacketKind::Other
         }
     }
 
-    fn is_protected(&self, packet: &Packet<'_>) -> bool {
+    fn requires_encryption(&self, packet: &Packet<'_>) -> bool {
         if is_link_local(packet) {
             return false;
         }
@@ -145,7 +145,7 @@ impl Classifier {
 }
 
 /// Returns a group's rules in evaluation order.
-fn ordered_rules(policy: &GroupPolicy) -> Vec<Rule> {
+fn collect_rules_in_order(policy: &GroupPolicy) -> Vec<Rule> {
     let mut associations: Vec<_> = policy.security_associations.iter().collect();
     associations.sort_by_key(|association| association.order);
     associations
@@ -182,7 +182,7 @@ fn is_link_local(packet: &Packet<'_>) -> bool {
         }
     };
     let neighbour_discovery = packet.protocol == protocol::ICMPV6
-        && u16_at(packet.payload, 0).is_some_and(|start| {
+        && read_be_u16(packet.payload, 0).is_some_and(|start| {
             let [kind, _code] = start.to_be_bytes();
             NEIGHBOUR_DISCOVERY_ICMP_TYPES.contains(&kind)
         });
@@ -206,8 +206,8 @@ mod tests {
         }
     }
 
-    fn classifier() -> Classifier {
-        Classifier {
+    fn classifier() -> PacketClassifier {
+        PacketClassifier {
             senders: vec![SenderRules {
                 addresses: ["10.1.1.2", "fd00:1:1::2"].map(|text| text.parse().expect("address")),
                 rules: vec![

@@ -8,11 +8,11 @@ use std::time::Duration;
 const LINKTYPE_ETHERNET: u16 = 1;
 
 /// A streaming pcapng writer.
-pub struct CaptureFile<W: Write> {
+pub struct PcapngWriter<W: Write> {
     out: W,
 }
 
-impl<W: Write> CaptureFile<W> {
+impl<W: Write> PcapngWriter<W> {
     /// Writes the section header and one interface description block per entry of `interfaces`.
     /// Interface IDs follow that order.
     pub fn new(out: W, interfaces: &[String]) -> io::Result<Self> {
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn every_block_is_padded_and_carries_its_length_at_both_ends() {
         let mut out = Vec::new();
-        let mut file = CaptureFile::new(&mut out, &["m-1".to_owned()]).expect("memory");
+        let mut file = PcapngWriter::new(&mut out, &["m-1".to_owned()]).expect("memory");
         file.write_packet(0, Duration::from_nanos(5), b"12345")
             .expect("memory");
         file.finish().expect("memory");

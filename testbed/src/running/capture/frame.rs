@@ -43,27 +43,27 @@ impl<'a> Packet<'a> {
         // Find the payload offset (`start`). Also find etherparse's payload offset (`skipped`), to
         // compute the end of the packet. The two can differ, for example because etherparse skips
         // AH headers.
-        let (protocol, later_fragment, start, skipped) = match (EtherType(u16_at(frame, 12)?), &ip)
-        {
-            (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {
-                let header = ip.header();
-                let later_fragment = header.fragments_offset().value() != 0;
-                let start = header.slice().len();
-                let authentication = ip.extensions().auth.map_or(0, |it| it.slice().len());
-                (
-                    header.protocol(),
-                    later_fragment,
-                    start,
-                    start + authentication,
-                )
-            }
-            (EtherType::IPV6, LaxIpSlice::Ipv6(ip)) => {
-                let (protocol, later_fragment, start) = skip_extension_headers(ip)?;
-                let skipped = ip.header().slice().len() + ip.extensions().slice().len();
-                (protocol, later_fragment, start, skipped)
-            }
-            _ => return None,
-        };
+        let (protocol, later_fragment, start, skipped) =
+            match (EtherType(read_be_u16(frame, 12)?), &ip) {
+                (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {
+                    let header = ip.header();
+                    let later_fragment = header.fragments_offset().value() != 0;
+                    let start = header.slice().len();
+                    let authentication = ip.extensions().auth.map_or(0, |it| it.slice().len());
+                    (
+                        header.protocol(),
+                        later_fragment,
+                        start,
+                        start + authentication,
+                    )
+                }
+                (EtherType::IPV6, LaxIpSlice::Ipv6(ip)) => {
+                    let (protocol, later_fragment, start) = skip_extension_headers(ip)?;
+                    let skipped = ip.header().slice().len() + ip.extensions().slice().len();
+                    (protocol, later_fragment, start, skipped)
+                }
+                _ => return None,
+            };
         let payload_offset = ETHERNET_HEADER_LEN + start;
         let end = ETHERNET_HEADER_LEN + skipped + ip.payload().payload.len();
         Some(Self {
@@ -82,7 +82,7 @@ impl<'a> Packet<'a> {
         if !has_ports || self.later_fragment {
             return None;
         }
-        Some((u16_at(self.payload, 0)?, u16_at(self.payload, 2)?))
+        Some((read_be_u16(self.payload, 0)?, read_be_u16(self.payload, 2)?))
     }
 
     /// Returns the payload of a UDP datagram.
@@ -123,7 +123,7 @@ fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usiz
     (!has_unparsed_header).then_some((next, false, start))
 }
 
-pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+pub(super) fn read_be_u16(bytes: &[u8], offset: usize) -> Option<u16> {
     let pair = bytes.get(offset..offset.checked_add(2)?)?;
     Some(u16::from_be_bytes(pair.try_into().ok()?))
 }

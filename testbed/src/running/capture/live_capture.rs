@@ -50,7 +50,7 @@ impl<J: Send + 'static> LiveCapture<J> {
         on_frame: impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError> + Send + 'static,
     ) -> Result<Self, LabError> {
         let (stopped, stop) =
-            std::io::pipe().map_err(LabError::syscall_context("create a pipe"))?;
+            std::io::pipe().map_err(LabError::wrap_syscall_error("create a pipe"))?;
         let (ready, started) = mpsc::channel();
         let namespace = namespace.to_owned();
         let thread = std::thread::Builder::new()
@@ -58,11 +58,13 @@ impl<J: Send + 'static> LiveCapture<J> {
             .spawn(move || {
                 namespace::enter(&namespace)?;
                 let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)
-                    .map_err(LabError::syscall_context("capture packets"))?;
+                    .map_err(LabError::wrap_syscall_error("capture packets"))?;
                 let _ = ready.send(());
                 run_capture_loop(&socket, &stopped, state, on_frame)
             })
-            .map_err(LabError::syscall_context("start the packet capture thread"))?;
+            .map_err(LabError::wrap_syscall_error(
+                "start the packet capture thread",
+            ))?;
         if started.recv().is_err() {
             return Err(join_capture_thread(thread).err().unwrap_or_else(|| {
                 LabError::Environment(
@@ -103,11 +105,11 @@ fn run_capture_loop<J>(
             PollFd::new(stopped.as_fd(), PollFlags::POLLIN | PollFlags::POLLHUP),
         ];
         poll(&mut descriptors, PollTimeout::NONE)
-            .map_err(LabError::syscall_context("wait for packets"))?;
+            .map_err(LabError::wrap_syscall_error("wait for packets"))?;
         let stop = descriptors[1].any().unwrap_or(true);
         process_queued_packets(socket, &mut buffer, &mut state, &mut on_frame)?;
         if stop {
-            return Ok((state, drop_count(socket)));
+            return Ok((state, read_dropped_packet_count(socket)));
         }
     }
 }
@@ -125,7 +127,11 @@ fn process_queued_packets<J>(
             // Skip transient errors. `EINVAL` means that `virtio_net_hdr` cannot represent the
             // packet's GSO type. `ENETDOWN` means that an interface went down.
             Err(Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
-            Err(error) => return Err(LabError::syscall_context("read a captured packet")(error)),
+            Err(error) => {
+                return Err(LabError::wrap_syscall_error("read a captured packet")(
+                    error,
+                ));
+            }
         };
         let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
             continue;
@@ -149,7 +155,7 @@ fn process_queued_packets<J>(
 }
 
 /// Returns the number of packets that the kernel dropped because the receive buffer was full.
-fn drop_count(socket: &Socket) -> u64 {
+fn read_dropped_packet_count(socket: &Socket) -> u64 {
     // Read `tp_drops` from `struct tpacket_stats { unsigned int tp_packets, tp_drops; }`.
     let statistics: [u8; 8] =
         socket_option::get(socket, libc::SOL_PACKET, PACKET_STATISTICS).unwrap_or_default();

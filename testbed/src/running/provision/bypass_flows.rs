@@ -2,7 +2,7 @@
 //! other members.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
-use operator_core::member::{MemberEnvironment, preset_flows};
+use operator_core::member::{MemberEnvironment, expand_all_presets};
 
 use super::Provisioner;
 use super::key_server::{ADMIN_PORT, RAFT_PORT};
@@ -15,7 +15,7 @@ impl Provisioner<'_> {
     ///
     /// The list starts with the GroupMember's predefined bypass flows. It also covers the Raft and
     /// admin API traffic of any key server behind this member.
-    pub(super) fn transit_flows(
+    pub(super) fn build_automatic_bypass_flows(
         &self,
         member: &MemberPlan,
         group: usize,
@@ -28,7 +28,8 @@ impl Provisioner<'_> {
             ..MemberEnvironment::default()
         };
         let downstream_servers = cluster.key_servers.iter().filter(|node| {
-            site::transitive_gateways(&self.plan.sites, &node.name).contains(member.name.as_str())
+            site::find_upstream_gateways(&self.plan.sites, &node.name)
+                .contains(member.name.as_str())
         });
         let key_server_flows = downstream_servers.flat_map(|node| {
             let flow = |name: &str, source_ports: &[u16], destination_ports: &[u16]| Flow {
@@ -38,22 +39,22 @@ impl Provisioner<'_> {
                 protocol_number: None,
                 source: Some(Cidr(format!("{}/32", node.addresses.ipv4))),
                 destination: None,
-                source_ports: port_ranges(source_ports),
-                destination_ports: port_ranges(destination_ports),
+                source_ports: build_single_port_ranges(source_ports),
+                destination_ports: build_single_port_ranges(destination_ports),
             };
             [
                 flow("answers", &[RAFT_PORT, ADMIN_PORT], &[]),
                 flow("asks", &[], &[RAFT_PORT]),
             ]
         });
-        preset_flows(resource, &environment)
+        expand_all_presets(resource, &environment)
             .into_iter()
             .chain(key_server_flows)
             .collect()
     }
 }
 
-fn port_ranges(ports: &[u16]) -> Vec<PortRange> {
+fn build_single_port_ranges(ports: &[u16]) -> Vec<PortRange> {
     ports
         .iter()
         .map(|port| PortRange(port.to_string()))

@@ -11,7 +11,7 @@ use runtime::tls::TlsFiles;
 use zeroize::Zeroizing;
 
 use crate::error::LabError;
-use crate::state::write_private;
+use crate::state::write_owner_only_file;
 
 /// The Organization (O) of every certificate subject.
 const ORGANIZATION: &str = "getvpn lab";
@@ -29,7 +29,7 @@ pub struct LabCa {
 
 /// Common name and subject alternative names of a certificate.
 #[derive(Debug, Clone, Default)]
-pub struct Subject {
+pub struct CertificateSubject {
     pub common_name: String,
     pub dns_names: Vec<String>,
     pub addresses: Vec<IpAddr>,
@@ -45,7 +45,7 @@ impl LabCa {
     /// Generates a self-signed CA with a new key.
     pub fn new(common_name: &str) -> Result<Self, LabError> {
         let failed = |error: rcgen::Error| provision_error(common_name, &error);
-        let parameters = ca_params(common_name).map_err(failed)?;
+        let parameters = build_ca_params(common_name).map_err(failed)?;
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = parameters.self_signed(&key).map_err(failed)?.pem();
         Ok(Self {
@@ -55,15 +55,15 @@ impl LabCa {
     }
 
     /// Loads a CA that was written by [`Self::save`].
-    pub(super) fn open(common_name: &str, path: &Path) -> Result<Self, LabError> {
+    pub(super) fn load(common_name: &str, path: &Path) -> Result<Self, LabError> {
         let failed = |error: rcgen::Error| provision_error(common_name, &error);
         let read = |extension: &str| {
             let path = path.with_extension(extension);
-            std::fs::read_to_string(&path).map_err(LabError::file_context("read", path))
+            std::fs::read_to_string(&path).map_err(LabError::wrap_file_error("read", path))
         };
         let key = KeyPair::from_pem(&Zeroizing::new(read("key")?)).map_err(failed)?;
         Ok(Self {
-            issuer: Issuer::new(ca_params(common_name).map_err(failed)?, key),
+            issuer: Issuer::new(build_ca_params(common_name).map_err(failed)?, key),
             certificate: read("pem")?,
         })
     }
@@ -72,8 +72,8 @@ impl LabCa {
     /// add members later.
     pub(super) fn save(&self, path: &Path) -> Result<(), LabError> {
         let key = Zeroizing::new(self.issuer.key().serialize_pem());
-        write_private(&path.with_extension("pem"), self.certificate.as_bytes())?;
-        write_private(&path.with_extension("key"), key.as_bytes())
+        write_owner_only_file(&path.with_extension("pem"), self.certificate.as_bytes())?;
+        write_owner_only_file(&path.with_extension("key"), key.as_bytes())
     }
 
     /// Returns the CA certificate in PEM.
@@ -82,20 +82,25 @@ impl LabCa {
     }
 
     /// Generates a key, issues a certificate for it, and writes both as PEM.
-    pub fn issue(&self, subject: &Subject, chain: &Path, key: &Path) -> Result<(), LabError> {
+    pub fn issue_certificate(
+        &self,
+        subject: &CertificateSubject,
+        chain: &Path,
+        key: &Path,
+    ) -> Result<(), LabError> {
         self.issue_with_expiry(subject, None, chain, key)
     }
 
     /// Issues and writes a TLS client certificate. The certificate lacks the `serverAuth` usage, so
     /// it cannot impersonate a key server.
-    pub(super) fn issue_for_client(
+    pub(super) fn issue_client_certificate(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         files: &TlsFiles,
     ) -> Result<(), LabError> {
         let purposes = [ExtendedKeyUsagePurpose::ClientAuth];
         write_pem_files(
-            self.sign(subject, None, &purposes)?,
+            self.generate_key_and_certificate(subject, None, &purposes)?,
             &files.certificate,
             &files.key,
         )
@@ -105,39 +110,42 @@ impl LabCa {
     /// the CA certificate `<name>-ca.pem`.
     pub(super) fn write_credentials(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         directory: &Path,
         name: &str,
     ) -> Result<(), LabError> {
         let file = |suffix: &str| directory.join(format!("{name}{suffix}"));
-        self.issue(subject, &file(".pem"), &file(".key"))?;
-        write_private(&file("-ca.pem"), self.certificate.as_bytes())
+        self.issue_certificate(subject, &file(".pem"), &file(".key"))?;
+        write_owner_only_file(&file("-ca.pem"), self.certificate.as_bytes())
     }
 
     /// Issues and writes a certificate that expires on `not_after` (year, month, day), which may be
     /// in the past.
     pub fn issue_with_expiry(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         not_after: Option<(i32, u8, u8)>,
         chain: &Path,
         key: &Path,
     ) -> Result<(), LabError> {
         write_pem_files(
-            self.sign(subject, not_after, SERVER_AND_CLIENT_KEY_USAGES)?,
+            self.generate_key_and_certificate(subject, not_after, SERVER_AND_CLIENT_KEY_USAGES)?,
             chain,
             key,
         )
     }
 
     /// Generates a key and issues a certificate for it, without writing any files.
-    pub fn issue_in_memory(&self, subject: &Subject) -> Result<(Certificate, KeyPair), LabError> {
-        self.sign(subject, None, SERVER_AND_CLIENT_KEY_USAGES)
+    pub fn issue_in_memory(
+        &self,
+        subject: &CertificateSubject,
+    ) -> Result<(Certificate, KeyPair), LabError> {
+        self.generate_key_and_certificate(subject, None, SERVER_AND_CLIENT_KEY_USAGES)
     }
 
-    fn sign(
+    fn generate_key_and_certificate(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         not_after: Option<(i32, u8, u8)>,
         purposes: &[ExtendedKeyUsagePurpose],
     ) -> Result<(Certificate, KeyPair), LabError> {
@@ -145,7 +153,7 @@ impl LabCa {
         let mut parameters = CertificateParams::new(subject.dns_names.clone()).map_err(failed)?;
         let addresses = subject.addresses.iter().copied().map(SanType::IpAddress);
         parameters.subject_alt_names.extend(addresses);
-        parameters.distinguished_name = subject_name(&subject.common_name);
+        parameters.distinguished_name = build_subject_name(&subject.common_name);
         if let Some((year, month, day)) = not_after {
             parameters.not_after = rcgen::date_time_ymd(year, month, day);
         }
@@ -163,19 +171,19 @@ fn write_pem_files(
     chain: &Path,
     key: &Path,
 ) -> Result<(), LabError> {
-    write_private(chain, certificate.pem().as_bytes())?;
-    write_private(key, pair.serialize_pem().as_bytes())
+    write_owner_only_file(chain, certificate.pem().as_bytes())?;
+    write_owner_only_file(key, pair.serialize_pem().as_bytes())
 }
 
-fn ca_params(common_name: &str) -> Result<CertificateParams, rcgen::Error> {
+fn build_ca_params(common_name: &str) -> Result<CertificateParams, rcgen::Error> {
     let mut parameters = CertificateParams::new(Vec::new())?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    parameters.distinguished_name = subject_name(common_name);
+    parameters.distinguished_name = build_subject_name(common_name);
     Ok(parameters)
 }
 
-fn subject_name(common_name: &str) -> rcgen::DistinguishedName {
+fn build_subject_name(common_name: &str) -> rcgen::DistinguishedName {
     let mut name = rcgen::DistinguishedName::new();
     name.push(DnType::OrganizationName, ORGANIZATION);
     name.push(DnType::CommonName, common_name);

@@ -10,12 +10,12 @@ use crds::key_server_config::{
 };
 use serde_json::{Value, json};
 
-use super::certificates::{Subject, distinguished_name};
+use super::certificates::{CertificateSubject, distinguished_name};
 use super::member::REGISTRATION_PORT;
-use super::{Identity, MEMBER_DOMAIN, Provisioner, READER_COMMON_NAME};
+use super::{MEMBER_DOMAIN, NodeIkeIdentity, Provisioner, READER_COMMON_NAME};
 use crate::error::LabError;
 use crate::plan::{ClusterPlan, KeyServerPlan};
-use crate::state::write_private;
+use crate::state::write_owner_only_file;
 
 /// TCP port for Raft traffic between key servers.
 pub(super) const RAFT_PORT: u16 = 9443;
@@ -37,16 +37,16 @@ impl Provisioner<'_> {
         let identity = Self::key_server_identity(&node.name);
 
         let sealing_key = hex::encode(runtime::entropy::bytes::<32>());
-        write_private(&directory.join("sealing.key"), sealing_key.as_bytes())?;
+        write_owner_only_file(&directory.join("sealing.key"), sealing_key.as_bytes())?;
         let ipv4 = IpAddr::V4(node.addresses.ipv4);
-        let subject = Subject {
+        let subject = CertificateSubject {
             common_name: node.name.clone(),
             dns_names: vec![node.name.clone(), identity.host_name.clone()],
             addresses: vec![ipv4],
         };
         self.tls_ca.write_credentials(&subject, &directory, "tls")?;
         let authentication =
-            self.key_server_authentication(cluster, node, &identity, &directory)?;
+            self.provision_ike_authentication(cluster, node, &identity, &directory)?;
 
         let configuration = KeyServerConfig {
             name: Some(node.name.clone()),
@@ -58,7 +58,7 @@ impl Provisioner<'_> {
                 port: REGISTRATION_PORT,
                 nat_traversal_port: 4500,
             },
-            identity: identity.to_pattern(),
+            identity: identity.to_identity_pattern(),
             authentication,
             cooperative: CooperativeConfig {
                 listen: SocketAddr::new(ipv4, RAFT_PORT),
@@ -88,21 +88,23 @@ impl Provisioner<'_> {
             timing: TimingConfig::default(),
         };
         fs::create_dir(directory.join("data"))
-            .map_err(LabError::file_context("create", directory.join("data")))?;
+            .map_err(LabError::wrap_file_error("create", directory.join("data")))?;
         super::write_configuration(&directory, &configuration)
     }
 
-    fn key_server_authentication(
+    fn provision_ike_authentication(
         &self,
         cluster: usize,
         node: &KeyServerPlan,
-        identity: &Identity,
+        identity: &NodeIkeIdentity,
         directory: &Path,
     ) -> Result<Authentication, LabError> {
         let mut authentication = Authentication::default();
         let mut pre_shared: Vec<Value> = self
             .cluster_pre_shared_keys(cluster)
-            .map(|(identity, key)| json!({ "identity": identity.to_pattern(), "key": key }))
+            .map(
+                |(identity, key)| json!({ "identity": identity.to_identity_pattern(), "key": key }),
+            )
             .collect();
         if !pre_shared.is_empty() {
             // Add a wildcard pre-shared key. Members that join after `lab up` have no individual
@@ -118,7 +120,7 @@ impl Provisioner<'_> {
         }
         if self.cluster_uses_certificates(cluster) {
             self.write_ike_certificate(&node.name, identity, node.addresses)?;
-            authentication.certificate = Some(super::certificate_files());
+            authentication.certificate = Some(super::ike_certificate_paths());
         }
         Ok(authentication)
     }

@@ -10,12 +10,12 @@ use operator_core::member_configuration::{self, LocalGroupSettings};
 use super::Provisioner;
 use crate::error::LabError;
 use crate::plan::MemberPlan;
-use crate::state::write_private;
+use crate::state::write_owner_only_file;
 
 /// UDP port on which key servers accept registrations.
 pub(super) const REGISTRATION_PORT: u16 = 848;
 /// File name of the control socket.
-pub(super) const CONTROL_SOCKET: &str = "control.sock";
+pub(super) const CONTROL_SOCKET_FILE_NAME: &str = "control.sock";
 
 impl Provisioner<'_> {
     /// Writes a member's credentials and configuration. Returns the path of the configuration file.
@@ -25,23 +25,23 @@ impl Provisioner<'_> {
             self.write_ike_certificate(&node.name, &self.member_identity(node), node.addresses)?;
         }
         if let Some(key) = self.pre_shared_keys.get(&node.name) {
-            write_private(&directory.join("psk.key"), key.as_bytes())?;
+            write_owner_only_file(&directory.join("psk.key"), key.as_bytes())?;
         }
-        super::write_configuration(&directory, &self.member_configuration(node)?)
+        super::write_configuration(&directory, &self.build_member_config(node)?)
     }
 
     /// Builds a member's configuration. All file paths point into the member's directory.
-    pub(crate) fn member_configuration(&self, node: &MemberPlan) -> Result<MemberConfig, LabError> {
+    pub(crate) fn build_member_config(&self, node: &MemberPlan) -> Result<MemberConfig, LabError> {
         let directory = self.lab.directory().join(&node.name);
         let (mut specs, mut transit, mut groups) = (Vec::new(), Vec::new(), Vec::new());
         for (group, resource) in &node.memberships {
             specs.push(&resource.spec);
-            transit.extend(self.transit_flows(node, *group, resource));
+            transit.extend(self.build_automatic_bypass_flows(node, *group, resource));
             groups.push(self.build_group_config(node, *group, resource)?);
         }
-        let identity = self.member_identity(node).to_config();
+        let identity = self.member_identity(node).to_identity_config();
         Ok(MemberConfig {
-            control_socket: Some(control_socket(&directory)),
+            control_socket: Some(control_socket_path(&directory)),
             ..member_configuration::build_host_config(
                 &node.name, identity, &specs, &transit, groups,
             )?
@@ -84,17 +84,17 @@ impl Provisioner<'_> {
         let authentication = match plan.resource.spec.authentication.mode {
             AuthenticationMode::PreSharedKey => AuthenticationConfig::pre_shared_key("psk.key"),
             AuthenticationMode::Certificate => {
-                AuthenticationConfig::certificate(super::certificate_files())
+                AuthenticationConfig::certificate(super::ike_certificate_paths())
             }
         };
         let sources = cluster.key_servers.iter().flat_map(|it| it.addresses.ips());
         let local = LocalGroupSettings {
             key_servers: key_servers.collect(),
             key_server_identities: names
-                .map(|name| Self::key_server_identity(name).to_config())
+                .map(|name| Self::key_server_identity(name).to_identity_config())
                 .collect(),
             authentication,
-            plaintext_flows: self.transit_flows(node, group, resource),
+            plaintext_flows: self.build_automatic_bypass_flows(node, group, resource),
             peer_addresses: Some(self.peer_addresses(member, group)),
             rekey_sources: Some(sources.collect()),
         };
@@ -114,6 +114,6 @@ impl Provisioner<'_> {
 }
 
 /// Returns the path of the control socket in a member's directory.
-pub(super) fn control_socket(directory: &Path) -> PathBuf {
-    directory.join(CONTROL_SOCKET)
+pub(super) fn control_socket_path(directory: &Path) -> PathBuf {
+    directory.join(CONTROL_SOCKET_FILE_NAME)
 }

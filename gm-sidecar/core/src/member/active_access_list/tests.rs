@@ -45,7 +45,7 @@ fn line(network: &str, outbound: bool, inbound: bool) -> (String, bool, bool) {
 fn list_in_transition(before: &[Rule], next: &[Rule], now: Instant) -> ActiveAccessList {
     let mut list = ActiveAccessList::default();
     list.update(before, now, |_, _| Some(now));
-    list.schedule_switch(now + DELAY, &[]);
+    list.schedule_switchover(now + DELAY, &[]);
     list.update(next, now, |_, _| Some(now));
     list
 }
@@ -129,7 +129,7 @@ fn time_correction_shifts_only_pending_switchover() {
     let change = now + DELAY * 2;
     list.apply_clock_correction(ClockCorrection::Later(DELAY), change);
     list.update(&next, change, |_, _| Some(now));
-    assert_eq!(list.due, Some(change + SWITCHOVER_GRACE));
+    assert_eq!(list.due, Some(change + SWITCHOVER_GRACE_PERIOD));
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn old_list_uses_renumbered_sas() {
     let now = Instant::now();
     let mut list = ActiveAccessList::default();
     list.update(&[permit("10.1.0.0/16", 1)], now, |_, _| Some(now));
-    list.schedule_switch(now + DELAY, &[(1, 4)]);
+    list.schedule_switchover(now + DELAY, &[(1, 4)]);
     list.update(&[permit("10.0.0.0/8", 4)], now, |_, _| Some(now));
     assert_eq!(list.rules(), [permit("10.1.0.0/16", 4)]);
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use gikev2::wire::GroupSecurityAssociation;
 
 use super::Membership;
-use crate::member::policy::replaced_associations;
+use crate::member::policy::find_renumbered_associations;
 use crate::spd::Rule;
 
 impl Membership {
@@ -26,13 +26,13 @@ impl Membership {
             }
             return true;
         }
-        let replaced = replaced_associations(before, &self.policy.rules);
+        let replaced = find_renumbered_associations(before, &self.policy.rules);
         self.keys.renumber_associations(&replaced);
         // Schedule a delayed switchover only if the member is already registered. The first access
         // list must apply at once, or protected traffic would leave as plaintext until its key
         // activates.
         if self.registered.is_some() {
-            self.list.schedule_switch(at, &replaced);
+            self.list.schedule_switchover(at, &replaced);
         }
         true
     }

@@ -10,7 +10,7 @@ impl Membership {
     ///
     /// This host was restored from a VM snapshot, so the restored counter values might already have
     /// been used. The policy is kept, so the group's traffic is dropped until new keys arrive.
-    pub(in crate::member) fn handle_clone(&mut self, now: Instant) {
+    pub(in crate::member) fn handle_vm_clone(&mut self, now: Instant) {
         self.keys.clear();
         self.receiver = None;
         self.kek_soft_expiry = None;

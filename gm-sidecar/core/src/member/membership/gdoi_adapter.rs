@@ -31,7 +31,7 @@ use crate::member::settings::GdoiIdentities;
 impl Membership {
     /// Returns the GDOI initiator configuration, or `None` if the certificate cannot be used with
     /// GDOI.
-    pub(super) fn gdoi_config(&self, names: &GdoiIdentities) -> Option<Config> {
+    pub(super) fn build_gdoi_config(&self, names: &GdoiIdentities) -> Option<Config> {
         let (settings, group) = (&self.settings, names.group.clone());
         let mut config = match &settings.credentials {
             Credentials::PreSharedKey(key) => Config::new(key.clone_secret(), group),
@@ -58,8 +58,8 @@ impl Membership {
     ) {
         match event {
             Event::Policy(policy) => {
-                let Some(unsupported) = convert::unsupported_teks(&policy).next() else {
-                    return self.accept_offer(now, &policy, entropy);
+                let Some(unsupported) = convert::find_unsupported_teks(&policy).next() else {
+                    return self.accept_gdoi_policy(now, &policy, entropy);
                 };
                 self.delete_phase1_sa(entropy);
                 self.block_gdoi_traffic(now, tek_selectors(&policy).collect());
@@ -75,7 +75,7 @@ impl Membership {
                 }
                 let gsa =
                     convert::to_gsa(&registration.policy, registration.keys.sender_ids.as_ref());
-                self.handle_registered(now, Registration::Gdoi(registration, gsa), entropy);
+                self.apply_registration(now, Registration::Gdoi(registration, gsa), entropy);
             }
             Event::Rejected(notified) => {
                 self.delete_phase1_sa(entropy);
@@ -88,7 +88,8 @@ impl Membership {
                     InitiatorError::InvalidKeys(_) => offered.unwrap_or_default(),
                     _ => {
                         let (kind, cause) = (classify_failure(&error), error.to_string());
-                        return self.fail_attempt(now, key_server, kind, cause, entropy);
+                        return self
+                            .fail_registration_attempt(now, key_server, kind, cause, entropy);
                     }
                 };
                 self.block_gdoi_traffic(now, unprotected);
@@ -98,14 +99,19 @@ impl Membership {
                 if self.session.take().is_some_and(|it| it.registering) {
                     let cause = "the key server deleted phase 1".to_owned();
                     let kind = FailureKind::KeyServerNotReady;
-                    self.fail_attempt(now, key_server, kind, cause, entropy);
+                    self.fail_registration_attempt(now, key_server, kind, cause, entropy);
                 }
             }
         }
     }
 
     /// Accepts a supported policy and requests its keys.
-    fn accept_offer(&mut self, now: Instant, policy: &GroupPolicy, entropy: &mut dyn Entropy) {
+    fn accept_gdoi_policy(
+        &mut self,
+        now: Instant,
+        policy: &GroupPolicy,
+        entropy: &mut dyn Entropy,
+    ) {
         if let Some(session) = &mut self.session
             && let Initiator::Gdoi(initiator) = &mut session.initiator
         {
@@ -139,10 +145,10 @@ impl Membership {
                     _ => FailureKind::KeyServerNotReady,
                 };
                 let cause = format!("the key server refused the registration with {notified}");
-                return self.fail_attempt(now, key_server, kind, cause, entropy);
+                return self.fail_registration_attempt(now, key_server, kind, cause, entropy);
             }
         };
-        self.handle_rejection(now, key_server, rejection, entropy);
+        self.handle_registration_rejection(now, key_server, rejection, entropy);
     }
 
     fn block_gdoi_traffic(&mut self, now: Instant, traffic: Vec<TekSelector>) {
@@ -152,7 +158,7 @@ impl Membership {
     }
 
     /// Handles a GROUPKEY-PUSH. Returns the acknowledgement if the key server requested it.
-    pub(super) fn handle_push(
+    pub(super) fn handle_groupkey_push(
         &mut self,
         now: Instant,
         message: &[u8],
@@ -164,7 +170,7 @@ impl Membership {
         match receiver.handle_message(now, message) {
             Ok(PushOutcome::Accepted(mut accepted)) => {
                 let acknowledgement = accepted.acknowledgement.take();
-                self.apply_push(now, *accepted, entropy);
+                self.apply_groupkey_push(now, *accepted, entropy);
                 acknowledgement
             }
             Ok(PushOutcome::Duplicate { acknowledgement }) => {
@@ -184,13 +190,13 @@ impl Membership {
     }
 
     /// Applies the supported parts of a GROUPKEY-PUSH and blocks the traffic of unsupported TEKs.
-    fn apply_push(&mut self, now: Instant, push: AcceptedPush, entropy: &mut dyn Entropy) {
+    fn apply_groupkey_push(&mut self, now: Instant, push: AcceptedPush, entropy: &mut dyn Entropy) {
         let keys = push.keys.teks.into_iter();
         let data: Vec<_> = keys.map(|key| (key.spi, key.encryption)).collect();
         let mut errors = Vec::new();
         let mut unprotected = Vec::new();
         let gsa = push.policy.map(|mut policy| {
-            errors.extend(convert::unsupported_teks(&policy));
+            errors.extend(convert::find_unsupported_teks(&policy));
             let is_unsupported = |spi| errors.iter().any(|error| error.spi == Spi(spi));
             let rejected = policy.teks.extract_if(.., |tek| is_unsupported(tek.spi.0));
             unprotected.extend(rejected.map(|tek| TekSelector::from(&tek)));
@@ -198,7 +204,7 @@ impl Membership {
             let has_key = |spi| data.iter().any(|(known, _)| *known == spi);
             let teks = &mut policy.teks;
             teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
-            self.fill_in_push_policy(now, convert::to_gsa(&policy, None), entropy)
+            self.fill_in_omitted_settings(now, convert::to_gsa(&policy, None), entropy)
         });
         // Detect a group reset, and ignore its request to delete all TEKs. That request is meant
         // for routers, which could otherwise combine an old TEK with a new Sender-ID. This member
@@ -230,7 +236,7 @@ impl Membership {
     ///
     /// If the message specifies an SA direction, that direction applies only to the message's own
     /// TEKs.
-    fn fill_in_push_policy(
+    fn fill_in_omitted_settings(
         &mut self,
         now: Instant,
         mut gsa: GroupSecurityAssociation,

@@ -30,7 +30,7 @@ impl Membership {
     ///
     /// That port is used when NAT is detected. The member's settings or the key server's port
     /// number can also force it.
-    pub(super) fn update_keep_alive(&mut self, now: Instant, local: SocketAddr) {
+    pub(super) fn configure_nat_keepalives(&mut self, now: Instant, local: SocketAddr) {
         self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then(|| KeepAlive {
             local,
             due: now + NAT_KEEPALIVE_INTERVAL,
@@ -49,7 +49,7 @@ impl Membership {
             if let Some(ike_sa) = session.gikev2_initiator_mut() {
                 ike_sa.send_liveness_check(now, entropy);
             }
-            self.drain_session(now, entropy);
+            self.process_initiator_output(now, entropy);
         }
     }
 

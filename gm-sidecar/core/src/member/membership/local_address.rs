@@ -44,7 +44,7 @@ impl Membership {
     ///
     /// `observed` is the source address that the kernel selects for the current key server. Call
     /// this periodically while a route to that server exists.
-    pub fn handle_local_address(
+    pub fn reregister_if_address_changed(
         &mut self,
         now: Instant,
         observed: IpAddr,

@@ -26,7 +26,7 @@ pub(super) enum Initiator {
 }
 
 /// An event emitted by a G-IKEv2 or GDOI [`Initiator`].
-pub(super) enum Event {
+pub(super) enum InitiatorEvent {
     GIkev2(gikev2::initiator::Event),
     Gdoi(gdoi::initiator::Event),
 }
@@ -64,10 +64,10 @@ impl Initiator {
         either!(self, it => it.poll_transmit())
     }
 
-    pub(super) fn poll_event(&mut self) -> Option<Event> {
+    pub(super) fn poll_event(&mut self) -> Option<InitiatorEvent> {
         match self {
-            Self::GIkev2(it) => it.poll_event().map(Event::GIkev2),
-            Self::Gdoi(it) => it.poll_event().map(Event::Gdoi),
+            Self::GIkev2(it) => it.poll_event().map(InitiatorEvent::GIkev2),
+            Self::Gdoi(it) => it.poll_event().map(InitiatorEvent::Gdoi),
         }
     }
 
@@ -77,7 +77,7 @@ impl Initiator {
 
     /// Returns the local address and port. NAT traversal may change the port.
     pub(super) fn local_addr(&self) -> SocketAddr {
-        either!(self, it => it.addresses().0)
+        either!(self, it => it.socket_addresses().0)
     }
 }
 
@@ -195,7 +195,7 @@ pub(super) enum RekeyReceiver {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RekeyPosition {
     GIkev2(gikev2::rekey::receiver::RekeyPosition),
-    Gdoi(gdoi::push::receiver::RekeyPosition),
+    Gdoi(gdoi::push::receiver::LatestRekeyId),
 }
 
 impl RekeyReceiver {
@@ -227,21 +227,21 @@ impl RekeyReceiver {
         }
     }
 
-    pub(super) fn position(&self) -> Option<RekeyPosition> {
+    pub(super) fn rekey_position(&self) -> Option<RekeyPosition> {
         match self {
-            Self::GIkev2(it) => it.position().map(RekeyPosition::GIkev2),
-            Self::Gdoi(it) => it.rekey_position().map(RekeyPosition::Gdoi),
+            Self::GIkev2(it) => it.rekey_position().map(RekeyPosition::GIkev2),
+            Self::Gdoi(it) => it.latest_rekey_id().map(RekeyPosition::Gdoi),
         }
     }
 
     /// Returns whether this receiver has accepted rekeys that are newer than `registration`.
-    pub(super) fn is_ahead_of(&self, registration: &Registration) -> bool {
+    pub(super) fn is_newer_than(&self, registration: &Registration) -> bool {
         match (self, registration) {
             (Self::GIkev2(it), Registration::GIkev2(registration)) => {
                 it.is_newer_than(registration)
             }
             (Self::Gdoi(it), Registration::Gdoi(registration, ..)) => {
-                it.is_newer_than(registration)
+                it.is_registration_outdated(registration)
             }
             _ => false,
         }

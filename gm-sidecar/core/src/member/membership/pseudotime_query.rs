@@ -54,7 +54,7 @@ impl Membership {
         let Some(registered) = &self.registered else {
             return;
         };
-        let (local, remote) = registered.endpoints_for(registered.key_server);
+        let (local, remote) = registered.local_and_remote_addresses(registered.key_server);
         self.query_pseudotime(now, local, remote, entropy);
     }
 
@@ -115,7 +115,9 @@ impl Membership {
         else {
             return;
         };
-        let corrected = self.pseudotime.correct(query.sent_at, now, milliseconds);
+        let corrected = self
+            .pseudotime
+            .apply_time_response(query.sent_at, now, milliseconds);
         self.time_query = None;
         // Apply the clock correction to the key deadlines, unless a group reset is pending. Members
         // that missed the reset still use the old deadlines, and this member must match them.

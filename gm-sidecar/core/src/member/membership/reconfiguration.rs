@@ -84,7 +84,8 @@ impl Membership {
         self.group_recreated = true;
         self.receiver = None;
         self.kek_soft_expiry = None;
-        self.keys.delete(now + DELETED_GROUP_GRACE_PERIOD, |_| true);
+        self.keys
+            .schedule_deletion(now + DELETED_GROUP_GRACE_PERIOD, |_| true);
         self.refresh_keys_and_rules(now);
         self.restart_registration(now, RegistrationReason::Reconfigured);
     }
@@ -92,7 +93,11 @@ impl Membership {
     /// Returns whether this member is registered with a key server that is no longer trusted.
     fn is_key_server_untrusted(&self) -> bool {
         let registered = self.registered.as_ref();
-        registered.is_some_and(|last| !self.settings.trusts(last.key_server, &last.identity))
+        registered.is_some_and(|last| {
+            !self
+                .settings
+                .trusts_key_server(last.key_server, &last.identity)
+        })
     }
 
     /// Returns whether the member has never registered or its last attempt failed.

@@ -16,7 +16,7 @@ use crate::member::traffic_keys::{AssignedSenderIds, CandidateKey, KeyDelays, Un
 impl Membership {
     /// Applies a completed registration. Keeps the current policy and keys if the registration is
     /// outdated or unsupported.
-    pub(super) fn handle_registered(
+    pub(super) fn apply_registration(
         &mut self,
         now: Instant,
         mut registration: Registration,
@@ -27,7 +27,7 @@ impl Membership {
         };
         session.registering = false;
         let (local, key_server) = (session.initiator.local_addr(), session.key_server);
-        self.update_keep_alive(now, local);
+        self.configure_nat_keepalives(now, local);
         let (policy, candidates) = match self.validate_registration(now, &registration, entropy) {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -37,7 +37,7 @@ impl Membership {
         };
         let rekey_sa = registration.has_rekey_sa();
         let receiver = self.receiver.as_ref();
-        let behind = rekey_sa && receiver.is_some_and(|it| it.is_ahead_of(&registration));
+        let behind = rekey_sa && receiver.is_some_and(|it| it.is_newer_than(&registration));
         let outdated = match &self.receiver {
             // Reject the registration response if a newer rekey arrived while it was in flight.
             // Accept any other outdated response, which means that the key servers were restored
@@ -54,7 +54,13 @@ impl Membership {
         if let Some(cause) = outdated {
             self.session = None;
             let kind = FailureKind::KeyServerNotReady;
-            return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
+            return self.fail_registration_attempt(
+                now,
+                key_server,
+                kind,
+                cause.to_owned(),
+                entropy,
+            );
         }
         if let Err(cause) = registration.install_rekey_sa(now, &mut self.receiver, behind) {
             self.block_rejected_flows(now, Some(registration.gsa()));
@@ -84,19 +90,19 @@ impl Membership {
             self.keys.update_schedule(self.policy.deactivation_delay);
             let had_keys = self.keys.has_active_key(now) && !was_waiting;
             self.keys
-                .start_epoch(now, activation, self.policy.deactivation_delay);
+                .prepare_rollover_after_reset(now, activation, self.policy.deactivation_delay);
             self.awaited_activation = (!had_keys).then_some(activation);
         }
         self.reset_received = false;
         self.reset_activation = None;
         self.registration_lost = false;
-        self.registration_check.schedule(now, entropy);
+        self.registration_check.schedule_next_check(now, entropy);
         let group_wide = registration.gsa().group_wide.as_ref();
         if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
             self.pseudotime.set(now, milliseconds);
         }
         let reported = std::mem::take(&mut self.reported_teks);
-        self.keys.mark_reported(&reported);
+        self.keys.mark_exhaustion_reported(&reported);
         self.update_rekey_multicast_address(registration.gsa());
         self.schedule_kek_refresh(now, entropy);
         self.excluded = false;
@@ -134,7 +140,7 @@ impl Membership {
         registration: &Registration,
         entropy: &mut dyn Entropy,
     ) -> Result<(GroupPolicy, Vec<CandidateKey>), UnusablePolicy> {
-        let policy = self.policy.rebuild(registration.gsa());
+        let policy = self.policy.rebuild_from_gsa(registration.gsa());
         if let Some(bits) = policy.sender_id_bits {
             let too_big = |id: &&u32| bits < 32 && u64::from(**id) >= 1_u64 << bits;
             if let Some(&sender_id) = registration.sender_ids().iter().find(too_big) {
@@ -150,7 +156,7 @@ impl Membership {
             deactivation: policy.deactivation_delay.unwrap_or_default(),
         };
         let mut candidates = Vec::new();
-        for (association, data) in policy.numbered_sa_policies(registration.gsa()) {
+        for (association, data) in policy.sa_policies_with_numbers(registration.gsa()) {
             let secret = registration.tek_secret(data.spi);
             let candidate = CandidateKey::new(association, data, secret, now, delays, entropy)?;
             candidates.push(candidate);
@@ -170,7 +176,7 @@ impl Membership {
         let group = self.group_identification();
         if let Some(session) = &mut self.session {
             if let Some(ike_sa) = session.gikev2_initiator_mut() {
-                ike_sa.leave(now, &group, true, entropy);
+                ike_sa.leave_group(now, &group, true, entropy);
             }
             while let Some(transmit) = session.initiator.poll_transmit() {
                 self.transmits.push_back(transmit);

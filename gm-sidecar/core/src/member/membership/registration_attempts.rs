@@ -39,7 +39,7 @@ impl Membership {
     }
 
     /// Starts a registration with the key server at `remote`. `local` is the source address.
-    pub fn handle_connect(
+    pub fn connect_to_key_server(
         &mut self,
         now: Instant,
         local: SocketAddr,
@@ -50,20 +50,20 @@ impl Membership {
             return;
         }
         self.pending_connect = None;
-        self.reported_teks = self.keys.unreported_spis();
+        self.reported_teks = self.keys.unreported_exhausted_spis();
         self.position_at_attempt = self.rekey_position();
         let initiator = match &self.settings.protocol {
             Protocol::GIkev2 => {
-                let config = self.initiator_config();
+                let config = self.build_initiator_config();
                 let it = gikev2::initiator::Initiator::new(config, local, remote, now, entropy);
                 Initiator::GIkev2(Box::new(it))
             }
             Protocol::Gdoi(names) => {
-                let Some(config) = self.gdoi_config(names) else {
+                let Some(config) = self.build_gdoi_config(names) else {
                     let kind = FailureKind::AuthenticationFailed;
                     let cause =
                         "GDOI needs a pre-shared key, or a certificate with an RSA key".to_owned();
-                    return self.fail_attempt(now, remote, kind, cause, entropy);
+                    return self.fail_registration_attempt(now, remote, kind, cause, entropy);
                 };
                 let it = gdoi::initiator::Initiator::new(config, local, remote, now, entropy);
                 Initiator::Gdoi(Box::new(it))
@@ -78,13 +78,13 @@ impl Membership {
             next_probe: None,
             offered: Vec::new(),
         });
-        self.emit_attempt_started(remote);
-        self.drain_session(now, entropy);
+        self.emit_registration_started(remote);
+        self.process_initiator_output(now, entropy);
     }
 
     /// Marks the pending registration as failed because its key server is unreachable. One possible
     /// cause is a missing route.
-    pub fn handle_unreachable(
+    pub fn handle_key_server_unreachable(
         &mut self,
         now: Instant,
         remote: SocketAddr,
@@ -94,13 +94,13 @@ impl Membership {
         if self.pending_connect == Some(remote) {
             self.pending_connect = None;
             let kind = FailureKind::KeyServerUnreachable;
-            self.fail_attempt(now, remote, kind, cause.to_owned(), entropy);
+            self.fail_registration_attempt(now, remote, kind, cause.to_owned(), entropy);
         }
     }
 
     /// Starts a registration attempt. Reuses an established IKE SA if possible, and otherwise
     /// connects to the preferred key server.
-    pub(super) fn start_attempt(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn start_registration_attempt(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let Some((_, reason)) = self.next_attempt.take() else {
             return;
         };
@@ -108,7 +108,7 @@ impl Membership {
         if reason != RegistrationReason::Retry {
             self.servers.reset();
         }
-        self.reported_teks = self.keys.unreported_spis();
+        self.reported_teks = self.keys.unreported_exhausted_spis();
         self.position_at_attempt = self.rekey_position();
         let parameters = self.registration_parameters();
         if let Some(session) = &mut self.session
@@ -119,15 +119,15 @@ impl Membership {
             session.registering = true;
             session.reused = true;
             let key_server = session.key_server;
-            self.emit_attempt_started(key_server);
-            self.drain_session(now, entropy);
+            self.emit_registration_started(key_server);
+            self.process_initiator_output(now, entropy);
             return;
         }
         self.session = None;
         self.pending_connect = self.servers.current();
     }
 
-    fn emit_attempt_started(&mut self, key_server: SocketAddr) {
+    fn emit_registration_started(&mut self, key_server: SocketAddr) {
         self.events.push_back(MemberEventKind::RegistrationStarted {
             key_server,
             protocol: self.settings.protocol.kind(),
@@ -137,7 +137,9 @@ impl Membership {
 
     /// Returns the current position in the rekey sequence, or `None` without a Rekey SA.
     pub(super) fn rekey_position(&self) -> Option<RekeyPosition> {
-        self.receiver.as_ref().and_then(RekeyReceiver::position)
+        self.receiver
+            .as_ref()
+            .and_then(RekeyReceiver::rekey_position)
     }
 
     pub(super) fn group_identification(&self) -> Identification {
@@ -147,7 +149,7 @@ impl Membership {
     fn registration_parameters(&self) -> RegistrationParameters {
         RegistrationParameters {
             group: self.group_identification(),
-            capabilities: capabilities::proposals(),
+            capabilities: capabilities::supported_proposals(),
             // Request Sender-IDs even if this member is receive-only. The response includes the
             // Sender-ID length, which a receiver needs to tell senders apart.
             sender_ids: Some(self.settings.queues.count().into()),
@@ -160,7 +162,7 @@ impl Membership {
         }
     }
 
-    fn initiator_config(&self) -> Config {
+    fn build_initiator_config(&self) -> Config {
         let mut config = Config::new(
             self.settings.identity.clone(),
             self.settings.clone_credentials(),
@@ -188,7 +190,7 @@ impl Membership {
 
     /// Records a failed attempt and moves to the next key server. Backs off once all key servers
     /// have been tried.
-    pub(super) fn fail_attempt(
+    pub(super) fn fail_registration_attempt(
         &mut self,
         now: Instant,
         key_server: SocketAddr,
@@ -199,7 +201,7 @@ impl Membership {
         self.record_failure(key_server, kind, cause);
         if self
             .servers
-            .advance(kind != FailureKind::KeyServerUnreachable)
+            .advance_to_next_server(kind != FailureKind::KeyServerUnreachable)
         {
             self.pending_connect = self.servers.current();
         } else {

@@ -20,7 +20,7 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::jitter;
 
 /// Time to wait for a response before the next key server is tried.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const KEY_SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of "register again" responses before exponential backoff starts. The member then polls
 /// its registration status less often, because an on-path attacker can forge these responses. A
@@ -47,7 +47,7 @@ pub(super) struct RegistrationCheck {
 impl RegistrationCheck {
     /// Schedules the next poll of the key servers. Random jitter shortens the interval, so that
     /// members do not all poll at once.
-    pub(super) fn schedule(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn schedule_next_check(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let doublings = self
             .registrations
             .saturating_sub(MAX_REREGISTRATIONS_WITHOUT_BACKOFF);
@@ -62,7 +62,7 @@ impl RegistrationCheck {
     pub(super) fn handle_rekey(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.registrations = 0;
         if self.due.is_some() {
-            self.schedule(now, entropy);
+            self.schedule_next_check(now, entropy);
         }
     }
 }
@@ -88,7 +88,7 @@ impl Membership {
         // Wait for the next interval if all key servers have timed out, or if a registration is
         // already scheduled.
         if check.unresponsive >= key_servers.len() || self.next_attempt.is_some() {
-            return check.schedule(now, entropy);
+            return check.schedule_next_check(now, entropy);
         }
         let mut nonce = [0; 8];
         entropy.fill(&mut nonce);
@@ -97,9 +97,9 @@ impl Membership {
             return;
         };
         check.nonce = Some(nonce);
-        check.due = Some(now + RESPONSE_TIMEOUT);
+        check.due = Some(now + KEY_SERVER_RESPONSE_TIMEOUT);
         let key_server = key_servers[(check.first + check.unresponsive) % key_servers.len()];
-        let (local, remote) = registered.endpoints_for(key_server);
+        let (local, remote) = registered.local_and_remote_addresses(key_server);
         self.send(local, remote, request);
     }
 
@@ -127,7 +127,7 @@ impl Membership {
         check.first += check.unresponsive;
         let lost = response == RegistrationCheckResponse::RegisterAgain;
         check.registrations = check.registrations.saturating_add(lost.into());
-        check.schedule(now, entropy);
+        check.schedule_next_check(now, entropy);
         if lost {
             self.registration_lost = true;
             self.events

@@ -37,7 +37,7 @@ pub(super) struct RekeyUpdate {
 
 impl Membership {
     /// Returns whether the rekey in `datagram` belongs to one of this membership's Rekey SAs.
-    pub fn owns_rekey(&self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> bool {
+    pub fn has_sa_for_rekey(&self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> bool {
         match (
             &self.receiver,
             strip_non_esp_marker(local, remote, datagram),
@@ -70,7 +70,7 @@ impl Membership {
             Some(RekeyReceiver::GIkev2(_)) => {
                 self.handle_gsa_rekey(now, local, remote, message, entropy)
             }
-            Some(RekeyReceiver::Gdoi(_)) => self.handle_push(now, message, entropy),
+            Some(RekeyReceiver::Gdoi(_)) => self.handle_groupkey_push(now, message, entropy),
             None => None,
         };
         if let Some(message) = acknowledgement {
@@ -108,9 +108,9 @@ impl Membership {
                     // timestamp to show that.
                     let reset = update.message_id == RESET_MESSAGE_ID;
                     self.reset_received |= reset;
-                    needs_time_query =
-                        pseudotime::exceeds_transit_delay(self.apply_rekey(now, update, entropy))
-                            || reset;
+                    needs_time_query = pseudotime::exceeds_normal_network_delay(
+                        self.apply_rekey(now, update, entropy),
+                    ) || reset;
                     accepted.acknowledgement
                 }
                 Ok(RekeyOutcome::Duplicate { acknowledgement }) => {
@@ -180,10 +180,10 @@ impl Membership {
         if let Some(gsa) = &accepted.gsa {
             let group_wide = gsa.group_wide.as_ref();
             if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
-                age = self.pseudotime.advance(now, milliseconds);
+                age = self.pseudotime.advance_to_timestamp(now, milliseconds);
             }
             let rules = self.policy.rules.clone();
-            self.policy.update(gsa);
+            self.policy.merge_gsa(gsa);
             let receipt = now.checked_sub(age).unwrap_or(now);
             replaced_after = self.policy.deactivation_delay.unwrap_or_default();
             if self.start_access_list_transition(receipt + self.policy.activation_delay, &rules) {
@@ -192,12 +192,13 @@ impl Membership {
                 replaced_after = replaced_after.max(self.policy.activation_delay);
             }
             self.update_rekey_multicast_address(gsa);
-            let must_send = self.policy.direction(self.settings.direction) == Direction::Both;
+            let must_send =
+                self.policy.effective_direction(self.settings.direction) == Direction::Both;
             let delays = KeyDelays {
                 activation: self.policy.activation_delay,
                 deactivation: self.policy.deactivation_delay.unwrap_or_default(),
             };
-            for (association, data) in self.policy.numbered_sa_policies(gsa) {
+            for (association, data) in self.policy.sa_policies_with_numbers(gsa) {
                 if must_send && self.keys.sender_ids().is_empty() {
                     // Skip this SA and re-register to get a Sender-ID. All supported ciphers use
                     // counter mode, so sending requires one (RFC 9838 §2.4.1.4).
@@ -209,7 +210,7 @@ impl Membership {
                 match CandidateKey::new(association, data, secret, receipt, delays, entropy) {
                     // Skip a key that this member has already retired. A key server with a slow
                     // clock can send such a key again.
-                    Ok(candidate) if self.keys.is_superseded(&candidate, now) => {}
+                    Ok(candidate) if self.keys.is_already_replaced(&candidate, now) => {}
                     Ok(candidate) if !self.keys.has_spi_conflict(&candidate) => {
                         let active = candidate
                             .activation_time()
@@ -235,10 +236,11 @@ impl Membership {
         }
         let delete_at = now.checked_sub(age).unwrap_or(now) + replaced_after;
         if accepted.deletes.all_data {
-            self.keys.delete(delete_at, |spi| !installed.contains(&spi));
+            self.keys
+                .schedule_deletion(delete_at, |spi| !installed.contains(&spi));
         }
         let named = |spi: Spi| accepted.deletes.data.iter().any(|named| named.0 == spi.0);
-        self.keys.delete(delete_at, named);
+        self.keys.schedule_deletion(delete_at, named);
         if accepted.new_rekey_sa {
             self.schedule_kek_refresh(now, entropy);
         }

@@ -21,7 +21,7 @@ impl Membership {
 
     /// Re-registers because most of the group's packets fall outside the pseudotime window.
     pub(in crate::member) fn handle_time_skew(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if self.pseudotime.get().is_some() && self.keys.uses_time_window() {
+        if self.pseudotime.get().is_some() && self.keys.uses_time_based_anti_replay() {
             self.schedule_rate_limited_registration(now, RegistrationReason::TimeSkew, entropy);
         }
     }
@@ -55,8 +55,8 @@ impl Membership {
     /// The member switches to its next Sender-ID. If it has no spare Sender-ID, it re-registers.
     /// SAs are ignored if their Sender-IDs come from an earlier registration.
     pub fn handle_sender_id_exhausted(&mut self, now: Instant, exhausted: &[Spi]) {
-        let uses_last_grant = |spi: &Spi| self.keys.uses_latest_sender_ids(*spi);
-        if !exhausted.iter().any(uses_last_grant) {
+        let uses_latest_ids = |spi: &Spi| self.keys.uses_latest_sender_ids(*spi);
+        if !exhausted.iter().any(uses_latest_ids) {
             return;
         }
         if self.keys.discard_first_sender_id() {
@@ -89,7 +89,7 @@ impl Membership {
         }
         if self.registered.is_some()
             && self.next_attempt.is_none()
-            && !self.keys.unreported_spis().is_empty()
+            && !self.keys.unreported_exhausted_spis().is_empty()
         {
             self.request_registration(now, RegistrationReason::TrafficKeyVolume, Duration::ZERO);
         }

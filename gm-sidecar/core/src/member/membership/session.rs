@@ -65,11 +65,11 @@ impl Membership {
         session
             .initiator
             .handle_datagram(now, unix_time, local, remote, datagram, entropy);
-        self.drain_session(now, entropy);
+        self.process_initiator_output(now, entropy);
     }
 
     /// Drains the initiator's outgoing datagrams and handles its events.
-    pub(super) fn drain_session(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn process_initiator_output(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         while let Some(session) = &mut self.session {
             while let Some(transmit) = session.initiator.poll_transmit() {
                 self.transmits.push_back(transmit);
@@ -82,10 +82,10 @@ impl Membership {
             };
             let key_server = session.key_server;
             match event {
-                protocol::Event::GIkev2(event) => {
+                protocol::InitiatorEvent::GIkev2(event) => {
                     self.handle_ike_event(now, key_server, event, entropy)
                 }
-                protocol::Event::Gdoi(event) => {
+                protocol::InitiatorEvent::Gdoi(event) => {
                     self.handle_gdoi_event(now, key_server, event, entropy)
                 }
             }
@@ -104,7 +104,7 @@ impl Membership {
         };
         match event {
             Event::Registered(registration) => {
-                self.handle_registered(now, Registration::GIkev2(registration), entropy);
+                self.apply_registration(now, Registration::GIkev2(registration), entropy);
                 let has_no_rekey_sa = self.registered.is_some() && self.receiver.is_none();
                 if let Some(session) = &mut self.session {
                     session.next_probe = has_no_rekey_sa.then(|| now + LIVENESS_INTERVAL);
@@ -112,7 +112,7 @@ impl Membership {
             }
             Event::Rejected(rejection) => {
                 self.session = None;
-                self.handle_rejection(now, key_server, rejection, entropy);
+                self.handle_registration_rejection(now, key_server, rejection, entropy);
             }
             Event::RegistrationUnusable(rule) => {
                 // Do not fail over, because every key server would send the same policy. The
@@ -137,7 +137,7 @@ impl Membership {
                     // server might no longer have.
                     self.pending_connect = self.servers.current();
                 } else if was_registering {
-                    self.fail_attempt(
+                    self.fail_registration_attempt(
                         now,
                         key_server,
                         classify_failure(&error),
@@ -154,7 +154,7 @@ impl Membership {
                 if was_registering {
                     let cause = "the key server deleted the IKE SA".to_owned();
                     let kind = FailureKind::KeyServerNotReady;
-                    self.fail_attempt(now, key_server, kind, cause, entropy);
+                    self.fail_registration_attempt(now, key_server, kind, cause, entropy);
                 } else {
                     self.handle_lost_ike_sa(now, entropy);
                 }
@@ -172,7 +172,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn handle_rejection(
+    pub(super) fn handle_registration_rejection(
         &mut self,
         now: Instant,
         key_server: SocketAddr,
@@ -205,7 +205,13 @@ impl Membership {
         // Treat "unknown group" as a temporary error, because the key servers might not have
         // received a new group's policy yet.
         if kind == FailureKind::UnknownGroup || kind == FailureKind::KeyServerNotReady {
-            return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
+            return self.fail_registration_attempt(
+                now,
+                key_server,
+                kind,
+                cause.to_owned(),
+                entropy,
+            );
         }
         // Record the failure without trying another key server. All key servers share one policy
         // and would reject this member too.

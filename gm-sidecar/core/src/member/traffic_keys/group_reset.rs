@@ -16,7 +16,7 @@ impl TrafficKeys {
     ///
     /// Also clears the list of expired SPIs. A key server might reuse those SPIs after being
     /// restored from a snapshot.
-    pub(in crate::member) fn start_epoch(
+    pub(in crate::member) fn prepare_rollover_after_reset(
         &mut self,
         now: Instant,
         activation: Instant,
@@ -81,10 +81,10 @@ impl TrafficKeys {
     ///
     /// This affects keys left over from before a group reset. The newer key can result from a
     /// member's eviction, for example.
-    pub(super) fn retire_superseded(&mut self, deactivation_delay: Duration) {
+    pub(super) fn retire_superseded_keys(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];
-            if old.deleted.is_none() || !old.will_be_used() {
+            if old.deleted.is_none() || !old.will_be_used_for_sending() {
                 continue;
             }
             let overtakes = |new: &&TrafficKey| {
@@ -101,7 +101,7 @@ impl TrafficKeys {
                 .min();
             if let Some(at) = overtaken {
                 self.keys[index].retired = Some(at);
-                self.keys[index].delete(at + deactivation_delay);
+                self.keys[index].schedule_deletion(at + deactivation_delay);
             }
         }
     }

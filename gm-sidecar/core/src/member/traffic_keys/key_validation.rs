@@ -9,7 +9,7 @@ use gikev2::wire::{
 use gikev2::{Entropy, Secret};
 
 use super::{AssignedSenderIds, TrafficKey, VolumeLifetime};
-use crate::data_plane::AntiReplay;
+use crate::data_plane::AntiReplaySettings;
 use crate::esp::{Algorithm, Encapsulation, SequenceNumbering, Spi};
 use crate::ip::Family;
 use crate::member::jitter;
@@ -104,15 +104,17 @@ impl CandidateKey {
             algorithm,
             secret: secret.clone_secret(),
             anti_replay: match window {
-                Some(window) => AntiReplay::with_time_window(Duration::from_millis(window.into())),
+                Some(window) => {
+                    AntiReplaySettings::with_time_window(Duration::from_millis(window.into()))
+                }
                 // Disable the replay window for third-party SAs. The window relies on increasing
                 // IVs, but other implementations can send IVs in any order (RFC 6054 §3).
                 None if policy.association.is_none()
                     && numbering == SequenceNumbering::PerSender =>
                 {
-                    AntiReplay::NONE
+                    AntiReplaySettings::NONE
                 }
-                None => AntiReplay::COUNTER_BASED,
+                None => AntiReplaySettings::COUNTER_BASED,
             },
             numbering,
             // Default to raw ESP (RFC 9838 §4.4.2). Only a getvpn-specific attribute can select

@@ -41,7 +41,7 @@ impl TrafficKeys {
     }
 
     /// Returns the SPIs of nearly exhausted SAs that have not been reported to a key server.
-    pub(in crate::member) fn unreported_spis(&self) -> Vec<Spi> {
+    pub(in crate::member) fn unreported_exhausted_spis(&self) -> Vec<Spi> {
         self.keys
             .iter()
             .filter(|key| key.volume.nearly_exhausted && !key.volume.reported)
@@ -50,7 +50,7 @@ impl TrafficKeys {
     }
 
     /// Marks these nearly exhausted SAs as reported to a key server.
-    pub(in crate::member) fn mark_reported(&mut self, spis: &[Spi]) {
+    pub(in crate::member) fn mark_exhaustion_reported(&mut self, spis: &[Spi]) {
         for key in self.keys.iter_mut().filter(|key| spis.contains(&key.spi)) {
             key.volume.reported = true;
         }
@@ -79,7 +79,7 @@ impl TrafficKeys {
                     && key.spi != spi
                     && key.activate_at >= since
             })
-            .filter(|key| key.will_be_used() && !key.volume.nearly_exhausted)
+            .filter(|key| key.will_be_used_for_sending() && !key.volume.nearly_exhausted)
             .min_by_key(|key| key.activate_at);
         match next {
             Some(next) if now >= next.received + activation_delay => {

@@ -108,7 +108,7 @@ impl World {
 
     /// Returns the SPIs currently used for sending.
     pub(super) fn outbound_spis(&self) -> Vec<u32> {
-        let all = self.member.data_plane().associations.into_iter();
+        let all = self.member.build_data_plane().associations.into_iter();
         all.filter(|sa| (sa.activate_at..sa.stop_sending_at).contains(&self.now))
             .map(|sa| sa.spi.0)
             .collect()
@@ -116,7 +116,7 @@ impl World {
 
     /// Returns whether the traffic plan requires encryption for packets to `destination`.
     pub(super) fn protects(&self, destination: [u8; 4]) -> bool {
-        let entries = self.member.traffic_plan().entries;
+        let entries = self.member.build_traffic_plan().entries;
         let mut entries = entries.iter();
         let first = entries.find(|it| it.selector.destination.contains(destination.into()));
         first.is_some_and(|it| matches!(it.treatment, FlowAction::Protect { outbound: true, .. }))
@@ -137,7 +137,8 @@ impl World {
             update: (*policy != GroupPolicy::default()).then_some((policy, &keys)),
         };
         let signer = group::signing_key(HashAlgorithm::Sha256, DigestEncoding::DigestInfo);
-        sender::build(&message, &group::kek(kek), &signer, &mut self.entropy).expect("a PUSH")
+        sender::build_datagram(&message, &group::kek(kek), &signer, &mut self.entropy)
+            .expect("a PUSH")
     }
 
     /// Delivers a GROUPKEY-PUSH that contains only `teks`, protected by the initial KEK. Returns
@@ -172,7 +173,12 @@ impl World {
         loop {
             if let Some((index, remote)) = self.member.poll_connect() {
                 let membership = &mut self.member.memberships_mut()[index];
-                membership.handle_connect(self.now, member_address(), remote, &mut self.entropy);
+                membership.connect_to_key_server(
+                    self.now,
+                    member_address(),
+                    remote,
+                    &mut self.entropy,
+                );
             } else if let Some(event) = self.member.poll_event() {
                 self.events.push(event.kind);
             } else if let Some(transmit) = self.member.poll_transmit() {
@@ -199,7 +205,7 @@ impl World {
         while let Some(event) = server.poll_event() {
             let result = match event {
                 Event::Registration { handle, .. } if self.rejection.is_some() => {
-                    server.reject(handle, self.rejection, entropy)
+                    server.reject_registration(handle, self.rejection, entropy)
                 }
                 Event::Registration { handle, .. } => {
                     server.send_policy(handle, self.policy.clone(), entropy)

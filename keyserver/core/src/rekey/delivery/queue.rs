@@ -38,7 +38,7 @@ pub(super) struct RecipientQueue {
 
 /// The next delivery action for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DeliveryStep {
+pub(super) enum DeliveryAction {
     /// Send the rekey. `fast_retransmit` marks an early extra copy, which does not count as a new
     /// attempt.
     Transmit { fast_retransmit: bool },
@@ -114,26 +114,30 @@ impl RecipientQueue {
 
     /// Returns the time at which the next rekey datagram is due. An overdue datagram is postponed
     /// to `next_batch_at`.
-    pub(super) fn next_due(&self, now: Instant, next_batch_at: Instant) -> Option<Instant> {
+    pub(super) fn next_transmission_time(
+        &self,
+        now: Instant,
+        next_batch_at: Instant,
+    ) -> Option<Instant> {
         let (due, _) = self.queue.first()?;
         Some(due.filter(|due| *due > now).unwrap_or(next_batch_at))
     }
 
     /// Decides whether to send the rekey to a member or to give up. `registration_id` should come
     /// from [`Self::peek_due`].
-    pub(super) fn next_step(
+    pub(super) fn next_delivery_action(
         &self,
         registration_id: u64,
         acknowledges: bool,
         max_attempts: u32,
-    ) -> DeliveryStep {
+    ) -> DeliveryAction {
         let progress = self.progress.get(&registration_id);
         let progress = progress.copied().unwrap_or_default();
         let fast_retransmit = acknowledges && progress.attempts > 0 && !progress.fast_retransmitted;
         if !fast_retransmit && progress.attempts >= max_attempts {
-            DeliveryStep::GiveUp
+            DeliveryAction::GiveUp
         } else {
-            DeliveryStep::Transmit { fast_retransmit }
+            DeliveryAction::Transmit { fast_retransmit }
         }
     }
 

@@ -45,7 +45,10 @@ impl Fixture {
             let address = SocketAddr::from(([10, high, low, 2], 848));
             fixture.apply(Action::Register(Box::new(RegisterParams {
                 group_id: GROUP_ID,
-                identity: MemberIdentity::new(&Identification::fqdn(&format!("m-{number}")), None),
+                identity: MemberIdentity::new(
+                    &Identification::from_fqdn(&format!("m-{number}")),
+                    None,
+                ),
                 other_names: Vec::new(),
                 sender_ids: 1,
                 local: address,
@@ -116,7 +119,7 @@ impl Fixture {
         self.group()
             .sent
             .undelivered_rekeys()
-            .for_each(|sent| delivery.begin(now, sent, self.group()));
+            .for_each(|sent| delivery.start_delivery(now, sent, self.group()));
     }
 
     /// Runs the delivery at `now`. Returns the `(registration ID, rekey number)` pairs that were

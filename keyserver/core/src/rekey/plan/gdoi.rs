@@ -21,7 +21,7 @@ use crate::state::traffic_key::GroupSaTable;
 /// rekey. With `force_reregistration`, all GDOI members must re-register.
 ///
 /// Returns `None` if the group does not use GDOI or there is nothing to send.
-pub(super) fn build(
+pub(super) fn build_groupkey_push(
     planner: &RekeyPlanner<'_>,
     group: &Group,
     associations: &GroupSaTable,
@@ -38,7 +38,7 @@ pub(super) fn build(
         return Ok(None);
     };
     // Send nothing if there is no GDOI KEK yet, as in a group that has just enabled GDOI.
-    let Some(kek) = gdoi_policy::kek(current_sa) else {
+    let Some(kek) = gdoi_policy::extract_kek(current_sa) else {
         return Ok(None);
     };
     let signer = gdoi_policy::load_rekey_signer(signing_key, gdoi).ok_or(PlanError::SigningKey)?;
@@ -68,7 +68,7 @@ pub(super) fn build(
             .as_ref()
             .map(|payloads| (&payloads.policy, &payloads.keys)),
     };
-    let datagram = sender::build(&message, &kek, &signer, entropy);
+    let datagram = sender::build_datagram(&message, &kek, &signer, entropy);
     datagram.map(Some).map_err(PlanError::Push)
 }
 
@@ -111,7 +111,7 @@ fn build_payloads(
         // all of them. This is safe, because receivers accept a key even before it activates.
         let first_activation_ms = u32::try_from(first_activation_ms).unwrap_or(u32::MAX);
         let delay = first_activation_ms.max(policy.activation_delay_ms);
-        payloads.set_delays(delay, policy.deactivation_delay_ms);
+        payloads.set_key_rollover_delays(delay, policy.deactivation_delay_ms);
     }
     let has_keys = payloads.policy.kek.is_some() || !payloads.policy.teks.is_empty();
     Ok(has_keys.then_some(payloads))

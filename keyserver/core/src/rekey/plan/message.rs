@@ -19,7 +19,7 @@ const MAX_SPIS_PER_DELETE: usize = 256;
 
 /// Which members a rekey excludes: none, some or all. This determines how the new Rekey SA key is
 /// distributed.
-enum Exclusion {
+enum MemberExclusion {
     None,
     /// Some members are excluded. The new Rekey SA key is wrapped with LKH keys that only the
     /// remaining members hold.
@@ -31,7 +31,7 @@ enum Exclusion {
 }
 
 /// Builds the GSA_REKEY datagrams for `rekey`. `associations` are the group's SAs after the rekey.
-pub(super) fn build(
+pub(super) fn build_gsa_rekey(
     planner: &RekeyPlanner<'_>,
     group: &Group,
     associations: &GroupSaTable,
@@ -43,10 +43,10 @@ pub(super) fn build(
     let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
     let (time, begins_epoch) = (planner.time, rekey.reason == RekeyReason::Epoch);
     let announced = rekey.rekey_sa.as_ref().filter(|_| !begins_epoch);
-    let exclusion = announced.map_or(Ok(Exclusion::None), |sa| build_exclusion(group, sa))?;
+    let exclusion = announced.map_or(Ok(MemberExclusion::None), |sa| build_exclusion(group, sa))?;
 
     let mut entries = group_policy::current_and_staged_keys(associations, time);
-    let incremental = is_incremental(planner, rekey.reason);
+    let incremental = can_omit_existing_keys(planner, rekey.reason);
     entries.retain(|entry| {
         announces_traffic_keys(rekey.reason)
             && (!incremental || rekey.adds_traffic_key(entry.key.spi))
@@ -82,20 +82,24 @@ pub(super) fn build(
     });
     let gsa = group_policy::build_gsa_payload(policies, group_wide);
 
-    let excludes_all = begins_epoch || matches!(exclusion, Exclusion::AllMembers);
+    let excludes_all = begins_epoch || matches!(exclusion, MemberExclusion::AllMembers);
     let deletes = match rekey.reason {
         // Make all members re-register, but do not delete the data SAs. Members use the old traffic
         // keys until the new ones activate.
-        RekeyReason::Epoch => vec![Delete::exclude_from_group()],
-        _ if excludes_all => vec![Delete::all_data_sas(), Delete::exclude_from_group()],
+        RekeyReason::Epoch => vec![Delete::new_member_exclusion()],
+        _ if excludes_all => vec![Delete::for_all_data_sas(), Delete::new_member_exclusion()],
         _ => build_delete_payloads(rekey),
     };
     let secrets: Vec<(Spi, Secret)> = entries
         .iter()
         .map(|entry| (entry.key.spi.into(), entry.key.keying_material.to_secret()))
         .collect();
-    let new_sa_key =
-        announced.map(|sa| (sa.spi, keying_material::gikev2_keys(&sa.keying_material)));
+    let new_sa_key = announced.map(|sa| {
+        (
+            sa.spi,
+            keying_material::extract_gikev2_keys(&sa.keying_material),
+        )
+    });
     let auth_key = group
         .next_signing_key
         .as_ref()
@@ -108,11 +112,11 @@ pub(super) fn build(
     };
     if let Some((spi, secret)) = &new_sa_key {
         let new_key = match exclusion {
-            Exclusion::Wrapped { sa_keys, wrap_keys } => {
+            MemberExclusion::Wrapped { sa_keys, wrap_keys } => {
                 keys.wrap_keys = wrap_keys;
                 NewRekeySaKey::Wrapped(sa_keys)
             }
-            Exclusion::None | Exclusion::AllMembers => NewRekeySaKey::Plain(secret),
+            MemberExclusion::None | MemberExclusion::AllMembers => NewRekeySaKey::Plain(secret),
         };
         keys.rekey = Some(((*spi).into(), new_key));
     }
@@ -132,7 +136,7 @@ pub(super) fn build(
     // which may need IP fragmentation (RFC 9838 §2.4.1.2).
     let fragment_size =
         Some(planner.fragment_size).filter(|_| group.members.all_support_fragmentation());
-    let current_sa_keys = keying_material::rekey_sa_keys(&current_sa.keying_material)?;
+    let current_sa_keys = keying_material::extract_rekey_sa_keys(&current_sa.keying_material)?;
     let signer = signing::load_private_key(signing_key)?;
     Ok(sender::build(
         &message,
@@ -165,7 +169,7 @@ const fn announces_traffic_keys(reason: RekeyReason) -> bool {
 
 /// Returns whether the message can omit the existing traffic keys and the access list. A scheduled
 /// TEK rekey can do so if all members acknowledged the earlier keys.
-fn is_incremental(planner: &RekeyPlanner<'_>, reason: RekeyReason) -> bool {
+fn can_omit_existing_keys(planner: &RekeyPlanner<'_>, reason: RekeyReason) -> bool {
     match reason {
         RekeyReason::TrafficKey => planner.all_acknowledged,
         RekeyReason::KeyEncryptionKey | RekeyReason::Eviction => true,
@@ -183,26 +187,27 @@ fn build_delete_payloads(rekey: &Rekey) -> Vec<Delete> {
         .collect()
 }
 
-fn build_exclusion(group: &Group, sa: &NewRekeySa) -> Result<Exclusion, PlanError> {
+fn build_exclusion(group: &Group, sa: &NewRekeySa) -> Result<MemberExclusion, PlanError> {
     let Some(update) = &sa.tree else {
-        return Ok(Exclusion::None);
+        return Ok(MemberExclusion::None);
     };
     let mut tree = group.tree.try_clone_tree()?;
-    let change = update.to_change();
+    let change = update.to_tree_change();
     tree.apply(&change)?;
-    let keys = match tree
-        .build_exclusion_keys(&change, &keying_material::gikev2_keys(&sa.keying_material))
-    {
+    let keys = match tree.build_exclusion_keys(
+        &change,
+        &keying_material::extract_gikev2_keys(&sa.keying_material),
+    ) {
         Ok(keys) => keys,
-        Err(KeyTreeError::Malformed) if tree.leaves().next().is_none() => {
-            return Ok(Exclusion::AllMembers);
+        Err(KeyTreeError::Malformed) if tree.occupied_leaves().next().is_none() => {
+            return Ok(MemberExclusion::AllMembers);
         }
         Err(error) => return Err(error.into()),
     };
     if keys.sa_keys.is_empty() {
-        return Ok(Exclusion::AllMembers);
+        return Ok(MemberExclusion::AllMembers);
     }
-    Ok(Exclusion::Wrapped {
+    Ok(MemberExclusion::Wrapped {
         sa_keys: keys.sa_keys,
         wrap_keys: keys.wrap_keys,
     })

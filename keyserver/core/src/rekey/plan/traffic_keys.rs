@@ -6,14 +6,14 @@ use crate::log_time::LogTime;
 use crate::rekey::schedule;
 use crate::secret::SecretBytes;
 use crate::state::command::{NewTrafficKey, RescheduledKey};
-use crate::state::traffic_key::{KeyChain, KeyChainSlot};
+use crate::state::traffic_key::{KeyChain, RequiredKeyChain};
 
 /// Divisor for the rekey coalescing window: `window = key lifetime / divisor`. SAs that need a new
 /// key within the window share one rekey.
-const COALESCE_WINDOW_DIVISOR: u64 = 20;
+const REKEY_COALESCING_WINDOW_DIVISOR: u64 = 20;
 /// Maximum time by which an SA's rekey is brought forward, in milliseconds. Rekeying early lets
 /// several SAs share one message.
-const MAX_COALESCE_WINDOW_MS: u64 = 1_000;
+const MAX_REKEY_COALESCING_WINDOW_MS: u64 = 1_000;
 
 /// Minimum number of SPIs to skip when the state may come from an old snapshot. A random number
 /// below `SKIPPED_SPIS_JITTER` is added.
@@ -53,7 +53,7 @@ impl RekeyDraft<'_> {
 
     /// Generates the first traffic key and its pre-staged successors for active SAs. The first key
     /// activates after `delay_ms`. `is_selected` chooses the SAs by number.
-    pub(super) fn start_key_chains(
+    pub(super) fn generate_initial_traffic_keys(
         &mut self,
         delay_ms: u64,
         is_selected: impl Fn(u16) -> bool,
@@ -63,7 +63,7 @@ impl RekeyDraft<'_> {
             .required_key_chains()
             .filter(|it| is_selected(it.association.number))
         {
-            let expires_at = self.add_key(&slot, self.time.plus_millis(delay_ms))?;
+            let expires_at = self.add_traffic_key(&slot, self.time.plus_millis(delay_ms))?;
             self.add_future_keys(
                 &slot,
                 expires_at,
@@ -79,16 +79,16 @@ impl RekeyDraft<'_> {
     pub(super) fn replenish_traffic_keys(&mut self) -> Result<(), PlanError> {
         for slot in self.group.associations.required_key_chains() {
             let (policy, chain) = (&slot.association.policy, slot.chain);
-            let window_ms =
-                MAX_COALESCE_WINDOW_MS.min(policy.lifetime_ms / COALESCE_WINDOW_DIVISOR);
+            let window_ms = MAX_REKEY_COALESCING_WINDOW_MS
+                .min(policy.lifetime_ms / REKEY_COALESCING_WINDOW_DIVISOR);
             let horizon = self.time.plus_millis(window_ms);
             if schedule::next_key_due_time(self.policy, chain) > horizon {
                 continue;
             }
             let mut keys = chain.into_iter().flat_map(KeyChain::keys);
             let usable = keys.any(|key| key.retired.is_none() && key.expires_at() > self.time);
-            let last = chain.and_then(KeyChain::last).filter(|_| usable);
-            let staged = chain.map_or(0, |chain| chain.staged_keys(horizon).count());
+            let last = chain.and_then(KeyChain::newest_key).filter(|_| usable);
+            let staged = chain.map_or(0, |chain| chain.upcoming_keys(horizon).count());
             let target_count = usize::from(self.policy.prestaged_keys);
             match last {
                 Some(last) => {
@@ -97,7 +97,7 @@ impl RekeyDraft<'_> {
                 None => {
                     // Add a key that activates immediately. The SA has no usable key, so members
                     // are dropping traffic.
-                    let expires_at = self.add_key(&slot, self.time)?;
+                    let expires_at = self.add_traffic_key(&slot, self.time)?;
                     self.add_future_keys(&slot, expires_at, 0, target_count)?;
                 }
             }
@@ -113,7 +113,7 @@ impl RekeyDraft<'_> {
         &mut self,
         is_selected: impl Fn(Option<&KeyChain>) -> bool,
     ) -> Result<(), PlanError> {
-        let activation_time = self.time_after(self.policy.activation_delay_ms);
+        let activation_time = self.time_after_delay(self.policy.activation_delay_ms);
         for slot in self.group.associations.required_key_chains() {
             let (policy, chain) = (&slot.association.policy, slot.chain);
             if !is_selected(chain) {
@@ -125,7 +125,7 @@ impl RekeyDraft<'_> {
             let mut staged = 0;
             for key in chain
                 .into_iter()
-                .flat_map(|chain| chain.staged_keys(activation_time))
+                .flat_map(|chain| chain.upcoming_keys(activation_time))
             {
                 let activates = last_expiry.map_or(activation_time, |expires_at| {
                     schedule::successor_activation_time(self.policy, expires_at)
@@ -142,7 +142,7 @@ impl RekeyDraft<'_> {
             }
             let last_expiry = match last_expiry {
                 Some(expires_at) => expires_at,
-                None => self.add_key(&slot, activation_time)?,
+                None => self.add_traffic_key(&slot, activation_time)?,
             };
             self.add_future_keys(
                 &slot,
@@ -158,14 +158,14 @@ impl RekeyDraft<'_> {
     /// expiry time of the newest existing key.
     fn add_future_keys(
         &mut self,
-        slot: &KeyChainSlot<'_>,
+        slot: &RequiredKeyChain<'_>,
         mut last_expiry: LogTime,
         staged: usize,
         target_count: usize,
     ) -> Result<(), PlanError> {
-        let earliest = self.time_after(self.policy.activation_delay_ms);
+        let earliest = self.time_after_delay(self.policy.activation_delay_ms);
         for _ in staged..target_count {
-            last_expiry = self.add_key(
+            last_expiry = self.add_traffic_key(
                 slot,
                 schedule::successor_activation_time(self.policy, last_expiry).max(earliest),
             )?;
@@ -174,9 +174,9 @@ impl RekeyDraft<'_> {
     }
 
     /// Adds one traffic key and returns its expiry time.
-    fn add_key(
+    fn add_traffic_key(
         &mut self,
-        slot: &KeyChainSlot<'_>,
+        slot: &RequiredKeyChain<'_>,
         activates: LogTime,
     ) -> Result<LogTime, PlanError> {
         let spi = self.spis.next().ok_or(PlanError::NumbersExhausted)?;

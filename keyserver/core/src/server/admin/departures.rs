@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
-use super::{AdminResponse, AdminTicket};
+use super::{AdminRequestId, AdminResponse};
 use crate::audit::AuditEvent;
 use crate::server::KeyServer;
 use crate::state::membership::Member;
@@ -20,7 +20,7 @@ impl KeyServer {
         group_id: u32,
         registration_ids: &[u64],
         entropy: &mut dyn Entropy,
-    ) -> AdminTicket {
+    ) -> AdminRequestId {
         let group = self.state.group(group_id);
         let departed: Vec<&Member> = registration_ids
             .iter()

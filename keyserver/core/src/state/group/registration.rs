@@ -1,6 +1,6 @@
 //! Applies member registrations, removals and Sender-ID reservations to a group.
 
-use super::{ApplyContext, Group};
+use super::{CommandContext, Group};
 use crate::identity::MemberIdentity;
 use crate::outcome::{CommandError, Outcome};
 use crate::state::command::RegisterParams;
@@ -10,7 +10,7 @@ impl Group {
     pub(in crate::state) fn register(
         &mut self,
         request: &RegisterParams,
-        context: &ApplyContext,
+        context: &CommandContext,
     ) -> Outcome {
         if self.rekey_sa.is_none() {
             return Outcome::Refused(CommandError::NoKeys);
@@ -51,7 +51,7 @@ impl Group {
             _ => self.tree.add_member(&request.tree_entropy),
         };
         let Some(leaf) = leaf else {
-            self.exclusion_wanted = !self.members.departed_leaves().is_empty();
+            self.exclusion_wanted = !self.members.former_member_leaves().is_empty();
             return Outcome::Refused(CommandError::GroupFull);
         };
         self.sender_ids = sender_id_counter;

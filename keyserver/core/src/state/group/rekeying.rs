@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crds::policy::RekeyTransport;
 
-use super::{ApplyContext, Group};
+use super::{CommandContext, Group};
 use crate::outcome::{CommandError, Outcome};
 use crate::state::command::{NewTrafficKey, Rekey, RekeyDatagrams, RekeyReason};
 use crate::state::key_tree::GroupKeyTree;
@@ -77,7 +77,7 @@ impl Group {
     pub(in crate::state) fn apply_rekey(
         &mut self,
         rekey: &Rekey,
-        context: &ApplyContext,
+        context: &CommandContext,
     ) -> Outcome {
         let recipient_epoch = self.epoch;
         let transport = self.policy.rekey.transport.clone();
@@ -94,7 +94,7 @@ impl Group {
             self.policy_revision += 1;
         }
         if rekey.reason == RekeyReason::Epoch {
-            self.begin_epoch();
+            self.invalidate_all_registrations();
         }
         if rekey.adopts_signing_key
             && let Some(key) = self.next_signing_key.take()
@@ -119,7 +119,8 @@ impl Group {
                 // Apply the key tree update. This cannot fail, because `check_rekey` verified that
                 // the update matches the current tree.
                 if self.tree.apply(update).is_ok() {
-                    self.members.free_leaves(update.removed_leaves());
+                    self.members
+                        .release_key_tree_leaves(update.removed_leaves());
                     self.exclusion_wanted = false;
                 }
             }
@@ -135,8 +136,8 @@ impl Group {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
             // Count the rekey's recipients, which are all members with a valid registration. None
             // of them can have registered after this rekey.
-            let addressed = self.members.count_in_epoch(recipient_epoch);
-            let number = self.sent.next_number();
+            let addressed = self.members.count_members_in_epoch(recipient_epoch);
+            let number = self.sent.next_sequence_number();
             self.sent.push(SentRekey {
                 number,
                 reason: rekey.reason,
@@ -171,7 +172,7 @@ impl Group {
     /// receive the key at its activation, as in RFC 9838.
     fn members_awaiting_signing_key(&self) -> BTreeSet<u64> {
         let unicast = self.policy.rekey.transport == RekeyTransport::Unicast;
-        self.current_members()
+        self.members_with_valid_registration()
             .filter(|member| member.acknowledges || !unicast)
             .map(|member| member.registration_id)
             .collect()
@@ -183,7 +184,7 @@ impl Group {
         let policies = &policy.security_associations;
         let mut after = self.associations.clone();
         if rekey.reason == RekeyReason::Epoch {
-            after.drop_keys();
+            after.remove_all_traffic_keys();
         }
         after.apply_policies(policies);
         for new in &rekey.new_associations {
@@ -212,13 +213,13 @@ impl Group {
 
     /// Forces all members to re-register by incrementing the group's epoch counter. Their keys, key
     /// tree positions and Sender-IDs become invalid.
-    fn begin_epoch(&mut self) {
+    fn invalidate_all_registrations(&mut self) {
         self.epoch += 1;
         self.epoch_wanted = false;
         self.exclusion_wanted = false;
         self.sender_ids = SenderIdAllocator::default();
         self.tree = GroupKeyTree::default();
-        self.members.clear_departed_leaves();
+        self.members.clear_former_member_leaves();
     }
 
     pub(in crate::state) fn mark_delivered(&mut self, number: u64, unacknowledged: &[u64]) {

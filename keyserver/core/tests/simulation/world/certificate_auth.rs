@@ -10,7 +10,7 @@ use gikev2::responder::RegistrationRequest;
 use gikev2::wire::Identification;
 use keyserver_core::audit::RejectionCause;
 use keyserver_core::identity::MemberIdentity;
-use keyserver_core::registration::authorise;
+use keyserver_core::registration::authorise_gikev2;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use super::{GROUP_ID, START_UNIX_MS, World, server_address};
@@ -35,7 +35,7 @@ fn issue_certificate(name: &str) -> PeerCertificate {
     let anchors = TrustAnchors::new([ca.der().to_vec()]).expect("valid trust anchors");
     let leaf: &[u8] = leaf.der();
     anchors
-        .verify(&[leaf], START_UNIX_MS / 1_000)
+        .verify_chain(&[leaf], START_UNIX_MS / 1_000)
         .expect("valid")
 }
 
@@ -49,9 +49,9 @@ impl World {
         let host = format!("m-{number}.member.getvpn");
         let certificate = issue_certificate(&host);
         let name = match name_kind {
-            CertificateName::Host => Identification::fqdn(&host),
+            CertificateName::Host => Identification::from_fqdn(&host),
             CertificateName::Subject => {
-                Identification::distinguished_name(certificate.subject_der())
+                Identification::from_distinguished_name(certificate.subject_der())
             }
         };
         let identity = MemberIdentity::new(&name, Some(certificate.subject()));
@@ -73,6 +73,6 @@ impl World {
             is_initial: true,
         };
         let group = self.primary().state().group(GROUP_ID).expect("the group");
-        authorise(group, &identity, &request)
+        authorise_gikev2(group, &identity, &request)
     }
 }

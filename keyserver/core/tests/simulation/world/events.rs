@@ -116,7 +116,7 @@ impl World {
                 progress = true;
             }
         }
-        while let Some(event) = self.nodes[index].server.poll_audit() {
+        while let Some(event) = self.nodes[index].server.poll_audit_event() {
             progress = true;
             if let AuditEvent::SigningKeyNeeded {
                 group_id,
@@ -133,7 +133,13 @@ impl World {
                 let (now, id) = (self.now, *group_id);
                 let server = &mut self.nodes[index].server;
                 server
-                    .handle_signing_key(now, id, "rekey".to_owned(), key, &mut self.entropy)
+                    .handle_generated_signing_key(
+                        now,
+                        id,
+                        "rekey".to_owned(),
+                        key,
+                        &mut self.entropy,
+                    )
                     .expect("a usable key");
             }
             self.audit.push(event);

@@ -92,7 +92,7 @@ impl Member {
         let [high, low] = number.to_be_bytes();
         let name = format!("m-{number}.member.getvpn");
         Self {
-            identity: Identification::fqdn(&name),
+            identity: Identification::from_fqdn(&name),
             group: GROUP_ID,
             group_name: None,
             name,
@@ -315,7 +315,7 @@ impl Member {
         gsa: &GroupSecurityAssociation,
         data: &[(Spi, Secret)],
     ) {
-        if let Some(policy) = gsa.rekey() {
+        if let Some(policy) = gsa.rekey_sa_policy() {
             let destination = &policy.destination;
             let address = destination.addresses.start();
             self.rekey_group = address

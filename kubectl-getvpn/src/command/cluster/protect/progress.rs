@@ -11,11 +11,11 @@ use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use runtime::clock;
 use serde_json::{Value, json};
 
-use super::workloads::{is_member, list_eligible_pods, recreate_hint};
-use crate::cluster::addresses::resolve_pod_names;
+use super::workloads::{format_pod_recreation_hint, is_member, list_eligible_pods};
+use crate::cluster::addresses::replace_ips_with_pod_names;
 use crate::cluster::connection::{Connection, NamespacedResource};
 use crate::cluster::error::ClusterError;
-use crate::cluster::table::{array_items, display_value};
+use crate::cluster::table::{array_items, format_json_value};
 use crate::command::CommandError;
 use crate::command::rekey_progress::POLL_INTERVAL;
 
@@ -76,18 +76,24 @@ pub(super) async fn wait_for_migrations(
                 continue;
             };
             if migration["lastHandledRetry"].is_string() {
-                runtime::print_error!("{subject}: {}", resolve_pod_names(connection, &state).await);
+                runtime::print_error!(
+                    "{subject}: {}",
+                    replace_ips_with_pod_names(connection, &state).await
+                );
                 return Ok(false);
             } else if now >= deadline {
                 runtime::print_error!(
                     "{subject}: timed out: {}. The operator continues the migration",
-                    resolve_pod_names(connection, &state).await
+                    replace_ips_with_pod_names(connection, &state).await
                 );
                 return Ok(false);
             } else if migration["step"] != printed {
-                try_println!("{subject}: {}", display_value(&migration["step"]));
+                try_println!("{subject}: {}", format_json_value(&migration["step"]));
             } else if now >= next_reminder {
-                try_println!("{subject}: {}", resolve_pod_names(connection, &state).await);
+                try_println!(
+                    "{subject}: {}",
+                    replace_ips_with_pod_names(connection, &state).await
+                );
             }
             pending.insert(namespace, migration["step"].clone());
         }
@@ -131,7 +137,7 @@ pub(super) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
     Err(found["message"].as_str().unwrap_or_default().to_owned())
 }
 
-pub(super) async fn check_all_registered(
+pub(super) async fn check_all_pods_registered(
     connection: &Connection,
     placement: MemberPlacement,
 ) -> Result<ReadinessResult, ClusterError> {
@@ -161,7 +167,7 @@ pub(super) async fn check_all_registered(
     }
     let hint = outsider
         .filter(|it| placement == MemberPlacement::Sidecar || is_finished_or_terminating(it))
-        .map(recreate_hint)
+        .map(format_pod_recreation_hint)
         .unwrap_or_default();
     Ok(Err(format!("{registered} of {total} pods have keys{hint}")))
 }

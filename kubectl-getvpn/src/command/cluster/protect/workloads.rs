@@ -41,7 +41,7 @@ pub(super) fn is_member(pod: &Pod) -> bool {
     labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER)
 }
 
-pub(super) fn recreate_hint(pod: &Pod) -> String {
+pub(super) fn format_pod_recreation_hint(pod: &Pod) -> String {
     if is_finished_or_terminating(pod) {
         return format!("; `{}` is terminating", pod.name_any());
     }

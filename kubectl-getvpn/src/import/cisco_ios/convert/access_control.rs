@@ -4,46 +4,46 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 
-use super::GroupPlan;
+use super::ImportedGroup;
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::device::{AccessList, CryptoIdentity};
-use crate::import::cisco_ios::note::{Notes, Severity};
-use crate::import::yaml::Node;
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
+use crate::import::yaml::YamlNode;
 
 /// Maximum number of addresses or subjects in an authorization list.
 pub(super) const MAX_AUTHORIZATION_ENTRIES: usize = 64;
 const MAX_SUBJECT_LEN: usize = 256;
 /// Warning that the group has no access restriction, because its IOS authorization setting could
 /// not be converted.
-const OPEN_GROUP_WARNING: &str = "any authenticated member may join the imported group";
+const NO_AUTHORIZATION_WARNING: &str = "any authenticated member may join the imported group";
 
 pub(super) struct AccessControl {
-    pub(super) authentication: Node,
+    pub(super) authentication: YamlNode,
     /// The group's `identity` field, or `None` for the default.
     pub(super) identity: Option<&'static str>,
-    pub(super) authorization: Option<Node>,
+    pub(super) authorization: Option<YamlNode>,
 }
 
 /// Builds the `authentication` field for a group that uses pre-shared keys.
-pub(super) fn build_psk_authentication(group: &str) -> Node {
-    let secret = Node::mapping_with_name(format!("{group}-psk"));
-    mapping_with_mode("PreSharedKey").with_field("preSharedKeySecretRef", secret)
+pub(super) fn build_psk_authentication(group: &str) -> YamlNode {
+    let secret = YamlNode::mapping_with_name(format!("{group}-psk"));
+    build_yaml_with_mode_field("PreSharedKey").with_field("preSharedKeySecretRef", secret)
 }
 
 /// Builds an `authorization` field for pre-shared key mode. It accepts members whose source address
 /// is in `nets`.
-pub(super) fn build_address_authorization(nets: &[IpNet]) -> Node {
-    let addresses = Node::string_list(nets.iter().map(ToString::to_string));
-    mapping_with_mode("PreSharedKey").with_field("addresses", addresses)
+pub(super) fn build_address_authorization(nets: &[IpNet]) -> YamlNode {
+    let addresses = YamlNode::string_list(nets.iter().map(ToString::to_string));
+    build_yaml_with_mode_field("PreSharedKey").with_field("addresses", addresses)
 }
 
-fn mapping_with_mode(mode: &str) -> Node {
-    Node::mapping().with_field("mode", mode)
+fn build_yaml_with_mode_field(mode: &str) -> YamlNode {
+    YamlNode::new_mapping().with_field("mode", mode)
 }
 
 /// Converts a group's authentication and authorization settings. They are read from the first key
 /// server's configuration.
-pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl {
+pub(super) fn convert(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> AccessControl {
     let (device, _, server) = plan.first_server();
     let ike = &device.ike;
     let policy_methods: Vec<(usize, bool)> = ike
@@ -94,7 +94,7 @@ pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl 
                 device.source,
                 *line,
                 Severity::Lost,
-                format!("{reason}; {OPEN_GROUP_WARNING}"),
+                format!("{reason}; {NO_AUTHORIZATION_WARNING}"),
             ),
         }
     }
@@ -105,7 +105,7 @@ pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl 
                 device.source,
                 *line,
                 Severity::Lost,
-                format!("{reason}; {OPEN_GROUP_WARNING}"),
+                format!("{reason}; {NO_AUTHORIZATION_WARNING}"),
             ),
         }
     } else if let Some((line, _)) = by_address {
@@ -115,7 +115,7 @@ pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl 
     let authentication = if pre_shared {
         build_psk_authentication(&plan.name)
     } else {
-        mapping_with_mode("Certificate")
+        build_yaml_with_mode_field("Certificate")
     };
     AccessControl {
         authentication,
@@ -130,18 +130,18 @@ fn convert_crypto_identity(
     found: Option<&CryptoIdentity>,
     name: &str,
     pre_shared: bool,
-) -> Result<(&'static str, Node), String> {
+) -> Result<(&'static str, YamlNode), String> {
     let missing = || format!("there is no `crypto identity {name}` in this configuration");
     let found = found.ok_or_else(missing)?;
     match (pre_shared, &found.domain) {
         (false, None) => {
             let unsupported = "the DN attributes of the crypto identity cannot be converted to subject patterns";
-            let subjects = Node::string_list(subject_patterns(found).ok_or(unsupported)?);
-            Ok(("DistinguishedName", mapping_with_mode("Certificate").with_field("subjects", subjects)))
+            let subjects = YamlNode::string_list(build_subject_patterns(found).ok_or(unsupported)?);
+            Ok(("DistinguishedName", build_yaml_with_mode_field("Certificate").with_field("subjects", subjects)))
         }
         (true, Some(domain)) if domain.len() <= 250 && !domain.is_empty() => {
-            let names = Node::string_list([domain.clone(), format!("*.{domain}")]);
-            Ok(("Hostname", mapping_with_mode("PreSharedKey").with_field("hostnames", names)))
+            let names = YamlNode::string_list([domain.clone(), format!("*.{domain}")]);
+            Ok(("Hostname", build_yaml_with_mode_field("PreSharedKey").with_field("hostnames", names)))
         }
         _ => Err("cannot convert the crypto identity: certificates need authorization by subject, and pre-shared keys need authorization by name or address".into()),
     }
@@ -153,7 +153,7 @@ fn convert_authorization_acl(
     list: Option<&AccessList>,
     name: &str,
     pre_shared: bool,
-) -> Result<Node, String> {
+) -> Result<YamlNode, String> {
     let missing = || format!("there is no access list `{name}` in this configuration");
     let nets = permitted_sources(list.ok_or_else(missing)?);
     match nets.len() {
@@ -186,7 +186,7 @@ pub(super) fn permitted_sources(list: &AccessList) -> Vec<IpNet> {
         for excluded in &denied {
             remaining = remaining
                 .into_iter()
-                .flat_map(|net| address::subtract(net, *excluded))
+                .flat_map(|net| address::subtract_prefix(net, *excluded))
                 .collect();
             if remaining.len() > 4 * MAX_AUTHORIZATION_ENTRIES {
                 break;
@@ -205,7 +205,7 @@ pub(super) fn permitted_sources(list: &AccessList) -> Vec<IpNet> {
 ///
 /// Returns `None` if the identity has no attributes, or if the patterns exceed the count or length
 /// limit.
-fn subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
+fn build_subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
     let configured = identity.attributes.iter();
     let attributes: Vec<String> = configured
         .filter_map(|attribute| attribute.split_once('='))

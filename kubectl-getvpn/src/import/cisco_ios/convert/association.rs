@@ -2,30 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use super::GroupPlan;
+use super::ImportedGroup;
 use super::name::NameAllocator;
 use super::rule_batches::{self, RuleBudget};
 use super::rules::{self, GroupRule};
 use super::timing;
 use crate::import::cisco_ios::device::{Device, ReplayProtection, SaIpsecBlock, TransformSet};
-use crate::import::cisco_ios::note::{Notes, Severity};
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
 use crate::import::cisco_ios::rule::{self, AclRole};
-use crate::import::yaml::Node;
+use crate::import::yaml::YamlNode;
 
 /// Number of ACL rules above which the importer aggregates adjacent prefixes.
-const AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMIT_RULES;
+const RULE_AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMIT_RULES;
 /// Factor that converts the sequence number of an IOS `sa ipsec` block to a SecurityAssociation's
 /// `order` field.
 const SA_ORDER_MULTIPLIER: u32 = 100;
 /// Maximum value of a SecurityAssociation's `order`.
-const MAX_ORDER: u32 = 10_000;
+const MAX_SA_ORDER: u32 = 10_000;
 
 /// Builds the SecurityAssociations of a group.
 pub(super) fn build_associations(
-    plan: &GroupPlan<'_>,
+    plan: &ImportedGroup<'_>,
     names: &mut NameAllocator,
-    notes: &mut Notes,
-) -> Vec<Node> {
+    notes: &mut ImportNotes,
+) -> Vec<YamlNode> {
     let (device, group, server) = plan.first_server();
     let mut nodes = Vec::new();
     let mut orders = BTreeSet::new();
@@ -66,20 +66,20 @@ pub(super) fn build_associations(
             );
             notes.add(device.source, association.line, Severity::Changed, message);
         }
-        let transform =
-            Node::mapping().with_field("encryption", select_cipher(device, association, notes));
-        let (seconds, kilobytes) = timing::association_lifetimes(device, association, notes);
+        let transform = YamlNode::new_mapping()
+            .with_field("encryption", select_cipher(device, association, notes));
+        let (seconds, kilobytes) = timing::resolve_sa_lifetimes(device, association, notes);
         let anti_replay = convert_anti_replay(device, association, notes);
         for batch in &portions {
-            let Some(order) = allocate_order(association.number, &mut orders) else {
+            let Some(order) = allocate_sa_order(association.number, &mut orders) else {
                 let message = "no free `order` value remains; this SecurityAssociation is omitted";
                 notes.add(device.source, association.line, Severity::Lost, message);
                 continue;
             };
             let base: String = plan.name.chars().take(45).collect();
             let name = names.allocate(&format!("{base}-sa-{}", association.number), 63);
-            let spec = Node::mapping()
-                .with_field("groupRef", Node::mapping_with_name(plan.name.as_str()))
+            let spec = YamlNode::new_mapping()
+                .with_field("groupRef", YamlNode::mapping_with_name(plan.name.as_str()))
                 .with_field("order", i64::from(order))
                 .with_field("transform", transform.clone())
                 .with_optional_field("lifetimeSeconds", seconds)
@@ -100,7 +100,7 @@ pub(super) fn build_associations(
 fn convert_association_acls(
     device: &Device,
     association: &SaIpsecBlock,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> (String, Vec<GroupRule>) {
     let mut expanded = Vec::new();
     let mut names = Vec::new();
@@ -124,29 +124,36 @@ fn convert_association_acls(
         [] => "acl".to_owned(),
         several => several.join("-"),
     };
-    if expanded.len() > AGGREGATION_THRESHOLD {
+    if expanded.len() > RULE_AGGREGATION_THRESHOLD {
         expanded = rule_batches::aggregate_rules(expanded);
     }
-    (name, rules::merge_mirrored(expanded, device.source, notes))
+    (
+        name,
+        rules::merge_forward_and_reverse_rules(expanded, device.source, notes),
+    )
 }
 
 /// Allocates an unused value for a SecurityAssociation's `order` field. The preferred value is
 /// `100 * number`, where `number` is the IOS `sa ipsec` sequence number.
-fn allocate_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
+fn allocate_sa_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
     let preferred = number
         .saturating_mul(SA_ORDER_MULTIPLIER)
-        .clamp(SA_ORDER_MULTIPLIER, MAX_ORDER);
-    let order = (preferred..=MAX_ORDER)
+        .clamp(SA_ORDER_MULTIPLIER, MAX_SA_ORDER);
+    let order = (preferred..=MAX_SA_ORDER)
         .chain(1..preferred)
         .find(|order| !taken.contains(order))?;
     taken.insert(order);
     Some(order)
 }
 
-fn convert_anti_replay(device: &Device, association: &SaIpsecBlock, notes: &mut Notes) -> Node {
+fn convert_anti_replay(
+    device: &Device,
+    association: &SaIpsecBlock,
+    notes: &mut ImportNotes,
+) -> YamlNode {
     match replay_mode(device, association) {
-        ReplayProtection::Disabled => Node::mapping().with_field("mode", "Disabled"),
-        ReplayProtection::Counter => Node::mapping().with_field("mode", "Counter"),
+        ReplayProtection::Disabled => YamlNode::new_mapping().with_field("mode", "Disabled"),
+        ReplayProtection::Counter => YamlNode::new_mapping().with_field("mode", "Counter"),
         ReplayProtection::Time(window) => {
             let clamped = window.clamp(100, 100_000);
             if clamped != window {
@@ -155,7 +162,7 @@ fn convert_anti_replay(device: &Device, association: &SaIpsecBlock, notes: &mut 
                 );
                 notes.add(device.source, association.line, Severity::Changed, message);
             }
-            let node = Node::mapping().with_field("mode", "TimeBased");
+            let node = YamlNode::new_mapping().with_field("mode", "TimeBased");
             if clamped % 1_000 == 0 {
                 node.with_field("windowSeconds", clamped / 1_000)
             } else {
@@ -199,7 +206,7 @@ fn find_transform_set<'a>(
 pub(super) fn select_cipher(
     device: &Device,
     association: &SaIpsecBlock,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> &'static str {
     const STRONGEST_CIPHER: &str = "AES256GCM";
     let set = match find_transform_set(device, association) {

@@ -1,12 +1,12 @@
 //! Builds the `bypass` list (flows exempt from encryption) for gateways and VMs. Used for groups
 //! that also contain Cisco routers.
 
-use crate::import::cisco_ios::convert::GroupPlan;
+use crate::import::cisco_ios::convert::ImportedGroup;
 use crate::import::cisco_ios::convert::rules;
 use crate::import::cisco_ios::device::Device;
-use crate::import::cisco_ios::note::{Notes, Severity};
-use crate::import::cisco_ios::rule::Rule;
-use crate::import::yaml::Node;
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
+use crate::import::cisco_ios::rule::AclRule;
+use crate::import::yaml::YamlNode;
 
 pub(super) const MAX_BYPASS_FLOWS: usize = 64;
 
@@ -15,14 +15,14 @@ pub(super) const MAX_BYPASS_FLOWS: usize = 64;
 ///
 /// The list applies to all of a member's groups. A flow is therefore omitted if any of the other
 /// groups encrypts it.
-pub(super) fn build_bypass(
-    plan: &GroupPlan<'_>,
-    plans: &[GroupPlan<'_>],
+pub(super) fn build_bypass_list(
+    plan: &ImportedGroup<'_>,
+    plans: &[ImportedGroup<'_>],
     member: Option<&Device>,
-    local: Vec<Rule>,
-    notes: &mut Notes,
-) -> Option<Node> {
-    let is_other = |other: &&GroupPlan<'_>| {
+    local: Vec<AclRule>,
+    notes: &mut ImportNotes,
+) -> Option<YamlNode> {
+    let is_other = |other: &&ImportedGroup<'_>| {
         let mut groups = member.iter().flat_map(|device| &device.groups);
         other.identity != plan.identity && groups.any(|it| it.identity == Some(other.identity))
     };
@@ -30,7 +30,7 @@ pub(super) fn build_bypass(
     let server = plan.first_server().0;
     let local = local.iter().map(|rule| (member.unwrap_or(server), rule));
     let exemptions = plan.split.iter().flat_map(|split| &split.exemptions);
-    let mut flows: Vec<Rule> = Vec::new();
+    let mut flows: Vec<AclRule> = Vec::new();
     for (device, rule) in local.chain(exemptions.map(|rule| (server, rule))) {
         if flows.iter().any(|flow| flow.covers(rule)) {
             continue;

@@ -3,27 +3,30 @@
 use std::net::IpAddr;
 
 use super::timing::{self, TimingSettings};
-use super::{GroupPlan, access_control, registration};
+use super::{ImportedGroup, access_control, registration};
 use crate::import::cisco_ios::address;
-use crate::import::cisco_ios::device::{Device, Group, GroupIdentity, ServerLocalBlock};
-use crate::import::cisco_ios::note::{Notes, Severity};
-use crate::import::yaml::Node;
+use crate::import::cisco_ios::device::{Device, GdoiGroupBlock, GroupIdentity, ServerLocalBlock};
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
+use crate::import::yaml::YamlNode;
 
 /// Maximum number of key servers in a group.
 pub(super) const MAX_KEY_SERVERS: usize = 8;
 
 /// Builds a getvpn resource with the given kind, name and spec.
-pub(super) fn build_resource(kind: &'static str, name: &str, spec: Node) -> Node {
-    Node::mapping()
+pub(super) fn build_resource(kind: &'static str, name: &str, spec: YamlNode) -> YamlNode {
+    YamlNode::new_mapping()
         .with_field("apiVersion", format!("{}/{}", crds::GROUP, crds::VERSION))
         .with_field("kind", kind)
-        .with_field("metadata", Node::mapping_with_name(name))
+        .with_field("metadata", YamlNode::mapping_with_name(name))
         .with_field("spec", spec)
 }
 
 /// Returns the addresses of a group's key servers. The list starts with the first imported key
 /// server, followed by its redundancy (COOP) peers.
-pub(super) fn key_server_addresses(plan: &GroupPlan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr>> {
+pub(super) fn key_server_addresses(
+    plan: &ImportedGroup<'_>,
+    notes: &mut ImportNotes,
+) -> Vec<Option<IpAddr>> {
     let (device, group, server) = plan.first_server();
     let mut addresses = vec![server.address];
     for peer in &server.peers {
@@ -43,7 +46,11 @@ pub(super) fn key_server_addresses(plan: &GroupPlan<'_>, notes: &mut Notes) -> V
     addresses
 }
 
-pub(super) fn build_group(plan: &GroupPlan<'_>, devices: &[Device], notes: &mut Notes) -> Node {
+pub(super) fn build_group(
+    plan: &ImportedGroup<'_>,
+    devices: &[Device],
+    notes: &mut ImportNotes,
+) -> YamlNode {
     let (device, _, server) = plan.first_server();
     let timing = timing::convert(device, server, notes);
     if let Some((line, label)) = &server.signing_key {
@@ -54,7 +61,7 @@ pub(super) fn build_group(plan: &GroupPlan<'_>, devices: &[Device], notes: &mut 
         notes.add(device.source, *line, Severity::Hint, message);
     }
     let access = access_control::convert(plan, notes);
-    let joins = |it: &Group| it.server.is_none() && it.identity == Some(plan.identity);
+    let joins = |it: &GdoiGroupBlock| it.server.is_none() && it.identity == Some(plan.identity);
     let is_member = |device: &&Device| device.groups.iter().any(joins);
     let members: Vec<&Device> = devices.iter().filter(is_member).collect();
     let redundant = plan.addresses.len() > 1;
@@ -65,18 +72,18 @@ pub(super) fn build_group(plan: &GroupPlan<'_>, devices: &[Device], notes: &mut 
         .with_optional_field("authorization", access.authorization)
         .with_optional_field(
             "registration",
-            registration::build_registration(device, &members, redundant, notes),
+            registration::build_registration_field(device, &members, redundant, notes),
         )
         .with_optional_field(
             "traffic",
-            with_traffic_lifetimes(Node::mapping(), &timing).non_empty(),
+            add_traffic_key_lifetimes(YamlNode::new_mapping(), &timing).none_if_empty(),
         )
         .with_field("rekey", build_rekey_field(device, server, &timing, notes));
     build_resource("GetVpnGroup", &plan.name, spec)
 }
 
 /// Converts an IOS group identity to a 31-bit `groupID`.
-pub(super) fn group_id(identity: GroupIdentity) -> u32 {
+pub(super) fn identity_to_group_id(identity: GroupIdentity) -> u32 {
     let number = match identity {
         GroupIdentity::Number(number) => number,
         GroupIdentity::Address(address) => u32::from(address),
@@ -85,13 +92,13 @@ pub(super) fn group_id(identity: GroupIdentity) -> u32 {
 }
 
 /// Builds the first fields of the `spec`: `groupID`, `description` and `direction`.
-pub(super) fn build_base_spec(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
+pub(super) fn build_base_spec(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> YamlNode {
     let (device, group, server) = plan.first_server();
     let original = match plan.identity {
         GroupIdentity::Number(number) => number.to_string(),
         GroupIdentity::Address(address) => address.to_string(),
     };
-    let id = group_id(plan.identity);
+    let id = identity_to_group_id(plan.identity);
     if plan.identity != GroupIdentity::Number(id) {
         let message = format!(
             "identity {original} becomes group ID {id}, which members must use; group IDs are numbers up to 2147483647"
@@ -102,19 +109,19 @@ pub(super) fn build_base_spec(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
         Some(host) => format!("Imported from group {} of {host}", group.name),
         None => format!("Imported from group {}", group.name),
     };
-    Node::mapping()
+    YamlNode::new_mapping()
         .with_field("groupID", i64::from(id))
         .with_field("description", text.chars().take(250).collect::<String>())
         .with_optional_field("direction", server.receive_only.then_some("ReceiveOnly"))
 }
 
 /// Adds the traffic key lifetimes to the YAML mapping for `spec.traffic`.
-pub(super) fn with_traffic_lifetimes(node: Node, timing: &TimingSettings) -> Node {
+pub(super) fn add_traffic_key_lifetimes(node: YamlNode, timing: &TimingSettings) -> YamlNode {
     node.with_optional_field("lifetimeSeconds", timing.traffic_seconds)
         .with_optional_field("lifetimeKilobytes", timing.traffic_kilobytes)
 }
 
-fn build_key_servers_field(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
+fn build_key_servers_field(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> YamlNode {
     let (device, _, first) = plan.first_server();
     let mut priorities = Vec::new();
     for (server_device, _, server) in &plan.servers {
@@ -143,7 +150,7 @@ fn build_key_servers_field(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
         notes.add(device.source, first.line, Severity::Hint, message);
     }
     let priorities = priorities.into_iter().map(|(ordinal, priority)| {
-        Node::mapping()
+        YamlNode::new_mapping()
             .with_field("ordinal", i64::try_from(ordinal).unwrap_or(0))
             .with_field("priority", priority)
     });
@@ -162,14 +169,14 @@ fn build_key_servers_field(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
             "OnDemand"
         };
         let retry = keepalive.retry.map(|retry| retry.clamp(2, 60));
-        Node::mapping()
+        YamlNode::new_mapping()
             .with_field("mode", mode)
             .with_field("periodSeconds", seconds)
             .with_optional_field("retryPeriodSeconds", retry)
     });
-    Node::mapping()
+    YamlNode::new_mapping()
         .with_field("replicas", i64::try_from(plan.addresses.len()).unwrap_or(1))
-        .with_optional_field("priorities", Node::list(priorities).non_empty())
+        .with_optional_field("priorities", YamlNode::list(priorities).none_if_empty())
         .with_optional_field("deadPeerDetection", detection)
 }
 
@@ -177,16 +184,16 @@ pub(super) fn build_rekey_field(
     device: &Device,
     server: &ServerLocalBlock,
     timing: &TimingSettings,
-    notes: &mut Notes,
-) -> Node {
+    notes: &mut ImportNotes,
+) -> YamlNode {
     let multicast = build_multicast_field(device, server, notes);
     let retransmit = timing.retransmit.map(|(attempts, period)| {
-        Node::mapping()
+        YamlNode::new_mapping()
             .with_field("attempts", attempts)
             .with_field("periodSeconds", period)
     });
     let transport = multicast.as_ref().map_or("Unicast", |_| "Multicast");
-    Node::mapping()
+    YamlNode::new_mapping()
         .with_field("transport", transport)
         .with_optional_field("multicast", multicast)
         .with_optional_field("kekLifetimeSeconds", timing.kek_seconds)
@@ -199,8 +206,8 @@ pub(super) fn build_rekey_field(
 fn build_multicast_field(
     device: &Device,
     server: &ServerLocalBlock,
-    notes: &mut Notes,
-) -> Option<Node> {
+    notes: &mut ImportNotes,
+) -> Option<YamlNode> {
     let mut changed = |line, message: &str| {
         notes.add(device.source, line, Severity::Changed, message);
         None
@@ -235,7 +242,7 @@ fn build_multicast_field(
     };
     let port = entry.destination.ports.first().map(|(port, _)| *port);
     Some(
-        Node::mapping()
+        YamlNode::new_mapping()
             .with_field("address", address.to_string())
             .with_optional_field("port", port.filter(|port| *port > 0).map(i64::from)),
     )

@@ -1,14 +1,14 @@
 //! Converts a member's crypto maps to GroupMembers.
 
-use super::GroupPlan;
-use super::bypass::{MAX_BYPASS_FLOWS, build_bypass};
+use super::ImportedGroup;
+use super::bypass::{MAX_BYPASS_FLOWS, build_bypass_list};
 use super::name::{self, NameAllocator};
 use super::rules;
-use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
-use crate::import::cisco_ios::note::{Notes, Severity};
-use crate::import::cisco_ios::rule::{self, AclRole, Rule};
+use crate::import::cisco_ios::device::{CryptoMap, Device, GdoiGroupBlock, Interface};
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
+use crate::import::cisco_ios::rule::{self, AclRole, AclRule};
 use crate::import::cisco_ios::running_config::canonical_interface_name;
-use crate::import::yaml::Node;
+use crate::import::yaml::YamlNode;
 
 /// Maximum number of protected interfaces per member.
 const MAX_INTERFACES: usize = 8;
@@ -17,10 +17,10 @@ const MAX_INTERFACES: usize = 8;
 /// not applied to any interface.
 pub(super) fn build_members(
     device: &Device,
-    plans: &[GroupPlan<'_>],
+    plans: &[ImportedGroup<'_>],
     names: &mut NameAllocator,
-    notes: &mut Notes,
-) -> Vec<Node> {
+    notes: &mut ImportNotes,
+) -> Vec<YamlNode> {
     let mut nodes = Vec::new();
     let mut joined: Vec<&str> = Vec::new();
     for map in &device.crypto_maps {
@@ -68,12 +68,12 @@ pub(super) fn build_members(
 
 fn build_member(
     device: &Device,
-    group: &Group,
+    group: &GdoiGroupBlock,
     map: &CryptoMap,
-    plans: &[GroupPlan<'_>],
+    plans: &[ImportedGroup<'_>],
     names: &mut NameAllocator,
-    notes: &mut Notes,
-) -> Option<Node> {
+    notes: &mut ImportNotes,
+) -> Option<YamlNode> {
     let maps: Vec<&CryptoMap> = device
         .crypto_maps
         .iter()
@@ -109,7 +109,7 @@ fn build_member(
                 group.name
             );
             notes.add(device.source, group.line, Severity::Hint, message);
-            name::sanitize(&group.name)
+            name::sanitize_resource_name(&group.name)
                 .chars()
                 .take(49)
                 .collect::<String>()
@@ -125,14 +125,16 @@ fn build_member(
     let router_plan = plan.filter(|plan| plan.split.is_some());
     let bypass = match router_plan {
         Some(plan) => {
-            let local_flows = plaintext_rules(device, map.list.as_ref(), false, notes);
-            build_bypass(plan, plans, Some(device), local_flows, notes)
+            let local_flows =
+                convert_acl_to_plaintext_flows(device, map.list.as_ref(), false, notes);
+            build_bypass_list(plan, plans, Some(device), local_flows, notes)
         }
         None => build_plaintext_flow_list(device, map.list.as_ref(), false, notes),
     };
     let (failure_mode, fail_closed) =
         convert_fail_close(device, map, bypass.is_some(), router_plan.is_some(), notes);
-    let spec = Node::mapping().with_field("groupRef", Node::mapping_with_name(group_name));
+    let spec =
+        YamlNode::new_mapping().with_field("groupRef", YamlNode::mapping_with_name(group_name));
     let spec = add_interface_fields(spec, device, group, map, &interfaces, notes)
         .with_optional_field("bypass", bypass)
         .with_field("failureMode", failure_mode)
@@ -149,7 +151,7 @@ fn build_member(
 /// Returns the line number and name of a member's configured registration interface.
 pub(super) fn registration_interface(
     device: &Device,
-    group: &Group,
+    group: &GdoiGroupBlock,
     map: &CryptoMap,
 ) -> Option<(usize, String)> {
     let from_crypto_map = || Some((map.line, device.local_addresses.get(&map.name)?.clone()));
@@ -160,13 +162,13 @@ pub(super) fn registration_interface(
 }
 
 fn add_interface_fields(
-    spec: Node,
+    spec: YamlNode,
     device: &Device,
-    group: &Group,
+    group: &GdoiGroupBlock,
     map: &CryptoMap,
     interfaces: &[&Interface],
-    notes: &mut Notes,
-) -> Node {
+    notes: &mut ImportNotes,
+) -> YamlNode {
     let mut add =
         |line, severity, message: String| notes.add(device.source, line, severity, message);
     if let Some(excess) = interfaces.get(MAX_INTERFACES) {
@@ -215,18 +217,18 @@ fn add_interface_fields(
     let local = (interfaces.len() > 1).then(|| linux_name(position.unwrap_or(0)));
     spec.with_field(
         "interfaces",
-        Node::string_list((0..interfaces.len()).map(linux_name)),
+        YamlNode::string_list((0..interfaces.len()).map(linux_name)),
     )
     .with_optional_field("localInterface", local)
 }
 
 /// Converts a member's ACL to the list of flows that are exempt from encryption.
-fn plaintext_rules(
+fn convert_acl_to_plaintext_flows(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
-    notes: &mut Notes,
-) -> Vec<Rule> {
+    notes: &mut ImportNotes,
+) -> Vec<AclRule> {
     let Some((line, name)) = list else {
         return Vec::new();
     };
@@ -238,7 +240,7 @@ fn plaintext_rules(
         return Vec::new();
     };
     let rules = rule::expand_acl(device, list, AclRole::Member, notes);
-    let mut flows = rules::plaintext_flows(rules, fail_close, device.source, notes);
+    let mut flows = rules::extract_plaintext_flows(rules, fail_close, device.source, notes);
     if let Some(excess) = flows.get(MAX_BYPASS_FLOWS) {
         let message = format!(
             "a list can have at most {MAX_BYPASS_FLOWS} flows; flows from this line on are omitted"
@@ -254,9 +256,9 @@ fn build_plaintext_flow_list(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
-    notes: &mut Notes,
-) -> Option<Node> {
-    let flows = plaintext_rules(device, list, fail_close, notes);
+    notes: &mut ImportNotes,
+) -> Option<YamlNode> {
+    let flows = convert_acl_to_plaintext_flows(device, list, fail_close, notes);
     let (_, name) = list?;
     let name = if name.starts_with(|c: char| c.is_ascii_digit()) {
         format!("acl-{name}")
@@ -272,8 +274,8 @@ fn convert_fail_close(
     map: &CryptoMap,
     has_bypass: bool,
     with_routers: bool,
-    notes: &mut Notes,
-) -> (&'static str, Option<Node>) {
+    notes: &mut ImportNotes,
+) -> (&'static str, Option<YamlNode>) {
     match device.fail_close.get(&map.name) {
         Some(fail_close) if fail_close.active => {
             let allow = build_plaintext_flow_list(device, fail_close.list.as_ref(), true, notes);
@@ -284,10 +286,10 @@ fn convert_fail_close(
             // Disable the `bypass` list for periods when the member has no keys. An IOS router
             // without keys likewise applies only its fail-close ACL.
             let local = has_bypass.then_some("Exclude");
-            let node = Node::mapping()
+            let node = YamlNode::new_mapping()
                 .with_optional_field("allowClear", allow)
                 .with_optional_field("localBypass", local)
-                .non_empty();
+                .none_if_empty();
             ("FailClosed", node)
         }
         _ if with_routers => {
@@ -308,10 +310,10 @@ fn convert_fail_close(
 /// member uses the group's default order.
 fn build_key_server_order(
     device: &Device,
-    group: &Group,
-    plan: &GroupPlan<'_>,
-    notes: &mut Notes,
-) -> Option<Node> {
+    group: &GdoiGroupBlock,
+    plan: &ImportedGroup<'_>,
+    notes: &mut ImportNotes,
+) -> Option<YamlNode> {
     let mut order: Vec<i64> = Vec::new();
     for (line, address) in &group.key_servers {
         let mut known = (0..).zip(&plan.addresses);
@@ -325,5 +327,5 @@ fn build_key_server_order(
         }
     }
     let is_default_order = (0..).zip(&order).all(|(index, ordinal)| *ordinal == index);
-    (!is_default_order).then(|| Node::list(order.into_iter().map(Node::Number)))
+    (!is_default_order).then(|| YamlNode::list(order.into_iter().map(YamlNode::Number)))
 }

@@ -12,7 +12,7 @@ impl NameAllocator {
     /// Returns an unused name derived from `desired`. The name starts with a letter, contains only
     /// lower-case letters, digits and `-`, and has at most `max_len` characters.
     pub(super) fn allocate(&mut self, desired: &str, max_len: usize) -> String {
-        let base = sanitize(desired);
+        let base = sanitize_resource_name(desired);
         let mut candidate = truncate(&base, max_len);
         let mut number = 2_u32;
         while !self.used.insert(candidate.clone()) {
@@ -27,7 +27,7 @@ impl NameAllocator {
 
 /// Converts `text` to a name that starts with a letter and contains only lower-case letters, digits
 /// and `-`.
-pub(super) fn sanitize(text: &str) -> String {
+pub(super) fn sanitize_resource_name(text: &str) -> String {
     let mut name = String::new();
     for c in text.chars() {
         if c.is_ascii_alphanumeric() {

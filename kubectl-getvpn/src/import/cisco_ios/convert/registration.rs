@@ -1,31 +1,33 @@
 //! Converts IKE policies to registration proposals and lifetimes.
 
 use crate::import::cisco_ios::device::Device;
-use crate::import::cisco_ios::note::{Notes, Severity};
-use crate::import::yaml::Node;
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
+use crate::import::yaml::YamlNode;
 
 /// Minimum and maximum lifetime of a registration IKE SA, in seconds. The minimum does not depend
 /// on the number of key servers.
-const LIFETIME_RANGE_SECONDS: (i64, i64) = (60, 86_400);
+const IKE_SA_LIFETIME_RANGE_SECONDS: (i64, i64) = (60, 86_400);
 const DEFAULT_KEY_SERVER_LIFETIME_SECONDS: i64 = 86_400;
 const DEFAULT_MEMBER_LIFETIME_SECONDS: i64 = 3_600;
 const MAX_PROPOSALS: usize = 8;
 
 /// Builds the `registration` field, or returns `None` if all its settings are defaults.
-pub(super) fn build_registration(
+pub(super) fn build_registration_field(
     device: &Device,
     members: &[&Device],
     redundant: bool,
-    notes: &mut Notes,
-) -> Option<Node> {
+    notes: &mut ImportNotes,
+) -> Option<YamlNode> {
     let proposals = convert_proposals(device, notes);
     let lifetime = |device: &Device| {
         let mut policies = device.ike.policies.iter();
         policies.find_map(|it| {
             Some((
                 it.line,
-                it.lifetime?
-                    .clamp(LIFETIME_RANGE_SECONDS.0, LIFETIME_RANGE_SECONDS.1),
+                it.lifetime?.clamp(
+                    IKE_SA_LIFETIME_RANGE_SECONDS.0,
+                    IKE_SA_LIFETIME_RANGE_SECONDS.1,
+                ),
             ))
         })
     };
@@ -42,16 +44,16 @@ pub(super) fn build_registration(
     }
     let key_server = (key_server != DEFAULT_KEY_SERVER_LIFETIME_SECONDS).then_some(key_server);
     let member = (member != DEFAULT_MEMBER_LIFETIME_SECONDS).then_some(member);
-    Node::mapping()
-        .with_optional_field("proposals", Node::list(proposals).non_empty())
+    YamlNode::new_mapping()
+        .with_optional_field("proposals", YamlNode::list(proposals).none_if_empty())
         .with_optional_field("keyServerLifetimeSeconds", key_server)
         .with_optional_field("memberLifetimeSeconds", member)
-        .non_empty()
+        .none_if_empty()
 }
 
 /// Converts IOS IKE policies to registration proposals, skipping unsupported policies. If the
 /// result is empty, the group uses getvpn's stronger default proposals.
-fn convert_proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
+fn convert_proposals(device: &Device, notes: &mut ImportNotes) -> Vec<YamlNode> {
     let mut proposals: Vec<(&'static str, &'static str)> = Vec::new();
     for policy in &device.ike.policies {
         let group = match policy.group {
@@ -94,7 +96,7 @@ fn convert_proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
         .into_iter()
         .take(MAX_PROPOSALS)
         .map(|(prf, group)| {
-            Node::mapping()
+            YamlNode::new_mapping()
                 .with_field("encryption", "AES256GCM")
                 .with_field("prf", prf)
                 .with_field("dhGroup", group)

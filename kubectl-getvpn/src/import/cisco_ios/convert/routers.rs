@@ -11,11 +11,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::group::MAX_KEY_SERVERS;
 use super::name::NameAllocator;
-use super::{GroupPlan, member};
+use super::{ImportedGroup, member};
 use crate::import::cisco_ios::device::Device;
-use crate::import::cisco_ios::note::Notes;
-use crate::import::yaml::Node;
-pub(super) use acl_split::SplitPolicy;
+use crate::import::cisco_ios::note::ImportNotes;
+use crate::import::yaml::YamlNode;
+pub(super) use acl_split::PermitAndDenyRules;
 pub use commands::RouterScript;
 
 /// Key server and router addresses from the command line. The imported IOS configurations do not
@@ -75,9 +75,9 @@ pub struct Router {
 pub(in crate::import::cisco_ios) fn build_migration(
     devices: &[Device],
     addresses: &MigrationAddresses,
-    notes: &mut Notes,
-) -> (Vec<Node>, Vec<Router>) {
-    let mut plans = super::build_plans(devices, notes);
+    notes: &mut ImportNotes,
+) -> (Vec<YamlNode>, Vec<Router>) {
+    let mut plans = super::collect_imported_groups(devices, notes);
     if plans.is_empty() {
         let message = "the input contains no key server configuration; add one that has `crypto gdoi group` with `identity` and `server local`";
         notes.add_fatal_error(0, 0, message);
@@ -85,10 +85,14 @@ pub(in crate::import::cisco_ios) fn build_migration(
     }
     for plan in &mut plans {
         reject_reused_addresses(plan, addresses, notes);
-        plan.split = Some(SplitPolicy::from_plan(plan, &addresses.key_servers, notes));
+        plan.split = Some(PermitAndDenyRules::from_imported_group(
+            plan,
+            &addresses.key_servers,
+            notes,
+        ));
     }
     let found = discovery::discover_routers(devices, &plans, addresses, notes);
-    let mut objects: Vec<Node> = plans
+    let mut objects: Vec<YamlNode> = plans
         .iter()
         .map(|plan| resources::build_group(plan, addresses, &found, notes))
         .collect();
@@ -125,9 +129,9 @@ pub(in crate::import::cisco_ios) fn build_migration(
 /// Rejects new key servers that reuse an old key server's address. A router stores one pre-shared
 /// key per address, so the new key would overwrite the key needed for rollback.
 fn reject_reused_addresses(
-    plan: &GroupPlan<'_>,
+    plan: &ImportedGroup<'_>,
     addresses: &MigrationAddresses,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) {
     let (device, _, server) = plan.first_server();
     for address in &addresses.key_servers {

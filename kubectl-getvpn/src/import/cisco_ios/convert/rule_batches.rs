@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 
 use super::rules::GroupRule;
-use crate::import::cisco_ios::rule::Rule;
+use crate::import::cisco_ios::rule::AclRule;
 
 /// Maximum number of imported rules per SecurityAssociation. This leaves room for one more rule,
 /// which exempts multicast rekeys from encryption.
-const MAX_RULES: usize = crds::policy::MAX_RULES - 1;
+const MAX_RULES_PER_ASSOCIATION: usize = crds::policy::MAX_RULES - 1;
 /// An experimental protocol number (RFC 3692), which ACLs are not expected to use.
 const UNUSED_PROTOCOL: u8 = 253;
 
@@ -34,7 +34,7 @@ impl RuleBudget {
 
     /// Subtracts the capacity that `rule` needs. Returns `None` if the rule would exceed the
     /// group's limits.
-    fn reserve(&mut self, rule: &GroupRule) -> Option<()> {
+    fn reserve_capacity(&mut self, rule: &GroupRule) -> Option<()> {
         let ranges = |ports: &[(u16, u16)]| ports.len().max(1);
         let pairs = ranges(&rule.rule.source_ports) * ranges(&rule.rule.destination_ports);
         let entries = self.entries.checked_sub(pairs * rule.policy_rule_count())?;
@@ -63,15 +63,15 @@ pub(super) fn split_into_batches(
     let mut batch: Vec<GroupRule> = Vec::new();
     let mut size: usize = 0;
     let mut omitted_lines = Vec::new();
-    let all: Vec<Rule> = rules.iter().map(|it| it.rule.clone()).collect();
+    let all: Vec<AclRule> = rules.iter().map(|it| it.rule.clone()).collect();
     let has_permit = |batch: &[GroupRule]| batch.iter().any(|it| it.rule.permit);
     for rule in rules {
         let reserved = usize::from(!rule.rule.permit && !has_permit(&batch));
-        if size + rule.policy_rule_count() + reserved > MAX_RULES {
+        if size + rule.policy_rule_count() + reserved > MAX_RULES_PER_ASSOCIATION {
             size = 0;
             batches.push(std::mem::take(&mut batch));
         }
-        if budget.reserve(&rule).is_none() {
+        if budget.reserve_capacity(&rule).is_none() {
             omitted_lines.push(rule.rule.line);
             omitted_lines.extend(rule.rule.merged_lines);
             continue;
@@ -86,7 +86,7 @@ pub(super) fn split_into_batches(
             continue;
         }
         let filler = any_permit.then(|| build_redundant_permit(&all)).flatten();
-        match filler.filter(|rule| budget.reserve(rule).is_some()) {
+        match filler.filter(|rule| budget.reserve_capacity(rule).is_some()) {
             Some(rule) => batch.push(rule),
             None => {
                 omitted_lines.extend(batch.iter().map(|it| it.rule.line));
@@ -102,21 +102,22 @@ pub(super) fn split_into_batches(
 
 /// Builds a host-to-host permit rule that does not change what is encrypted. The rule is a subset
 /// of an existing permit rule and overlaps no deny rule.
-fn build_redundant_permit(all: &[Rule]) -> Option<GroupRule> {
-    let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = all.iter().partition(|rule| rule.permit);
+fn build_redundant_permit(all: &[AclRule]) -> Option<GroupRule> {
+    let (permits, denies): (Vec<&AclRule>, Vec<&AclRule>) =
+        all.iter().partition(|rule| rule.permit);
     permits.into_iter().find_map(|permit| {
         let text = format!(
             "a subset of `{}`, because each SecurityAssociation needs a permit rule",
             permit.text
         );
-        sample_hosts(permit.source)
+        pick_host_addresses(permit.source)
             .flat_map(|source| {
                 let same = permit.destination.contains(&source).then_some(source);
                 same.into_iter()
-                    .chain(sample_hosts(permit.destination))
+                    .chain(pick_host_addresses(permit.destination))
                     .map(move |destination| (source, destination))
             })
-            .map(|(source, destination)| Rule {
+            .map(|(source, destination)| AclRule {
                 text: text.clone(),
                 protocol: permit.protocol.or(Some(UNUSED_PROTOCOL)),
                 source,
@@ -129,7 +130,7 @@ fn build_redundant_permit(all: &[Rule]) -> Option<GroupRule> {
 }
 
 /// Returns up to 12 host addresses in `net`, starting with its last address.
-fn sample_hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
+fn pick_host_addresses(net: IpNet) -> impl Iterator<Item = IpNet> {
     let last = IpNet::from(net.broadcast());
     let halves = (net.prefix_len()..net.max_prefix_len())
         .filter_map(move |length| net.subnets(length.saturating_add(1)).ok()?.next())
@@ -139,7 +140,7 @@ fn sample_hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
 
 /// Aggregates adjacent prefixes to reduce the number of rules. Only consecutive rules with the same
 /// action are merged.
-pub(super) fn aggregate_rules(rules: Vec<Rule>) -> Vec<Rule> {
+pub(super) fn aggregate_rules(rules: Vec<AclRule>) -> Vec<AclRule> {
     rules
         .chunk_by(|one, other| one.permit == other.permit)
         .flat_map(|run| {
@@ -151,11 +152,11 @@ pub(super) fn aggregate_rules(rules: Vec<Rule>) -> Vec<Rule> {
 
 /// Merges rules that differ only in one prefix. `side` selects either the source prefix or the
 /// destination prefix.
-fn merge_prefixes(rules: &[Rule], side: fn(&mut Rule) -> &mut IpNet) -> Vec<Rule> {
+fn merge_prefixes(rules: &[AclRule], side: fn(&mut AclRule) -> &mut IpNet) -> Vec<AclRule> {
     /// A set of rules that differ only in one address prefix. Holds the position of the first such
     /// rule in `rules`, and each rule with its prefix.
-    type MergeSet<'a> = (usize, Vec<(IpNet, &'a Rule)>);
-    let mut groups: BTreeMap<String, MergeSet<'_>> = BTreeMap::new();
+    type MergeableRules<'a> = (usize, Vec<(IpNet, &'a AclRule)>);
+    let mut groups: BTreeMap<String, MergeableRules<'_>> = BTreeMap::new();
     for (index, rule) in rules.iter().enumerate() {
         let mut rest = rule.clone();
         let net = std::mem::take(side(&mut rest));
@@ -177,7 +178,7 @@ fn merge_prefixes(rules: &[Rule], side: fn(&mut Rule) -> &mut IpNet) -> Vec<Rule
             let Some((_, first)) = parts.next() else {
                 continue;
             };
-            let mut rule = Rule::clone(first);
+            let mut rule = AclRule::clone(first);
             *side(&mut rule) = aggregate;
             for (_, part) in parts {
                 rule.merged_lines.push(part.line);

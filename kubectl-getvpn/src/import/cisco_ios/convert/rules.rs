@@ -5,39 +5,43 @@ use ipnet::IpNet;
 use operator_core::flow::format_port_ranges;
 
 use super::name::NameAllocator;
-use crate::import::cisco_ios::note::{Notes, Severity};
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
 use crate::import::cisco_ios::port::{TCP, UDP};
-use crate::import::cisco_ios::rule::Rule;
-use crate::import::yaml::Node;
+use crate::import::cisco_ios::rule::AclRule;
+use crate::import::yaml::YamlNode;
 
 /// An imported SecurityAssociation rule, which can be one-way or bidirectional.
 pub(super) struct GroupRule {
-    pub(super) rule: Rule,
+    pub(super) rule: AclRule,
     /// Whether the rule applies in one direction only (`mirror: Disabled` in the YAML output).
     pub(super) one_way: bool,
 }
 
 impl GroupRule {
     /// Creates a rule that matches only the direction given in `rule`.
-    pub(super) fn new_one_way(rule: Rule) -> Self {
-        let one_way = rule.needs_mirror();
+    pub(super) fn new_one_way(rule: AclRule) -> Self {
+        let one_way = rule.needs_reverse_rule();
         Self { rule, one_way }
     }
 
     /// Returns how many rules this rule occupies in the group policy. The result is 2 if the
     /// reverse direction gets a separate rule, and 1 otherwise.
     pub(super) fn policy_rule_count(&self) -> usize {
-        1 + usize::from(!self.one_way && self.rule.needs_mirror())
+        1 + usize::from(!self.one_way && self.rule.needs_reverse_rule())
     }
 }
 
 /// Merges adjacent forward and reverse rules into one bidirectional rule. Tells the user about each
 /// rule that has no reverse rule.
-pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
+pub(super) fn merge_forward_and_reverse_rules(
+    rules: Vec<AclRule>,
+    source: usize,
+    notes: &mut ImportNotes,
+) -> Vec<GroupRule> {
     let all = rules.clone();
     let mut merged: Vec<GroupRule> = Vec::new();
     for rule in rules {
-        if !rule.needs_mirror() {
+        if !rule.needs_reverse_rule() {
             merged.push(GroupRule::new_one_way(rule));
             continue;
         }
@@ -64,14 +68,14 @@ pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes)
 ///
 /// In an IOS member ACL, `deny` allows plaintext and `permit` blocks plaintext. A `deny` entry is
 /// omitted if it overlaps an earlier `permit` entry.
-pub(super) fn plaintext_flows(
-    rules: Vec<Rule>,
+pub(super) fn extract_plaintext_flows(
+    rules: Vec<AclRule>,
     fail_close: bool,
     source: usize,
-    notes: &mut Notes,
-) -> Vec<Rule> {
-    let mut blocked: Vec<Rule> = Vec::new();
-    let mut flows: Vec<Rule> = Vec::new();
+    notes: &mut ImportNotes,
+) -> Vec<AclRule> {
+    let mut blocked: Vec<AclRule> = Vec::new();
+    let mut flows: Vec<AclRule> = Vec::new();
     for rule in rules {
         let text = &rule.text;
         if rule.permit {
@@ -114,10 +118,11 @@ pub(super) fn plaintext_flows(
 /// Adds a rule's protocol, addresses and ports to a YAML mapping.
 ///
 /// The ACL keyword `any` becomes `0.0.0.0/0` or `::/0`, because an ACL covers only one IP version.
-fn with_selector_fields(node: Node, rule: &Rule) -> Node {
+fn add_traffic_selector_fields(node: YamlNode, rule: &AclRule) -> YamlNode {
     let ipv6 = matches!(rule.source, IpNet::V6(_));
-    let (word, number) = protocol_fields(rule.protocol, ipv6);
-    let ports = |ranges: &[(u16, u16)]| Node::string_list(format_port_ranges(ranges)).non_empty();
+    let (word, number) = protocol_name_or_number(rule.protocol, ipv6);
+    let ports =
+        |ranges: &[(u16, u16)]| YamlNode::string_list(format_port_ranges(ranges)).none_if_empty();
     node.with_optional_field("protocol", word)
         .with_optional_field("protocolNumber", number.map(i64::from))
         .with_field("source", rule.source.to_string())
@@ -127,7 +132,7 @@ fn with_selector_fields(node: Node, rule: &Rule) -> Node {
 }
 
 /// Returns the `protocol` name, or the `protocolNumber` if the protocol has no name.
-fn protocol_fields(number: Option<u8>, ipv6: bool) -> (Option<&'static str>, Option<u8>) {
+fn protocol_name_or_number(number: Option<u8>, ipv6: bool) -> (Option<&'static str>, Option<u8>) {
     match number {
         None => (None, None),
         Some(1) if !ipv6 => (Some("ICMP"), None),
@@ -141,12 +146,17 @@ fn protocol_fields(number: Option<u8>, ipv6: bool) -> (Option<&'static str>, Opt
     }
 }
 
-fn format_source_line_comment(rule: &Rule) -> String {
+fn format_source_line_comment(rule: &AclRule) -> String {
     format!("line {}: {}", rule.line, rule.text)
 }
 
 /// Builds a unique rule name from the ACL name and the entry's sequence number.
-fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut NameAllocator) -> String {
+fn allocate_rule_name(
+    list: &str,
+    rule: &AclRule,
+    index: usize,
+    names: &mut NameAllocator,
+) -> String {
     let sequence = rule.sequence.and_then(|it| usize::try_from(it).ok());
     let number = sequence.unwrap_or(index.saturating_add(1).saturating_mul(10));
     let list: String = list.chars().take(40).collect();
@@ -154,23 +164,24 @@ fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut NameAllocator) -
 }
 
 /// Builds the `rules` list of a SecurityAssociation.
-pub(super) fn build_rule_list(list: &str, rules: &[GroupRule]) -> Node {
+pub(super) fn build_rule_list(list: &str, rules: &[GroupRule]) -> YamlNode {
     let mut names = NameAllocator::default();
-    Node::list(rules.iter().enumerate().map(|(index, it)| {
+    YamlNode::list(rules.iter().enumerate().map(|(index, it)| {
         let action = if it.rule.permit { "Permit" } else { "Deny" };
-        let node = Node::mapping_with_name(rule_name(list, &it.rule, index, &mut names));
-        with_selector_fields(node.with_field("action", action), &it.rule)
+        let node =
+            YamlNode::mapping_with_name(allocate_rule_name(list, &it.rule, index, &mut names));
+        add_traffic_selector_fields(node.with_field("action", action), &it.rule)
             .with_optional_field("mirror", it.one_way.then_some("Disabled"))
             .with_comment(format_source_line_comment(&it.rule))
     }))
 }
 
 /// Builds a GroupMember flow list, or returns `None` if `flows` is empty.
-pub(super) fn build_flow_list(list: &str, flows: &[Rule]) -> Option<Node> {
+pub(super) fn build_flow_list(list: &str, flows: &[AclRule]) -> Option<YamlNode> {
     let mut names = NameAllocator::default();
     let nodes = flows.iter().enumerate().map(|(index, rule)| {
-        let node = Node::mapping_with_name(rule_name(list, rule, index, &mut names));
-        with_selector_fields(node, rule).with_comment(format_source_line_comment(rule))
+        let node = YamlNode::mapping_with_name(allocate_rule_name(list, rule, index, &mut names));
+        add_traffic_selector_fields(node, rule).with_comment(format_source_line_comment(rule))
     });
-    Node::list(nodes).non_empty()
+    YamlNode::list(nodes).none_if_empty()
 }

@@ -1,8 +1,8 @@
 //! Converts key lifetimes, rekey lead time and retransmission settings, adjusting them to be
 //! mutually consistent.
 
-use crate::import::cisco_ios::device::{Device, Lifetimes, SaIpsecBlock, ServerLocalBlock};
-use crate::import::cisco_ios::note::{Notes, Severity};
+use crate::import::cisco_ios::device::{Device, SaIpsecBlock, SaLifetimes, ServerLocalBlock};
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
 
 /// The allowed range of a setting, as (display name, minimum, maximum).
 type SettingLimits = (&'static str, i64, i64);
@@ -41,16 +41,16 @@ impl TimingSettings {
     ///
     /// The lead time plus the key activation and deactivation delays must be less than the shortest
     /// traffic key lifetime.
-    pub(super) fn adjust_for_no_prestaged_keys(
+    pub(super) fn fit_lead_time_to_key_lifetime(
         mut self,
         device: &Device,
         server: &ServerLocalBlock,
-        notes: &mut Notes,
+        notes: &mut ImportNotes,
     ) -> Self {
         let traffic = self.traffic_seconds.unwrap_or(DEFAULT_TEK_LIFETIME_SECONDS);
         let sa_lifetimes = server.associations.iter();
         let sa_lifetimes = sa_lifetimes
-            .filter_map(|association| association_lifetimes(device, association, notes).0);
+            .filter_map(|association| resolve_sa_lifetimes(device, association, notes).0);
         let defaults = crds::v1alpha1::Traffic::default();
         let delays = defaults.activation_delay_seconds + defaults.deactivation_delay_seconds;
         let remaining = sa_lifetimes.fold(traffic, i64::min) - i64::from(delays);
@@ -66,7 +66,7 @@ fn clamp_with_note(
     (line, value): (usize, i64),
     limits: SettingLimits,
     source: usize,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> i64 {
     let (setting, min, max) = limits;
     let clamped = value.clamp(min, max);
@@ -80,10 +80,10 @@ fn clamp_with_note(
 
 /// Returns the SA lifetimes of an `sa ipsec` block as (seconds, kilobytes). They come from the
 /// block's IPsec profile.
-pub(super) fn association_lifetimes(
+pub(super) fn resolve_sa_lifetimes(
     device: &Device,
     association: &SaIpsecBlock,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> (Option<i64>, Option<i64>) {
     let name = association.profile.as_ref();
     let profile = name.and_then(|(_, name)| device.ipsec_profiles.get(name));
@@ -93,9 +93,9 @@ pub(super) fn association_lifetimes(
 
 /// Clamps the time and volume lifetimes of an SA to their allowed ranges.
 fn clamp_lifetimes(
-    configured: Lifetimes,
+    configured: SaLifetimes,
     source: usize,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> (Option<i64>, Option<i64>) {
     let seconds = |it| clamp_with_note(it, TEK_LIFETIME_LIMITS, source, notes);
     let seconds = configured.seconds.map(seconds);
@@ -105,7 +105,11 @@ fn clamp_lifetimes(
     (seconds, volume)
 }
 
-fn clamp_kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &mut Notes) -> i64 {
+fn clamp_kilobytes(
+    (line, value): (usize, Option<i64>),
+    source: usize,
+    notes: &mut ImportNotes,
+) -> i64 {
     match value {
         Some(value) => clamp_with_note((line, value), KILOBYTE_LIFETIME_LIMITS, source, notes),
         None => {
@@ -123,14 +127,14 @@ fn clamp_kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &m
 pub(super) fn convert(
     device: &Device,
     server: &ServerLocalBlock,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> TimingSettings {
     let source = device.source;
     let (traffic_seconds, traffic_kilobytes) = clamp_lifetimes(device.lifetimes, source, notes);
     let sa_lifetimes: Vec<Option<i64>> = server
         .associations
         .iter()
-        .map(|association| association_lifetimes(device, association, notes).0)
+        .map(|association| resolve_sa_lifetimes(device, association, notes).0)
         .collect();
     // Check whether the default TEK lifetime is unused because every SA overrides it. A KEK must
     // last at least as long as any TEK. To meet this requirement, prefer lowering an unused default

@@ -21,12 +21,12 @@ impl DeviceParser<'_> {
         let name = statement.word(if ipv6 { 2 } else { 3 });
         let list = self.device.access_lists.entry(name.to_owned()).or_default();
         for line in &statement.children {
-            let sequence = line.parse::<u32>(0);
+            let sequence = line.parse_word::<u32>(0);
             let at = usize::from(sequence.is_some());
             let read = if standard {
-                acl_entry::parse_standard(line.line, sequence, line.words_from(at))
+                acl_entry::parse_standard_acl_entry(line.line, sequence, line.words_from(at))
             } else {
-                acl_entry::parse_extended(line.line, sequence, line.words_from(at), ipv6)
+                acl_entry::parse_extended_acl_entry(line.line, sequence, line.words_from(at), ipv6)
             };
             match read {
                 Ok(entry) => list.entries.push(entry),
@@ -81,14 +81,16 @@ impl DeviceParser<'_> {
 /// Parses one line of a network object group into prefixes.
 fn parse_networks(line: &Statement) -> Option<Vec<IpNet>> {
     let net = match line.word(0).to_ascii_lowercase().as_str() {
-        "range" => return address::range_prefixes(line.parse(1)?, line.parse(2)?),
-        "host" => line.parse::<IpAddr>(1)?.into(),
-        "any" => address::match_all_prefix(false),
+        "range" => {
+            return address::address_range_to_prefixes(line.parse_word(1)?, line.parse_word(2)?);
+        }
+        "host" => line.parse_word::<IpAddr>(1)?.into(),
+        "any" => address::any_address_prefix(false),
         prefix if prefix.contains('/') || line.word(1).starts_with('/') => {
             let net: Ipv4Net = format!("{prefix}{}", line.word(1)).parse().ok()?;
             net.trunc().into()
         }
-        _ => address::prefix_from_netmask(line.parse(0)?, line.parse(1)?)?,
+        _ => address::prefix_from_netmask(line.parse_word(0)?, line.parse_word(1)?)?,
     };
     Some(vec![net])
 }

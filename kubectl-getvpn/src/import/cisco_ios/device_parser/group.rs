@@ -2,7 +2,7 @@
 
 use super::DeviceParser;
 use crate::import::cisco_ios::device::{
-    Group, GroupIdentity, ReplayProtection, SaIpsecBlock, ServerLocalBlock,
+    GdoiGroupBlock, GroupIdentity, ReplayProtection, SaIpsecBlock, ServerLocalBlock,
 };
 use crate::import::cisco_ios::statement::Statement;
 
@@ -20,11 +20,11 @@ impl DeviceParser<'_> {
         if name.is_empty() {
             return self.report_unrecognised_command(statement);
         }
-        let mut group = Group {
+        let mut group = GdoiGroupBlock {
             line: statement.line,
             name,
             command: statement.redacted_text(),
-            ..Group::default()
+            ..GdoiGroupBlock::default()
         };
         for line in &statement.children {
             self.parse_group_line(&mut group, line);
@@ -32,7 +32,7 @@ impl DeviceParser<'_> {
         self.device.groups.push(group);
     }
 
-    fn parse_group_line(&mut self, group: &mut Group, line: &Statement) {
+    fn parse_group_line(&mut self, group: &mut GdoiGroupBlock, line: &Statement) {
         let word = |index| line.word(index).to_ascii_lowercase();
         if let ("server", "address" | "hostname")
         | ("client", "protocol" | "rekey" | "transform-sets") =
@@ -46,13 +46,13 @@ impl DeviceParser<'_> {
             }
         }
         match (word(0).as_str(), word(1).as_str()) {
-            ("identity", "number") if let Some(number) = line.parse(2) => {
+            ("identity", "number") if let Some(number) = line.parse_word(2) => {
                 group.identity = Some(GroupIdentity::Number(number));
             }
             ("identity", "address") if let Ok(address) = line.last_word().parse() => {
                 group.identity = Some(GroupIdentity::Address(address));
             }
-            ("server", "local") => group.server = Some(self.parse_server(line)),
+            ("server", "local") => group.server = Some(self.parse_server_local_block(line)),
             ("server", "address") if let Ok(address) = line.last_word().parse() => {
                 group.key_servers.push((line.line, address));
             }
@@ -85,7 +85,7 @@ impl DeviceParser<'_> {
     }
 
     /// Parses a `server local` block.
-    fn parse_server(&mut self, statement: &Statement) -> ServerLocalBlock {
+    fn parse_server_local_block(&mut self, statement: &Statement) -> ServerLocalBlock {
         let mut server = ServerLocalBlock {
             line: statement.line,
             ..ServerLocalBlock::default()
@@ -93,7 +93,7 @@ impl DeviceParser<'_> {
         for line in &statement.children {
             let word = |index| line.word(index).to_ascii_lowercase();
             match (word(0).as_str(), word(1).as_str()) {
-                ("rekey", _) => self.parse_rekey(&mut server, line),
+                ("rekey", _) => self.parse_rekey_command(&mut server, line),
                 ("no", "rekey") if line.starts_with(&["no", "rekey", "transport", "unicast"]) => {
                     server.unicast = false;
                 }
@@ -104,9 +104,9 @@ impl DeviceParser<'_> {
                     server.authorization_identity = Some(line.line_and_referenced_name());
                 }
                 ("sa", "receive-only") => server.receive_only = true,
-                ("sa", "ipsec") => server.associations.push(self.parse_association(line)),
+                ("sa", "ipsec") => server.associations.push(self.parse_sa_ipsec_block(line)),
                 ("address", _) => server.address = line.last_word().parse().ok(),
-                ("redundancy", _) => self.parse_redundancy(&mut server, line),
+                ("redundancy", _) => self.parse_redundancy_block(&mut server, line),
                 ("registration", "interface") => self.report_not_imported(
                     line,
                     "key servers accept registrations on every interface",
@@ -138,22 +138,27 @@ impl DeviceParser<'_> {
         server
     }
 
-    fn parse_rekey(&mut self, server: &mut ServerLocalBlock, line: &Statement) {
+    fn parse_rekey_command(&mut self, server: &mut ServerLocalBlock, line: &Statement) {
         match line.word(1).to_ascii_lowercase().as_str() {
             "transport" => server.unicast = line.word_is(2, "unicast"),
             "address" => server.rekey_address = Some(line.line_and_referenced_name()),
             "lifetime" => {
                 let unit = if line.word_is(2, "days") { 86_400 } else { 1 };
-                match line.parse::<i64>(3).and_then(|it| it.checked_mul(unit)) {
+                match line
+                    .parse_word::<i64>(3)
+                    .and_then(|it| it.checked_mul(unit))
+                {
                     Some(seconds) => server.rekey_lifetime = Some((line.line, seconds)),
                     None => self.report_unrecognised_command(line),
                 }
             }
-            "retransmit" if let Some(period) = line.parse(2) => {
-                let number = line.find("number").and_then(|at| line.parse(at + 1));
+            "retransmit" if let Some(period) = line.parse_word(2) => {
+                let number = line
+                    .find_keyword("number")
+                    .and_then(|at| line.parse_word(at + 1));
                 // Default to 2 retransmissions, as IOS does.
                 server.retransmit = Some((line.line, period, number.unwrap_or(2)));
-                if line.find("periodic").is_some() {
+                if line.find_keyword("periodic").is_some() {
                     let reason = "rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed";
                     self.report_changed_behaviour(line, reason);
                 }
@@ -186,11 +191,11 @@ impl DeviceParser<'_> {
         }
     }
 
-    fn parse_redundancy(&mut self, server: &mut ServerLocalBlock, statement: &Statement) {
+    fn parse_redundancy_block(&mut self, server: &mut ServerLocalBlock, statement: &Statement) {
         server.redundancy = true;
         for line in &statement.children {
             if line.starts_with(&["local", "priority"]) {
-                match line.parse(2) {
+                match line.parse_word(2) {
                     Some(priority) => server.priority = Some((line.line, priority)),
                     None => self.report_unrecognised_command(line),
                 }
@@ -211,10 +216,10 @@ impl DeviceParser<'_> {
     }
 
     /// Parses an `sa ipsec NUMBER` block.
-    fn parse_association(&mut self, statement: &Statement) -> SaIpsecBlock {
+    fn parse_sa_ipsec_block(&mut self, statement: &Statement) -> SaIpsecBlock {
         let mut association = SaIpsecBlock {
             line: statement.line,
-            number: statement.parse(2).unwrap_or(0),
+            number: statement.parse_word(2).unwrap_or(0),
             ..SaIpsecBlock::default()
         };
         for line in &statement.children {
@@ -236,7 +241,10 @@ impl DeviceParser<'_> {
                 } else {
                     (3, 1000)
                 };
-                match line.parse::<i64>(at).and_then(|it| it.checked_mul(unit)) {
+                match line
+                    .parse_word::<i64>(at)
+                    .and_then(|it| it.checked_mul(unit))
+                {
                     Some(window) => association.replay = Some(ReplayProtection::Time(window)),
                     None => self.report_unrecognised_command(line),
                 }

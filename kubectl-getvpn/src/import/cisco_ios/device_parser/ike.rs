@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 
 use super::DeviceParser;
-use crate::import::cisco_ios::device::{CryptoIdentity, IkePolicy, Keepalive};
+use crate::import::cisco_ios::device::{CryptoIdentity, DeadPeerDetectionSettings, IkePolicy};
 use crate::import::cisco_ios::statement::Statement;
 
 /// Base priority number for IKEv2 proposals, because IOS does not number them. The high value sorts
@@ -17,14 +17,14 @@ fn parse_psk_peer_address(statement: &Statement) -> Option<Ipv4Addr> {
     // Find the last `address` keyword. An earlier occurrence could be the text of the pre-shared
     // key.
     let at = (4..statement.words.len()).rfind(|at| statement.word_is(*at, "address"))?;
-    let address: Ipv4Addr = statement.parse(at + 1)?;
-    let mask = statement.parse(at + 2).unwrap_or(Ipv4Addr::BROADCAST);
+    let address: Ipv4Addr = statement.parse_word(at + 1)?;
+    let mask = statement.parse_word(at + 2).unwrap_or(Ipv4Addr::BROADCAST);
     (mask.is_broadcast() && !address.is_unspecified()).then_some(address)
 }
 
 impl DeviceParser<'_> {
     /// Parses a `crypto isakmp …` command.
-    pub(super) fn parse_isakmp(&mut self, statement: &Statement) {
+    pub(super) fn parse_isakmp_command(&mut self, statement: &Statement) {
         match statement.word(2).to_ascii_lowercase().as_str() {
             "policy" => self.parse_isakmp_policy(statement),
             "key" => {
@@ -52,7 +52,9 @@ impl DeviceParser<'_> {
     fn parse_isakmp_policy(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
-            number: statement.parse(3).unwrap_or(FALLBACK_IKE_POLICY_PRIORITY),
+            number: statement
+                .parse_word(3)
+                .unwrap_or(FALLBACK_IKE_POLICY_PRIORITY),
             // Default to certificate authentication, as IOS does.
             pre_shared: Some(false),
             ..IkePolicy::default()
@@ -70,8 +72,8 @@ impl DeviceParser<'_> {
                         "members can authenticate only by certificate or by pre-shared key",
                     ),
                 },
-                "group" => policy.group = line.parse(1),
-                "lifetime" => policy.lifetime = line.parse(1),
+                "group" => policy.group = line.parse_word(1),
+                "lifetime" => policy.lifetime = line.parse_word(1),
                 "no" => {}
                 _ => self.report_unrecognised_command(line),
             }
@@ -94,7 +96,7 @@ impl DeviceParser<'_> {
                 "encryption" => policy.encryption = first(),
                 "prf" => policy.hash = first(),
                 "integrity" => policy.hash = policy.hash.take().or_else(first),
-                "group" => policy.group = line.parse(1),
+                "group" => policy.group = line.parse_word(1),
                 "no" => {}
                 _ => self.report_unrecognised_command(line),
             }
@@ -130,14 +132,14 @@ impl DeviceParser<'_> {
 
     /// Parses `crypto isakmp keepalive SECONDS [RETRY] [periodic | on-demand]`.
     fn parse_keepalive(&mut self, statement: &Statement) {
-        let Some(seconds) = statement.parse(3) else {
+        let Some(seconds) = statement.parse_word(3) else {
             return self.report_unrecognised_command(statement);
         };
-        self.device.ike.keepalive = Some(Keepalive {
+        self.device.ike.keepalive = Some(DeadPeerDetectionSettings {
             line: statement.line,
             seconds,
-            retry: statement.parse(4),
-            periodic: statement.find("periodic").is_some(),
+            retry: statement.parse_word(4),
+            periodic: statement.find_keyword("periodic").is_some(),
         });
     }
 

@@ -1,7 +1,7 @@
 //! Parses IPsec transform sets, profiles and global lifetimes.
 
 use super::DeviceParser;
-use crate::import::cisco_ios::device::{IpsecProfile, Lifetimes, TransformSet};
+use crate::import::cisco_ios::device::{IpsecProfile, SaLifetimes, TransformSet};
 use crate::import::cisco_ios::statement::Statement;
 
 impl DeviceParser<'_> {
@@ -60,7 +60,7 @@ impl DeviceParser<'_> {
     }
 
     /// Parses a global `crypto ipsec security-association …` command, which applies to all groups.
-    pub(super) fn parse_ipsec_global(&mut self, statement: &Statement) {
+    pub(super) fn parse_global_sa_setting(&mut self, statement: &Statement) {
         if statement.word_is(3, "lifetime") {
             if parse_lifetime(statement, 4, &mut self.device.lifetimes).is_none() {
                 self.report_unrecognised_command(statement);
@@ -77,8 +77,8 @@ impl DeviceParser<'_> {
 
 /// Parses `seconds N`, `days N`, `kilobytes N` or `kilobytes disable` into `lifetimes`. Returns
 /// `None` for other input.
-fn parse_lifetime(statement: &Statement, at: usize, lifetimes: &mut Lifetimes) -> Option<()> {
-    let (line, number) = (statement.line, statement.parse::<i64>(at + 1));
+fn parse_lifetime(statement: &Statement, at: usize, lifetimes: &mut SaLifetimes) -> Option<()> {
+    let (line, number) = (statement.line, statement.parse_word::<i64>(at + 1));
     match statement.word(at).to_ascii_lowercase().as_str() {
         "seconds" => lifetimes.seconds = Some((line, number?)),
         "days" => lifetimes.seconds = Some((line, number?.checked_mul(86_400)?)),

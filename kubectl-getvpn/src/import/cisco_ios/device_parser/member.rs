@@ -21,8 +21,8 @@ impl DeviceParser<'_> {
         } else if gdoi(at + 1) && statement.word_is(at + 2, "fail-close") {
             self.parse_fail_close(name, statement);
         } else if gdoi(at + 2) {
-            self.parse_gdoi_entry(name, statement);
-        } else if statement.parse::<u32>(at + 1).is_some() {
+            self.parse_gdoi_crypto_map_entry(name, statement);
+        } else if statement.parse_word::<u32>(at + 1).is_some() {
             self.report_not_imported(
                 statement,
                 "this entry is for a point-to-point tunnel; only group members are imported",
@@ -30,7 +30,7 @@ impl DeviceParser<'_> {
         }
     }
 
-    fn parse_gdoi_entry(&mut self, name: String, statement: &Statement) {
+    fn parse_gdoi_crypto_map_entry(&mut self, name: String, statement: &Statement) {
         let mut map = CryptoMap {
             line: statement.line,
             name,
@@ -93,9 +93,9 @@ impl DeviceParser<'_> {
             } else if line.starts_with(&["tunnel", "protection"]) {
                 interface.tunnel_protection = Some(line.line);
             } else if line.starts_with(&["ip", "address"]) && !line.word_is(4, "secondary") {
-                interface.address = line.parse(2);
+                interface.address = line.parse_word(2);
             } else if line.starts_with(&["ip", "mtu"]) {
-                interface.mtu = line.parse(2).map(|mtu| (line.line, mtu));
+                interface.mtu = line.parse_word(2).map(|mtu| (line.line, mtu));
             }
         }
         if interface.crypto_map.is_empty() {

@@ -1,6 +1,6 @@
 //! Command patterns for each IOS configuration mode.
 
-use super::Mode;
+use super::ConfigMode;
 
 /// The command patterns of a mode. `*` matches any one word and `.` matches the end of the line.
 /// Without `.`, more words may follow.
@@ -160,7 +160,7 @@ const INTERFACE_COMMANDS: CommandPatterns = &[
 
 /// Keywords that start global IOS commands unrelated to GET VPN. The importer also ignores their
 /// subcommands.
-pub(super) const UNRELATED_KEYWORDS: &str = "\
+pub(super) const NON_GETVPN_KEYWORDS: &str = "\
     aaa alias app-hosting appfw archive arp banner boot bridge call call-home card cdp cef chat-script \
     class-map clock cns config-register control-plane controller crypto device-tracking dial-peer dialer \
     diagnostic dot11 dot1x dspfarm eem enable errdisable ethernet event exception facility-alarm fhrp file \
@@ -174,11 +174,11 @@ pub(super) const UNRELATED_KEYWORDS: &str = "\
     upgrade username version virtual-service virtual-template vlan voice voice-card voice-port vpdn \
     vpdn-group vrf vstack vtp vty-async webvpn x25 xconnect zone zone-pair";
 /// The keywords in `NON_GETVPN_KEYWORDS` that can also appear inside an IOS `interface` block.
-pub(super) const UNRELATED_INTERFACE_KEYWORDS: &str = "\
+pub(super) const NON_GETVPN_INTERFACE_KEYWORDS: &str = "\
     arp bridge cdp crypto dialer dot1x ethernet frame-relay ip ipv6 isdn lldp logging mac mop mpls ntp \
     platform power ppp priority-list service snmp spanning-tree standby switch udld vrf xconnect zone";
 
-impl Mode {
+impl ConfigMode {
     /// Returns the command patterns of this mode.
     pub(super) fn commands(self) -> CommandPatterns {
         match self {

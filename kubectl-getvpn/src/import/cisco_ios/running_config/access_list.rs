@@ -1,14 +1,14 @@
 //! Maintains ACL entries in sequence number order.
 
 use super::RunningConfig;
-use crate::import::cisco_ios::grammar::Mode;
+use crate::import::cisco_ios::grammar::ConfigMode;
 use crate::import::cisco_ios::statement::Statement;
 
 /// Increment between automatically assigned ACL sequence numbers.
 const ACL_SEQUENCE_INCREMENT: u32 = 10;
 
 /// Parses the word at `index` as an ACL number or a sequence number.
-pub(super) fn number_at(words: &[String], index: usize) -> Option<u32> {
+pub(super) fn parse_number_at(words: &[String], index: usize) -> Option<u32> {
     words.get(index)?.parse().ok()
 }
 
@@ -30,8 +30,8 @@ impl RunningConfig {
     /// Inserts an entry into the current ACL in sequence number order.
     pub(super) fn insert_acl_entry(&mut self, line: usize, words: Vec<String>) {
         let depth = self.mode_path.len();
-        let entries = &mut self.statement_at(depth).children;
-        let number = number_at(&words, 0);
+        let entries = &mut self.enclosing_block_at_depth(depth).children;
+        let number = parse_number_at(&words, 0);
         if is_remark(&words) {
             return;
         }
@@ -65,10 +65,11 @@ impl RunningConfig {
     }
 
     /// Applies `ip access-list resequence NAME START STEP`.
-    pub(super) fn resequence(&mut self, words: &[String]) {
+    pub(super) fn renumber_acl_entries(&mut self, words: &[String]) {
         let [mut sequence, step] =
-            [4, 5].map(|index| number_at(words, index).unwrap_or(ACL_SEQUENCE_INCREMENT));
-        let named = |it: &Statement| it.mode == Mode::AccessList && it.words.last() == words.get(3);
+            [4, 5].map(|index| parse_number_at(words, index).unwrap_or(ACL_SEQUENCE_INCREMENT));
+        let named =
+            |it: &Statement| it.mode == ConfigMode::AccessList && it.words.last() == words.get(3);
         let lists = self.root.children.iter_mut().filter(|it| named(it));
         for entry in lists.flat_map(|list| &mut list.children) {
             if let Some(first) = entry.words.first_mut()

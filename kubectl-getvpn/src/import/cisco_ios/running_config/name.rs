@@ -1,18 +1,18 @@
 //! Canonical names for configuration blocks and interfaces.
 
-use crate::import::cisco_ios::grammar::Mode;
+use crate::import::cisco_ios::grammar::ConfigMode;
 
 /// Returns the words that identify an IOS configuration block. Within one mode, commands with the
 /// same identifier refer to the same block.
-pub(super) fn block_key(mode: Mode, words: &[String]) -> Vec<String> {
+pub(super) fn config_block_id(mode: ConfigMode, words: &[String]) -> Vec<String> {
     let tail = |from: usize| words.get(from..).unwrap_or_default().to_vec();
     match mode {
         // Drop the first three words, because `crypto gdoi group` and `crypto gkm group` are
         // synonyms.
-        Mode::Group => tail(3),
-        Mode::Interface => vec![canonical_interface_name(&tail(1).concat())],
-        Mode::TransformSet => tail(3).into_iter().take(1).collect(),
-        Mode::CryptoMap => {
+        ConfigMode::Group => tail(3),
+        ConfigMode::Interface => vec![canonical_interface_name(&tail(1).concat())],
+        ConfigMode::TransformSet => tail(3).into_iter().take(1).collect(),
+        ConfigMode::CryptoMap => {
             let map: Vec<String> = tail(2).into_iter().filter(|word| word != "ipv6").collect();
             let fail_close = map.iter().any(|word| word == "fail-close");
             map.into_iter()

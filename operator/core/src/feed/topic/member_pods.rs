@@ -8,12 +8,12 @@ use std::time::Instant;
 use crds::feed::{JoinRequest, PortMapping};
 use crds::v1alpha1::MigrationStep;
 
-use super::{ADDRESS_ACK_TIMEOUT, AddressAckWait, PodEntry, Subscriber, Topic};
+use super::{ADDRESS_ACK_TIMEOUT, AddressAckWait, MemberPodEntry, MembershipTopic, Subscriber};
 use crate::feed::{ClusterState, PublishedMemberPod};
 
 /// A group's member pods in one namespace.
 #[derive(Debug, Default)]
-pub(super) struct NamespaceRoster {
+pub(super) struct NamespaceMemberPods {
     revision: Option<u64>,
     uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
@@ -26,10 +26,10 @@ pub(super) struct NamespaceRoster {
 /// stream that carried it.
 type PendingJoins = HashMap<String, Vec<(u64, JoinRequest)>>;
 
-impl Topic {
+impl MembershipTopic {
     /// Updates the list of member pods from `cluster` and processes pending join requests. Returns
     /// the UIDs of the removed pods.
-    pub(super) fn update_roster(
+    pub(super) fn update_member_pods(
         &mut self,
         cluster: &ClusterState,
         now: Instant,
@@ -78,7 +78,7 @@ impl Topic {
     fn update_pod(
         &mut self,
         pod: &PublishedMemberPod,
-        roster: &mut NamespaceRoster,
+        roster: &mut NamespaceMemberPods,
         joins: &mut PendingJoins,
         now: Instant,
     ) {
@@ -95,10 +95,10 @@ impl Topic {
         let entry = self
             .pods
             .entry(pod.uid.clone())
-            .or_insert_with(|| PodEntry {
+            .or_insert_with(|| MemberPodEntry {
                 namespace: pod.namespace.clone(),
                 name: pod.name.clone(),
-                ..PodEntry::default()
+                ..MemberPodEntry::default()
             });
         for (id, join) in joins.remove(&pod.uid).unwrap_or_default() {
             if matches!(self.streams.get(&id), Some(Subscriber::Agent { node }) if *node != pod.node)
@@ -109,7 +109,7 @@ impl Topic {
             (entry.stream, entry.agent_addresses) = (Some(id), join.addresses);
             if !join.confirmed {
                 let due = now + ADDRESS_ACK_TIMEOUT;
-                self.barriers
+                self.pending_address_acks
                     .insert(pod.uid.clone(), AddressAckWait { due, behind: None });
             }
         }

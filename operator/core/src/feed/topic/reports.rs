@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::Report;
+use crds::feed::TrafficReport;
 use crds::v1alpha1::MigrationStep;
 
-use super::Topic;
+use super::MembershipTopic;
 
 /// A snapshot of a member pod, including its addresses, migration step and latest status report.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,15 +30,23 @@ pub struct PodState<'a> {
     pub applied: u64,
     /// The pod's latest status report and the report's age. Reports from earlier connections to the
     /// operator are ignored.
-    pub report: Option<(&'a Report, Duration)>,
+    pub report: Option<(&'a TrafficReport, Duration)>,
 }
 
-impl Topic {
-    pub(super) fn handle_report(&mut self, id: u64, uid: String, report: Report, now: Instant) {
+impl MembershipTopic {
+    pub(super) fn handle_report(
+        &mut self,
+        id: u64,
+        uid: String,
+        report: TrafficReport,
+        now: Instant,
+    ) {
         let entry = self.pods.get(&uid);
         let has_joined = entry.is_some_and(|it| it.stream == Some(id))
             || self.joins.contains_key(&(id, uid.clone()));
-        if !has_joined || report.flows.len().max(report.problems.len()) > Report::MAX_LIST_LEN {
+        if !has_joined
+            || report.flows.len().max(report.problems.len()) > TrafficReport::MAX_LIST_LEN
+        {
             return;
         }
         let reports = self.reports.entry(id).or_default();

@@ -33,7 +33,7 @@ pub(super) const SEALING_KEY_DIRECTORY: &str = "/run/getvpn/sealing";
 /// Builds the ConfigMap that holds the configuration file.
 pub(super) fn build_config_map(inputs: &KeyServerInputs) -> ConfigMap {
     ConfigMap {
-        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
+        metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
         data: Some(BTreeMap::from([(
             CONFIG_FILE_NAME.to_owned(),
             render_yaml(inputs),

@@ -14,9 +14,9 @@ use crate::key_server::inputs::KeyServerInputs;
 /// Name of the container of a key server.
 pub const CONTAINER_NAME: &str = "key-server";
 /// Environment variable with the key server's name.
-const NAME_VARIABLE: &str = "GETVPN_NAME";
+const SERVER_NAME_ENV_VAR: &str = "GETVPN_NAME";
 /// Environment variable with the key server's comma-separated IP addresses.
-const ADDRESSES_VARIABLE: &str = "GETVPN_ADDRESSES";
+const SERVER_ADDRESSES_ENV_VAR: &str = "GETVPN_ADDRESSES";
 
 pub(super) fn build(inputs: &KeyServerInputs) -> Container {
     let file = format!("{CONFIG_DIRECTORY}/{CONFIG_FILE_NAME}");
@@ -56,12 +56,14 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Container {
 
 fn build_env_vars(inputs: &KeyServerInputs) -> Vec<EnvVar> {
     let mut variables = vec![
-        field_ref_env_var(NAME_VARIABLE, "metadata.name"),
-        field_ref_env_var(ADDRESSES_VARIABLE, "status.podIPs"),
+        build_field_ref_env_var(SERVER_NAME_ENV_VAR, "metadata.name"),
+        build_field_ref_env_var(SERVER_ADDRESSES_ENV_VAR, "status.podIPs"),
     ];
     if let Some(collector) = &inputs.traces {
-        let pod = format!("$({NAME_VARIABLE})");
-        let trace_variables = collector.env_vars(&inputs.namespace, &pod).into_iter();
+        let pod = format!("$({SERVER_NAME_ENV_VAR})");
+        let trace_variables = collector
+            .build_otel_env_vars(&inputs.namespace, &pod)
+            .into_iter();
         variables.extend(trace_variables.map(|(name, value)| EnvVar {
             name: name.to_owned(),
             value: Some(value),
@@ -80,7 +82,7 @@ fn build_container_port(name: &str, protocol: &str, number: u16) -> ContainerPor
     }
 }
 
-fn field_ref_env_var(name: &str, path: &str) -> EnvVar {
+fn build_field_ref_env_var(name: &str, path: &str) -> EnvVar {
     EnvVar {
         name: name.to_owned(),
         value_from: Some(EnvVarSource {

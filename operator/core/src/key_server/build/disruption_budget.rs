@@ -11,10 +11,10 @@ use crate::names;
 /// server adds no availability and can always be evicted.
 pub(super) fn build(inputs: &KeyServerInputs) -> PodDisruptionBudget {
     PodDisruptionBudget {
-        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
+        metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(PodDisruptionBudgetSpec {
             max_unavailable: Some(IntOrString::Int(1)),
-            selector: Some(meta::selector(inputs)),
+            selector: Some(meta::key_server_pod_selector(inputs)),
             unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
             ..PodDisruptionBudgetSpec::default()
         }),

@@ -4,29 +4,29 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, 
 
 use crate::key_server::inputs::KeyServerInputs;
 use crate::labels;
-use crate::network_policies::transport::label_selector;
+use crate::network_policies::transport::build_label_selector;
 
 /// Returns the name, namespace, labels and owner reference for one of a group's objects.
-pub fn object_meta(inputs: &KeyServerInputs, name: String) -> ObjectMeta {
+pub fn build_object_meta(inputs: &KeyServerInputs, name: String) -> ObjectMeta {
     ObjectMeta {
         name: Some(name),
         namespace: Some(inputs.namespace.clone()),
-        ..common_metadata(&inputs.group, &inputs.uid)
+        ..build_common_metadata(&inputs.group, &inputs.uid)
     }
 }
 
 /// Returns the labels and the owner reference that all objects of a group share.
-pub fn common_metadata(group: &str, uid: &str) -> ObjectMeta {
+pub fn build_common_metadata(group: &str, uid: &str) -> ObjectMeta {
     ObjectMeta {
         labels: Some(labels::for_group(group)),
-        owner_references: Some(vec![owner_reference(group, uid)]),
+        owner_references: Some(vec![build_group_owner_reference(group, uid)]),
         ..ObjectMeta::default()
     }
 }
 
 /// Returns an owner reference to the group. Kubernetes garbage-collects the owned objects when the
 /// group is deleted.
-pub fn owner_reference(group: &str, uid: &str) -> OwnerReference {
+pub fn build_group_owner_reference(group: &str, uid: &str) -> OwnerReference {
     OwnerReference {
         api_version: format!("{}/{}", crds::GROUP, crds::VERSION),
         kind: "GetVpnGroup".to_owned(),
@@ -38,6 +38,6 @@ pub fn owner_reference(group: &str, uid: &str) -> OwnerReference {
 }
 
 /// Returns the label selector for the group's key server pods.
-pub(super) fn selector(inputs: &KeyServerInputs) -> LabelSelector {
-    label_selector(labels::for_key_server_pods(&inputs.group))
+pub(super) fn key_server_pod_selector(inputs: &KeyServerInputs) -> LabelSelector {
+    build_label_selector(labels::for_key_server_pods(&inputs.group))
 }

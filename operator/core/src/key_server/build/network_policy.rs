@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::{
 
 use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta};
 use crate::key_server::inputs::KeyServerInputs;
-use crate::network_policies::transport::{build_policy_port, label_selector};
+use crate::network_policies::transport::{build_label_selector, build_policy_port};
 use crate::{labels, names};
 
 /// Builds the key servers' NetworkPolicy.
@@ -23,12 +23,12 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
         }
     };
     let key_servers = NetworkPolicyPeer {
-        pod_selector: Some(meta::selector(inputs)),
+        pod_selector: Some(meta::key_server_pod_selector(inputs)),
         ..NetworkPolicyPeer::default()
     };
     let namespace = [("kubernetes.io/metadata.name", &*inputs.operator_namespace)];
     let operator = NetworkPolicyPeer {
-        namespace_selector: Some(label_selector(labels::from_pairs(&namespace))),
+        namespace_selector: Some(build_label_selector(labels::from_pairs(&namespace))),
         ..NetworkPolicyPeer::default()
     };
     let open = vec![
@@ -37,9 +37,9 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
         build_policy_port("TCP", METRICS_PORT),
     ];
     NetworkPolicy {
-        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
+        metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(NetworkPolicySpec {
-            pod_selector: Some(meta::selector(inputs)),
+            pod_selector: Some(meta::key_server_pod_selector(inputs)),
             policy_types: Some(vec!["Ingress".to_owned()]),
             ingress: Some(vec![
                 rule(open, None),

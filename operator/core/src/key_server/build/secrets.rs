@@ -96,7 +96,7 @@ fn build_secret(
 ) -> Secret {
     let bytes = |(entry, text): (&str, &str)| (entry.to_owned(), ByteString(text.into()));
     Secret {
-        metadata: meta::object_meta(inputs, name),
+        metadata: meta::build_object_meta(inputs, name),
         type_: Some(kind.to_owned()),
         data: Some(entries.into_iter().map(bytes).collect()),
         ..Secret::default()

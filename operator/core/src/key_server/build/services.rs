@@ -12,7 +12,7 @@ use crate::{labels, names};
 /// ready.
 pub(super) fn build_peer_service(inputs: &KeyServerInputs) -> Service {
     Service {
-        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
+        metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(ServiceSpec {
             cluster_ip: Some("None".to_owned()),
             publish_not_ready_addresses: Some(true),
@@ -32,7 +32,8 @@ pub(super) fn build_peer_service(inputs: &KeyServerInputs) -> Service {
 /// affinity keeps a member on one key server. The affinity applies to each Service port separately.
 pub(super) fn build_registration_service(inputs: &KeyServerInputs) -> Service {
     let service = &inputs.key_servers.service;
-    let mut metadata = meta::object_meta(inputs, names::registration_service_name(&inputs.group));
+    let mut metadata =
+        meta::build_object_meta(inputs, names::registration_service_name(&inputs.group));
     if !service.annotations.is_empty() {
         metadata.annotations = Some(service.annotations.clone());
     }

@@ -31,7 +31,7 @@ const POD_TEMPLATE_VERSION: u32 = 1;
 /// Builds the key server StatefulSet with the final desired replica count.
 pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
     StatefulSet {
-        metadata: meta::object_meta(inputs, names::key_server_set_name(&inputs.group)),
+        metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(StatefulSetSpec {
             service_name: Some(names::key_server_set_name(&inputs.group)),
             replicas: Some(replicas_to_i32(inputs.replicas)),
@@ -42,9 +42,9 @@ pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
                 type_: Some("OnDelete".to_owned()),
                 rolling_update: None,
             }),
-            selector: meta::selector(inputs),
+            selector: meta::key_server_pod_selector(inputs),
             template: build_pod_template(inputs),
-            volume_claim_templates: Some(vec![volume_claim_template(inputs)]),
+            volume_claim_templates: Some(vec![build_volume_claim_template(inputs)]),
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
                     when_deleted: Some(variant_name(inputs.key_servers.storage.retention)),
@@ -156,7 +156,7 @@ fn build_pod_template(inputs: &KeyServerInputs) -> PodTemplateSpec {
             node_selector: (!key_servers.placement.node_selector.is_empty())
                 .then(|| key_servers.placement.node_selector.clone()),
             tolerations: build_tolerations(inputs),
-            topology_spread_constraints: Some(spread_constraints(inputs)),
+            topology_spread_constraints: Some(build_topology_spread_constraints(inputs)),
             security_context: Some(PodSecurityContext {
                 run_as_non_root: Some(true),
                 run_as_user: Some(NONROOT_UID),
@@ -201,12 +201,12 @@ fn build_tolerations(inputs: &KeyServerInputs) -> Option<Vec<Toleration>> {
 
 /// Returns the group's topology spread constraints. The default is a best-effort spread across
 /// nodes.
-fn spread_constraints(inputs: &KeyServerInputs) -> Vec<TopologySpreadConstraint> {
+fn build_topology_spread_constraints(inputs: &KeyServerInputs) -> Vec<TopologySpreadConstraint> {
     let convert = |spread: &TopologySpread| TopologySpreadConstraint {
         topology_key: spread.topology_key.clone(),
         max_skew: spread.max_skew,
         when_unsatisfiable: variant_name(spread.when_unsatisfiable),
-        label_selector: Some(meta::selector(inputs)),
+        label_selector: Some(meta::key_server_pod_selector(inputs)),
         ..TopologySpreadConstraint::default()
     };
     let configured = &inputs.key_servers.placement.topology_spread;
@@ -220,7 +220,7 @@ fn spread_constraints(inputs: &KeyServerInputs) -> Vec<TopologySpreadConstraint>
     })]
 }
 
-fn volume_claim_template(inputs: &KeyServerInputs) -> PersistentVolumeClaim {
+fn build_volume_claim_template(inputs: &KeyServerInputs) -> PersistentVolumeClaim {
     let storage = &inputs.key_servers.storage;
     PersistentVolumeClaim {
         metadata: ObjectMeta {

@@ -29,7 +29,7 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Vec<Volume> {
             }),
             ..Volume::default()
         },
-        secret_volume("tls", names::tls_secret_name(group)),
+        build_secret_volume("tls", names::tls_secret_name(group)),
         Volume {
             name: "ike".to_owned(),
             projected: Some(ProjectedVolumeSource {
@@ -38,15 +38,15 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Vec<Volume> {
             }),
             ..Volume::default()
         },
-        secret_volume("sealing", names::sealing_key_secret_name(group)),
+        build_secret_volume("sealing", names::sealing_key_secret_name(group)),
     ];
-    volumes.extend(collector_ca_volume(inputs).map(|(volume, _)| volume));
+    volumes.extend(build_trace_collector_ca_volume(inputs).map(|(volume, _)| volume));
     volumes
 }
 
 /// Returns the volume with the trace collector's CA bundle and its mount path, if configured.
-fn collector_ca_volume(inputs: &KeyServerInputs) -> Option<(Volume, &'static str)> {
-    inputs.traces.as_ref()?.ca_volume("collector")
+fn build_trace_collector_ca_volume(inputs: &KeyServerInputs) -> Option<(Volume, &'static str)> {
+    inputs.traces.as_ref()?.build_ca_bundle_volume("collector")
 }
 
 /// Builds the key server container's volume mounts. The persistent volume comes from the
@@ -65,12 +65,12 @@ pub(super) fn build_mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
         mount("ike", IKE_DIRECTORY, true),
         mount("sealing", SEALING_KEY_DIRECTORY, true),
     ];
-    let collector_ca = collector_ca_volume(inputs);
+    let collector_ca = build_trace_collector_ca_volume(inputs);
     mounts.extend(collector_ca.map(|(volume, path)| mount(&volume.name, path, true)));
     mounts
 }
 
-fn secret_volume(name: &str, secret: String) -> Volume {
+fn build_secret_volume(name: &str, secret: String) -> Volume {
     Volume {
         name: name.to_owned(),
         secret: Some(SecretVolumeSource {

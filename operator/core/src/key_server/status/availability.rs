@@ -11,7 +11,7 @@ use crate::key_server::observed_state::PodProblem;
 /// Condition type: the group has key servers with the quorum needed to rekey.
 pub const CONDITION_KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";
 
-fn build_condition(
+fn new_key_servers_available_condition(
     status: ConditionStatus,
     reason: &'static str,
     message: impl Into<String>,
@@ -22,7 +22,11 @@ fn build_condition(
 pub(super) fn build_availability_condition(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
     let Some(host) = &inputs.host else {
         let message = "no key servers serve this group";
-        return build_condition(ConditionStatus::False, "InvalidReference", message);
+        return new_key_servers_available_condition(
+            ConditionStatus::False,
+            "InvalidReference",
+            message,
+        );
     };
     let Some(cluster) = host.observed.raft_cluster(host.group) else {
         return build_no_primary_condition(inputs, host);
@@ -40,15 +44,19 @@ pub(super) fn build_availability_condition(inputs: &GroupStatusInputs<'_>) -> Co
             partitioned.join(", "),
             describe_registration_without_quorum(inputs)
         );
-        return build_condition(ConditionStatus::True, "KeyServersCutOff", message);
+        return new_key_servers_available_condition(
+            ConditionStatus::True,
+            "KeyServersCutOff",
+            message,
+        );
     }
     // Report `QuorumAtRisk` if a voter is down and one more failure would break the Raft quorum.
     // Skip single-voter clusters, which deliberately have no redundancy.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
         let message = format!("{summary}; losing one more key server stops rekeys");
-        return build_condition(ConditionStatus::True, "QuorumAtRisk", message);
+        return new_key_servers_available_condition(ConditionStatus::True, "QuorumAtRisk", message);
     }
-    build_condition(ConditionStatus::True, "QuorumHealthy", summary)
+    new_key_servers_available_condition(ConditionStatus::True, "QuorumHealthy", summary)
 }
 
 fn build_no_primary_condition(
@@ -59,10 +67,14 @@ fn build_no_primary_condition(
     let detail = match pods.find_map(|pod| Some((&pod.name, pod.problem.as_ref()?))) {
         Some((pod, PodProblem::WaitingForStorage(message))) => {
             let message = format!("{pod}: {message}");
-            return build_condition(ConditionStatus::False, "WaitingForStorage", message);
+            return new_key_servers_available_condition(
+                ConditionStatus::False,
+                "WaitingForStorage",
+                message,
+            );
         }
         Some((pod, PodProblem::Unschedulable(message))) => {
-            return build_condition(
+            return new_key_servers_available_condition(
                 ConditionStatus::False,
                 "Unschedulable",
                 format!("{pod}: {message}"),
@@ -74,17 +86,17 @@ fn build_no_primary_condition(
     let bootstrapped = inputs.previous.is_some_and(was_bootstrapped);
     if bootstrapped && !host.queried {
         let message = "the key servers could not be queried";
-        return build_condition(ConditionStatus::Unknown, "NotAsked", message);
+        return new_key_servers_available_condition(ConditionStatus::Unknown, "NotAsked", message);
     }
-    if bootstrapped || host.observed.any_bootstrapped() {
+    if bootstrapped || host.observed.has_bootstrapped_server() {
         let message = format!(
             "no key server is primary{detail}; no new keys are generated, members keep using their current keys, and {}",
             describe_registration_without_quorum(inputs)
         );
-        return build_condition(ConditionStatus::False, "QuorumLost", message);
+        return new_key_servers_available_condition(ConditionStatus::False, "QuorumLost", message);
     }
     let message = format!("the key servers are starting{detail}");
-    build_condition(ConditionStatus::Unknown, REASON_PROVISIONING, message)
+    new_key_servers_available_condition(ConditionStatus::Unknown, REASON_PROVISIONING, message)
 }
 
 /// Returns a message that says whether new members can register while the Raft quorum is lost.

@@ -11,10 +11,10 @@ use crate::conditions::{
     ConditionUpdate,
 };
 use crate::key_server::rollout::{RolloutStep, WaitReason};
-use crate::key_server::warnings::group_warnings;
+use crate::key_server::warnings::collect_group_warnings;
 use crate::list_utils::{join, join_truncated};
 use crate::names;
-use crate::rejection::{Reason, Rejection};
+use crate::rejection::{Rejection, RejectionReason};
 use crate::versions::{ReportedVersion, describe_newer_members};
 
 /// Condition type: all of the group's SecurityAssociations were accepted into its policy.
@@ -24,7 +24,7 @@ pub const CONDITION_POLICY_ACCEPTED: &str = "PolicyAccepted";
 pub const CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS: &str = "MembersAhead";
 
 /// Condition type: some pods are still members although no GroupMember selects them.
-pub const CONDITION_PODS_LEFT_BEHIND: &str = "PodsLeftBehind";
+pub const CONDITION_ORPHANED_PODS: &str = "PodsLeftBehind";
 
 /// Condition type: the group uses or allows GDOI, which is weaker than G-IKEv2.
 const CONDITION_SECURITY_REDUCED: &str = "SecurityReduced";
@@ -34,7 +34,7 @@ const CONDITION_SECURITY_REDUCED: &str = "SecurityReduced";
 const REASON_NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
 
 /// Returns all of the group's conditions, starting with `Ready`.
-pub(super) fn compute(inputs: &GroupStatusInputs<'_>) -> Vec<ConditionUpdate> {
+pub(super) fn compute_conditions(inputs: &GroupStatusInputs<'_>) -> Vec<ConditionUpdate> {
     let parts = match inputs.group.spec.external_key_servers {
         // Omit the key server conditions for external key servers, because the operator never
         // contacts them.
@@ -116,7 +116,7 @@ fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionU
         return ConditionUpdate::new(
             CONDITION_POLICY_ACCEPTED,
             false,
-            condition_reason(first),
+            rejection_to_condition_reason(first),
             format_rejections(inputs.group_rejections),
         );
     }
@@ -136,7 +136,7 @@ fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionU
         return ConditionUpdate::new(
             CONDITION_POLICY_ACCEPTED,
             false,
-            condition_reason(first),
+            rejection_to_condition_reason(first),
             message,
         );
     }
@@ -144,7 +144,10 @@ fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionU
     let object_warnings = warnings.map(|(object, message)| format!("`{object}`: {message}"));
     let message = inputs.policy.as_ref().map_or_else(String::new, |policy| {
         let words = std::iter::once(format!("revision {}", policy.revision))
-            .chain(group_warnings(inputs.group, inputs.members.expected))
+            .chain(collect_group_warnings(
+                inputs.group,
+                inputs.members.expected,
+            ))
             .chain(object_warnings);
         join(words, "; ")
     });
@@ -152,9 +155,9 @@ fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionU
 }
 
 /// Converts a validation error into a reason for the `PolicyAccepted` condition.
-fn condition_reason(rejection: &Rejection) -> &'static str {
+fn rejection_to_condition_reason(rejection: &Rejection) -> &'static str {
     match rejection.reason {
-        Reason::LimitExceeded => "TooManyPermitRules",
+        RejectionReason::LimitExceeded => "TooManyPermitRules",
         other => other.as_str(),
     }
 }
@@ -163,8 +166,12 @@ fn condition_reason(rejection: &Rejection) -> &'static str {
 fn format_rejections(rejections: &[Rejection]) -> String {
     const MAX_LISTED_REJECTIONS: usize = 3;
     let describe = |rejection: &Rejection| match rejection.kind {
-        "GetVpnGroup" => rejection.field_message(),
-        _ => format!("`{}`: {}", rejection.name, rejection.field_message()),
+        "GetVpnGroup" => rejection.format_field_and_message(),
+        _ => format!(
+            "`{}`: {}",
+            rejection.name,
+            rejection.format_field_and_message()
+        ),
     };
     let more = rejections.len().saturating_sub(MAX_LISTED_REJECTIONS);
     let more = (more > 0).then(|| format!("and {more} more"));
@@ -206,7 +213,7 @@ fn build_orphaned_pods_condition(inputs: &GroupStatusInputs<'_>) -> Option<Condi
     let message = format!(
         "no GroupMember selects {pods} any more, but the pods are still members and receive every new key: create a GroupMember with any name that selects them, or restart them (`kubectl rollout restart`), after which they send unencrypted"
     );
-    let update = ConditionUpdate::new(CONDITION_PODS_LEFT_BEHIND, true, "GroupMemberGone", message);
+    let update = ConditionUpdate::new(CONDITION_ORPHANED_PODS, true, "GroupMemberGone", message);
     Some(update)
 }
 
@@ -244,7 +251,7 @@ fn build_stalled_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUp
         .group_rejections
         .iter()
         .find(|it| it.is_invalid_reference())?;
-    stalled("InvalidReference", reference.field_message())
+    stalled("InvalidReference", reference.format_field_and_message())
 }
 
 fn build_reconciling_condition(

@@ -24,7 +24,7 @@ pub(super) fn build_signing_key_ready_condition(inputs: &GroupStatusInputs<'_>) 
     if let Some((reason, message)) = &inputs.signing_key_error {
         return ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, false, reason, message.clone());
     }
-    if let Some(message) = rejected_peers_message(inputs) {
+    if let Some(message) = describe_rejected_raft_peers(inputs) {
         return ConditionUpdate::new(
             CONDITION_SIGNING_KEY_READY,
             false,
@@ -64,7 +64,7 @@ pub(super) fn build_signing_key_ready_condition(inputs: &GroupStatusInputs<'_>) 
 }
 
 /// Returns a message listing the key servers that the Raft cluster rejects, with the reasons.
-fn rejected_peers_message(inputs: &GroupStatusInputs<'_>) -> Option<String> {
+fn describe_rejected_raft_peers(inputs: &GroupStatusInputs<'_>) -> Option<String> {
     let observed = inputs.host.as_ref()?.observed;
     let messages: Vec<String> = observed
         .rejected_peers()

@@ -109,7 +109,7 @@ impl MemberCounts {
         let image = pod.sidecar_image.as_deref();
         self.expected += 1;
         self.registered += usize::from(registered);
-        self.missing += usize::from(!registered && !pod.is_starting(now));
+        self.missing += usize::from(!registered && !pod.is_in_startup_grace_period(now));
         self.outdated += usize::from(image.is_some_and(|image| image != sidecar_image));
         if let Some(report) = report {
             self.fail_closed_active += usize::from(!registered && report.fail_closed_active);

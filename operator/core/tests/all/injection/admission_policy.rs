@@ -2,8 +2,8 @@
 
 use crds::v1alpha1::GroupMember;
 use kube::core::cel::{KubeCelExt, cel};
-use operator_core::injection::{ADMISSION_POLICIES, Decision, find_sidecar_defect};
-use operator_core::pod_selection::pod_selectors;
+use operator_core::injection::{ADMISSION_POLICIES, InjectionDecision, find_sidecar_defect};
+use operator_core::pod_selection::build_status_pod_selectors;
 use serde_json::{Value, json};
 
 use super::{
@@ -37,7 +37,7 @@ fn evaluate(expression: &Value, bindings: &[(&str, Value)]) -> cel::Value {
 
 /// Returns the messages of the failed validations, or `None` if the policy does not match the pod.
 fn violations(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<Vec<String>> {
-    let selectors = pod_selectors(member, "voice");
+    let selectors = build_status_pod_selectors(member, "voice");
     let group = json!({ "status": { "podSelectors": selectors } });
     let mut bindings = vec![("object", pod.clone()), ("params", group)];
     let list = |field: &str| {
@@ -217,7 +217,7 @@ fn accepts_pods_that_the_webhook_exempts() {
         change(&mut pod);
         assert!(matches!(
             decide_pod(&pod, &template()),
-            Decision::Skip { .. } | Decision::NotSelected
+            InjectionDecision::Skip { .. } | InjectionDecision::NotSelected
         ));
         assert_eq!(violations(&policy, &pod, Some(&objects.members[0])), None);
     }

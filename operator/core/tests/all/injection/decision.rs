@@ -1,8 +1,8 @@
 //! Tests which pods are injected, and the messages for pods that are not.
 
 use operator_core::injection::{
-    Decision, InjectionFailureReason, OperatorIdentity, TunDevice, build_group_join_patch,
-    build_group_leave_patch, find_sidecar_defect,
+    InjectionDecision, InjectionFailureReason, OperatorIdentity, TunDeviceSource,
+    build_group_join_patch, build_group_leave_patch, find_sidecar_defect,
 };
 use operator_core::trace_export::TraceCollector;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use super::{
 
 fn expect_rejection(pod: &Value) -> (InjectionFailureReason, String) {
     match decide_pod(pod, &template()) {
-        Decision::Reject(failure) => (failure.reason, failure.message),
+        InjectionDecision::Reject(failure) => (failure.reason, failure.message),
         other => panic!("not rejected: {other:?}"),
     }
 }
@@ -30,10 +30,13 @@ fn annotated_pod(members: &str) -> Value {
 fn ignores_unselected_pod() {
     let mut pod = phone();
     pod["metadata"]["labels"] = json!({ "app": "fax" });
-    assert_eq!(decide_pod(&pod, &template()), Decision::NotSelected);
+    assert_eq!(
+        decide_pod(&pod, &template()),
+        InjectionDecision::NotSelected
+    );
     assert_eq!(
         decide_pod(&annotated_pod(" , "), &template()),
-        Decision::NotSelected
+        InjectionDecision::NotSelected
     );
 }
 
@@ -48,7 +51,7 @@ fn ignores_opted_out_pod_and_key_server() {
         pod["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": "nobody" });
         assert_eq!(
             decide_pod(&pod, &template()),
-            Decision::NotSelected,
+            InjectionDecision::NotSelected,
             "{label}"
         );
     }
@@ -56,7 +59,9 @@ fn ignores_opted_out_pod_and_key_server() {
 
 #[test]
 fn rejects_annotation_with_unknown_group_member() {
-    let Decision::Reject(failure) = decide_pod(&annotated_pod("files, phnoes"), &template()) else {
+    let InjectionDecision::Reject(failure) =
+        decide_pod(&annotated_pod("files, phnoes"), &template())
+    else {
         panic!("not rejected")
     };
     assert_eq!(failure.reason, InjectionFailureReason::UnknownGroupMember);
@@ -66,7 +71,8 @@ fn rejects_annotation_with_unknown_group_member() {
 
 #[test]
 fn does_not_echo_invalid_names() {
-    let Decision::Reject(failure) = decide_pod(&annotated_pod("files,call 555 now"), &template())
+    let InjectionDecision::Reject(failure) =
+        decide_pod(&annotated_pod("files,call 555 now"), &template())
     else {
         panic!("not rejected")
     };
@@ -110,7 +116,7 @@ fn rejects_conflicting_members_and_names_both() {
 #[test]
 fn allows_groups_with_disjoint_rules() {
     let injected = decide_pod(&annotated_pod("files,phones"), &template());
-    let Decision::Inject(injection) = injected else {
+    let InjectionDecision::Inject(injection) = injected else {
         panic!("{injected:?}")
     };
     assert_eq!(injection.members, ["files", "phones"]);
@@ -121,7 +127,7 @@ fn allows_groups_with_disjoint_rules() {
 fn skips_host_network_pod_and_labels_it_once() {
     let mut pod = phone();
     pod["spec"]["hostNetwork"] = json!(true);
-    let Decision::Skip {
+    let InjectionDecision::Skip {
         notice: failure,
         patch,
     } = decide_pod(&pod, &template())
@@ -140,7 +146,7 @@ fn skips_host_network_pod_and_labels_it_once() {
     let marked = apply_patch(&pod, &patch);
     assert_eq!(marked["metadata"]["labels"]["getvpn.dev/role"], "outsider");
     assert_eq!(marked["spec"], pod["spec"]);
-    let Decision::Skip { patch, .. } = decide_pod(&marked, &template()) else {
+    let InjectionDecision::Skip { patch, .. } = decide_pod(&marked, &template()) else {
         panic!("not skipped")
     };
     assert_eq!(patch, []);
@@ -150,7 +156,7 @@ fn skips_host_network_pod_and_labels_it_once() {
 fn skips_mirror_pod_without_patch() {
     let mut pod = phone();
     pod["metadata"]["annotations"] = json!({ "kubernetes.io/config.mirror": "1" });
-    let Decision::Skip {
+    let InjectionDecision::Skip {
         notice: failure,
         patch,
     } = decide_pod(&pod, &template())
@@ -219,7 +225,8 @@ fn rejects_pod_that_references_gateway_group_member() {
         "lastTransitionTime": "2030-01-01T00:00:00Z",
     }] }))
     .expect("a status");
-    let Decision::Reject(failure) = decide_pod_with(&annotated_pod("again"), &template(), &objects)
+    let InjectionDecision::Reject(failure) =
+        decide_pod_with(&annotated_pod("again"), &template(), &objects)
     else {
         panic!("not rejected")
     };
@@ -289,7 +296,10 @@ fn rejects_malformed_pod() {
 #[test]
 fn rejects_each_sidecar_defect() {
     let intact = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template())));
-    assert_eq!(decide_pod(&intact, &template()), Decision::AlreadyInjected);
+    assert_eq!(
+        decide_pod(&intact, &template()),
+        InjectionDecision::AlreadyInjected
+    );
     assert_eq!(find_sidecar_defect(&intact), None);
     type Damage = (&'static str, fn(&mut Value));
     let damage: [Damage; 5] = [
@@ -345,10 +355,10 @@ fn restores_sidecar_removed_by_another_webhook() {
 fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
     for (tun, limit) in [
         (
-            TunDevice::Resource("example.com/tun".to_owned()),
+            TunDeviceSource::Resource("example.com/tun".to_owned()),
             json!("1"),
         ),
-        (TunDevice::Runtime, Value::Null),
+        (TunDeviceSource::Runtime, Value::Null),
     ] {
         let template = operator_core::injection::InjectionTemplate { tun, ..template() };
         let pod = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template)));
@@ -402,7 +412,8 @@ fn configures_trace_collector_and_pod_attributes() {
 
 #[test]
 fn fail_open_warning_fits_length_limit() {
-    let Decision::Inject(injection) = decide_pod(&annotated_pod("open"), &template()) else {
+    let InjectionDecision::Inject(injection) = decide_pod(&annotated_pod("open"), &template())
+    else {
         panic!("not injected")
     };
     assert_eq!(injection.warnings.len(), 1);
@@ -440,8 +451,11 @@ fn user_namespace_pod_cannot_use_host_path_tun_device() {
     assert_eq!(reason, InjectionFailureReason::UserNamespace);
     assert!(message.contains("injection.tunDevice"), "{message}");
     let mut template = template();
-    template.tun = TunDevice::Runtime;
-    assert!(matches!(decide_pod(&pod, &template), Decision::Inject(_)));
+    template.tun = TunDeviceSource::Runtime;
+    assert!(matches!(
+        decide_pod(&pod, &template),
+        InjectionDecision::Inject(_)
+    ));
 }
 
 #[test]
@@ -469,7 +483,7 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
         r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#
     );
     let again = decide_pod_with(&after, &template(), &objects);
-    assert_eq!(again, Decision::AlreadyInjected);
+    assert_eq!(again, InjectionDecision::AlreadyInjected);
     // The webhook does not trust a pod-supplied annotation and overwrites it.
     let mut altered = after.clone();
     altered["metadata"]["annotations"]["getvpn.dev/node-member"] = json!("{}");
@@ -480,7 +494,8 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
         node_agents: false,
         ..template()
     };
-    let Decision::Reject(failure) = decide_pod_with(&pod, &without_agents, &objects) else {
+    let InjectionDecision::Reject(failure) = decide_pod_with(&pod, &without_agents, &objects)
+    else {
         panic!("the pod must be rejected without node agents");
     };
     assert_eq!(failure.reason, InjectionFailureReason::NoNodeAgent);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use operator_core::injection::Decision;
+use operator_core::injection::InjectionDecision;
 use operator_core::labels;
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
@@ -122,7 +122,7 @@ proptest! {
     #[test]
     fn injection_is_idempotent(pod in pods()) {
         let once = apply_patch(&pod, &expect_patch(decide_pod(&pod, &template())));
-        prop_assert_eq!(decide_pod(&once, &template()), Decision::AlreadyInjected);
+        prop_assert_eq!(decide_pod(&once, &template()), InjectionDecision::AlreadyInjected);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use crds::member_config::{MemberConfig, NatTraversal};
 use crds::services::Service;
 use crds::v1alpha1::{GetVpnGroupStatus, KeyServersStatus};
-use operator_core::group::validate;
+use operator_core::group::validate_with_associations;
 use operator_core::policy::build;
 use serde_json::{Value, json};
 
@@ -133,7 +133,8 @@ fn members_and_key_servers_get_same_proposals_per_group() {
         .groups
         .iter()
         .map(|group| {
-            let validated = validate(group, &objects.security_associations).expect("served");
+            let validated =
+                validate_with_associations(group, &objects.security_associations).expect("served");
             let policy = build(&validated).expect("built");
             let proposals = policy.registration.proposals.iter();
             proposals.map(ToString::to_string).collect()

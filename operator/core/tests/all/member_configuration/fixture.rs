@@ -9,7 +9,7 @@ use crds::enrolment::WatchResponse;
 use crds::services::Services;
 use operator_core::member::MemberEnvironment;
 use operator_core::member_configuration::{
-    ConfigNotReady, KeyServer, Membership, PodIdentity, build_pod_config,
+    ConfigNotReadyError, KeyServerPod, Membership, PodIdentity, build_pod_config,
 };
 use serde_json::Value;
 
@@ -31,9 +31,9 @@ fn environment() -> MemberEnvironment {
     }
 }
 
-fn key_servers() -> Vec<KeyServer> {
+fn key_servers() -> Vec<KeyServerPod> {
     [(0, "10.244.0.10"), (1, "10.244.1.10"), (2, "10.244.2.10")]
-        .map(|(ordinal, text)| KeyServer {
+        .map(|(ordinal, text)| KeyServerPod {
             ordinal,
             addresses: vec![address(text)],
         })
@@ -42,7 +42,7 @@ fn key_servers() -> Vec<KeyServer> {
 
 pub(crate) struct ConfigFixture {
     pub(crate) objects: Manifests,
-    pub(crate) key_servers: Vec<KeyServer>,
+    pub(crate) key_servers: Vec<KeyServerPod>,
     pub(crate) service_addresses: Vec<IpAddr>,
     pub(crate) environment: MemberEnvironment,
     pub(crate) services: Services,
@@ -63,7 +63,7 @@ impl ConfigFixture {
         }
     }
 
-    pub(crate) fn build(&self) -> Result<WatchResponse, ConfigNotReady> {
+    pub(crate) fn build(&self) -> Result<WatchResponse, ConfigNotReadyError> {
         let memberships: Vec<Membership<'_>> = self
             .objects
             .members

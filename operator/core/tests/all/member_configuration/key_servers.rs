@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use operator_core::member_configuration::{ConfigNotReady, KeyServer};
+use operator_core::member_configuration::{ConfigNotReadyError, KeyServerPod};
 use serde_json::json;
 
 use super::fixture::{ConfigFixture, address, default_fixture};
@@ -68,7 +68,7 @@ fn service_port_avoids_port_switch_during_registration() {
 #[test]
 fn addresses_of_the_pods_own_family_are_preferred() {
     let mut fixture = default_fixture();
-    fixture.key_servers = vec![KeyServer {
+    fixture.key_servers = vec![KeyServerPod {
         ordinal: 0,
         addresses: vec![address("10.244.0.10"), address("fd00::10")],
     }];
@@ -86,7 +86,7 @@ fn addresses_of_the_pods_own_family_are_preferred() {
 fn lists_at_most_eight_key_servers_including_service() {
     let mut fixture = default_fixture();
     fixture.key_servers = (0..8)
-        .map(|ordinal| KeyServer {
+        .map(|ordinal| KeyServerPod {
             ordinal,
             addresses: vec![IpAddr::from([10, 244, 0, 100 + ordinal as u8])],
         })
@@ -112,11 +112,11 @@ fn not_ready_without_key_server_or_pod_address() {
     fixture.service_addresses.clear();
     assert_eq!(
         fixture.build(),
-        Err(ConfigNotReady::NoKeyServers("voice".to_owned()))
+        Err(ConfigNotReadyError::NoKeyServers("voice".to_owned()))
     );
     let mut fixture = default_fixture();
     fixture.addresses.clear();
-    assert_eq!(fixture.build(), Err(ConfigNotReady::NoAddress));
+    assert_eq!(fixture.build(), Err(ConfigNotReadyError::NoAddress));
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::node_context::{
-    kubelet_probe_source_addresses, name_servers, parse_next_hops, pod_location, probe_ports,
-    service_destinations,
+    kubelet_probe_source_addresses, name_servers, parse_next_hops, pod_location_for_node,
+    probe_ports, service_destinations,
 };
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ fn probes_come_from_the_nodes_own_addresses_and_never_from_a_pod() {
         !kubelet_probe_source_addresses(&node(), &[], &|candidate| candidate == pod_address)
             .contains(&pod_address)
     );
-    let location = pod_location(&node());
+    let location = pod_location_for_node(&node());
     assert_eq!(
         (location.node.as_str(), location.zone.as_deref()),
         ("node-1", Some("a"))

@@ -40,12 +40,12 @@ async fn expands_adopted_claims_then_stops_checking_them() {
     };
     let inputs = KeyServerInputs::new(&group, &[], &defaults).expect("key servers");
     let (mut state, mut group_state) = (KeyServerSetState::default(), CachedGroupState::default());
-    let grow = StorageStep::Expand(vec!["state-wan-ks-0".to_owned()]);
+    let grow = VolumeExpansionStep::Expand(vec!["state-wan-ks-0".to_owned()]);
     for (set, claim, expected) in [
         ("first", "1Gi", &grow),
-        ("first", "2Gi", &StorageStep::Done),
+        ("first", "2Gi", &VolumeExpansionStep::Done),
         // The small PVC goes unnoticed, because this StatefulSet was already checked.
-        ("first", "1Gi", &StorageStep::Done),
+        ("first", "1Gi", &VolumeExpansionStep::Done),
         ("second", "1Gi", &grow),
     ] {
         state.observed.set = Some(StatefulSetView {
@@ -53,7 +53,7 @@ async fn expands_adopted_claims_then_stops_checking_them() {
             storage_size: Some("2Gi".to_owned()),
             ..StatefulSetView::default()
         });
-        let step = plan_storage_step(
+        let step = plan_volume_expansion(
             &client_with_claim(claim),
             &inputs,
             &mut state,

@@ -26,16 +26,16 @@ pub(super) struct UnsupportedTek {
 }
 
 /// Returns the TEKs of `policy` that this member cannot use.
-pub(super) fn unsupported_teks(policy: &GroupPolicy) -> impl Iterator<Item = UnsupportedTek> {
+pub(super) fn find_unsupported_teks(policy: &GroupPolicy) -> impl Iterator<Item = UnsupportedTek> {
     policy.teks.iter().filter_map(|tek| {
         Some(UnsupportedTek {
             spi: Spi(tek.spi.0),
-            problem: unsupported_reason(tek, &policy.teks)?,
+            problem: describe_unsupported_setting(tek, &policy.teks)?,
         })
     })
 }
 
-fn unsupported_reason(tek: &TekPolicy, all: &[TekPolicy]) -> Option<&'static str> {
+fn describe_unsupported_setting(tek: &TekPolicy, all: &[TekPolicy]) -> Option<&'static str> {
     Some(if !matches!(tek.transform, EspTransform::AesGcm(_)) {
         "AES-CBC with HMAC is not supported; choose AES-GCM at the key server"
     } else if tek.encapsulation != Encapsulation::Tunnel {
@@ -128,7 +128,7 @@ fn to_data_sa_policy(tek: &TekPolicy) -> DataSaPolicy {
     let transforms = match tek.transform {
         EspTransform::AesGcm(length) => {
             let bits = u16::try_from(length.byte_len() * 8).ok();
-            vec![Transform::encryption(EncryptionId::AES_GCM_16, bits)]
+            vec![Transform::new_encryption(EncryptionId::AES_GCM_16, bits)]
         }
         // Return no transforms, because AES-CBC is unsupported. An SA without transforms is never
         // installed.
@@ -149,7 +149,7 @@ fn build_esp_policy(
 ) -> DataSaPolicy {
     let source = to_traffic_selector(traffic.protocol, traffic.source);
     let destination = to_traffic_selector(traffic.protocol, traffic.destination);
-    DataSaPolicy::esp(spi, source, destination, transforms)
+    DataSaPolicy::new_esp(spi, source, destination, transforms)
 }
 
 fn to_traffic_selector(protocol: u8, endpoint: Endpoint) -> TrafficSelector {
@@ -157,7 +157,7 @@ fn to_traffic_selector(protocol: u8, endpoint: Endpoint) -> TrafficSelector {
         protocol,
         ports: match endpoint.port {
             0 => PortRange::ANY,
-            port => PortRange::single(port),
+            port => PortRange::from_port(port),
         },
         addresses: endpoint.addresses,
     }

@@ -9,11 +9,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use operator_core::group::MAX_PERMIT_RULES;
 
 use crate::import::cisco_ios::address;
-use crate::import::cisco_ios::convert::{GroupPlan, rule_batches};
+use crate::import::cisco_ios::convert::{ImportedGroup, rule_batches};
 use crate::import::cisco_ios::device::{Device, ServerLocalBlock};
-use crate::import::cisco_ios::note::{Notes, Severity};
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
 use crate::import::cisco_ios::port::UDP;
-use crate::import::cisco_ios::rule::{self, AclRole, Rule};
+use crate::import::cisco_ios::rule::{self, AclRole, AclRule};
 
 /// UDP port of GDOI.
 const GDOI_PORT: u16 = 848;
@@ -26,28 +26,28 @@ const MAX_SAS_PER_RULE: usize = 8;
 ///
 /// Every packet that the original ACLs encrypt is still encrypted after the split.
 #[derive(Debug, Default)]
-pub(in crate::import::cisco_ios::convert) struct SplitPolicy {
+pub(in crate::import::cisco_ios::convert) struct PermitAndDenyRules {
     /// The permit rules, with port ranges expanded. Each rule is paired with the index of its
     /// `sa ipsec` block in `ServerLocalBlock::associations`.
-    pub(super) permits: Vec<(usize, Rule)>,
+    pub(super) permits: Vec<(usize, AclRule)>,
     /// Deny rules from the original ACLs. They exempt some of the permitted traffic from
     /// encryption.
-    pub(crate) exemptions: Vec<Rule>,
+    pub(crate) exemptions: Vec<AclRule>,
     /// Deny rules that keep GDOI registration traffic out of ESP. They are added only if a permit
     /// rule would match traffic to or from a new key server.
-    pub(super) registrations: Vec<Rule>,
+    pub(super) registrations: Vec<AclRule>,
 }
 
-impl SplitPolicy {
-    pub(super) fn from_plan(
-        plan: &GroupPlan<'_>,
+impl PermitAndDenyRules {
+    pub(super) fn from_imported_group(
+        plan: &ImportedGroup<'_>,
         key_servers: &[Ipv4Addr],
-        notes: &mut Notes,
+        notes: &mut ImportNotes,
     ) -> Self {
         let (device, group, server) = plan.first_server();
-        let rules = remove_shadowed(collect_rules(device, server, notes));
+        let rules = remove_shadowed_rules(collect_acl_rules(device, server, notes));
         let mut split = Self {
-            permits: expand_permits(&rules, device.source, notes),
+            permits: split_permit_rules_by_port(&rules, device.source, notes),
             ..Self::default()
         };
         let count = split.permits.len();
@@ -66,7 +66,9 @@ impl SplitPolicy {
             return Self::default();
         }
         split.collect_exemptions(&rules, device.source, notes);
-        let registrations = key_servers.iter().flat_map(|it| registration_rules(*it));
+        let registrations = key_servers
+            .iter()
+            .flat_map(|it| build_gdoi_bypass_rules(*it));
         split.registrations = registrations.filter(|it| split.may_encrypt(it)).collect();
         if !split.registrations.is_empty() {
             let message = format!(
@@ -78,7 +80,7 @@ impl SplitPolicy {
     }
 
     /// Returns whether the group may encrypt any packet that matches `rule`.
-    pub(crate) fn may_encrypt(&self, rule: &Rule) -> bool {
+    pub(crate) fn may_encrypt(&self, rule: &AclRule) -> bool {
         self.permits.iter().any(|(_, permit)| permit.overlaps(rule))
             && !self.exemptions.iter().any(|it| it.covers(rule))
     }
@@ -89,10 +91,15 @@ impl SplitPolicy {
         permits.all(|(_, rule)| rule.source.addr().is_ipv6())
     }
 
-    fn collect_exemptions(&mut self, rules: &[(usize, Rule)], source: usize, notes: &mut Notes) {
+    fn collect_exemptions(
+        &mut self,
+        rules: &[(usize, AclRule)],
+        source: usize,
+        notes: &mut ImportNotes,
+    ) {
         for (index, (_, deny)) in rules.iter().enumerate().filter(|(_, it)| !it.1.permit) {
             let overlapping_permit =
-                |(_, other): &&(usize, Rule)| other.permit && other.overlaps(deny);
+                |(_, other): &&(usize, AclRule)| other.permit && other.overlaps(deny);
             let (before, after) = rules.split_at(index);
             let (severity, reason) = match (
                 before.iter().find(overlapping_permit),
@@ -136,11 +143,11 @@ impl SplitPolicy {
 
 /// Returns a key server's ACL rules in evaluation order, as pairs of `sa ipsec` block index and
 /// rule.
-fn collect_rules(
+fn collect_acl_rules(
     device: &Device,
     server: &ServerLocalBlock,
-    notes: &mut Notes,
-) -> Vec<(usize, Rule)> {
+    notes: &mut ImportNotes,
+) -> Vec<(usize, AclRule)> {
     let mut associations: Vec<_> = server.associations.iter().enumerate().collect();
     associations.sort_by_key(|(_, association)| association.number);
     let mut lists = Vec::new();
@@ -161,7 +168,7 @@ fn collect_rules(
                 continue;
             };
             let rules = rule::expand_acl(device, list, AclRole::Group, notes);
-            if rules.len() >= rule::MAX_RULES {
+            if rules.len() >= rule::MAX_RULES_PER_ACL {
                 let message = format!(
                     "the access list `{name}` is too long to import completely; summarise prefixes in the file"
                 );
@@ -184,10 +191,10 @@ fn collect_rules(
 
 /// Removes each rule that an earlier rule fully shadows. As an exception, a permit rule never
 /// removes a deny rule. The importer reports such deny rules to the user later.
-fn remove_shadowed(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
-    let mut kept: Vec<(usize, Rule)> = Vec::new();
+fn remove_shadowed_rules(rules: Vec<(usize, AclRule)>) -> Vec<(usize, AclRule)> {
+    let mut kept: Vec<(usize, AclRule)> = Vec::new();
     for (sa_index, rule) in rules {
-        let shadows = |earlier: &Rule| (rule.permit || !earlier.permit) && earlier.covers(&rule);
+        let shadows = |earlier: &AclRule| (rule.permit || !earlier.permit) && earlier.covers(&rule);
         if !kept.iter().any(|(_, earlier)| shadows(earlier)) {
             kept.push((sa_index, rule));
         }
@@ -197,7 +204,11 @@ fn remove_shadowed(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
 
 /// Expands the port ranges of permit rules into separate rules. A GDOI selector matches either one
 /// port or all ports.
-fn expand_permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> Vec<(usize, Rule)> {
+fn split_permit_rules_by_port(
+    rules: &[(usize, AclRule)],
+    source: usize,
+    notes: &mut ImportNotes,
+) -> Vec<(usize, AclRule)> {
     let mut permits = Vec::new();
     for (sa_index, rule) in rules.iter().filter(|(_, rule)| rule.permit) {
         let mut sides =
@@ -216,7 +227,7 @@ fn expand_permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> 
         }
         for source_ports in &sides[0] {
             permits.extend(sides[1].iter().map(|destination_ports| {
-                let single = Rule {
+                let single = AclRule {
                     source_ports: source_ports.clone(),
                     destination_ports: destination_ports.clone(),
                     ..rule.clone()
@@ -225,7 +236,7 @@ fn expand_permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> 
             }));
         }
     }
-    remove_shadowed(permits)
+    remove_shadowed_rules(permits)
 }
 
 /// Expands port ranges to individual ports.
@@ -242,14 +253,14 @@ fn expand_port_ranges(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
 }
 
 /// Returns the rules that match GDOI traffic to and from a key server.
-fn registration_rules(key_server: Ipv4Addr) -> [Rule; 2] {
-    let outbound = Rule {
+fn build_gdoi_bypass_rules(key_server: Ipv4Addr) -> [AclRule; 2] {
+    let outbound = AclRule {
         protocol: Some(UDP),
-        source: address::match_all_prefix(false),
+        source: address::any_address_prefix(false),
         destination: IpAddr::V4(key_server).into(),
         source_ports: vec![(GDOI_PORT, GDOI_PORT)],
         destination_ports: vec![(GDOI_PORT, GDOI_PORT)],
-        ..Rule::default()
+        ..AclRule::default()
     };
     let inbound = outbound.mirrored();
     [outbound, inbound]

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use super::SplitPolicy;
-use super::commands::{self, ConfigChanges, KEY_PLACEHOLDER, wrap_in_submode};
-use super::discovery::{DiscoveredRouter, Membership};
-use crate::import::cisco_ios::convert::{GroupPlan, group};
-use crate::import::cisco_ios::device::{CryptoMap, Device, Group, GroupIdentity, IkePolicy};
-use crate::import::cisco_ios::rule::Rule;
+use super::PermitAndDenyRules;
+use super::commands::{self, ConfigChanges, PSK_PLACEHOLDER, wrap_in_submode};
+use super::discovery::{DiscoveredRouter, RouterGroupMembership};
+use crate::import::cisco_ios::convert::{ImportedGroup, group};
+use crate::import::cisco_ios::device::{
+    CryptoMap, Device, GdoiGroupBlock, GroupIdentity, IkePolicy,
+};
+use crate::import::cisco_ios::rule::AclRule;
 
 /// First priority number to try for the new ISAKMP policy. A high number means low priority, so the
 /// router's other IKE peers keep their existing policies.
@@ -16,7 +18,7 @@ const FIRST_ISAKMP_POLICY_NUMBER: u32 = 848;
 
 /// Returns whether a router's existing IKE policy can be reused with the new key servers. It must
 /// use a pre-shared key, AES-256, SHA-256 and DH group 14 or 19.
-pub(super) fn is_acceptable_policy(policy: &IkePolicy) -> bool {
+pub(super) fn is_reusable_ike_policy(policy: &IkePolicy) -> bool {
     policy.pre_shared == Some(true)
         && policy.encryption.as_deref() == Some("aes 256")
         && policy.hash.as_deref() == Some("sha256")
@@ -25,19 +27,22 @@ pub(super) fn is_acceptable_policy(policy: &IkePolicy) -> bool {
 
 /// A router's settings for one group. Contains placeholders if the router's configuration file was
 /// not provided.
-struct JoinedGroup<'a> {
-    plan: &'a GroupPlan<'a>,
-    split: &'a SplitPolicy,
-    group: Group,
+struct RouterGroupConfig<'a> {
+    plan: &'a ImportedGroup<'a>,
+    split: &'a PermitAndDenyRules,
+    group: GdoiGroupBlock,
     maps: Vec<CryptoMap>,
 }
 
-impl<'a> JoinedGroup<'a> {
-    fn from_membership(membership: &Membership<'a>) -> Option<Self> {
+impl<'a> RouterGroupConfig<'a> {
+    fn from_membership(membership: &RouterGroupMembership<'a>) -> Option<Self> {
         let plan = membership.plan;
         let split = plan.split.as_ref()?;
         let (group, maps) = match &membership.configured {
-            Some((group, maps)) => (Group::clone(group), maps.iter().copied().cloned().collect()),
+            Some((group, maps)) => (
+                GdoiGroupBlock::clone(group),
+                maps.iter().copied().cloned().collect(),
+            ),
             None => build_placeholder_config(plan, split),
         };
         Some(Self {
@@ -49,15 +54,18 @@ impl<'a> JoinedGroup<'a> {
     }
 }
 
-fn build_placeholder_config(plan: &GroupPlan<'_>, split: &SplitPolicy) -> (Group, Vec<CryptoMap>) {
-    let family = family_keyword(split.is_ipv6());
-    let name = format!("<GROUP-{}>", group::group_id(plan.identity));
+fn build_placeholder_config(
+    plan: &ImportedGroup<'_>,
+    split: &PermitAndDenyRules,
+) -> (GdoiGroupBlock, Vec<CryptoMap>) {
+    let family = address_family_keyword(split.is_ipv6());
+    let name = format!("<GROUP-{}>", group::identity_to_group_id(plan.identity));
     let old = plan.addresses.iter().flatten();
-    let group = Group {
+    let group = GdoiGroupBlock {
         command: format!("crypto gdoi group {family}{name}"),
         name,
         client_commands: old.map(|it| format!("server address ipv4 {it}")).collect(),
-        ..Group::default()
+        ..GdoiGroupBlock::default()
     };
     let map = CryptoMap {
         name: "<MAP>".to_owned(),
@@ -68,7 +76,7 @@ fn build_placeholder_config(plan: &GroupPlan<'_>, split: &SplitPolicy) -> (Group
 }
 
 /// Returns the `ipv6` keyword with a trailing space, or an empty string for IPv4.
-const fn family_keyword(ipv6: bool) -> &'static str {
+const fn address_family_keyword(ipv6: bool) -> &'static str {
     if ipv6 { "ipv6 " } else { "" }
 }
 
@@ -97,12 +105,13 @@ pub(super) fn build_router_changes(
         acl_names: device.access_lists.keys().cloned().collect(),
         changes: ConfigChanges::default(),
     };
-    let joined: Vec<JoinedGroup<'_>> = found
+    let joined: Vec<RouterGroupConfig<'_>> = found
         .memberships
         .iter()
-        .filter_map(JoinedGroup::from_membership)
+        .filter_map(RouterGroupConfig::from_membership)
         .collect();
-    let mut by_map: BTreeMap<(&str, bool), Vec<(&SplitPolicy, &CryptoMap)>> = BTreeMap::new();
+    let mut by_map: BTreeMap<(&str, bool), Vec<(&PermitAndDenyRules, &CryptoMap)>> =
+        BTreeMap::new();
     for it in &joined {
         for map in &it.maps {
             let entries = by_map.entry((&map.name, it.split.is_ipv6())).or_default();
@@ -115,7 +124,7 @@ pub(super) fn build_router_changes(
     router.add_registration_settings(found, key_servers);
     for it in &joined {
         for map in &it.maps {
-            router.add_exemptions(it, map);
+            router.add_deny_rules_to_local_acl(it, map);
         }
         router.switch_key_servers(it, key_servers);
     }
@@ -148,7 +157,7 @@ impl ChangeBuilder<'_> {
         &mut self,
         map: &str,
         ipv6: bool,
-        entries: &[(&SplitPolicy, &CryptoMap)],
+        entries: &[(&PermitAndDenyRules, &CryptoMap)],
     ) {
         let present = self.device.fail_close.get(map);
         if present.is_some_and(|it| it.active) {
@@ -168,9 +177,12 @@ impl ChangeBuilder<'_> {
         // allows plaintext and unmatched traffic is dropped.
         lines.push(format!("deny {} any any", if ipv6 { "ipv6" } else { "ip" }));
         let name = self.allocate_acl_name("GETVPN-FAIL-CLOSE");
-        let mut migrate = wrap_in_submode(&commands::acl_header(&name, ipv6), lines);
+        let mut migrate = wrap_in_submode(&commands::format_acl_header(&name, ipv6), lines);
         migrate.extend(wrap_in_submode(
-            &format!("crypto map {}{map} gdoi fail-close", family_keyword(ipv6)),
+            &format!(
+                "crypto map {}{map} gdoi fail-close",
+                address_family_keyword(ipv6)
+            ),
             [format!("match address {name}"), "activate".to_owned()],
         ));
         let comment = if self.has_config {
@@ -189,7 +201,7 @@ impl ChangeBuilder<'_> {
         key_servers: &[Ipv4Addr],
     ) {
         let ike = &self.device.ike;
-        if !ike.policies.iter().any(is_acceptable_policy) {
+        if !ike.policies.iter().any(is_reusable_ike_policy) {
             let free = |number: &u32| ike.policies.iter().all(|it| it.number != *number);
             let number = (FIRST_ISAKMP_POLICY_NUMBER..)
                 .find(free)
@@ -228,13 +240,13 @@ impl ChangeBuilder<'_> {
             if let Some(vrf) = table {
                 let keyring = format!("crypto keyring GETVPN-{vrf} vrf {vrf}");
                 let keys =
-                    each.map(|it| format!("pre-shared-key address {it} key {KEY_PLACEHOLDER}"));
+                    each.map(|it| format!("pre-shared-key address {it} key {PSK_PLACEHOLDER}"));
                 let rollback = vec![format!("no {keyring}")];
                 self.changes
                     .add(comment, wrap_in_submode(&keyring, keys), rollback);
             } else {
                 let keys =
-                    each.map(|it| format!("crypto isakmp key {KEY_PLACEHOLDER} address {it}"));
+                    each.map(|it| format!("crypto isakmp key {PSK_PLACEHOLDER} address {it}"));
                 let keys: Vec<String> = keys.collect();
                 let rollback = keys.iter().map(|key| format!("no {key}")).collect();
                 self.changes.add(comment, keys, rollback);
@@ -252,7 +264,7 @@ impl ChangeBuilder<'_> {
 
     /// Gives a crypto map entry a new local ACL. The ACL contains the router's existing entries,
     /// followed by the group's deny rules (traffic exempt from encryption).
-    fn add_exemptions(&mut self, joined: &JoinedGroup<'_>, map: &CryptoMap) {
+    fn add_deny_rules_to_local_acl(&mut self, joined: &RouterGroupConfig<'_>, map: &CryptoMap) {
         let split = joined.split;
         if split.exemptions.is_empty() && split.registrations.is_empty() {
             return;
@@ -261,9 +273,9 @@ impl ChangeBuilder<'_> {
         let mut lines = self.local_acl_entries(map);
         let rules = split.registrations.iter().chain(&split.exemptions);
         append_acl_entries(&mut lines, rules, ipv6);
-        let number = group::group_id(joined.plan.identity);
+        let number = group::identity_to_group_id(joined.plan.identity);
         let name = self.allocate_acl_name(&format!("GETVPN-{number}-LOCAL"));
-        let list = commands::acl_header(&name, ipv6);
+        let list = commands::format_acl_header(&name, ipv6);
         let comment = if self.has_config {
             "List the unencrypted traffic locally, because GDOI cannot distribute deny entries."
         } else {
@@ -273,7 +285,7 @@ impl ChangeBuilder<'_> {
         self.changes
             .add(comment, wrap_in_submode(&list, lines), rollback);
         let old = map.list.iter().map(|(_, it)| format!("match address {it}"));
-        self.changes.replace(
+        self.changes.replace_commands(
             "Apply the new access list to the crypto map.",
             &map.command,
             &Vec::from_iter(old),
@@ -281,10 +293,10 @@ impl ChangeBuilder<'_> {
         );
     }
 
-    fn switch_key_servers(&mut self, joined: &JoinedGroup<'_>, key_servers: &[Ipv4Addr]) {
+    fn switch_key_servers(&mut self, joined: &RouterGroupConfig<'_>, key_servers: &[Ipv4Addr]) {
         let (mut old, mut new) = (joined.group.client_commands.clone(), Vec::new());
         let identity = joined.plan.identity;
-        let number = group::group_id(identity);
+        let number = group::identity_to_group_id(identity);
         if identity != GroupIdentity::Number(number) {
             old.push(match identity {
                 GroupIdentity::Number(it) => format!("identity number {it}"),
@@ -300,7 +312,7 @@ impl ChangeBuilder<'_> {
             "Switch to the new key servers. They use GDOI and supply the transform, which is AES-GCM (esp-gcm): remove client protocol, client rekey and client transform-sets."
         };
         self.changes
-            .replace(comment, &joined.group.command, &old, &new);
+            .replace_commands(comment, &joined.group.command, &old, &new);
         self.changes.groups.push(joined.group.name.clone());
     }
 }
@@ -308,11 +320,11 @@ impl ChangeBuilder<'_> {
 /// Appends ACL entries for the rules of one address family, skipping duplicates.
 fn append_acl_entries<'a>(
     lines: &mut Vec<String>,
-    rules: impl Iterator<Item = &'a Rule>,
+    rules: impl Iterator<Item = &'a AclRule>,
     ipv6: bool,
 ) {
     let mut known: BTreeSet<String> = lines.iter().cloned().collect();
     let rules = rules.filter(|rule| rule.source.addr().is_ipv6() == ipv6);
-    let entries = rules.flat_map(commands::acl_entries);
+    let entries = rules.flat_map(commands::format_acl_entries);
     lines.extend(entries.filter(|entry| known.insert(entry.clone())));
 }

@@ -4,11 +4,11 @@ use ipnet::IpNet;
 use zeroize::Zeroizing;
 
 use crate::import::cisco_ios::port;
-use crate::import::cisco_ios::rule::Rule;
+use crate::import::cisco_ios::rule::AclRule;
 use crate::import::yaml::to_printable_ascii;
 
 /// Placeholder for the router's pre-shared key in a command.
-pub(super) const KEY_PLACEHOLDER: &str = "<NEW KEY>";
+pub(super) const PSK_PLACEHOLDER: &str = "<NEW KEY>";
 
 /// An IOS command script for one router, with a placeholder for the pre-shared key.
 #[derive(Clone, Debug, Default)]
@@ -18,11 +18,11 @@ impl RouterScript {
     /// Renders the IOS script with the pre-shared key filled in. If `key` is `None`, the script
     /// shows a placeholder instead.
     pub fn render(&self, key: Option<&str>) -> Zeroizing<String> {
-        let key = key.unwrap_or(KEY_PLACEHOLDER);
+        let key = key.unwrap_or(PSK_PLACEHOLDER);
         // Preallocate, because reallocation would leave copies of the key in freed memory.
-        let capacity = self.0.len() + self.0.matches(KEY_PLACEHOLDER).count() * key.len();
+        let capacity = self.0.len() + self.0.matches(PSK_PLACEHOLDER).count() * key.len();
         let mut text = Zeroizing::new(String::with_capacity(capacity));
-        for (index, part) in self.0.split(KEY_PLACEHOLDER).enumerate() {
+        for (index, part) in self.0.split(PSK_PLACEHOLDER).enumerate() {
             text.push_str(if index > 0 { key } else { "" });
             text.push_str(part);
         }
@@ -68,7 +68,7 @@ impl ConfigChanges {
     /// Records a configuration change that replaces IOS commands. Each command in `old` is removed
     /// with `no`, and each command in `new` is added. `mode` is the command that enters the
     /// submode.
-    pub(super) fn replace(
+    pub(super) fn replace_commands(
         &mut self,
         comment: &'static str,
         mode: &str,
@@ -132,7 +132,7 @@ pub(super) fn wrap_in_submode(
 }
 
 /// Returns the command that starts the definition of a named ACL.
-pub(super) fn acl_header(name: &str, ipv6: bool) -> String {
+pub(super) fn format_acl_header(name: &str, ipv6: bool) -> String {
     if ipv6 {
         format!("ipv6 access-list {name}")
     } else {
@@ -141,7 +141,7 @@ pub(super) fn acl_header(name: &str, ipv6: bool) -> String {
 }
 
 /// Returns the ACL entries that match the same packets as `rule`.
-pub(super) fn acl_entries(rule: &Rule) -> Vec<String> {
+pub(super) fn format_acl_entries(rule: &AclRule) -> Vec<String> {
     let action = if rule.permit { "permit" } else { "deny" };
     let protocol = port::protocol_keyword(rule.protocol, rule.source.addr().is_ipv6());
     let destinations = format_endpoints(rule.destination, &rule.destination_ports);

@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::MigrationAddresses;
 use crate::import::cisco_ios::convert::name::NameAllocator;
-use crate::import::cisco_ios::convert::{GroupPlan, member};
-use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
-use crate::import::cisco_ios::note::{Notes, Severity};
+use crate::import::cisco_ios::convert::{ImportedGroup, member};
+use crate::import::cisco_ios::device::{CryptoMap, Device, GdoiGroupBlock, Interface};
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
 use crate::import::cisco_ios::running_config::canonical_interface_name;
 
 /// A router found in the input configurations or named on the command line.
@@ -18,19 +18,19 @@ pub(super) struct DiscoveredRouter<'a> {
     pub(super) addresses: Vec<Ipv4Addr>,
     /// The VRFs in which the router registers; `None` is the global routing table.
     pub(super) vrfs: BTreeSet<Option<&'a str>>,
-    pub(super) memberships: Vec<Membership<'a>>,
+    pub(super) memberships: Vec<RouterGroupMembership<'a>>,
 }
 
 /// A router's membership in one group.
-pub(super) struct Membership<'a> {
-    pub(super) plan: &'a GroupPlan<'a>,
+pub(super) struct RouterGroupMembership<'a> {
+    pub(super) plan: &'a ImportedGroup<'a>,
     /// The router's `crypto gdoi group` block and the crypto map entries that use the group. `None`
     /// if the router's configuration is unknown.
-    pub(super) configured: Option<(&'a Group, Vec<&'a CryptoMap>)>,
+    pub(super) configured: Option<(&'a GdoiGroupBlock, Vec<&'a CryptoMap>)>,
 }
 
 impl DiscoveredRouter<'_> {
-    pub(super) fn is_member_of(&self, plan: &GroupPlan<'_>) -> bool {
+    pub(super) fn is_member_of(&self, plan: &ImportedGroup<'_>) -> bool {
         let mut memberships = self.memberships.iter();
         memberships.any(|it| it.plan.identity == plan.identity)
     }
@@ -40,9 +40,9 @@ impl DiscoveredRouter<'_> {
 /// only by address. If no router is found, returns a single placeholder router.
 pub(super) fn discover_routers<'a>(
     devices: &'a [Device],
-    plans: &'a [GroupPlan<'a>],
+    plans: &'a [ImportedGroup<'a>],
     given: &MigrationAddresses,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> Vec<DiscoveredRouter<'a>> {
     let mut names = NameAllocator::default();
     let mut taken: BTreeSet<Ipv4Addr> = given.key_servers.iter().copied().collect();
@@ -60,7 +60,7 @@ pub(super) fn discover_routers<'a>(
         routers.push(router);
     }
     let mut without_config =
-        |address: Option<Ipv4Addr>, plans: Vec<&'a GroupPlan<'a>>| DiscoveredRouter {
+        |address: Option<Ipv4Addr>, plans: Vec<&'a ImportedGroup<'a>>| DiscoveredRouter {
             name: names.allocate(
                 &address.map_or_else(|| "any-router".to_owned(), |it| format!("router-{it}")),
                 63,
@@ -68,7 +68,7 @@ pub(super) fn discover_routers<'a>(
             device: None,
             addresses: address.into_iter().collect(),
             vrfs: BTreeSet::from([None]),
-            memberships: Vec::from_iter(plans.into_iter().map(|plan| Membership {
+            memberships: Vec::from_iter(plans.into_iter().map(|plan| RouterGroupMembership {
                 plan,
                 configured: None,
             })),
@@ -82,8 +82,8 @@ pub(super) fn discover_routers<'a>(
     };
     for device in devices {
         let serves =
-            |plan: &&GroupPlan<'_>| plan.servers.iter().any(|it| it.0.source == device.source);
-        let served: Vec<&GroupPlan<'_>> = plans.iter().filter(serves).collect();
+            |plan: &&ImportedGroup<'_>| plan.servers.iter().any(|it| it.0.source == device.source);
+        let served: Vec<&ImportedGroup<'_>> = plans.iter().filter(serves).collect();
         for peer in &device.ike.peers {
             if !served.is_empty() && !is_key_server(*peer) && taken.insert(*peer) {
                 let message = format!(
@@ -106,9 +106,9 @@ pub(super) fn discover_routers<'a>(
 /// belongs to none of the imported groups.
 fn router_from_device<'a>(
     device: &'a Device,
-    plans: &'a [GroupPlan<'a>],
+    plans: &'a [ImportedGroup<'a>],
     names: &mut NameAllocator,
-    notes: &mut Notes,
+    notes: &mut ImportNotes,
 ) -> Option<DiscoveredRouter<'a>> {
     let mut memberships = Vec::new();
     let mut addresses = BTreeSet::new();
@@ -137,7 +137,7 @@ fn router_from_device<'a>(
             addresses.extend(interface.address);
             vrfs.insert(interface.vrf.as_ref().map(|(_, name)| name.as_str()));
         }
-        memberships.push(Membership {
+        memberships.push(RouterGroupMembership {
             plan,
             configured: Some((group, maps)),
         });
@@ -160,7 +160,11 @@ fn router_from_device<'a>(
 }
 
 /// Returns the interfaces that a router uses as the source of its registration requests.
-fn source_interfaces<'a>(device: &'a Device, group: &Group, map: &CryptoMap) -> Vec<&'a Interface> {
+fn source_interfaces<'a>(
+    device: &'a Device,
+    group: &GdoiGroupBlock,
+    map: &CryptoMap,
+) -> Vec<&'a Interface> {
     let chosen = member::registration_interface(device, group, map);
     let interfaces = device.interfaces.iter().chain(&device.other_interfaces);
     interfaces

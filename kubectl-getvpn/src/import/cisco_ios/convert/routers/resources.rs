@@ -4,13 +4,15 @@ use ipnet::IpNet;
 
 use super::MigrationAddresses;
 use super::discovery::DiscoveredRouter;
-use crate::import::cisco_ios::convert::bypass::build_bypass;
+use crate::import::cisco_ios::convert::bypass::build_bypass_list;
 use crate::import::cisco_ios::convert::name::NameAllocator;
 use crate::import::cisco_ios::convert::rules::{self, GroupRule};
-use crate::import::cisco_ios::convert::{GroupPlan, access_control, association, group, timing};
+use crate::import::cisco_ios::convert::{
+    ImportedGroup, access_control, association, group, timing,
+};
 use crate::import::cisco_ios::device::ReplayProtection;
-use crate::import::cisco_ios::note::{Notes, Severity};
-use crate::import::yaml::Node;
+use crate::import::cisco_ios::note::{ImportNotes, Severity};
+use crate::import::yaml::YamlNode;
 
 /// Increment of the `order` field between consecutive SecurityAssociations. Exactly 100
 /// SecurityAssociations fit in the field's range.
@@ -18,35 +20,40 @@ const SA_ORDER_SPACING: i64 = 100;
 
 /// Builds a GetVpnGroup that accepts GDOI members.
 pub(super) fn build_group(
-    plan: &GroupPlan<'_>,
+    plan: &ImportedGroup<'_>,
     addresses: &MigrationAddresses,
     routers: &[DiscoveredRouter<'_>],
-    notes: &mut Notes,
-) -> Node {
+    notes: &mut ImportNotes,
+) -> YamlNode {
     let (device, _, server) = plan.first_server();
     let timing =
-        timing::convert(device, server, notes).adjust_for_no_prestaged_keys(device, server, notes);
+        timing::convert(device, server, notes).fit_lead_time_to_key_lifetime(device, server, notes);
     add_migration_notes(plan, notes);
-    let gdoi = Node::mapping()
+    let gdoi = YamlNode::new_mapping()
         .with_field("mode", "Allowed")
         .with_optional_field(
             "acknowledgements",
             (!server.standard_acknowledgements).then_some("Disabled"),
         );
     let replicas = i64::try_from(addresses.key_servers.len()).unwrap_or(1);
-    let traffic =
-        group::with_traffic_lifetimes(Node::mapping().with_field("prestagedKeys", 0), &timing);
+    let traffic = group::add_traffic_key_lifetimes(
+        YamlNode::new_mapping().with_field("prestagedKeys", 0),
+        &timing,
+    );
     let spec = group::build_base_spec(plan, notes)
         .with_field(
             "keyServers",
-            Node::mapping().with_field("replicas", replicas),
+            YamlNode::new_mapping().with_field("replicas", replicas),
         )
         .with_field(
             "authentication",
             access_control::build_psk_authentication(&plan.name),
         )
         .with_optional_field("authorization", build_authorization(plan, routers, notes))
-        .with_field("registration", Node::mapping().with_field("gdoi", gdoi))
+        .with_field(
+            "registration",
+            YamlNode::new_mapping().with_field("gdoi", gdoi),
+        )
         .with_field("traffic", traffic)
         .with_field(
             "rekey",
@@ -57,7 +64,7 @@ pub(super) fn build_group(
 
 /// Adds import notes that tell the user how registration and rekeying will differ after the
 /// migration.
-fn add_migration_notes(plan: &GroupPlan<'_>, notes: &mut Notes) {
+fn add_migration_notes(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) {
     let (device, _, server) = plan.first_server();
     let mut add = |line, severity, message: &str| notes.add(device.source, line, severity, message);
     let ike = &device.ike;
@@ -69,7 +76,7 @@ fn add_migration_notes(plan: &GroupPlan<'_>, notes: &mut Notes) {
         if policy.pre_shared == Some(false) {
             let message = "certificates are not imported: each router gets a pre-shared key";
             add(policy.line, Severity::Lost, message);
-        } else if !super::changes::is_acceptable_policy(policy) {
+        } else if !super::changes::is_reusable_ike_policy(policy) {
             let message = "routers get an ISAKMP policy with AES-256, SHA-256 and group 14 for the new key servers";
             add(policy.line, Severity::Changed, message);
         }
@@ -93,10 +100,10 @@ fn add_migration_notes(plan: &GroupPlan<'_>, notes: &mut Notes) {
 /// Builds an address-based `authorization` field, because key servers identify routers only by
 /// address.
 fn build_authorization(
-    plan: &GroupPlan<'_>,
+    plan: &ImportedGroup<'_>,
     routers: &[DiscoveredRouter<'_>],
-    notes: &mut Notes,
-) -> Option<Node> {
+    notes: &mut ImportNotes,
+) -> Option<YamlNode> {
     let (device, _, server) = plan.first_server();
     let by_address = server.authorization_address.as_ref();
     let by_name = server.authorization_identity.as_ref();
@@ -145,19 +152,19 @@ fn build_authorization(
 /// Builds one SecurityAssociation per permit rule, so that each rule gets its own key. With GDOI,
 /// rules must not share an AES-GCM key.
 pub(super) fn build_associations(
-    plan: &GroupPlan<'_>,
+    plan: &ImportedGroup<'_>,
     names: &mut NameAllocator,
-    notes: &mut Notes,
-) -> Vec<Node> {
+    notes: &mut ImportNotes,
+) -> Vec<YamlNode> {
     let (device, _, server) = plan.first_server();
     let permits = plan.split.iter().flat_map(|split| &split.permits);
     let mut nodes = Vec::new();
     for ((sa_index, rule), count) in permits.zip(1..) {
         let old = &server.associations[*sa_index];
-        let transform = Node::mapping()
+        let transform = YamlNode::new_mapping()
             .with_field("encryption", association::select_cipher(device, old, notes))
             .with_field("encapsulation", "ESP");
-        let (seconds, kilobytes) = timing::association_lifetimes(device, old, notes);
+        let (seconds, kilobytes) = timing::resolve_sa_lifetimes(device, old, notes);
         let mut lost = |message: &str| notes.add(device.source, old.line, Severity::Lost, message);
         if kilobytes.is_some() || device.lifetimes.kilobytes.is_some() {
             lost("the kilobyte lifetime is not sent to routers; it applies only to other members");
@@ -178,13 +185,16 @@ pub(super) fn build_associations(
             }
         };
         let rule = GroupRule::new_one_way(rule.clone());
-        let spec = Node::mapping()
-            .with_field("groupRef", Node::mapping_with_name(plan.name.as_str()))
+        let spec = YamlNode::new_mapping()
+            .with_field("groupRef", YamlNode::mapping_with_name(plan.name.as_str()))
             .with_field("order", count * SA_ORDER_SPACING)
             .with_field("transform", transform)
             .with_optional_field("lifetimeSeconds", seconds)
             .with_optional_field("lifetimeKilobytes", kilobytes)
-            .with_field("antiReplay", Node::mapping().with_field("mode", replay))
+            .with_field(
+                "antiReplay",
+                YamlNode::new_mapping().with_field("mode", replay),
+            )
             .with_field("rules", rules::build_rule_list("permit", &[rule]));
         let base: String = plan.name.chars().take(40).collect();
         let name = names.allocate(&format!("{base}-sa-{}-{count}", old.number), 63);
@@ -196,14 +206,14 @@ pub(super) fn build_associations(
 /// Builds a default GroupMember for gateways and VMs. It is needed if the input has no member
 /// configuration for the group.
 pub(super) fn build_gateway_member(
-    plan: &GroupPlan<'_>,
-    plans: &[GroupPlan<'_>],
+    plan: &ImportedGroup<'_>,
+    plans: &[ImportedGroup<'_>],
     names: &mut NameAllocator,
-    notes: &mut Notes,
-) -> Node {
-    let bypass = build_bypass(plan, plans, None, Vec::new(), notes);
-    let spec = Node::mapping()
-        .with_field("groupRef", Node::mapping_with_name(plan.name.as_str()))
+    notes: &mut ImportNotes,
+) -> YamlNode {
+    let bypass = build_bypass_list(plan, plans, None, Vec::new(), notes);
+    let spec = YamlNode::new_mapping()
+        .with_field("groupRef", YamlNode::mapping_with_name(plan.name.as_str()))
         .with_optional_field("bypass", bypass);
     let name = names.allocate(&format!("{}-gateways", plan.name), 63);
     group::build_resource("GroupMember", &name, spec)
