@@ -108,7 +108,7 @@ spec:
               allowedNamespaces:
                 description: |-
                   Additional namespaces whose pods can join the group. A GroupMember in such a namespace must
-                  set `groupRef.namespace`. Disallowing a namespace evicts its members.
+                  set `groupRef.namespace`. If you remove a namespace, its members are evicted from the group.
                 properties:
                   from:
                     default: Same
@@ -135,10 +135,10 @@ spec:
                   placement:
                     default: Sidecar
                     description: |-
-                      Placement allowed for pods in other namespaces. `Node`: these pods must use
-                      `placement: Node`, which keeps the keys out of their containers. `Sidecar`: both placements
-                      are allowed. After a change to `Node`, existing sidecars remain members until their
-                      certificates expire.
+                      Restriction on where the member process runs for pods in other namespaces. `Node`: the node
+                      agent must run it (`placement: Node`), which keeps the keys out of the pod's containers.
+                      `Sidecar`: sidecars are also allowed. After a change to `Node`, existing sidecars remain
+                      members until their certificates expire.
                     enum:
                     - Sidecar
                     - Node
@@ -232,9 +232,10 @@ spec:
                         type: integer
                       expiredMembers:
                         description: |-
-                          Action to take when a member's certificate expires before the member re-registers with a new
-                          one. `Exclude`: the other members get new keys; the expired member can rejoin with a valid
-                          certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
+                          Handling of a member whose certificate has expired. Applies unless the member has
+                          re-registered with a new certificate. `Exclude`: the group is rekeyed without the member,
+                          which can rejoin with a valid certificate. `Keep`: the member stays in the group as long as
+                          it acknowledges rekeys.
                         enum:
                         - Exclude
                         - Keep
@@ -310,9 +311,9 @@ spec:
                     type: string
                   preSharedKeySecretRef:
                     description: |-
-                      Secret that holds the pre-shared keys. Each entry is named after a member's host name or
-                      IPv4 address. Pods use the entry named `key`. Must be set if and only if `mode` is
-                      'PreSharedKey'.
+                      Secret that holds the pre-shared keys. Pods use the Secret's `key` entry. For other members,
+                      the entry name is the member's host name or IPv4 address. This field must be set if and only
+                      if `mode` is 'PreSharedKey'.
                     properties:
                       name:
                         description: Name of the Secret, in the same namespace.
@@ -398,9 +399,9 @@ spec:
               direction:
                 default: Bidirectional
                 description: |-
-                  Whether members send encrypted traffic. `Bidirectional`: they send and receive.
-                  `ReceiveOnly`: they accept encrypted traffic but still send unencrypted, so that you can
-                  migrate an existing network step by step.
+                  Whether members send encrypted traffic. `Bidirectional`: members send and receive encrypted
+                  traffic. `ReceiveOnly`: members accept encrypted traffic but send plaintext. Use
+                  `ReceiveOnly` to migrate an existing network step by step.
                 enum:
                 - Bidirectional
                 - ReceiveOnly
@@ -508,9 +509,9 @@ spec:
                       retryLimit: 5
                       retryPeriodSeconds: 2
                     description: |-
-                      Dead peer detection between key servers. This field is ignored and exists only so that
-                      router configurations can be imported. Key servers always check each other several times a
-                      second, and never check members.
+                      Dead peer detection between key servers. This field is ignored. It exists only for importing
+                      router configurations. Key servers always check each other's liveness several times a
+                      second. They never probe members.
                     properties:
                       mode:
                         default: Periodic
@@ -670,9 +671,9 @@ spec:
                     type: object
                   priorities:
                     description: |-
-                      Priorities for becoming primary; the highest priority wins. Unlisted key servers default to
-                      100, 95, 90 and so on by ordinal. A key server that recovers does not preempt the current
-                      primary.
+                      Priorities for becoming primary (Raft leader); the highest priority wins. The default is 100
+                      for ordinal 0, 95 for ordinal 1, and so on. A key server that recovers does not preempt the
+                      current primary.
                     items:
                       description: Priority of one key server for becoming primary.
                       properties:
@@ -723,8 +724,8 @@ spec:
                           rule: self.all(item, self.exists_one(other, other == item))
                       interfaceName:
                         description: |-
-                          Network interface for registrations; empty for any. This field is ignored and exists only so
-                          that router configurations can be imported. Key servers listen on all interfaces.
+                          Network interface for registrations; empty for any. This field is ignored. It exists only
+                          for importing router configurations. Key servers listen on all interfaces.
                         maxLength: 15
                         type: string
                       selection:
@@ -790,8 +791,8 @@ spec:
                       natTraversalPort:
                         default: 4500
                         description: |-
-                          UDP port for NAT traversal. Must be 4500. Registrations through this Service use this port,
-                          because a Service performs NAT.
+                          UDP port for NAT traversal. Must be 4500. A Service performs NAT, so members that connect
+                          through it register on this port.
                         format: int32
                         maximum: 65535
                         minimum: 1
@@ -809,10 +810,10 @@ spec:
                       type:
                         default: ClusterIP
                         description: |-
-                          Service type. Use `ClusterIP` if all members have a route to the cluster IP, as members
-                          inside the cluster do. Otherwise, use `LoadBalancer`. Members never connect to node ports
-                          directly, so `NodePort` needs your own load balancer or NAT. That device must expose both
-                          `port` and port 4500.
+                          Service type. Use `ClusterIP` if all members can reach the cluster IP, for example from
+                          inside the cluster. Otherwise, use `LoadBalancer`. `NodePort` requires your own load
+                          balancer or NAT, because members never connect to node ports directly. Your load balancer or
+                          NAT must expose the registration port (`port`) and port 4500.
                         enum:
                         - ClusterIP
                         - NodePort
@@ -866,9 +867,8 @@ spec:
                   rule: "!has(self.registration) || !has(self.registration.defaultOrder) || self.registration.defaultOrder.all(ordinal, ordinal < self.replicas)"
               keyServersFrom:
                 description: |-
-                  Reference to another group whose key servers this group shares. Members must then be
-                  authorized separately for each group. An existing group cannot switch between `keyServers`
-                  and this field.
+                  Another group that provides the key servers for this group. Each group must then authorize
+                  its own members. An existing group cannot switch between `keyServers` and `keyServersFrom`.
                 properties:
                   groupRef:
                     description: >-
@@ -882,8 +882,8 @@ spec:
                         type: string
                       namespace:
                         description: |-
-                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
-                          GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
+                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember can
+                          set this field. The group must allow the GroupMember's namespace in `allowedNamespaces`.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -904,15 +904,15 @@ spec:
                   rule: "!has(self.groupRef.__namespace__)"
               migration:
                 description: |-
-                  Settings for turning encryption on or off gradually, without packet loss. If set,
-                  `direction` (on the group and its GroupMembers) is a target that the operator approaches in
-                  steps. Existing traffic stays unencrypted until the affected members are ready.
+                  Settings for turning encryption on or off gradually, without packet loss. If set, the
+                  operator rolls out changes to `direction` in steps. This applies to both the group and its
+                  GroupMembers. Existing traffic stays unencrypted until the affected members are ready.
                 properties:
                   holdSeconds:
                     default: 30
                     description: |-
-                      Soak time, in seconds. The operator watches for failures for this long, and only then tells
-                      members to drop unencrypted packets.
+                      Seconds to watch for failures after members start encrypting (the soak time). Only after
+                      this time does the operator tell members to drop unencrypted packets.
                     format: int32
                     maximum: 3600
                     minimum: 1
@@ -939,18 +939,18 @@ spec:
                   openConnections:
                     default: Wait
                     description: |-
-                      Action to take if a migration step would break an open Service connection. This happens when
-                      the member cannot take over the connection's NAT from the node. `Wait`: wait until the
-                      connection closes. `Reset`: proceed and break the connection.
+                      Action to take if a migration step would break an open Service connection. A migration moves
+                      Service DNAT from the node to the member. A connection breaks if its DNAT cannot be moved.
+                      `Wait`: wait until the connection closes. `Reset`: proceed and break the connection.
                     enum:
                     - Wait
                     - Reset
                     type: string
                   waves:
                     description: |-
-                      Batches of namespaces (waves), in the order in which they start encrypting. Applies to
-                      `between: Members` rules. Each wave starts when all earlier waves are complete. Unlisted
-                      namespaces form the last wave.
+                      Rollout order for pod-to-pod encryption (rules with `between: Members`). Each wave is a
+                      batch of namespaces. A wave starts when all earlier waves are complete. Unlisted namespaces
+                      form the last wave.
                     items:
                       description: A batch of namespaces that start encrypting together.
                       properties:
@@ -1018,10 +1018,10 @@ spec:
                         default: Disabled
                         description: |-
                           Whether GDOI members may join. `Disabled`: GDOI requests are ignored. `Allowed`: GDOI
-                          members may join, each with an RSA certificate or a pre-shared key for its address. The
-                          group is then limited to features that GDOI supports, and the `Stalled` condition reports
-                          unsupported settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group
-                          may use AES-CBC.
+                          members may join. Each needs an RSA certificate or a per-address pre-shared key. The group
+                          can then use only features that GDOI supports. The `Stalled` condition reports unsupported
+                          settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group may use
+                          AES-CBC.
                         enum:
                         - Disabled
                         - Allowed
@@ -1050,9 +1050,9 @@ spec:
                   keyServerLifetimeSeconds:
                     default: 86400
                     description: |-
-                      Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored and
-                      exists only so that router configurations can be imported. Key servers close an IKE SA after
-                      ten idle seconds.
+                      Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored. It
+                      exists only for importing router configurations. Key servers close an IKE SA after ten idle
+                      seconds.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1060,8 +1060,8 @@ spec:
                   memberLifetimeSeconds:
                     default: 3600
                     description: |-
-                      Lifetime of the registration IKE SA on the member, in seconds. This field is ignored and
-                      exists only so that router configurations can be imported.
+                      Lifetime of the registration IKE SA on the member, in seconds. This field is ignored. It
+                      exists only for importing router configurations.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1079,7 +1079,8 @@ spec:
                       prf: SHA384
                     description: |-
                       IKE proposals that members offer when they register, in order of preference. Key servers
-                      accept no others for this group, even if they also serve groups that allow more.
+                      accept only these proposals for this group, even if another group on the same servers allows
+                      more.
                     items:
                       description: One combination of algorithms for the registration exchange.
                       properties:
@@ -1126,9 +1127,9 @@ spec:
                   resourceThresholdPercent:
                     default: 75
                     description: |-
-                      Connection usage threshold, in percent. A key server that reaches it rejects new members
-                      until usage drops. A key server holds up to 32,768 connections, of which 4,096 can be
-                      unauthenticated. If several groups share the key servers, the lowest threshold applies.
+                      Admission limit, as a percentage of a key server's IKE SA capacity. At this limit, the key
+                      server rejects new members until usage drops. The capacity is 32,768 IKE SAs, of which 4,096
+                      can be unauthenticated. If several groups share the key servers, the lowest limit applies.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -1136,9 +1137,9 @@ spec:
                   withoutQuorum:
                     default: Register
                     description: |-
-                      Handling of new members while a key server has no quorum. `Register`: members receive the
-                      existing keys until the current key expires. `Refuse`: registrations are rejected. No new
-                      keys are generated in either mode.
+                      Handling of registrations while a key server has no Raft quorum. `Register`: new members
+                      receive the existing keys, as long as the current key is valid. `Refuse`: registrations are
+                      rejected. Neither mode generates new keys.
                     enum:
                     - Register
                     - Refuse
@@ -1334,7 +1335,9 @@ spec:
                         type: integer
                       evictionThreshold:
                         default: 3
-                        description: Number of consecutive unacknowledged rekeys that forces a member to re-register.
+                        description: |-
+                          Limit on consecutive unacknowledged rekeys. A member that reaches the limit must
+                          re-register.
                         format: int32
                         maximum: 10
                         minimum: 1
@@ -1358,8 +1361,8 @@ spec:
                   activationDelaySeconds:
                     default: 5
                     description: |-
-                      Delay between receiving an immediate rekey and sending with the new key, in seconds. This
-                      gives all receivers time to install the key.
+                      Seconds that a sender waits before using the key from an unscheduled rekey. The delay gives
+                      all receivers time to install the key.
                     format: int32
                     maximum: 60
                     minimum: 1
@@ -1555,16 +1558,17 @@ spec:
                 properties:
                   epoch:
                     description: |-
-                      Value of `status.keys.epoch` when the operator last read the eviction list. Used to detect a
-                      restore from snapshots, which changes the epoch or lowers `keyGeneration`.
+                      The count of forced re-registrations (`status.keys.epoch`) when the operator last read the
+                      eviction list. The operator uses it to detect a restore from snapshots. A restore changes
+                      this count or lowers `keyGeneration`.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   formation:
                     description: |-
-                      ID of the Raft cluster that reported these evictions. Has the same format as
-                      `status.keyServers.formation`.
+                      ID of the key servers' Raft cluster at the time it reported these evictions. The current ID
+                      is in `status.keyServers.formation`.
                     maxLength: 64
                     type: string
                   identities:
@@ -1578,7 +1582,9 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   keyGeneration:
-                    description: Value of the key change counter when the operator last read the eviction list.
+                    description: >-
+                      Generation number of the group's keys when the operator last read the eviction
+                      list.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1595,8 +1601,8 @@ spec:
                     type: string
                   formationsLost:
                     description: |-
-                      Number of times that all key servers lost their volumes and bootstrapped a new cluster. Each
-                      time, members get new keys and discard the old keys.
+                      Number of times that the Raft cluster was recreated because all key servers lost their
+                      volumes. Each time, members replace all of their keys.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
@@ -1673,11 +1679,11 @@ spec:
                     maxLength: 512
                     type: string
                   summary:
-                    description: Ready and desired key servers, such as `3/3`.
+                    description: Key server counts in the form ready/desired, such as `3/3`.
                     maxLength: 32
                     type: string
                   term:
-                    description: Raft term of the primary.
+                    description: Raft term of the primary key server (Raft leader).
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1687,13 +1693,15 @@ spec:
                 description: State of the keys, without key material.
                 properties:
                   epoch:
-                    description: "Key epoch: a counter that increases whenever all members must re-register."
+                    description: A counter that increases whenever all members are forced to re-register.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   lastRekeyAcknowledged:
-                    description: Members that acknowledged the last rekey, such as `12/12`.
+                    description: >-
+                      Delivery status of the last rekey in the form acknowledgements/recipients, such
+                      as `12/12`.
                     maxLength: 32
                     type: string
                   lastRekeyTime:
@@ -1727,7 +1735,7 @@ spec:
                     minimum: 0
                     type: integer
                   outdated:
-                    description: Number of members that run an older version.
+                    description: Number of members that run an outdated getvpn version.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
@@ -1739,14 +1747,14 @@ spec:
                     minimum: 0
                     type: integer
                   summary:
-                    description: Registered and expected members, such as `12/12`.
+                    description: Member counts in the form registered/expected, such as `12/12`.
                     maxLength: 32
                     type: string
                 type: object
               migration:
                 description: |-
-                  Progress of the migration to encryption, for rules that match by CIDR. All members take each
-                  step together. Present only if `spec.migration` is set.
+                  Progress of the migration to encryption. Covers traffic that rules select by CIDR. All
+                  members take each step together. Present only if `spec.migration` is set.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
@@ -1754,8 +1762,8 @@ spec:
                     type: string
                   from:
                     description: |-
-                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
-                      traffic follows the earlier step.
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, the
+                      earlier step applies to the traffic between them.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1764,8 +1772,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
-                      back. Changing the annotation restarts the migration.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
+                      operator retries the migration when the annotation changes.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -1833,9 +1841,9 @@ spec:
                   type: array
                   x-kubernetes-list-type: atomic
                 description: |-
-                  Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
-                  that lack a sidecar. Each map key is one label from the selector, such as `app=web`.
-                  Selectors that match all pods are under the empty key.
+                  Pod selectors of the group's GroupMembers. The API server rejects a pod that matches a
+                  selector but lacks a sidecar. Each selector is indexed by one of its labels, such as
+                  `app=web`. A selector that matches all pods is indexed by the empty string.
                 maxProperties: 5000
                 type: object
               policy:
@@ -1850,7 +1858,9 @@ spec:
                     minimum: 0
                     type: integer
                   permitRules:
-                    description: Number of Permit rules, including those generated for return traffic.
+                    description: >-
+                      Number of Permit rules, including the reverse rules that are generated for
+                      return traffic.
                     format: int32
                     maximum: 1000
                     minimum: 0
@@ -2162,18 +2172,18 @@ spec:
                   rule: self.all(flow, self.exists_one(other, other.name == flow.name))
               bypassPods:
                 description: |-
-                  Like `bypass`, but for flows to and from non-member pods, such as an ingress controller. The
-                  pods are selected by label, and the operator resolves their addresses. These flows are
-                  evaluated after `bypass`. Not supported for gateways and VMs.
+                  Flows with non-member pods, such as an ingress controller, that stay unencrypted. You select
+                  the pods by label, and the operator resolves their addresses. These flows are evaluated
+                  after the `bypass` list. Not supported for gateways and VMs.
                 items:
                   description: |-
-                    An encryption exemption for traffic between the member and selected non-member pods. The
-                    operator tracks the addresses of the selected pods.
+                    A flow that stays unencrypted between the member and a set of non-member pods. The operator
+                    tracks the addresses of those pods.
                   properties:
                     destinationPorts:
                       description: |-
-                        Ports on the peer's side, for connections from the member. Defaults to any port. Only for
-                        TCP and UDP.
+                        The selected pods' ports, which the member connects to. Defaults to any port. Only for TCP
+                        and UDP.
                       items:
                         maxLength: 11
                         minLength: 1
@@ -2333,8 +2343,8 @@ spec:
                       type: string
                     sourcePorts:
                       description: |-
-                        Ports on the member's side, for connections from the peer pods. Defaults to any port. Only
-                        for TCP and UDP.
+                        The member's ports, which the selected pods connect to. Defaults to any port. Only for TCP
+                        and UDP.
                       items:
                         maxLength: 11
                         minLength: 1
@@ -2375,8 +2385,9 @@ spec:
                 description: |-
                   Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
                   send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, but send
-                  plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. A change is
-                  applied in steps if the group sets `migration` and has a `between: Members` rule.
+                  plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. If the
+                  group sets `migration` and has a `between: Members` rule, the operator rolls out changes to
+                  this field in steps.
                 enum:
                 - Inherit
                 - Bidirectional
@@ -2529,8 +2540,8 @@ spec:
                     description: |-
                       Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
                       the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
-                      `RegistrationTransit`: registration traffic that a gateway forwards from other members to
-                      its own key servers.
+                      `RegistrationTransit`: registrations that a gateway forwards for other members. The
+                      destination must be one of the gateway's key servers.
                     items:
                       description: A predefined exception for traffic that a pod needs at startup.
                       enum:
@@ -2564,8 +2575,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
-                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember can
+                      set this field. The group must allow the GroupMember's namespace in `allowedNamespaces`.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -2612,10 +2623,10 @@ spec:
                   rule: self.all(item, self.exists_one(other, other == item))
               localInterface:
                 description: |-
-                  Interface whose address is used as the source address for registration. Required if
-                  `interfaces` has more than one entry. By default, the routing table selects the address.
-                  This field does not change the egress interface, so the network must route responses back to
-                  the address.
+                  Interface that provides the source address for registration. Required if `interfaces` has
+                  more than one entry. By default, the routing table selects the source address. This field
+                  does not change the egress interface. The network must be able to route responses to the
+                  source address.
                 maxLength: 15
                 minLength: 1
                 type: string
@@ -2644,10 +2655,11 @@ spec:
               outsiders:
                 default: Allow
                 description: |-
-                  Whether pods accept inbound connections from non-members. `Allow`: accept them unencrypted.
-                  `Deny`: reject them, unless they match `failClosed.presets`, `bypass`, `bypassPods` or a
-                  rule with `action: Deny`. Rejecting requires a `between: Members` rule in the group.
-                  Outbound connections are not restricted.
+                  Whether pods accept inbound connections from non-members. `Allow`: pods accept them
+                  unencrypted. `Deny`: pods reject them. This works only if the group has a `between: Members`
+                  rule. Pods still accept connections that are exempt from encryption through
+                  `failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`. Outbound
+                  connections are not restricted.
                 enum:
                 - Allow
                 - Deny
@@ -2705,9 +2717,9 @@ spec:
                   packetQueues:
                     default: 1
                     description: |-
-                      Number of packet queues: 1, 2, 4, 8 or 16, each with one thread per direction. More queues
-                      help a member with many peers on a machine with more than two CPUs; half the CPU count works
-                      best. Takes effect when the member starts.
+                      Number of packet queues: 1, 2, 4, 8 or 16. Each queue has an inbound and an outbound thread.
+                      More queues help if the member has many peers and more than two CPUs. Half the number of
+                      CPUs works best. A change takes effect when the member starts.
                     format: int32
                     maximum: 16
                     minimum: 1
@@ -2824,8 +2836,8 @@ spec:
                 properties:
                   flows:
                     description: |-
-                      The unencrypted flows. If the list must be truncated, connections from non-members have
-                      priority.
+                      The unencrypted flows. If there are too many to list, connections from non-members are kept
+                      first.
                     items:
                       description: >-
                         Unencrypted connections of a workload, aggregated by peer address and server
@@ -2838,7 +2850,9 @@ spec:
                           - Outbound
                           type: string
                         lastSeenTime:
-                          description: Time of the most recent packet from the side that opened the connections.
+                          description: >-
+                            Time of the client's most recent packet. The client is the side that opened the
+                            connections.
                           format: date-time
                           type: string
                         peer:
@@ -2895,14 +2909,14 @@ spec:
                     type: integer
                   overflowTime:
                     description: |-
-                      Time at which a pod's flow table last overflowed. If set, the list of flows may be
-                      incomplete.
+                      Time at which a pod last failed to record a flow because its flow table was full. If this is
+                      set, the list of flows may be incomplete.
                     format: date-time
                     type: string
                   sinceTime:
-                    description: >-
-                      Start of the reporting period. Flows have been recorded for all workloads since
-                      this time.
+                    description: |-
+                      Start of the reporting period. All workloads have been recording their unencrypted flows
+                      since this time.
                     format: date-time
                     type: string
                   unobservedPods:
@@ -2921,8 +2935,8 @@ spec:
                 type: object
               migration:
                 description: |-
-                  Progress of the pods' migration to encryption, for `between: Members` rules. Present only if
-                  the group sets `spec.migration`.
+                  Progress of the pods' migration to encryption. Covers pod-to-pod traffic (rules with
+                  `between: Members`). Present only if the group sets `spec.migration`.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
@@ -2930,8 +2944,8 @@ spec:
                     type: string
                   from:
                     description: |-
-                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
-                      traffic follows the earlier step.
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, the
+                      earlier step applies to the traffic between them.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -2940,8 +2954,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
-                      back. Changing the annotation restarts the migration.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
+                      operator retries the migration when the annotation changes.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -3001,7 +3015,7 @@ spec:
                     minimum: 0
                     type: integer
                   outdated:
-                    description: Number of pods with an older sidecar.
+                    description: Number of pods that run an outdated sidecar version.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
@@ -3014,12 +3028,12 @@ spec:
                     type: integer
                   selector:
                     description: |-
-                      `spec.podSelector` in kubectl syntax, such as `app=phone`; empty if it matches all pods.
-                      Absent if pods opt in by annotation.
+                      The pod selector in kubectl syntax, such as `app=phone`. Empty if `spec.podSelector` matches
+                      all pods. Absent if pods opt in by annotation.
                     maxLength: 8192
                     type: string
                   summary:
-                    description: Registered and injected pods, such as `11/12`.
+                    description: Number of registered pods out of all pods with a sidecar, such as `11/12`.
                     maxLength: 32
                     type: string
                 type: object
@@ -3167,10 +3181,10 @@ spec:
                     default: TimeBased
                     description: |-
                       Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
-                      (pseudotime). Receivers drop packets that are older than the window, and detect duplicates
-                      with a per-sender packet counter. `Counter`: only the packet counter is checked. After a
-                      restart, a member accepts each replayed packet once, as long as the key is valid.
-                      `Disabled`: replays are not detected.
+                      (pseudotime). Receivers drop packets that are older than the time window. A per-sender
+                      packet counter detects duplicates. `Counter`: only the packet counter is checked. A
+                      restarted member forgets the counters, so an old packet can be replayed to it once while the
+                      key is valid. `Disabled`: replays are not detected.
                     enum:
                     - TimeBased
                     - Counter
@@ -3186,8 +3200,8 @@ spec:
                     type: integer
                   windowSeconds:
                     description: |-
-                      Maximum age of an accepted packet in seconds, for mode 'TimeBased'. The window is 5 seconds
-                      if neither window field is set.
+                      Maximum age of an accepted packet in seconds, for mode 'TimeBased'. Defaults to 5, unless
+                      `windowMilliseconds` is set.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -3213,8 +3227,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
-                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember can
+                      set this field. The group must allow the GroupMember's namespace in `allowedNamespaces`.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -3419,8 +3433,8 @@ spec:
                   encryption:
                     default: AES256GCM
                     description: |-
-                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. Groups of routers can also use
-                      AES-CBC with an HMAC, such as `AES256CBC-SHA256`. CBC requires the group's
+                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
+                      `AES256CBC-SHA256`, is available for routers. CBC requires the group's
                       `registration.gdoi.mode` to be 'Only'.
                     enum:
                     - AES256GCM
@@ -3525,15 +3539,17 @@ spec:
                 minimum: -1
                 type: integer
               permitRules:
-                description: Number of Permit rules, including those generated for return traffic.
+                description: >-
+                  Number of Permit rules, including the reverse rules that are generated for
+                  return traffic.
                 format: int32
                 maximum: 1000
                 minimum: 0
                 type: integer
               securityAssociations:
-                description: >-
-                  Number of IPsec SAs (inbound and outbound) that this object creates on each
-                  member.
+                description: |-
+                  Number of IPsec SAs that each member installs for these rules. Counts both inbound and
+                  outbound SAs.
                 format: int32
                 maximum: 1000
                 minimum: 0

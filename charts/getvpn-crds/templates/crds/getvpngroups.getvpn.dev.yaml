@@ -100,7 +100,7 @@ spec:
               allowedNamespaces:
                 description: |-
                   Additional namespaces whose pods can join the group. A GroupMember in such a namespace must
-                  set `groupRef.namespace`. Disallowing a namespace evicts its members.
+                  set `groupRef.namespace`. If you remove a namespace, its members are evicted from the group.
                 properties:
                   from:
                     default: Same
@@ -127,10 +127,10 @@ spec:
                   placement:
                     default: Sidecar
                     description: |-
-                      Placement allowed for pods in other namespaces. `Node`: these pods must use
-                      `placement: Node`, which keeps the keys out of their containers. `Sidecar`: both placements
-                      are allowed. After a change to `Node`, existing sidecars remain members until their
-                      certificates expire.
+                      Restriction on where the member process runs for pods in other namespaces. `Node`: the node
+                      agent must run it (`placement: Node`), which keeps the keys out of the pod's containers.
+                      `Sidecar`: sidecars are also allowed. After a change to `Node`, existing sidecars remain
+                      members until their certificates expire.
                     enum:
                     - Sidecar
                     - Node
@@ -224,9 +224,10 @@ spec:
                         type: integer
                       expiredMembers:
                         description: |-
-                          Action to take when a member's certificate expires before the member re-registers with a new
-                          one. `Exclude`: the other members get new keys; the expired member can rejoin with a valid
-                          certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
+                          Handling of a member whose certificate has expired. Applies unless the member has
+                          re-registered with a new certificate. `Exclude`: the group is rekeyed without the member,
+                          which can rejoin with a valid certificate. `Keep`: the member stays in the group as long as
+                          it acknowledges rekeys.
                         enum:
                         - Exclude
                         - Keep
@@ -302,9 +303,9 @@ spec:
                     type: string
                   preSharedKeySecretRef:
                     description: |-
-                      Secret that holds the pre-shared keys. Each entry is named after a member's host name or
-                      IPv4 address. Pods use the entry named `key`. Must be set if and only if `mode` is
-                      'PreSharedKey'.
+                      Secret that holds the pre-shared keys. Pods use the Secret's `key` entry. For other members,
+                      the entry name is the member's host name or IPv4 address. This field must be set if and only
+                      if `mode` is 'PreSharedKey'.
                     properties:
                       name:
                         description: Name of the Secret, in the same namespace.
@@ -390,9 +391,9 @@ spec:
               direction:
                 default: Bidirectional
                 description: |-
-                  Whether members send encrypted traffic. `Bidirectional`: they send and receive.
-                  `ReceiveOnly`: they accept encrypted traffic but still send unencrypted, so that you can
-                  migrate an existing network step by step.
+                  Whether members send encrypted traffic. `Bidirectional`: members send and receive encrypted
+                  traffic. `ReceiveOnly`: members accept encrypted traffic but send plaintext. Use
+                  `ReceiveOnly` to migrate an existing network step by step.
                 enum:
                 - Bidirectional
                 - ReceiveOnly
@@ -500,9 +501,9 @@ spec:
                       retryLimit: 5
                       retryPeriodSeconds: 2
                     description: |-
-                      Dead peer detection between key servers. This field is ignored and exists only so that
-                      router configurations can be imported. Key servers always check each other several times a
-                      second, and never check members.
+                      Dead peer detection between key servers. This field is ignored. It exists only for importing
+                      router configurations. Key servers always check each other's liveness several times a
+                      second. They never probe members.
                     properties:
                       mode:
                         default: Periodic
@@ -662,9 +663,9 @@ spec:
                     type: object
                   priorities:
                     description: |-
-                      Priorities for becoming primary; the highest priority wins. Unlisted key servers default to
-                      100, 95, 90 and so on by ordinal. A key server that recovers does not preempt the current
-                      primary.
+                      Priorities for becoming primary (Raft leader); the highest priority wins. The default is 100
+                      for ordinal 0, 95 for ordinal 1, and so on. A key server that recovers does not preempt the
+                      current primary.
                     items:
                       description: Priority of one key server for becoming primary.
                       properties:
@@ -715,8 +716,8 @@ spec:
                           rule: self.all(item, self.exists_one(other, other == item))
                       interfaceName:
                         description: |-
-                          Network interface for registrations; empty for any. This field is ignored and exists only so
-                          that router configurations can be imported. Key servers listen on all interfaces.
+                          Network interface for registrations; empty for any. This field is ignored. It exists only
+                          for importing router configurations. Key servers listen on all interfaces.
                         maxLength: 15
                         type: string
                       selection:
@@ -782,8 +783,8 @@ spec:
                       natTraversalPort:
                         default: 4500
                         description: |-
-                          UDP port for NAT traversal. Must be 4500. Registrations through this Service use this port,
-                          because a Service performs NAT.
+                          UDP port for NAT traversal. Must be 4500. A Service performs NAT, so members that connect
+                          through it register on this port.
                         format: int32
                         maximum: 65535
                         minimum: 1
@@ -801,10 +802,10 @@ spec:
                       type:
                         default: ClusterIP
                         description: |-
-                          Service type. Use `ClusterIP` if all members have a route to the cluster IP, as members
-                          inside the cluster do. Otherwise, use `LoadBalancer`. Members never connect to node ports
-                          directly, so `NodePort` needs your own load balancer or NAT. That device must expose both
-                          `port` and port 4500.
+                          Service type. Use `ClusterIP` if all members can reach the cluster IP, for example from
+                          inside the cluster. Otherwise, use `LoadBalancer`. `NodePort` requires your own load
+                          balancer or NAT, because members never connect to node ports directly. Your load balancer or
+                          NAT must expose the registration port (`port`) and port 4500.
                         enum:
                         - ClusterIP
                         - NodePort
@@ -858,9 +859,8 @@ spec:
                   rule: "!has(self.registration) || !has(self.registration.defaultOrder) || self.registration.defaultOrder.all(ordinal, ordinal < self.replicas)"
               keyServersFrom:
                 description: |-
-                  Reference to another group whose key servers this group shares. Members must then be
-                  authorized separately for each group. An existing group cannot switch between `keyServers`
-                  and this field.
+                  Another group that provides the key servers for this group. Each group must then authorize
+                  its own members. An existing group cannot switch between `keyServers` and `keyServersFrom`.
                 properties:
                   groupRef:
                     description: >-
@@ -874,8 +874,8 @@ spec:
                         type: string
                       namespace:
                         description: |-
-                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
-                          GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
+                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember can
+                          set this field. The group must allow the GroupMember's namespace in `allowedNamespaces`.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -896,15 +896,15 @@ spec:
                   rule: "!has(self.groupRef.__namespace__)"
               migration:
                 description: |-
-                  Settings for turning encryption on or off gradually, without packet loss. If set,
-                  `direction` (on the group and its GroupMembers) is a target that the operator approaches in
-                  steps. Existing traffic stays unencrypted until the affected members are ready.
+                  Settings for turning encryption on or off gradually, without packet loss. If set, the
+                  operator rolls out changes to `direction` in steps. This applies to both the group and its
+                  GroupMembers. Existing traffic stays unencrypted until the affected members are ready.
                 properties:
                   holdSeconds:
                     default: 30
                     description: |-
-                      Soak time, in seconds. The operator watches for failures for this long, and only then tells
-                      members to drop unencrypted packets.
+                      Seconds to watch for failures after members start encrypting (the soak time). Only after
+                      this time does the operator tell members to drop unencrypted packets.
                     format: int32
                     maximum: 3600
                     minimum: 1
@@ -931,18 +931,18 @@ spec:
                   openConnections:
                     default: Wait
                     description: |-
-                      Action to take if a migration step would break an open Service connection. This happens when
-                      the member cannot take over the connection's NAT from the node. `Wait`: wait until the
-                      connection closes. `Reset`: proceed and break the connection.
+                      Action to take if a migration step would break an open Service connection. A migration moves
+                      Service DNAT from the node to the member. A connection breaks if its DNAT cannot be moved.
+                      `Wait`: wait until the connection closes. `Reset`: proceed and break the connection.
                     enum:
                     - Wait
                     - Reset
                     type: string
                   waves:
                     description: |-
-                      Batches of namespaces (waves), in the order in which they start encrypting. Applies to
-                      `between: Members` rules. Each wave starts when all earlier waves are complete. Unlisted
-                      namespaces form the last wave.
+                      Rollout order for pod-to-pod encryption (rules with `between: Members`). Each wave is a
+                      batch of namespaces. A wave starts when all earlier waves are complete. Unlisted namespaces
+                      form the last wave.
                     items:
                       description: A batch of namespaces that start encrypting together.
                       properties:
@@ -1010,10 +1010,10 @@ spec:
                         default: Disabled
                         description: |-
                           Whether GDOI members may join. `Disabled`: GDOI requests are ignored. `Allowed`: GDOI
-                          members may join, each with an RSA certificate or a pre-shared key for its address. The
-                          group is then limited to features that GDOI supports, and the `Stalled` condition reports
-                          unsupported settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group
-                          may use AES-CBC.
+                          members may join. Each needs an RSA certificate or a per-address pre-shared key. The group
+                          can then use only features that GDOI supports. The `Stalled` condition reports unsupported
+                          settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group may use
+                          AES-CBC.
                         enum:
                         - Disabled
                         - Allowed
@@ -1042,9 +1042,9 @@ spec:
                   keyServerLifetimeSeconds:
                     default: 86400
                     description: |-
-                      Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored and
-                      exists only so that router configurations can be imported. Key servers close an IKE SA after
-                      ten idle seconds.
+                      Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored. It
+                      exists only for importing router configurations. Key servers close an IKE SA after ten idle
+                      seconds.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1052,8 +1052,8 @@ spec:
                   memberLifetimeSeconds:
                     default: 3600
                     description: |-
-                      Lifetime of the registration IKE SA on the member, in seconds. This field is ignored and
-                      exists only so that router configurations can be imported.
+                      Lifetime of the registration IKE SA on the member, in seconds. This field is ignored. It
+                      exists only for importing router configurations.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1071,7 +1071,8 @@ spec:
                       prf: SHA384
                     description: |-
                       IKE proposals that members offer when they register, in order of preference. Key servers
-                      accept no others for this group, even if they also serve groups that allow more.
+                      accept only these proposals for this group, even if another group on the same servers allows
+                      more.
                     items:
                       description: One combination of algorithms for the registration exchange.
                       properties:
@@ -1118,9 +1119,9 @@ spec:
                   resourceThresholdPercent:
                     default: 75
                     description: |-
-                      Connection usage threshold, in percent. A key server that reaches it rejects new members
-                      until usage drops. A key server holds up to 32,768 connections, of which 4,096 can be
-                      unauthenticated. If several groups share the key servers, the lowest threshold applies.
+                      Admission limit, as a percentage of a key server's IKE SA capacity. At this limit, the key
+                      server rejects new members until usage drops. The capacity is 32,768 IKE SAs, of which 4,096
+                      can be unauthenticated. If several groups share the key servers, the lowest limit applies.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -1128,9 +1129,9 @@ spec:
                   withoutQuorum:
                     default: Register
                     description: |-
-                      Handling of new members while a key server has no quorum. `Register`: members receive the
-                      existing keys until the current key expires. `Refuse`: registrations are rejected. No new
-                      keys are generated in either mode.
+                      Handling of registrations while a key server has no Raft quorum. `Register`: new members
+                      receive the existing keys, as long as the current key is valid. `Refuse`: registrations are
+                      rejected. Neither mode generates new keys.
                     enum:
                     - Register
                     - Refuse
@@ -1326,7 +1327,9 @@ spec:
                         type: integer
                       evictionThreshold:
                         default: 3
-                        description: Number of consecutive unacknowledged rekeys that forces a member to re-register.
+                        description: |-
+                          Limit on consecutive unacknowledged rekeys. A member that reaches the limit must
+                          re-register.
                         format: int32
                         maximum: 10
                         minimum: 1
@@ -1350,8 +1353,8 @@ spec:
                   activationDelaySeconds:
                     default: 5
                     description: |-
-                      Delay between receiving an immediate rekey and sending with the new key, in seconds. This
-                      gives all receivers time to install the key.
+                      Seconds that a sender waits before using the key from an unscheduled rekey. The delay gives
+                      all receivers time to install the key.
                     format: int32
                     maximum: 60
                     minimum: 1
@@ -1547,16 +1550,17 @@ spec:
                 properties:
                   epoch:
                     description: |-
-                      Value of `status.keys.epoch` when the operator last read the eviction list. Used to detect a
-                      restore from snapshots, which changes the epoch or lowers `keyGeneration`.
+                      The count of forced re-registrations (`status.keys.epoch`) when the operator last read the
+                      eviction list. The operator uses it to detect a restore from snapshots. A restore changes
+                      this count or lowers `keyGeneration`.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   formation:
                     description: |-
-                      ID of the Raft cluster that reported these evictions. Has the same format as
-                      `status.keyServers.formation`.
+                      ID of the key servers' Raft cluster at the time it reported these evictions. The current ID
+                      is in `status.keyServers.formation`.
                     maxLength: 64
                     type: string
                   identities:
@@ -1570,7 +1574,9 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   keyGeneration:
-                    description: Value of the key change counter when the operator last read the eviction list.
+                    description: >-
+                      Generation number of the group's keys when the operator last read the eviction
+                      list.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1587,8 +1593,8 @@ spec:
                     type: string
                   formationsLost:
                     description: |-
-                      Number of times that all key servers lost their volumes and bootstrapped a new cluster. Each
-                      time, members get new keys and discard the old keys.
+                      Number of times that the Raft cluster was recreated because all key servers lost their
+                      volumes. Each time, members replace all of their keys.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
@@ -1665,11 +1671,11 @@ spec:
                     maxLength: 512
                     type: string
                   summary:
-                    description: Ready and desired key servers, such as `3/3`.
+                    description: Key server counts in the form ready/desired, such as `3/3`.
                     maxLength: 32
                     type: string
                   term:
-                    description: Raft term of the primary.
+                    description: Raft term of the primary key server (Raft leader).
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1679,13 +1685,15 @@ spec:
                 description: State of the keys, without key material.
                 properties:
                   epoch:
-                    description: "Key epoch: a counter that increases whenever all members must re-register."
+                    description: A counter that increases whenever all members are forced to re-register.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   lastRekeyAcknowledged:
-                    description: Members that acknowledged the last rekey, such as `12/12`.
+                    description: >-
+                      Delivery status of the last rekey in the form acknowledgements/recipients, such
+                      as `12/12`.
                     maxLength: 32
                     type: string
                   lastRekeyTime:
@@ -1719,7 +1727,7 @@ spec:
                     minimum: 0
                     type: integer
                   outdated:
-                    description: Number of members that run an older version.
+                    description: Number of members that run an outdated getvpn version.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
@@ -1731,14 +1739,14 @@ spec:
                     minimum: 0
                     type: integer
                   summary:
-                    description: Registered and expected members, such as `12/12`.
+                    description: Member counts in the form registered/expected, such as `12/12`.
                     maxLength: 32
                     type: string
                 type: object
               migration:
                 description: |-
-                  Progress of the migration to encryption, for rules that match by CIDR. All members take each
-                  step together. Present only if `spec.migration` is set.
+                  Progress of the migration to encryption. Covers traffic that rules select by CIDR. All
+                  members take each step together. Present only if `spec.migration` is set.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
@@ -1746,8 +1754,8 @@ spec:
                     type: string
                   from:
                     description: |-
-                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
-                      traffic follows the earlier step.
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, the
+                      earlier step applies to the traffic between them.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1756,8 +1764,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
-                      back. Changing the annotation restarts the migration.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
+                      operator retries the migration when the annotation changes.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -1825,9 +1833,9 @@ spec:
                   type: array
                   x-kubernetes-list-type: atomic
                 description: |-
-                  Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
-                  that lack a sidecar. Each map key is one label from the selector, such as `app=web`.
-                  Selectors that match all pods are under the empty key.
+                  Pod selectors of the group's GroupMembers. The API server rejects a pod that matches a
+                  selector but lacks a sidecar. Each selector is indexed by one of its labels, such as
+                  `app=web`. A selector that matches all pods is indexed by the empty string.
                 maxProperties: 5000
                 type: object
               policy:
@@ -1842,7 +1850,9 @@ spec:
                     minimum: 0
                     type: integer
                   permitRules:
-                    description: Number of Permit rules, including those generated for return traffic.
+                    description: >-
+                      Number of Permit rules, including the reverse rules that are generated for
+                      return traffic.
                     format: int32
                     maximum: 1000
                     minimum: 0

@@ -222,18 +222,18 @@ spec:
                   rule: self.all(flow, self.exists_one(other, other.name == flow.name))
               bypassPods:
                 description: |-
-                  Like `bypass`, but for flows to and from non-member pods, such as an ingress controller. The
-                  pods are selected by label, and the operator resolves their addresses. These flows are
-                  evaluated after `bypass`. Not supported for gateways and VMs.
+                  Flows with non-member pods, such as an ingress controller, that stay unencrypted. You select
+                  the pods by label, and the operator resolves their addresses. These flows are evaluated
+                  after the `bypass` list. Not supported for gateways and VMs.
                 items:
                   description: |-
-                    An encryption exemption for traffic between the member and selected non-member pods. The
-                    operator tracks the addresses of the selected pods.
+                    A flow that stays unencrypted between the member and a set of non-member pods. The operator
+                    tracks the addresses of those pods.
                   properties:
                     destinationPorts:
                       description: |-
-                        Ports on the peer's side, for connections from the member. Defaults to any port. Only for
-                        TCP and UDP.
+                        The selected pods' ports, which the member connects to. Defaults to any port. Only for TCP
+                        and UDP.
                       items:
                         maxLength: 11
                         minLength: 1
@@ -393,8 +393,8 @@ spec:
                       type: string
                     sourcePorts:
                       description: |-
-                        Ports on the member's side, for connections from the peer pods. Defaults to any port. Only
-                        for TCP and UDP.
+                        The member's ports, which the selected pods connect to. Defaults to any port. Only for TCP
+                        and UDP.
                       items:
                         maxLength: 11
                         minLength: 1
@@ -435,8 +435,9 @@ spec:
                 description: |-
                   Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
                   send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, but send
-                  plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. A change is
-                  applied in steps if the group sets `migration` and has a `between: Members` rule.
+                  plaintext. `InboundOptional`: send encrypted traffic, but also accept plaintext. If the
+                  group sets `migration` and has a `between: Members` rule, the operator rolls out changes to
+                  this field in steps.
                 enum:
                 - Inherit
                 - Bidirectional
@@ -589,8 +590,8 @@ spec:
                     description: |-
                       Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
                       the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
-                      `RegistrationTransit`: registration traffic that a gateway forwards from other members to
-                      its own key servers.
+                      `RegistrationTransit`: registrations that a gateway forwards for other members. The
+                      destination must be one of the gateway's key servers.
                     items:
                       description: A predefined exception for traffic that a pod needs at startup.
                       enum:
@@ -624,8 +625,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
-                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember can
+                      set this field. The group must allow the GroupMember's namespace in `allowedNamespaces`.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -672,10 +673,10 @@ spec:
                   rule: self.all(item, self.exists_one(other, other == item))
               localInterface:
                 description: |-
-                  Interface whose address is used as the source address for registration. Required if
-                  `interfaces` has more than one entry. By default, the routing table selects the address.
-                  This field does not change the egress interface, so the network must route responses back to
-                  the address.
+                  Interface that provides the source address for registration. Required if `interfaces` has
+                  more than one entry. By default, the routing table selects the source address. This field
+                  does not change the egress interface. The network must be able to route responses to the
+                  source address.
                 maxLength: 15
                 minLength: 1
                 type: string
@@ -704,10 +705,11 @@ spec:
               outsiders:
                 default: Allow
                 description: |-
-                  Whether pods accept inbound connections from non-members. `Allow`: accept them unencrypted.
-                  `Deny`: reject them, unless they match `failClosed.presets`, `bypass`, `bypassPods` or a
-                  rule with `action: Deny`. Rejecting requires a `between: Members` rule in the group.
-                  Outbound connections are not restricted.
+                  Whether pods accept inbound connections from non-members. `Allow`: pods accept them
+                  unencrypted. `Deny`: pods reject them. This works only if the group has a `between: Members`
+                  rule. Pods still accept connections that are exempt from encryption through
+                  `failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`. Outbound
+                  connections are not restricted.
                 enum:
                 - Allow
                 - Deny
@@ -765,9 +767,9 @@ spec:
                   packetQueues:
                     default: 1
                     description: |-
-                      Number of packet queues: 1, 2, 4, 8 or 16, each with one thread per direction. More queues
-                      help a member with many peers on a machine with more than two CPUs; half the CPU count works
-                      best. Takes effect when the member starts.
+                      Number of packet queues: 1, 2, 4, 8 or 16. Each queue has an inbound and an outbound thread.
+                      More queues help if the member has many peers and more than two CPUs. Half the number of
+                      CPUs works best. A change takes effect when the member starts.
                     format: int32
                     maximum: 16
                     minimum: 1
@@ -884,8 +886,8 @@ spec:
                 properties:
                   flows:
                     description: |-
-                      The unencrypted flows. If the list must be truncated, connections from non-members have
-                      priority.
+                      The unencrypted flows. If there are too many to list, connections from non-members are kept
+                      first.
                     items:
                       description: >-
                         Unencrypted connections of a workload, aggregated by peer address and server
@@ -898,7 +900,9 @@ spec:
                           - Outbound
                           type: string
                         lastSeenTime:
-                          description: Time of the most recent packet from the side that opened the connections.
+                          description: >-
+                            Time of the client's most recent packet. The client is the side that opened the
+                            connections.
                           format: date-time
                           type: string
                         peer:
@@ -955,14 +959,14 @@ spec:
                     type: integer
                   overflowTime:
                     description: |-
-                      Time at which a pod's flow table last overflowed. If set, the list of flows may be
-                      incomplete.
+                      Time at which a pod last failed to record a flow because its flow table was full. If this is
+                      set, the list of flows may be incomplete.
                     format: date-time
                     type: string
                   sinceTime:
-                    description: >-
-                      Start of the reporting period. Flows have been recorded for all workloads since
-                      this time.
+                    description: |-
+                      Start of the reporting period. All workloads have been recording their unencrypted flows
+                      since this time.
                     format: date-time
                     type: string
                   unobservedPods:
@@ -981,8 +985,8 @@ spec:
                 type: object
               migration:
                 description: |-
-                  Progress of the pods' migration to encryption, for `between: Members` rules. Present only if
-                  the group sets `spec.migration`.
+                  Progress of the pods' migration to encryption. Covers pod-to-pod traffic (rules with
+                  `between: Members`). Present only if the group sets `spec.migration`.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
@@ -990,8 +994,8 @@ spec:
                     type: string
                   from:
                     description: |-
-                      A step in the migration from plaintext to encryption. If two pods are at different steps, their
-                      traffic follows the earlier step.
+                      A step in the migration from plaintext to encryption. If two pods are at different steps, the
+                      earlier step applies to the traffic between them.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1000,8 +1004,8 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration rolls
-                      back. Changing the annotation restarts the migration.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
+                      operator retries the migration when the annotation changes.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -1061,7 +1065,7 @@ spec:
                     minimum: 0
                     type: integer
                   outdated:
-                    description: Number of pods with an older sidecar.
+                    description: Number of pods that run an outdated sidecar version.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
@@ -1074,12 +1078,12 @@ spec:
                     type: integer
                   selector:
                     description: |-
-                      `spec.podSelector` in kubectl syntax, such as `app=phone`; empty if it matches all pods.
-                      Absent if pods opt in by annotation.
+                      The pod selector in kubectl syntax, such as `app=phone`. Empty if `spec.podSelector` matches
+                      all pods. Absent if pods opt in by annotation.
                     maxLength: 8192
                     type: string
                   summary:
-                    description: Registered and injected pods, such as `11/12`.
+                    description: Number of registered pods out of all pods with a sidecar, such as `11/12`.
                     maxLength: 32
                     type: string
                 type: object

@@ -94,10 +94,10 @@ spec:
                     default: TimeBased
                     description: |-
                       Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
-                      (pseudotime). Receivers drop packets that are older than the window, and detect duplicates
-                      with a per-sender packet counter. `Counter`: only the packet counter is checked. After a
-                      restart, a member accepts each replayed packet once, as long as the key is valid.
-                      `Disabled`: replays are not detected.
+                      (pseudotime). Receivers drop packets that are older than the time window. A per-sender
+                      packet counter detects duplicates. `Counter`: only the packet counter is checked. A
+                      restarted member forgets the counters, so an old packet can be replayed to it once while the
+                      key is valid. `Disabled`: replays are not detected.
                     enum:
                     - TimeBased
                     - Counter
@@ -113,8 +113,8 @@ spec:
                     type: integer
                   windowSeconds:
                     description: |-
-                      Maximum age of an accepted packet in seconds, for mode 'TimeBased'. The window is 5 seconds
-                      if neither window field is set.
+                      Maximum age of an accepted packet in seconds, for mode 'TimeBased'. Defaults to 5, unless
+                      `windowMilliseconds` is set.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -140,8 +140,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Can be set only in a
-                      GroupMember. The group's `allowedNamespaces` must then include the GroupMember's namespace.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember can
+                      set this field. The group must allow the GroupMember's namespace in `allowedNamespaces`.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -346,8 +346,8 @@ spec:
                   encryption:
                     default: AES256GCM
                     description: |-
-                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. Groups of routers can also use
-                      AES-CBC with an HMAC, such as `AES256CBC-SHA256`. CBC requires the group's
+                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
+                      `AES256CBC-SHA256`, is available for routers. CBC requires the group's
                       `registration.gdoi.mode` to be 'Only'.
                     enum:
                     - AES256GCM
@@ -452,15 +452,17 @@ spec:
                 minimum: -1
                 type: integer
               permitRules:
-                description: Number of Permit rules, including those generated for return traffic.
+                description: >-
+                  Number of Permit rules, including the reverse rules that are generated for
+                  return traffic.
                 format: int32
                 maximum: 1000
                 minimum: 0
                 type: integer
               securityAssociations:
-                description: >-
-                  Number of IPsec SAs (inbound and outbound) that this object creates on each
-                  member.
+                description: |-
+                  Number of IPsec SAs that each member installs for these rules. Counts both inbound and
+                  outbound SAs.
                 format: int32
                 maximum: 1000
                 minimum: 0
