@@ -14,7 +14,7 @@ use e2e_cluster::network::PodNetwork;
 use e2e_cluster::paths::ClusterPaths;
 use e2e_cluster::record::ProcessTable;
 use e2e_cluster::up::UpOptions;
-use e2e_cluster::{down, forward, host, kubectl, load, status, up, volumes};
+use e2e_cluster::{down, forward, host, kubectl, load, socket_lb, status, up, volumes};
 
 use crate::nextest::Stage;
 use crate::stage::TestRun;
@@ -78,8 +78,9 @@ impl TempCluster {
 #[derive(clap::Args)]
 pub(crate) struct ClusterArgs {
     /// Kind of cluster to imitate: `plain`, `cloud` (long node names, zones, a point-to-point link
-    /// per pod) or `hardened` (`cloud` plus Pod Security `restricted` and quotas); defaults to the
-    /// running cluster's kind, or `plain`
+    /// per pod), `hardened` (`cloud` plus Pod Security `restricted` and quotas) or `production`
+    /// (`hardened` plus VXLAN, kube-proxy in iptables mode and enforced NetworkPolicies); defaults
+    /// to the running cluster's kind, or `plain`
     #[arg(long, value_name = "KIND")]
     like: Option<ClusterFlavor>,
     /// Pod CIDR, which must be a /16; defaults to the running cluster's pod CIDR, or 10.244.0.0/16
@@ -92,6 +93,9 @@ pub(crate) struct ClusterArgs {
     /// Run the oldest supported versions of Kubernetes and Helm; needs micromamba
     #[arg(long)]
     oldest: bool,
+    /// Translate Service addresses when a socket connects, as Cilium and Calico's eBPF mode do
+    #[arg(long)]
+    socket_lb: bool,
 }
 
 impl ClusterArgs {
@@ -163,6 +167,9 @@ pub(crate) enum Action {
     /// Provision and delete volumes for PersistentVolumeClaims
     #[command(hide = true)]
     Volumes,
+    /// Keep the socket load balancer's BPF program up to date
+    #[command(hide = true)]
+    SocketLb,
 }
 
 pub(crate) fn run(action: &Action) -> Result<()> {
@@ -199,6 +206,7 @@ pub(crate) fn run(action: &Action) -> Result<()> {
         Action::Exec { machine, command } => exec(&paths, machine, command),
         Action::Env => print_environment(&paths),
         Action::Forward => forward::serve(&paths),
+        Action::SocketLb => socket_lb::serve(&paths),
         Action::Volumes => volumes::serve(&paths),
     }
 }
@@ -216,6 +224,7 @@ fn bring_up(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Result<()> {
         } else {
             Versions::Current
         },
+        socket_lb: kind.socket_lb,
         helper_command: vec![xtask_exe, "cluster".into()],
     };
     up::up(paths, &options)?;

@@ -24,7 +24,7 @@ const SIMULATION_FILTER: &str = "binary_id(e2e::worlds)";
 const CHART_FILTER: &str = "binary_id(e2e::chart)";
 const LAB_FILTER: &str = "binary_id(e2e::lab) - test(/^alone::/)";
 const LAB_EXCLUSIVE_FILTER: &str = "binary_id(e2e::lab) & test(/^alone::/)";
-const CLUSTER_FILTER: &str = "binary_id(e2e::cluster) - test(/^upgrade::/)";
+const CLUSTER_FILTER: &str = "binary_id(e2e::cluster) - test(/^(upgrade|production)::/)";
 /// Cluster tests that must run alone, because they disrupt shared components or inspect the effects
 /// of earlier tests.
 const CLUSTER_EXCLUSIVE_FILTER: &str = "binary_id(e2e::cluster) & (test(/^(disruption|node_failures|uninstallation)::/) \
@@ -34,9 +34,11 @@ const UNIT_FILTER: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)
 /// CEL validation unit tests, which are rerun against a real API server to confirm the same
 /// results.
 const CEL_RULES_FILTER: &str = "binary_id(crds::cel_rules)";
-/// Cluster tests that run on the hardened cluster too.
-const HARDENED_FILTER: &str = "binary_id(e2e::cluster) & test(/^(injection|pod_life|quickstart|services)::/) \
+/// Cluster tests that run on the production-like cluster too.
+const BOTH_CLUSTERS_FILTER: &str = "binary_id(e2e::cluster) & test(/^(injection|pod_life|quickstart|services)::/) \
     - test(the_webhook_answers_quickly)";
+/// Tests that need the production-like cluster.
+const PRODUCTION_FILTER: &str = "binary_id(e2e::cluster) & test(/^production::/)";
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -220,7 +222,7 @@ impl SuiteRunner<'_> {
                 &format!("{CLUSTER_FILTER} - ({CLUSTER_EXCLUSIVE_FILTER})"),
                 4,
             ))?;
-            // The exclusive tests mostly wait, so run the lab and hardened cluster tests alongside
+            // The exclusive tests mostly wait, so run the lab and production cluster tests alongside
             // them.
             run_concurrently(
                 || {
@@ -232,27 +234,28 @@ impl SuiteRunner<'_> {
                 },
                 || {
                     self.lab_tests()
-                        .and_then(|()| self.hardened_cluster_tests())
+                        .and_then(|()| self.production_cluster_tests())
                 },
             )
         })
     }
 
-    fn hardened_cluster_tests(&self) -> Result<()> {
+    fn production_cluster_tests(&self) -> Result<()> {
         let oldest = has_micromamba().then_some("--oldest");
         if oldest.is_none() {
             self.run
                 .skip("the oldest supported Kubernetes needs micromamba");
         }
-        self.on_cluster("hardened", oldest.as_slice(), |run| {
+        let options = [oldest.as_slice(), &["--socket-lb"]].concat();
+        self.on_cluster("production", &options, |run| {
             run(Stage::new(
-                "validation rules when hardened",
+                "validation rules like production",
                 CEL_RULES_FILTER,
                 1,
             ))?;
             run(Stage::new(
-                "cluster tests when hardened",
-                HARDENED_FILTER,
+                "cluster tests like production",
+                &format!("({BOTH_CLUSTERS_FILTER}) | ({PRODUCTION_FILTER})"),
                 4,
             ))
         })

@@ -88,7 +88,7 @@ fn api_server(paths: &ClusterPaths, bin_dir: &Path, flavor: ClusterFlavor) -> Co
         "kube-apiserver",
         bin_dir.join("kube-apiserver"),
     );
-    if flavor == ClusterFlavor::Hardened {
+    if flavor.is_hardened() {
         let file = paths.state.join(ADMISSION_FILE);
         server = server.file_option("--admission-control-config-file", file);
     }

@@ -14,10 +14,18 @@ pub enum ClusterFlavor {
     Cloud,
     /// Like `Cloud`, plus namespace quotas and Pod Security `restricted` by default.
     Hardened,
+    /// Like `Hardened`, plus a VXLAN overlay with a smaller MTU, kube-proxy in iptables mode, and
+    /// NetworkPolicies that kube-router enforces.
+    Production,
 }
 
 impl ClusterFlavor {
-    pub const ALL: [Self; 3] = [Self::Plain, Self::Cloud, Self::Hardened];
+    pub const ALL: [Self; 4] = [Self::Plain, Self::Cloud, Self::Hardened, Self::Production];
+
+    /// Returns whether namespaces have quotas and Pod Security `restricted` by default.
+    pub fn is_hardened(self) -> bool {
+        matches!(self, Self::Hardened | Self::Production)
+    }
 
     pub(crate) fn is_cloud(self) -> bool {
         self != Self::Plain
@@ -29,6 +37,7 @@ impl ClusterFlavor {
             Self::Plain => "plain",
             Self::Cloud => "cloud",
             Self::Hardened => "hardened",
+            Self::Production => "production",
         }
     }
 }

@@ -16,13 +16,15 @@ use processes::find_executable;
 /// Directory in which Debian installs the CNI plugins.
 pub(crate) const CNI_PLUGIN_DIR: &str = "/usr/lib/cni";
 /// Third-party binaries that must be installed on the host.
-const REQUIRED_BINARIES: [&str; 13] = [
+const REQUIRED_BINARIES: [&str; 15] = [
     "cc",
     "containerd",
     "containerd-shim-runc-v2",
     "ctr",
     "etcd",
     "ip",
+    "ipset",
+    "iptables",
     "mount",
     "nft",
     "nsenter",
@@ -97,6 +99,13 @@ pub(crate) fn check_port(port: u16) -> Result<()> {
 /// Returns whether the host uses the unified cgroup v2 hierarchy.
 pub(crate) fn is_cgroup_v2() -> bool {
     Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
+}
+
+/// Returns the cluster's directory in the cgroup v2 hierarchy, which hosts with v1 also mount.
+pub(crate) fn cgroup_v2_dir(paths: &ClusterPaths) -> Result<PathBuf> {
+    let mut roots = cgroup_roots().into_iter();
+    let root = roots.find(|root| root.join("cgroup.controllers").exists());
+    Ok(root.context("cgroup v2 is not mounted")?.join(paths.name()))
 }
 
 /// Returns a node's cgroup path in the form that the kubelet expects.

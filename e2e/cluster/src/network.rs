@@ -29,6 +29,8 @@ pub const DNS_SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 pub const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// Name of the bridge in the control plane machine that connects all machines.
 pub const WIRE_BRIDGE: &str = "wire";
+/// MTU of the VXLAN overlay, whose headers take 50 bytes.
+pub(crate) const OVERLAY_MTU: u16 = 1450;
 
 /// The /16 pod CIDR, of which each node gets a /24. It is configurable because real clusters differ
 /// in their pod CIDR and in the source address of kubelet probes.
@@ -151,6 +153,7 @@ pub(crate) fn connect_node(
     machine: &Machine,
     node: &Node,
     all: &[Node],
+    flavor: ClusterFlavor,
 ) -> Result<()> {
     let (port, address, pid) = (&node.bridge_port, node.address, machine.init.pid);
     for line in [
@@ -170,13 +173,13 @@ pub(crate) fn connect_node(
         machine,
         &format!("route add default via {CONTROL_PLANE_IP}"),
     )?;
-    for Node {
-        pod_cidr: pods,
-        address,
-        ..
-    } in all.iter().filter(|other| *other != node)
-    {
-        ip(machine, &format!("route add {pods} via {address}"))?;
+    let others = all.iter().filter(|other| *other != node);
+    if flavor == ClusterFlavor::Production {
+        create_overlay(machine, node, others)?;
+    } else {
+        for other in others {
+            ip(machine, &format!("route add {} via {}", other.pod_cidr, other.address))?;
+        }
     }
     // These sysctls are per network namespace.
     run(machine.enter().args([
@@ -185,6 +188,22 @@ pub(crate) fn connect_node(
         "echo 1 >/proc/sys/net/ipv4/ip_forward && echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables",
     ]))
     .with_context(|| format!("cannot enable packet forwarding on {}", node.name))?;
+    Ok(())
+}
+
+/// Routes the other nodes' pod subnets through a VXLAN device. As with Flannel, the device has the
+/// network address of the node's pod subnet.
+fn create_overlay<'a>(machine: &Machine, node: &Node, others: impl Iterator<Item = &'a Node>) -> Result<()> {
+    let mac = |node: &Node| format!("02:00:00:00:00:{:02x}", node.address.octets()[3]);
+    let address = |node: &Node| node.gateway & Ipv4Addr::new(255, 255, 255, 0);
+    ip(machine, &format!("link add overlay address {} mtu {OVERLAY_MTU} up type vxlan id 1 dstport 8472 dev eth0 nolearning", mac(node)))?;
+    ip(machine, &format!("address add {}/32 dev overlay", address(node)))?;
+    for other in others {
+        let (mac, next_hop) = (mac(other), address(other));
+        ip(machine, &format!("neighbour add {next_hop} lladdr {mac} dev overlay"))?;
+        ip(machine, &format!("route add {} via {next_hop} dev overlay onlink", other.pod_cidr))?;
+        run(machine.enter().args(["bridge", "fdb", "add", &mac, "dev", "overlay", "dst"]).arg(other.address.to_string()))?;
+    }
     Ok(())
 }
 

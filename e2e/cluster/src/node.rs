@@ -12,7 +12,7 @@ use crate::component::Component;
 use crate::files;
 use crate::flavor::ClusterFlavor;
 use crate::host::{CNI_PLUGIN_DIR, node_cgroup};
-use crate::network::{DNS_SERVICE_IP, Node, PodNetwork};
+use crate::network::{DNS_SERVICE_IP, Node, OVERLAY_MTU, PodNetwork};
 use crate::paths::ClusterPaths;
 use crate::standard_images::PAUSE_IMAGE;
 
@@ -47,7 +47,7 @@ pub(crate) fn write_config_files(
     write(networks.join("10-pods.conflist"), cni_config(node, flavor))?;
     let kubelet = kubelet_config(paths, node);
     write(directory.join("kubelet.yaml"), kubelet)?;
-    let proxy = kube_proxy_config(paths, node, pods);
+    let proxy = kube_proxy_config(paths, node, pods, flavor);
     write(directory.join("kube-proxy.yaml"), proxy)
 }
 
@@ -119,6 +119,9 @@ fn cni_config(node: &Node, flavor: ClusterFlavor) -> Value {
             "hairpinMode": true,
         })
     };
+    if flavor == ClusterFlavor::Production {
+        plugin["mtu"] = json!(OVERLAY_MTU);
+    }
     plugin["ipMasq"] = json!(false);
     plugin["ipam"]["type"] = json!("host-local");
     plugin["ipam"]["ranges"] = json!([[{"subnet": node.pod_cidr, "gateway": node.gateway}]]);
@@ -160,11 +163,11 @@ fn kubelet_config(paths: &ClusterPaths, node: &Node) -> Value {
     })
 }
 
-fn kube_proxy_config(paths: &ClusterPaths, node: &Node, pods: PodNetwork) -> Value {
+fn kube_proxy_config(paths: &ClusterPaths, node: &Node, pods: PodNetwork, flavor: ClusterFlavor) -> Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
-        "mode": "nftables",
+        "mode": if flavor == ClusterFlavor::Production { "iptables" } else { "nftables" },
         "clusterCIDR": pods.to_string(),
         "hostnameOverride": node.name,
         "clientConnection": {

@@ -191,7 +191,7 @@ fn linker_flags() -> String {
 }
 
 /// Configures a `go` command to build static, reproducible binaries.
-fn configure_go(command: &mut Command) -> &mut Command {
+pub(crate) fn configure_go(command: &mut Command) -> &mut Command {
     command
         .current_dir(ClusterPaths::source_dir())
         .env("CGO_ENABLED", "0")
@@ -204,7 +204,7 @@ fn binary_name(package: &str) -> &str {
     package.rsplit('/').next().unwrap_or(package)
 }
 
-fn find_go() -> Result<PathBuf> {
+pub(crate) fn find_go() -> Result<PathBuf> {
     let (major, minor) = MIN_GO_VERSION;
     let remedy = format!(
         "Put `micromamba` on the PATH to download Kubernetes, or Go {major}.{minor} or newer (https://go.dev/dl) to build it"

@@ -8,7 +8,7 @@ use crate::component::Component;
 use crate::flavor::ClusterFlavor;
 use crate::network::{Node, PodNetwork};
 use crate::paths::ClusterPaths;
-use crate::{control_plane, node};
+use crate::{control_plane, kube_router, node};
 
 /// Settings that a cluster was created with, such as its node count and pod network.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +50,9 @@ impl ClusterTopology {
         let mut all = control_plane::components(paths, &bin_dir, self.pods, self.like);
         for node in self.nodes() {
             all.extend(node::components(paths, &bin_dir, &node));
+            if self.like == ClusterFlavor::Production {
+                all.push(kube_router::component(paths, &node)?);
+            }
         }
         Ok(all)
     }

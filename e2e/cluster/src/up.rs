@@ -18,7 +18,7 @@ use crate::paths::ClusterPaths;
 use crate::record::{Process, ProcessTable};
 use crate::topology::ClusterTopology;
 use crate::{
-    certificates, control_plane, down, forward, host, load, netns, node, standard_images, volumes,
+    certificates, control_plane, down, forward, host, kube_router, load, netns, node, socket_lb, standard_images, volumes,
 };
 use processes::{run, run_with_input, tail_file};
 
@@ -38,8 +38,10 @@ pub struct UpOptions {
     pub flavor: Option<ClusterFlavor>,
     /// Kubernetes and Helm versions for a new cluster. A running cluster keeps its versions.
     pub versions: Versions,
-    /// Command line for the helper processes. With `forward` or `volumes` appended, it must call
-    /// [`forward::serve`] or [`volumes::serve`] for the cluster named by its environment variables.
+    /// Whether to translate Service addresses when a socket connects. See [`socket_lb`].
+    pub socket_lb: bool,
+    /// Command line for the helper processes. With `forward`, `volumes` or `socket-lb` appended, it
+    /// must call that module's `serve` for the cluster named by its environment variables.
     pub helper_command: Vec<PathBuf>,
 }
 
@@ -94,6 +96,9 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
             lock = lock_state_dir(paths)?;
         }
     }
+    if topology.like == ClusterFlavor::Production {
+        kube_router::build(paths)?;
+    }
     let start = Instant::now();
     let mut records = ProcessTable::read(&paths.state)?;
     if Machine::find(&records, control_plane::MACHINE_NAME).is_none() {
@@ -123,6 +128,10 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
         .args(["--namespace", "kube-system", "rollout", "status"])
         .args(["deployment/coredns", "--timeout=400s"]))?;
     start_helper(paths, &mut records, options, volumes::PROCESS_NAME)?;
+    if options.socket_lb {
+        socket_lb::check_support(paths)?;
+        start_helper(paths, &mut records, options, socket_lb::PROCESS_NAME)?;
+    }
     print_progress(start, "cluster DNS is ready");
     drop(lock);
     Ok(())
@@ -181,15 +190,14 @@ fn start_machines(
     let nodes = topology.nodes();
     for node in &nodes {
         let machine = start_machine(paths, records, &node.name)?;
-        connect_node(&control, &machine, node, &nodes)?;
+        connect_node(&control, &machine, node, &nodes, topology.like)?;
     }
     Ok(())
 }
 
 fn start_machine(paths: &ClusterPaths, records: &mut ProcessTable, name: &str) -> Result<Machine> {
     let pause = standard_images::build_pause_binary(paths)?;
-    let bin_dir = binaries::cluster_bin_dir(paths)?;
-    let visible = [&paths.state, pause.parent().unwrap_or(&pause), &bin_dir];
+    let visible = [&*paths.state, &paths.cache];
     let machine = Machine::start(paths, records, name, &pause, &visible)?;
     netns::register(paths, &machine)?;
     Ok(machine)
@@ -217,6 +225,7 @@ pub fn reboot(paths: &ClusterPaths, name: &str, while_down: impl FnOnce()) -> Re
         &start_machine(paths, &mut records, name)?,
         node,
         &nodes,
+        topology.like,
     )?;
     start_components(paths, &mut records, topology, name, Instant::now())
 }
@@ -303,6 +312,10 @@ fn wait_for_nodes(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()>
         );
         run(kubectl(paths)?.args(["patch", &name, "--patch", &ranges]))?;
         run(kubectl(paths)?.args(["wait", "--for=condition=Ready", "--timeout=400s", &name]))?;
+        if topology.like == ClusterFlavor::Production {
+            let backend = "flannel.alpha.coreos.com/backend-type=vxlan";
+            run(kubectl(paths)?.args(["annotate", "--overwrite", &name, backend]))?;
+        }
         if topology.like.is_cloud() {
             let zone = format!("topology.kubernetes.io/zone=eu-central-1{zone}");
             run(kubectl(paths)?.args(["label", "--overwrite", &name, &zone]))?;

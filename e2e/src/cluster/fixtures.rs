@@ -6,7 +6,6 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::network::Node;
 use e2e_cluster::paths::ClusterPaths;
 use e2e_cluster::topology::ClusterTopology;
@@ -56,7 +55,7 @@ impl<'a> Namespace<'a> {
         let metadata = json!({ "name": name, "labels": labels });
         cluster
             .create(&json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata }))?;
-        if CLUSTER_CONFIG.like == ClusterFlavor::Hardened {
+        if CLUSTER_CONFIG.like.is_hardened() {
             cluster.apply(name, QUOTA_YAML)?;
         }
         Ok(Self {
@@ -250,7 +249,7 @@ spec:
 }
 
 /// The configuration of the running cluster, or the default if it cannot be read.
-static CLUSTER_CONFIG: LazyLock<ClusterTopology> = LazyLock::new(|| {
+pub static CLUSTER_CONFIG: LazyLock<ClusterTopology> = LazyLock::new(|| {
     let paths = ClusterPaths::from_environment().ok();
     let topology = paths.and_then(|paths| ClusterTopology::read(&paths).ok().flatten());
     topology.unwrap_or_default()

@@ -18,12 +18,14 @@
 //!     Responds to HTTP requests with the host name and the client address.
 //! probe tcp-get HOST:PORT COUNT
 //!     Sends COUNT HTTP requests, each on a new connection.
+//! probe tcp-relay PORT [HOST:PORT]
+//!     Forwards connections to HOST:PORT, or echoes them. Listens once HOST:PORT is reachable.
 //! ```
 //!
 //! Both stream commands stop early if the file `/tmp/enough` exists.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -57,8 +59,10 @@ fn main() -> ExitCode {
         }
         ["tcp-serve", port] => tcp_serve(port),
         ["tcp-get", destination, count] => tcp_get(destination, count),
+        ["tcp-relay", port] => tcp_relay(port, None),
+        ["tcp-relay", port, upstream] => tcp_relay(port, Some(upstream)),
         _ => Err(io::Error::other(
-            "usage: probe resolve NAME | resolve-rate NAME SECONDS | udp-serve PORT | udp-stream HOST:PORT RATE SECONDS [SIZE] | multicast-count GROUP PORT COUNT | multicast-stream GROUP:PORT RATE SECONDS | tcp-serve PORT | tcp-get HOST:PORT COUNT",
+            "usage: probe resolve NAME | resolve-rate NAME SECONDS | udp-serve PORT | udp-stream HOST:PORT RATE SECONDS [SIZE] | multicast-count GROUP PORT COUNT | multicast-stream GROUP:PORT RATE SECONDS | tcp-serve PORT | tcp-get HOST:PORT COUNT | tcp-relay PORT [HOST:PORT]",
         )),
     };
     match outcome {
@@ -108,6 +112,32 @@ fn resolve_rate(name: &str, seconds: &str) -> io::Result<Value> {
     }
     let rate = count as f64 / start.elapsed().as_secs_f64();
     Ok(json!({"lookups": count, "failed": failed, "perSecond": rate.round()}))
+}
+
+fn tcp_relay(port: &str, upstream: Option<&str>) -> io::Result<Value> {
+    // A network plugin needs a moment to admit a new pod at every endpoint of a Service.
+    while upstream.is_some_and(|upstream| (0..20).any(|_| TcpStream::connect(upstream).is_err())) {
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    let copy = |mut from: &TcpStream, mut to: &TcpStream| {
+        to.set_nodelay(true)?;
+        let copied = io::copy(&mut from, &mut to);
+        to.shutdown(Shutdown::Write).and(copied)
+    };
+    let relay = |client: TcpStream| match upstream.map(TcpStream::connect).transpose()? {
+        None => copy(&client, &client),
+        Some(server) => std::thread::scope(|scope| {
+            scope.spawn(|| copy(&client, &server));
+            copy(&server, &client)
+        }),
+    };
+    let listener = TcpListener::bind(("0.0.0.0", parse_arg::<u16>(port)?))?;
+    std::thread::scope(|scope| {
+        loop {
+            let (client, _) = listener.accept()?;
+            scope.spawn(move || relay(client).inspect_err(|error| eprintln!("probe: {error}")));
+        }
+    })
 }
 
 fn udp_serve(port: &str) -> io::Result<Value> {
